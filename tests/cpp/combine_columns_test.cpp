@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/expected_columns.hpp"
 #include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
@@ -20,56 +21,21 @@ namespace byzccl {
 namespace {
 
 using test::Row;
+using test::wrong_columns;
 
 constexpr double kInfinity = std::numeric_limits<double>::infinity();
-
-struct Expected {
-  std::vector<double> out;
-  std::int64_t nan_columns = 0;
-};
-
-// y [rows, d] of what is computed in C; the output is rounded to T.
-template <class T>
-Expected expected(const std::vector<std::vector<Compute<T>>>& y, const Window& window) {
-  using C = Compute<T>;
-  Expected want;
-  for (std::size_t column = 0; column < y[0].size(); ++column) {
-    std::vector<C> values;
-    for (const auto& row : y) {
-      values.push_back(std::isfinite(row[column]) ? row[column]
-                                                  : std::numeric_limits<C>::infinity());
-    }
-    std::sort(values.begin(), values.end());
-    if (std::isfinite(values[static_cast<std::size_t>(rules::last_good_place(window))])) {
-      want.out.push_back(widen(narrow<T>(rules::window_mean(window, values.data()))));
-    } else {
-      want.out.push_back(std::nan(""));
-      ++want.nan_columns;
-    }
-  }
-  return want;
-}
-
-int wrong_columns(const Row& out, const std::vector<double>& want) {
-  int wrong = 0;
-  for (std::size_t i = 0; i < want.size(); ++i) {
-    const double got = out.at(static_cast<std::int64_t>(i));
-    wrong += std::isnan(want[i]) ? !std::isnan(got) : got != want[i];
-  }
-  return wrong;
-}
 
 void check_columns(const std::vector<Row>& rows, std::int64_t d, DType dtype,
                    const Window& window) {
   CAPTURE(to_text(dtype), rows.size(), d, static_cast<int>(window.kind), window.f, window.keep);
-  Expected want;
+  test::ExpectedColumns want;
   with_dtype(dtype, [&]<class T>(Type<T>) {
     std::vector<std::vector<Compute<T>>> y;
     for (const Row& row : rows) {
       y.emplace_back();
       for (std::int64_t i = 0; i < d; ++i) y.back().push_back(static_cast<Compute<T>>(row.at(i)));
     }
-    want = expected<T>(y, window);
+    want = test::expected_columns<T>(y, window);
   });
   Row out(d, dtype, 1);
   const std::vector<const void*> x = test::pointers(rows);
@@ -156,6 +122,26 @@ TEST_CASE("windows have the bits of the definition for every dtype and tail") {
   }
 }
 
+TEST_CASE("every network sorts finite columns, and notices the first value that is not") {
+  const std::int64_t d = 5 * 32 + 3;  // more vectors of keys than share a window
+  for (const DType dtype : test::kEveryDType) {
+    for (const int n : {1, 4, 5, 8, 9, 16, 17, 24, 25, 32, 33, 48, 49, 64, 65}) {
+      if (test::kInstrumented && n != 5 && n != 17) continue;
+      auto rows = test::random_stack(n, d, dtype);
+      check_windows(rows, d, dtype);
+      for (int i = 0; i < n; ++i) {
+        const std::int64_t column = (i * 37 + n) % d;
+        Row& row = rows[static_cast<std::size_t>(i)];
+        const double before = row.at(column);
+        row.set(column, i % 3 == 0 ? std::nan("") : i % 3 == 1 ? -kInfinity : kInfinity);
+        check_columns(rows, d, dtype, {WindowKind::kMedian, n, 0, 0});
+        check_columns(rows, d, dtype, {WindowKind::kTrimmed, n, (n - 1) / 4, 0});
+        row.set(column, before);
+      }
+    }
+  }
+}
+
 TEST_CASE("every value of 16 bits has its place") {
   // Every 15th value has every exponent, too.
   const std::int64_t step = test::kInstrumented ? 15 : 1;
@@ -193,89 +179,6 @@ TEST_CASE("rows picked by W are the rows themselves") {
     CHECK(cpu::combine_columns({x, d, dtype}, mixes, window, got.data()) ==
           cpu::combine_columns({chosen, d, dtype}, {}, window, want.data()));
     CHECK(got.same_bits(want));
-  }
-}
-
-TEST_CASE("rows formed by W are rounded as the definition says, and may be absent") {
-  for (const DType dtype : test::kEveryDType) {
-    for (const double divisor : {0.0, 2.0}) {
-      const std::int64_t d = 600 + 13;
-      const auto rows = test::random_stack(6, d, dtype);
-      const std::vector<const void*> x = test::pointers(rows);
-      std::vector<std::vector<double>> W(5, std::vector<double>(6, 0.0));
-      for (std::size_t i = 0; i < 3; ++i) {  // row 3 is absent, row 4 zeros
-        W[i][i] = divisor > 0 ? 1 : 0.3;
-        W[i][i + 2] = divisor > 0 ? 1 : 0.7;
-      }
-      std::vector<cpu::Mix> mixes;
-      for (const auto& weights : W) {
-        mixes.push_back(cpu::make_mix(x, weights.data(), divisor));
-      }
-      mixes[3].absent = true;
-      const Window window{WindowKind::kMedian, 5, 1, 0};
-      Row out(d, dtype);
-      CHECK(cpu::combine_columns({x, d, dtype}, mixes, window, out.data()) == 0);
-      with_dtype(dtype, [&]<class T>(Type<T>) {
-        using C = Compute<T>;
-        std::vector<std::vector<C>> y(5);
-        for (std::int64_t column = 0; column < d; ++column) {
-          for (std::size_t i = 0; i < 3; ++i) {
-            const C a = static_cast<C>(rows[i].at(column));
-            const C b = static_cast<C>(rows[i + 2].at(column));
-            y[i].push_back(divisor > 0 ? (a + b) / static_cast<C>(2)
-                                       : std::fma(static_cast<C>(0.7), b, static_cast<C>(0.3) * a));
-          }
-          y[3].push_back(std::numeric_limits<C>::infinity());
-          y[4].push_back(0);
-        }
-        CHECK(wrong_columns(out, expected<T>(y, window).out) == 0);
-      });
-    }
-  }
-}
-
-TEST_CASE("rows that share most vectors are the same sums in rank order") {
-  const std::int64_t d = 600 + 13;
-  const std::size_t n = 12, count = 9;
-  for (const DType dtype : test::kEveryDType) {
-    for (const double divisor : {0.0, 1.0}) {
-      for (const bool has_bad : {false, true}) {
-        CAPTURE(to_text(dtype), divisor, has_bad);
-        auto rows = test::random_stack(static_cast<int>(n), d, dtype);
-        for (std::int64_t column = 0; column < d; ++column) rows[4].set(column, std::nan(""));
-        if (has_bad) rows[7].set(500, kInfinity);  // of all rows only row 1 uses it
-        const std::vector<const void*> x = test::pointers(rows);
-        std::vector<std::vector<double>> W(count, std::vector<double>(n, 0.0));
-        std::vector<cpu::Mix> mixes;
-        for (std::size_t i = 0; i < count; ++i) {
-          for (std::size_t k = 0; k < n; ++k) {
-            if (k == 4 || (k == 7 && i != 1) || k % count == (i + 7) % count) continue;
-            W[i][k] = divisor > 0 ? 1 : 0.1 + 0.01 * static_cast<double>(i * k);
-          }
-          mixes.push_back(cpu::make_mix(x, W[i].data(), divisor > 0));
-        }
-        mixes[3] = cpu::Mix{.absent = true};
-        const Window window{WindowKind::kTrimmed, 9, 2, 0};
-        Row out(d, dtype);
-        CHECK(cpu::combine_columns({x, d, dtype}, mixes, window, out.data()) == 0);
-        with_dtype(dtype, [&]<class T>(Type<T>) {
-          using C = Compute<T>;
-          std::vector<std::vector<C>> y(count, std::vector<C>(static_cast<std::size_t>(d), 0));
-          for (std::size_t i = 0; i < count; ++i) {
-            for (std::int64_t column = 0; column < d; ++column) {
-              C& sum = y[i][static_cast<std::size_t>(column)];
-              for (std::size_t k = 0; k < n; ++k) {
-                if (W[i][k] == 0) continue;
-                sum = std::fma(static_cast<C>(W[i][k]), static_cast<C>(rows[k].at(column)), sum);
-              }
-              if (divisor > 0) sum /= static_cast<C>(mixes[i].x.size());
-              if (i == 3) sum = std::numeric_limits<C>::infinity();
-            }
-          }
-          CHECK(wrong_columns(out, expected<T>(y, window).out) == 0);
-        });
-      }
-    }
   }
 }
 

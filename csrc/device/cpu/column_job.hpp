@@ -12,6 +12,23 @@
 
 namespace byzccl::cpu {
 
+/// Sizes that columns are filled up to; larger ones stay as they are.
+inline constexpr int kNetworkSizes[] = {4, 8, 16, 24, 32, 48, 64};
+
+constexpr int network_for(int rows) {
+  for (const int size : kNetworkSizes) {
+    if (rows <= size) return size;
+  }
+  return rows;
+}
+
+/// The size before `size`, or 0. A network of `size` always has more rows than this.
+constexpr int smaller_network(int size) {
+  int before = 0;
+  for (const int other : kNetworkSizes) before = other < size ? other : before;
+  return before;
+}
+
 struct ColumnJob {
   Window window;
   std::vector<const void*> x;       ///< the rows, where they are vectors as they are

@@ -16,26 +16,36 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
+/// Between the bits of 16-bit elements and their keys; its own inverse.
+HWY_INLINE Vector<std::int16_t> mirror(Vector<std::int16_t> bits) {
+  return hn::Xor(bits, hn::And(hn::ShiftRight<15>(bits), hn::Set(Lanes<std::int16_t>(), 0x7fff)));
+}
+
+/// The keys of a vector of elements. `seen`, at first zero, goes from row to row.
+template <class K>
+HWY_INLINE Vector<K> load_keys(const K* elements, Vector<K>& seen) {
+  const auto x = hn::LoadU(Lanes<K>(), elements);
+  if constexpr (std::is_integral_v<K>) {
+    return mirror(x);
+  } else {
+    seen = hn::Add(seen, x);
+    return x;
+  }
+}
+
 /// Keys have the order of the elements that they are made of. float32 and float64 are their own
 /// keys, whose order means nothing if one is NaN.
 template <class T>
 struct ColumnKeys {
   using Key = T;
+  static constexpr Key kInfinity = std::numeric_limits<T>::infinity();
 
-  static HWY_INLINE Vector<T> infinity() {
-    return hn::Set(Lanes<T>(), std::numeric_limits<T>::infinity());
-  }
+  static HWY_INLINE Vector<T> infinity() { return hn::Set(Lanes<T>(), kInfinity); }
 
-  /// `seen`, at first zero, goes from key to key.
-  static HWY_INLINE Vector<T> load(const T* elements, Vector<T>& seen) {
-    const auto x = HWY_NAMESPACE::load(elements);
-    seen = hn::MulAdd(x, hn::Zero(Lanes<T>()), seen);  // zero times anything else is NaN
-    return x;
-  }
-
-  /// Whether all elements that made `seen` are finite. least, greatest: their keys, once sorted.
+  /// True only if all elements that made `seen` are finite; also false if their sum overflowed.
+  /// least, greatest: their keys, once sorted.
   static HWY_INLINE bool all_finite(Vector<T> seen, Vector<T> /*least*/, Vector<T> /*greatest*/) {
-    return hn::AllTrue(Lanes<T>(), hn::Eq(seen, hn::Zero(Lanes<T>())));
+    return hn::AllTrue(Lanes<T>(), hn::Lt(hn::Abs(seen), infinity()));
   }
 
   /// Writes a vector of elements to `to`, those that are not finite as +inf.
@@ -55,7 +65,7 @@ struct ColumnKeys {
     return hn::Load(Lanes<T>(), bits);
   }
   template <class Out>
-  static HWY_INLINE void store(const Vector<T> (&results)[1], Out* to) {
+  static HWY_INLINE void store(const Vector<T>* results, Out* to) {
     HWY_NAMESPACE::store(results[0], to);
   }
 };
@@ -65,14 +75,9 @@ struct ColumnKeys {
 template <class T>
 struct ColumnKeys16 {
   using Key = std::int16_t;
+  static constexpr Key kInfinity = std::is_same_v<T, Float16> ? 0x7c00 : 0x7f80;
 
-  static HWY_INLINE Vector<Key> infinity() {
-    return hn::Set(Lanes<Key>(), std::is_same_v<T, Float16> ? 0x7c00 : 0x7f80);
-  }
-
-  static HWY_INLINE Vector<Key> load(const T* elements, Vector<Key>& /*seen*/) {
-    return mirror(load_bits(elements));
-  }
+  static HWY_INLINE Vector<Key> infinity() { return hn::Set(Lanes<Key>(), kInfinity); }
 
   static HWY_INLINE bool all_finite(Vector<Key> /*seen*/, Vector<Key> least, Vector<Key> greatest) {
     return hn::AllTrue(Lanes<Key>(), hn::Lt(greatest, infinity())) &&
@@ -81,7 +86,7 @@ struct ColumnKeys16 {
 
   static HWY_INLINE void replace_bad(const T* elements, T* to) {
     const Lanes<Key> tag;
-    const auto bits = load_bits(elements);
+    const auto bits = hn::LoadU(tag, static_cast<const Key*>(static_cast<const void*>(elements)));
     const auto finite = hn::Lt(hn::And(bits, hn::Set(tag, 0x7fff)), infinity());
     hn::StoreU(hn::IfThenElse(finite, bits, infinity()), tag,
                static_cast<Key*>(static_cast<void*>(to)));
@@ -96,21 +101,10 @@ struct ColumnKeys16 {
     const Key* const first = bits + part * lane_count<float>();
     return HWY_NAMESPACE::load(static_cast<const T*>(static_cast<const void*>(first)));
   }
-  template <std::size_t kParts>
-  static HWY_INLINE void store(const Vector<float> (&results)[kParts], T* to) {
-    for (std::size_t part = 0; part < kParts; ++part) {
+  static HWY_INLINE void store(const Vector<float>* results, T* to) {
+    for (std::size_t part = 0; part < lane_count<Key>() / lane_count<float>(); ++part) {
       HWY_NAMESPACE::store(results[part], to + part * lane_count<float>());
     }
-  }
-
- private:
-  static HWY_INLINE Vector<Key> load_bits(const T* elements) {
-    return hn::LoadU(Lanes<Key>(), static_cast<const Key*>(static_cast<const void*>(elements)));
-  }
-
-  /// Its own inverse.
-  static HWY_INLINE Vector<Key> mirror(Vector<Key> bits) {
-    return hn::Xor(bits, hn::And(hn::ShiftRight<15>(bits), hn::Set(Lanes<Key>(), 0x7fff)));
   }
 };
 #if HWY_TARGET == HWY_SCALAR
@@ -127,7 +121,7 @@ struct ColumnKeys<BFloat16> : ColumnKeys16<BFloat16> {
     return hn::BitCast(Lanes<float>(), wide);
   }
   /// A NaN must be the quiet one without payload.
-  static HWY_INLINE void store(const Vector<float> (&results)[2], BFloat16* to) {
+  static HWY_INLINE void store(const Vector<float>* results, BFloat16* to) {
     const Word u;
     const auto rounded = [&](Vector<float> x) HWY_ATTR {  // the upper half
       const auto bits = hn::BitCast(u, x);

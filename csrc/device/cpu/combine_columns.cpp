@@ -30,12 +30,7 @@ std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first,
   return with_dtype(dtype, [&]<class T>(Type<T>) HWY_ATTR {
     using C = Compute<T>;
     T* out = static_cast<T*>(job.out);
-    if (job.mixes.empty()) {
-      std::vector<const T*> x;
-      x.reserve(job.x.size());
-      for (const void* row : job.x) x.push_back(static_cast<const T*>(row) + first);
-      return window_columns(job, x.data(), end - first, out + first);
-    }
+    if (job.mixes.empty()) return window_columns<T>(job, job.x.data(), first, end, out);
 #if HWY_NATIVE_FMA
     if (!job.shared.empty()) {
       SharedMixes<T> mixes(job);
@@ -43,7 +38,7 @@ std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first,
       for (std::int64_t column = first; column < end; column += mixes.columns()) {
         const std::int64_t columns = std::min(mixes.columns(), end - column);
         mixes.form(column, static_cast<std::size_t>(columns));
-        nan_columns += window_columns(job, mixes.rows(), columns, out + column);
+        nan_columns += window_columns<C>(job, mixes.rows(), 0, columns, out + column);
       }
       return nan_columns;
     }
@@ -51,7 +46,7 @@ std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first,
     const std::size_t rows = job.mixes.size();
     const auto y = hwy::AllocateAligned<C>(rows * kMixBlock);
     if (!y) throw std::bad_alloc();
-    std::vector<const C*> x;
+    std::vector<const void*> x;
     x.reserve(rows);
     for (std::size_t i = 0; i < rows; ++i) x.push_back(y.get() + i * kMixBlock);
     std::int64_t nan_columns = 0;
@@ -61,7 +56,7 @@ std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first,
         form_mix<T>(job.mixes[i], column, static_cast<std::size_t>(columns),
                     y.get() + i * kMixBlock);
       }
-      nan_columns += window_columns(job, x.data(), columns, out + column);
+      nan_columns += window_columns<C>(job, x.data(), 0, columns, out + column);
     }
     return nan_columns;
   });
@@ -79,16 +74,6 @@ HWY_EXPORT(column_range);
 
 // Columns that a thread takes at a time.
 constexpr std::int64_t kItemColumns = 8192;
-
-// Sizes that columns are filled up to; larger ones stay as they are.
-constexpr int kNetworkSizes[] = {4, 8, 16, 24, 32, 48, 64};
-
-int padded(int rows) {
-  for (const int size : kNetworkSizes) {
-    if (rows <= size) return size;
-  }
-  return rows;
-}
 
 /// Fills job.shared if the mixes share their vectors: each row is then a sum over all of them, with
 /// weights of 0, at a third of the price for each. Rows are summed eight at a time.
@@ -129,7 +114,7 @@ std::int64_t combine_columns(const Rows& rows, std::span<const Mix> mixes, const
     job.mixes = mixes;
     share_vectors(rows.x, job);
   }
-  job.size = padded(window.rows);
+  job.size = network_for(window.rows);
   if (job.size > 16) {
     rules::visit_network(job.size, [&](int low, int high) {
       job.network.push_back({static_cast<std::uint8_t>(low), static_cast<std::uint8_t>(high)});

@@ -40,6 +40,8 @@ inline constexpr int kRegisters = 16;
 inline constexpr int kRegisters = 32;
 #endif
 
+inline constexpr std::size_t kLineBytes = 64;  // of the caches
+
 // Vectors of 16-bit elements that widen to a full vector of float32.
 using Half = hn::Rebind<std::uint16_t, Lanes<float>>;
 using Word = hn::RebindToUnsigned<Lanes<float>>;

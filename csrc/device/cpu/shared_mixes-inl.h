@@ -40,6 +40,7 @@ class SharedMixes {
         tiles_((job.mixes.size() + kTall - 1) / kTall),
         columns_(kStrip * std::clamp<std::size_t>(kBlockBytes / (sizeof(C) * kStrip * vectors_), 1,
                                                   kMostStrips)),
+        lines_((columns_ * sizeof(T) + kLineBytes - 1) / kLineBytes),
         weights_(hwy::AllocateAligned<C>(tiles_ * kTall * vectors_)),
         x_(hwy::AllocateAligned<C>(vectors_ * columns_)),
         y_(hwy::AllocateAligned<C>(tiles_ * kTall * columns_)) {
@@ -60,21 +61,23 @@ class SharedMixes {
   std::int64_t columns() const { return static_cast<std::int64_t>(columns_); }
 
   /// The rows of the last block that was formed.
-  const C* const* rows() const { return rows_.data(); }
+  const void* const* rows() const { return rows_.data(); }
 
   /// Forms the columns [column, column + columns) of all rows, at most a block, with the bits of
   /// form_mix(), but for the sign of a zero.
   void form(std::int64_t column, std::size_t columns) {
     const std::size_t whole = (columns + kStrip - 1) / kStrip * kStrip;
-    if (!load_block(column, columns, whole)) {
-      // A weight of 0 would not keep this from the row.
-      for (std::size_t i = 0; i < rows_.size(); ++i) {
-        form_mix<T>(job_.mixes[i], column, columns, y_.get() + i * columns_);
-      }
-      return;
-    }
+    load_block(column, columns, whole);
+    // Each strip of each tile asks for its share of the next block.
+    const std::size_t strips = tiles_ * (whole / kStrip);
+    const std::size_t share = (vectors_ * lines_ + strips - 1) / strips;
+    Ahead ahead{static_cast<std::size_t>(column) + columns_};
     for (std::size_t tile = 0; tile < tiles_; ++tile) {
-      for (std::size_t at = 0; at < whole; at += kStrip) sum_strip(tile, at, column);
+      for (std::size_t at = 0; at < whole; at += kStrip) {
+        fetch(share, ahead);
+        sum_strip(tile, at);
+      }
+      if (tile == 0 && !is_finite(y_.get(), whole)) return form_one_by_one(column, columns);
     }
     for (std::size_t i = 0; i < rows_.size(); ++i) finish(i, whole);
   }
@@ -84,58 +87,83 @@ class SharedMixes {
   static constexpr std::size_t kBlockBytes = 6144;
   static constexpr std::size_t kMostStrips = 8;
 
-  /// Returns whether all elements are finite.
-  bool load_block(std::int64_t column, std::size_t columns, std::size_t whole) {
+  /// The next line of the next block that nobody has asked for.
+  struct Ahead {
+    std::size_t column;
+    std::size_t vector = 0;
+    std::size_t line = 0;
+  };
+
+  void fetch(std::size_t lines, Ahead& ahead) const {
+    for (; lines > 0 && ahead.vector < vectors_; --lines) {
+      fetch_ahead(static_cast<const T*>(job_.shared[ahead.vector]),
+                  ahead.column + ahead.line * (kLineBytes / sizeof(T)));
+      if (++ahead.line < lines_) continue;
+      ahead.line = 0;
+      ++ahead.vector;
+    }
+  }
+
+  void load_block(std::int64_t column, std::size_t columns, std::size_t whole) {
     const Lanes<C> tag;
-    auto zero = hn::Zero(tag);  // unless an element is not finite
     for (std::size_t k = 0; k < vectors_; ++k) {
       const T* row = static_cast<const T*>(job_.shared[k]) + column;
       C* to = x_.get() + k * columns_;
       std::size_t at = 0;
-      for (; at + kLanes <= columns; at += kLanes) {
-        const auto x = load(row + at);
-        zero = hn::MulAdd(x, hn::Zero(tag), zero);
-        hn::Store(x, tag, to + at);
+      for (; at + kStrip <= columns; at += kStrip) {
+        for (std::size_t v = at; v < at + kStrip; v += kLanes)
+          hn::Store(load(row + v), tag, to + v);
       }
-      if (at < columns) {
-        const auto x = load_first(row + at, columns - at);
-        zero = hn::MulAdd(x, hn::Zero(tag), zero);
-        hn::Store(x, tag, to + at);
-        at += kLanes;
+      for (; at < whole; at += kLanes) {
+        const std::size_t left = std::min(kLanes, columns - std::min(at, columns));
+        hn::Store(left > 0 ? load_first(row + at, left) : hn::Zero(tag), tag, to + at);
       }
-      for (; at < whole; at += kLanes) hn::Store(hn::Zero(tag), tag, to + at);
+    }
+  }
+
+  static bool is_finite(const C* row, std::size_t whole) {
+    const Lanes<C> tag;
+    auto zero = hn::Zero(tag);  // unless an element is not finite
+    for (std::size_t at = 0; at < whole; at += kLanes) {
+      zero = hn::MulAdd(hn::Load(tag, row + at), hn::Zero(tag), zero);
     }
     return hn::AllTrue(tag, hn::Eq(zero, hn::Zero(tag)));
   }
 
+  /// For blocks with an element that is not finite. Zero times such an element is NaN, so it has
+  /// spoilt all rows, and any of them shows it.
+  void form_one_by_one(std::int64_t column, std::size_t columns) {
+    for (std::size_t i = 0; i < rows_.size(); ++i) {
+      form_mix<T>(job_.mixes[i], column, columns, y_.get() + i * columns_);
+    }
+  }
+
   /// The sums of kTall rows over kWide vectors of columns, in rank order. A weight of 0 changes
-  /// none. Each tile asks for its part of the block behind this one, which begins at `column`.
-  void sum_strip(std::size_t tile, std::size_t at, std::int64_t column) {
+  /// none.
+  HWY_NOINLINE void sum_strip(std::size_t tile, std::size_t at) {
     const Lanes<C> tag;
-    const std::size_t next = static_cast<std::size_t>(column) + columns_ + at;
-    const std::size_t first_part = tile * kWide / tiles_;
-    const std::size_t end_part = (tile + 1) * kWide / tiles_;
+    const std::size_t stride = columns_;
     Vector<C> sum[kTall][kWide];
     for (std::size_t i = 0; i < kTall; ++i) {
       for (std::size_t v = 0; v < kWide; ++v) sum[i][v] = hn::Zero(tag);
     }
     const C* weight = weights_.get() + tile * kTall * vectors_;
+    const C* const end = weight + kTall * vectors_;
     const C* from = x_.get() + at;
-    for (std::size_t k = 0; k < vectors_; ++k, weight += kTall, from += columns_) {
-      for (std::size_t v = first_part; v < end_part; ++v) {
-        fetch_ahead(static_cast<const T*>(job_.shared[k]), next + v * kLanes);
-      }
+    C* const to = y_.get() + tile * kTall * stride + at;
+    do {
       Vector<C> x[kWide];
       for (std::size_t v = 0; v < kWide; ++v) x[v] = hn::Load(tag, from + v * kLanes);
       for (std::size_t i = 0; i < kTall; ++i) {
         const auto w = hn::Set(tag, weight[i]);
         for (std::size_t v = 0; v < kWide; ++v) sum[i][v] = hn::MulAdd(w, x[v], sum[i][v]);
       }
-    }
-    C* to = y_.get() + tile * kTall * columns_ + at;
+      from += stride;
+      weight += kTall;
+    } while (weight != end);
     for (std::size_t i = 0; i < kTall; ++i) {
       for (std::size_t v = 0; v < kWide; ++v) {
-        hn::Store(sum[i][v], tag, to + i * columns_ + v * kLanes);
+        hn::Store(sum[i][v], tag, to + i * stride + v * kLanes);
       }
     }
   }
@@ -156,10 +184,11 @@ class SharedMixes {
   const std::size_t vectors_;
   const std::size_t tiles_;                 ///< of kTall rows
   const std::size_t columns_;               ///< of a block
+  const std::size_t lines_;                 ///< of the cache, for a block of one vector
   hwy::AlignedFreeUniquePtr<C[]> weights_;  ///< [tiles, vectors, kTall]
   hwy::AlignedFreeUniquePtr<C[]> x_;        ///< [vectors, columns]
   hwy::AlignedFreeUniquePtr<C[]> y_;        ///< [tiles, kTall, columns]
-  std::vector<const C*> rows_;
+  std::vector<const void*> rows_;
 };
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE

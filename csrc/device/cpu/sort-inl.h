@@ -8,11 +8,14 @@
 #define BYZCCL_SORT_INL_H_
 #endif
 
+#include <algorithm>
+#include <array>
 #include <byzccl/rules/sorting_network.hpp>
 #include <span>
 #include <utility>
 
-#include "csrc/device/cpu/elements-inl.h"
+#include "csrc/device/cpu/column_job.hpp"
+#include "csrc/device/cpu/column_keys-inl.h"
 
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
@@ -24,43 +27,95 @@ HWY_INLINE void exchange(Vector<K>& low, Vector<K>& high) {
   low = smaller;
 }
 
+/// A vector of columns of `count` rows: the keys of type K from element `column` on.
+template <class K>
+struct RowVectors {
+  const void* const* x;
+  int count;
+  std::int64_t column;
+  K beyond;  ///< the key of the places above `count`
+
+  const K* at(int i) const { return static_cast<const K*>(x[i]) + column; }
+  HWY_INLINE Vector<K> keys(int i, Vector<K>& seen) const {
+    return i < count ? load_keys(at(i), seen) : hn::Set(Lanes<K>(), beyond);
+  }
+};
+
 template <int n>
 constexpr const auto& network_of() {
   if constexpr (n > kRegisters) return rules::kLocalNetwork<n>;
   return rules::kNetwork<n>;
 }
 
-template <class K, int n, std::size_t... Is>
-HWY_INLINE void run_network(Vector<K> (&v)[n], std::index_sequence<Is...>) {
-  constexpr const auto& kList = network_of<n>();
-  (exchange<K>(v[kList[Is].low], v[kList[Is].high]), ...);
+/// For each place the first comparator that touches it.
+template <int n>
+inline constexpr auto kFirstUse = [] {
+  std::array<std::size_t, n> first{};
+  for (std::size_t k = network_of<n>().size(); k-- > 0;) {
+    first[network_of<n>()[k].low] = first[network_of<n>()[k].high] = k;
+  }
+  return first;
+}();
+
+/// Comparator k of the network. Rows are loaded where they are first needed, and memory is asked
+/// for later columns at even intervals: a burst of requests would stop the sort until most have
+/// been answered. Where a cache line has several vectors, the rows take turns to ask for one.
+template <int n, std::size_t k, class K>
+HWY_INLINE void sort_step(const RowVectors<K>& rows, Vector<K> (&v)[n], Vector<K>& seen) {
+  constexpr rules::Comparator c = network_of<n>()[k];
+  if constexpr (kFirstUse<n>[c.low] == k) v[c.low] = rows.keys(c.low, seen);
+  if constexpr (kFirstUse<n>[c.high] == k) v[c.high] = rows.keys(c.high, seen);
+  constexpr std::size_t kTurns = kLineBytes / sizeof(Vector<K>);
+  constexpr std::size_t kRequests = (n + kTurns - 1) / kTurns;
+  constexpr std::size_t request = k * kRequests / network_of<n>().size();
+  if constexpr (request != (k + 1) * kRequests / network_of<n>().size()) {
+    const std::size_t turn = static_cast<std::size_t>(rows.column) / lane_count<K>() % kTurns;
+    int row = static_cast<int>(request * kTurns + turn);
+    if constexpr ((request + 1) * kTurns > smaller_network(n)) row = std::min(row, rows.count - 1);
+    constexpr std::size_t kAhead = n > 16 ? 2 * kLineBytes : bytes_ahead(n);  // long sorts are slow
+    fetch_ahead(rows.at(row), kAhead / sizeof(K));
+  }
+  exchange<K>(v[c.low], v[c.high]);
 }
 
-/// Sorts n keys of a vector of columns in registers: keys [n, lanes] = at(0), .., at(n - 1),
-/// sorted. Written out: of a loop the compiler makes a copy through memory.
-template <class K, int n, class At, std::size_t... Is>
-HWY_INLINE void sort_fixed(const At& at, K* keys, std::index_sequence<Is...>) {
-  Vector<K> v[n] = {at(static_cast<int>(Is))...};
-  run_network<K, n>(v, std::make_index_sequence<rules::kNetwork<n>.size()>());
+template <int n, class K, std::size_t... Ks, std::size_t... Is>
+HWY_INLINE Vector<K> sort_fixed(const RowVectors<K> rows, K* HWY_RESTRICT keys,
+                                std::index_sequence<Ks...>, std::index_sequence<Is...>) {
+  if (rows.count <= smaller_network(n)) __builtin_unreachable();
+  Vector<K> v[n];
+  auto seen = hn::Zero(Lanes<K>());
+  (sort_step<n, Ks>(rows, v, seen), ...);
   (hn::Store(v[Is], Lanes<K>(), keys + Is * lane_count<K>()), ...);
-}
-template <class K, int n, class At>
-HWY_INLINE void sort_fixed(const At& at, K* keys) {
-  sort_fixed<K, n>(at, keys, std::make_index_sequence<n>());
+  return seen;
 }
 
-/// The same where the keys lie already.
-template <class K, int n>
-HWY_NOINLINE void sort_in_place(K* keys) {
-  const auto at = [&](int i) HWY_ATTR { return hn::Load(Lanes<K>(), keys + i * lane_count<K>()); };
-  sort_fixed<K, n>(at, keys);
+/// keys [n, lanes] = the rows, sorted in registers; n is the least of kNetworkSizes that takes
+/// them. Returns `seen` of load_keys(). Written out: of a loop the compiler makes a copy through
+/// memory.
+template <int n, class K>
+HWY_INLINE Vector<K> sort_fixed(const RowVectors<K>& rows, K* keys) {
+  return sort_fixed<n>(rows, keys, std::make_index_sequence<network_of<n>().size()>(),
+                       std::make_index_sequence<n>());
 }
 
-/// Sorts keys [.., lanes] by a list of comparators.
+/// The same, compiled once for a type of keys.
+template <int n, class K>
+HWY_NOINLINE Vector<K> sort_apart(const RowVectors<K>& rows, K* keys) {
+  return sort_fixed<n>(rows, keys);
+}
+
+/// The same for `size` places, in memory, by a list of comparators.
 template <class K>
-void sort_listed(std::span<const rules::Comparator> network, K* keys) {
+Vector<K> sort_listed(const RowVectors<K>& rows, int size,
+                      std::span<const rules::Comparator> network, K* keys) {
   const Lanes<K> tag;
   constexpr std::size_t kLanes = lane_count<K>();
+  const std::size_t ahead = bytes_ahead(static_cast<std::size_t>(size)) / sizeof(K);
+  auto seen = hn::Zero(tag);
+  for (int i = 0; i < size; ++i) {
+    if (i < rows.count) fetch_ahead(rows.at(i), ahead);
+    hn::Store(rows.keys(i, seen), tag, keys + i * kLanes);
+  }
   for (const rules::Comparator c : network) {
     auto low = hn::Load(tag, keys + c.low * kLanes);
     auto high = hn::Load(tag, keys + c.high * kLanes);
@@ -68,49 +123,39 @@ void sort_listed(std::span<const rules::Comparator> network, K* keys) {
     hn::Store(low, tag, keys + c.low * kLanes);
     hn::Store(high, tag, keys + c.high * kLanes);
   }
+  return seen;
 }
 
-// Largest network whose sort is inlined where keys are loaded and placed, and largest that is
-// compiled as straight code at all: where it would only spill registers, the list is as good.
+// Largest network whose sort is inlined where its window is placed, and largest that is compiled as
+// straight code at all: each takes seconds to compile, for every instruction set.
 // ASan makes a kilobyte of code of each comparator. There only the smallest network is inlined,
 // those of 8 and 16 are compiled once for a type of keys, and larger ones run from the list.
 #ifdef __SANITIZE_ADDRESS__
 inline constexpr int kMostInlined = 4;
 template <class K>
-constexpr int largest_fixed() {
-  return 16;
-}
+inline constexpr int kLargestFixed = 16;
 #else
 inline constexpr int kMostInlined = 16;
 template <class K>
-constexpr int largest_fixed() {
-#if HWY_MAX_BYTES >= 64
-  return sizeof(K) <= 4 ? 64 : 16;
-#elif HWY_MAX_BYTES == 32
-  return sizeof(K) <= 4 ? 32 : 16;
-#else
-  return 16;
-#endif
-}
+inline constexpr int kLargestFixed = HWY_MAX_BYTES >= 32 && sizeof(K) <= 4 ? 64 : 16;
 #endif
 
-/// Sorts keys [size, lanes], size > kMostInlined: one of kNetworkSizes, or any above the last of
-/// them. `network` serves sizes above 16.
+/// The same for size > kMostInlined: one of kNetworkSizes, or any above the last of them. `network`
+/// serves sizes above 16.
 template <class K>
-HWY_INLINE void sort_keys(int size, std::span<const rules::Comparator> network, K* keys) {
+HWY_INLINE Vector<K> sort_rows(const RowVectors<K>& rows, int size,
+                               std::span<const rules::Comparator> network, K* keys) {
   if constexpr (kMostInlined < 16) {
-    if (size == 8) return sort_in_place<K, 8>(keys);
-    if (size == 16) return sort_in_place<K, 16>(keys);
+    if (size == 8) return sort_apart<8>(rows, keys);
+    if (size == 16) return sort_apart<16>(rows, keys);
   }
-  if constexpr (largest_fixed<K>() >= 32) {
-    if (size == 24) return sort_in_place<K, 24>(keys);
-    if (size == 32) return sort_in_place<K, 32>(keys);
+  if constexpr (kLargestFixed<K> == 64) {
+    if (size == 24) return sort_apart<24>(rows, keys);
+    if (size == 32) return sort_apart<32>(rows, keys);
+    if (size == 48) return sort_apart<48>(rows, keys);
+    if (size == 64) return sort_apart<64>(rows, keys);
   }
-  if constexpr (largest_fixed<K>() >= 64) {
-    if (size == 48) return sort_in_place<K, 48>(keys);
-    if (size == 64) return sort_in_place<K, 64>(keys);
-  }
-  sort_listed<K>(network, keys);
+  return sort_listed(rows, size, network, keys);
 }
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE

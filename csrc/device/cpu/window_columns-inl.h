@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Windows of rows that lie ready, for one instruction set: a vector of columns is loaded, sorted in
-// registers, placed and stored before the next one.
+// Windows of rows that lie ready, for one instruction set: a few vectors of columns are loaded,
+// sorted in registers, placed and stored before the next ones.
 
 #if defined(BYZCCL_WINDOW_COLUMNS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_WINDOW_COLUMNS_INL_H_
@@ -27,10 +27,11 @@ class CleanRows {
   static constexpr std::size_t kKeys = lane_count<typename Keys::Key>();
 
  public:
-  HWY_NOINLINE const In* const* copy(const In* const* x, int rows, std::int64_t column) {
+  HWY_NOINLINE const void* const* copy(const void* const* x, int rows, std::int64_t column) {
     for (int i = 0; i < rows; ++i) {
-      fetch_ahead(x[i] + column, bytes_ahead(static_cast<std::size_t>(rows)) / sizeof(In));
-      Keys::replace_bad(x[i] + column, elements_[i]);
+      const In* const from = static_cast<const In*>(x[i]) + column;
+      fetch_ahead(from, bytes_ahead(static_cast<std::size_t>(rows)) / sizeof(In));
+      Keys::replace_bad(from, elements_[i]);
       rows_[i] = elements_[i];
     }
     return rows_;
@@ -38,146 +39,129 @@ class CleanRows {
 
  private:
   alignas(64) In elements_[kMaxVectors][kKeys];
-  const In* rows_[kMaxVectors];
+  const void* rows_[kMaxVectors];
 };
 
-// Vectors of columns that are loaded together where rows are many: each lies in a page of its own,
-// which is then looked up once for all of them.
-inline constexpr int kTogether = 4;
-inline constexpr int kFewRows = 32;
+// Vectors of sums that are added side by side, as each addition waits for the one before.
+inline constexpr std::size_t kTogether = 4;
 
-/// Columns in whole vectors of keys, of rows that lie ready: row i starts at x[i]. n: keys that are
-/// sorted in registers; 0: job.size, above kMostInlined. Returns the NaN columns.
-template <int n, bool kNearest, class In, class Out>
-HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const In* const* x,
-                                         std::int64_t columns, Out* out) {
+/// Writes the windows of `count` vectors of sorted columns; `sorted` has the last of them again in
+/// the places beyond. Returns the NaN columns, of which there are none if all_finite.
+template <bool kNearest, class In, std::size_t kVectors, class Out>
+HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
+                                      typename ColumnKeys<In>::Key* const (&sorted)[kVectors],
+                                      std::size_t count, bool all_finite, Out* out) {
   using Keys = ColumnKeys<In>;
   using Key = typename Keys::Key;
   using C = Compute<Out>;
   const Lanes<C> tag;
   const Lanes<Key> keys;
   constexpr std::size_t kKeys = lane_count<Key>();
-  constexpr std::size_t kLanes = lane_count<C>();
-  constexpr std::size_t kParts = kKeys / kLanes;
-  const int rows = job.window.rows;
-  const std::size_t ahead = bytes_ahead(static_cast<std::size_t>(n > 0 ? n : rows)) / sizeof(In);
-  const WindowPlaces places(job.window);
-  alignas(64) Key sorted[(n > 0 ? n : kMaxVectors) * kKeys];
-  CleanRows<In> clean;
-  bool is_clean = true;  // so far all elements were finite
+  constexpr std::size_t kParts = kKeys / lane_count<C>();
+  const auto value = [&](int i, std::size_t part) HWY_ATTR {
+    return Keys::part(sorted[part / kParts] + i * static_cast<int>(kKeys), part % kParts);
+  };
+  Vector<C> result[kVectors * kParts];
+  mean_of_window<kNearest, C>(places, value, result);
   std::int64_t nan_columns = 0;
-
-  /// Writes the window of a vector of columns that are sorted. False: an element is not finite.
-  const auto finish = [&](Key* at, Vector<Key> seen, Out* to) HWY_ATTR {
-    if (is_clean &&
-        HWY_UNLIKELY(!Keys::all_finite(
-            seen, hn::Load(keys, at), hn::Load(keys, at + (rows - 1) * static_cast<int>(kKeys))))) {
-      return false;
-    }
-    const auto last = hn::Load(keys, at + places.last_good * static_cast<int>(kKeys));
-    for (int i = 0; i < places.used.count; ++i) {
-      Keys::restore(at + (places.used.first + i) * static_cast<int>(kKeys));
-    }
-    Vector<C> result[kParts];
-    const auto value = [&](int i, std::size_t part)
-                           HWY_ATTR { return Keys::part(at + i * static_cast<int>(kKeys), part); };
-    mean_of_window<kNearest, C>(places, value, result);
-    if (HWY_UNLIKELY(!is_clean)) {
+  for (std::size_t v = 0; v < kVectors && v < count; ++v) {
+    if (HWY_UNLIKELY(!all_finite)) {  // +inf is its own key, restored or not
+      const auto last = hn::Load(keys, sorted[v] + places.last_good * static_cast<int>(kKeys));
       nan_columns += static_cast<std::int64_t>(hn::CountTrue(keys, hn::Eq(last, Keys::infinity())));
-      hn::Store(last, keys, at);
-      Keys::restore(at);
-      for (std::size_t part = 0; part < kParts; ++part) {
+      for (std::size_t part = v * kParts; part < (v + 1) * kParts; ++part) {
         const auto infinity = hn::Set(tag, std::numeric_limits<C>::infinity());
         const auto nan = hn::Set(tag, std::numeric_limits<C>::quiet_NaN());
-        const auto infinite = hn::Eq(Keys::part(at, part), infinity);
-        result[part] = hn::IfThenElse(infinite, nan, result[part]);
+        result[part] =
+            hn::IfThenElse(hn::Eq(value(places.last_good, part), infinity), nan, result[part]);
       }
     }
-    Keys::store(result, to);
-    return true;
-  };
+    Keys::store(result + v * kParts, out + v * kKeys);
+  }
+  return nan_columns;
+}
 
-  for (std::int64_t column = 0; column < columns;) {
-    const In* const* const from = is_clean ? x : clean.copy(x, rows, column);
-    const std::int64_t first = is_clean ? column : 0;
-    if constexpr (n > 0) {
-      auto seen = hn::Zero(keys);
-      const auto key = [&](int i) HWY_ATTR {
-        if (i >= rows) return Keys::infinity();
-        const In* at = from[i] + first;
-        fetch_ahead(at, ahead);
-        return Keys::load(at, seen);
-      };
-      sort_fixed<Key, n>(key, sorted);
-      const bool done = finish(sorted, seen, out + column);
-      column += done ? kKeys : 0;
-      is_clean = is_clean && done;
-    } else {
-      const std::int64_t left = (columns - column) / static_cast<std::int64_t>(kKeys);
-      const int most =
-          is_clean && job.size > kFewRows ? std::min(kTogether, kMaxVectors / job.size) : 1;
-      const int vectors = static_cast<int>(std::min<std::int64_t>(most, left));
-      const std::size_t size = static_cast<std::size_t>(job.size) * kKeys;
-      Vector<Key> seen[kTogether];
-      for (auto& vector : seen) vector = hn::Zero(keys);
-      for (int i = 0; i < job.size; ++i) {
-        for (int v = 0; v < vectors; ++v) {
-          Key* to = sorted + v * size + i * kKeys;
-          if (i >= rows) {
-            hn::Store(Keys::infinity(), keys, to);
-          } else {
-            const In* at = from[i] + first + v * kKeys;
-            fetch_ahead(at, ahead);
-            hn::Store(Keys::load(at, seen[v]), keys, to);
-          }
-        }
+/// out [first, end) from the same columns of the rows x, in whole vectors of keys. n: keys that are
+/// sorted in registers; 0: job.size, above kMostInlined. Returns the NaN columns.
+template <int n, bool kNearest, class In, class Out>
+HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const void* const* x,
+                                         std::int64_t first, std::int64_t end, Out* out) {
+  using Keys = ColumnKeys<In>;
+  using Key = typename Keys::Key;
+  const Lanes<Key> tag;
+  constexpr std::size_t kKeys = lane_count<Key>();
+  constexpr std::size_t kVectors = kTogether * lane_count<Compute<Out>>() / kKeys;
+  const int rows = job.window.rows;
+  const std::size_t size = static_cast<std::size_t>(n > 0 ? n : job.size) * kKeys;
+  const WindowPlaces places(job.window);
+  alignas(64) Key room[kVectors * (n > 0 ? n : kMaxVectors) * kKeys];
+  CleanRows<In> clean;
+  bool all_finite = true;  // so far
+  std::int64_t nan_columns = 0;
+  for (std::int64_t column = first; column < end;) {
+    Out* const to = out + column;
+    std::size_t count = 0;
+    while (count < kVectors && column < end) {
+      Key* const keys = room + count * size;
+      const RowVectors<Key> from{all_finite ? x : clean.copy(x, rows, column), rows,
+                                 all_finite ? column : 0, Keys::kInfinity};
+      Vector<Key> seen;
+      if constexpr (n > 0) {
+        seen = sort_fixed<n>(from, keys);
+      } else {
+        seen = sort_rows(from, job.size, job.network, keys);
       }
-      for (int v = 0; v < vectors; ++v, column += kKeys) {
-        sort_keys<Key>(job.size, job.network, sorted + v * size);
-        if (!finish(sorted + v * size, seen[v], out + column)) {
-          is_clean = false;
-          break;
-        }
+      const auto greatest = hn::Load(tag, keys + (rows - 1) * static_cast<int>(kKeys));
+      if (all_finite && HWY_UNLIKELY(!Keys::all_finite(seen, hn::Load(tag, keys), greatest))) {
+        all_finite = false;
+        continue;  // the same columns again, from a clean copy
       }
+      for (int i = 0; i < places.used.count; ++i) {
+        Keys::restore(keys + (places.used.first + i) * static_cast<int>(kKeys));
+      }
+      ++count;
+      column += kKeys;
     }
+    Key* sorted[kVectors];
+    for (std::size_t v = 0; v < kVectors; ++v) sorted[v] = room + std::min(v, count - 1) * size;
+    nan_columns += store_windows<kNearest, In>(places, sorted, count, all_finite, to);
   }
   return nan_columns;
 }
 
 /// The same for any size.
 template <bool kNearest, class In, class Out>
-std::int64_t whole_vectors(const ColumnJob& job, const In* const* x, std::int64_t columns,
-                           Out* out) {
-  if (job.size == 4) return window_vectors<4, kNearest>(job, x, columns, out);
+std::int64_t whole_vectors(const ColumnJob& job, const void* const* x, std::int64_t first,
+                           std::int64_t end, Out* out) {
+  if (job.size == 4) return window_vectors<4, kNearest, In>(job, x, first, end, out);
   if constexpr (kMostInlined >= 16) {
-    if (job.size == 8) return window_vectors<8, kNearest>(job, x, columns, out);
-    if (job.size == 16) return window_vectors<16, kNearest>(job, x, columns, out);
+    if (job.size == 8) return window_vectors<8, kNearest, In>(job, x, first, end, out);
+    if (job.size == 16) return window_vectors<16, kNearest, In>(job, x, first, end, out);
   }
-  return window_vectors<0, kNearest>(job, x, columns, out);
+  return window_vectors<0, kNearest, In>(job, x, first, end, out);
 }
 
-/// The same for any window and any number of columns.
+/// The same for any window and any number of columns, of rows with elements In.
 template <class In, class Out>
-std::int64_t window_columns(const ColumnJob& job, const In* const* x, std::int64_t columns,
-                            Out* out) {
+std::int64_t window_columns(const ColumnJob& job, const void* const* x, std::int64_t first,
+                            std::int64_t end, Out* out) {
   constexpr std::int64_t kKeys = lane_count<typename ColumnKeys<In>::Key>();
   const auto run = rules::is_nearest(job.window.kind) ? whole_vectors<true, In, Out>
                                                       : whole_vectors<false, In, Out>;
-  const std::int64_t rest = columns % kKeys;
-  std::int64_t nan_columns = run(job, x, columns - rest, out);
+  const std::int64_t rest = (end - first) % kKeys;
+  std::int64_t nan_columns = run(job, x, first, end - rest, out);
   if (rest > 0) {
     // The last columns are filled up with zeros, which no window calls NaN.
     In padded[kMaxVectors][kKeys];
-    const In* rows[kMaxVectors];
+    const void* rows[kMaxVectors];
     for (int i = 0; i < job.window.rows; ++i) {
       std::memset(static_cast<void*>(padded[i]), 0, sizeof(padded[i]));
-      std::memcpy(static_cast<void*>(padded[i]), static_cast<const void*>(x[i] + columns - rest),
+      std::memcpy(static_cast<void*>(padded[i]), static_cast<const In*>(x[i]) + end - rest,
                   static_cast<std::size_t>(rest) * sizeof(In));
       rows[i] = padded[i];
     }
     Out last[kKeys];
-    nan_columns += run(job, rows, kKeys, last);
-    std::memcpy(static_cast<void*>(out + columns - rest), static_cast<const void*>(last),
+    nan_columns += run(job, rows, 0, kKeys, last);
+    std::memcpy(static_cast<void*>(out + end - rest), static_cast<const void*>(last),
                 static_cast<std::size_t>(rest) * sizeof(Out));
   }
   return nan_columns;
