@@ -8,6 +8,7 @@
 #define BYZCCL_GROUP_PAIR_INL_H_
 #endif
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 
@@ -16,8 +17,10 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Rows of a group: kGroup^2 sums and 2 kGroup rows fit the registers.
-inline constexpr std::size_t kGroup = kRegisters >= 32 ? 4 : 3;
+inline constexpr std::size_t kGroup = 4;  // rows
+
+// Rows of a group that meet another group at a time: their sums and they fit the registers.
+inline constexpr std::size_t kAtOnce = kRegisters >= 32 ? 4 : 2;
 
 // Rows that are about to be needed. They are fetched while a pair of groups is summed, so that
 // reading memory and computing overlap.
@@ -51,48 +54,57 @@ HWY_INLINE Vector<float> load_part(const BFloat16* elements) {
 #endif
 
 /// Part `part` of the squared differences of the rows x with the rows y at `column`.
-template <std::size_t part, bool kSame, class T>
-HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kGroup],
-                         std::size_t column, Vector<Compute<T>> (&sum)[kGroup][kGroup]) {
+template <std::size_t part, bool kSame, class T, std::size_t kRight>
+HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight],
+                         std::size_t column, Vector<Compute<T>> (&sum)[kGroup][kRight]) {
   using V = Vector<Compute<T>>;
-  V right[kGroup];
-  for (std::size_t j = 0; j < kGroup; ++j) right[j] = load_part<part>(y[j] + column);
+  V right[kRight];
+  for (std::size_t j = 0; j < kRight; ++j) right[j] = load_part<part>(y[j] + column);
   for (std::size_t i = 0; i < kGroup; ++i) {
-    const V left = kSame ? right[i] : load_part<part>(x[i] + column);
-    for (std::size_t j = kSame ? i + 1 : 0; j < kGroup; ++j) {
+    const V left = kSame ? right[i % kRight] : load_part<part>(x[i] + column);
+    for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
       const V difference = hn::Sub(left, right[j]);
       sum[i][j] = hn::MulAdd(difference, difference, sum[i][j]);
     }
   }
 }
 
-/// sums [kGroup, kGroup, lanes] (+)= the squared differences of every row a with every row b, over
-/// `columns`, a multiple of kParts<T> * lanes. kSame: a and b are the same group, and only i < j is
-/// summed.
+/// Columns that add_group_pair() takes at a time: a cache line of each row.
+template <class T>
+inline constexpr std::size_t kStepColumns =
+    std::max(kLineBytes / sizeof(T), kParts<T>* lane_count<Compute<T>>());
+
+/// sums [kGroup, kGroup, lanes] (+)= the squared differences of every row a with the first kAtOnce
+/// rows b, over `columns`, a multiple of kStepColumns<T>. kSame: a and b are the same group, and
+/// all its pairs i < j are summed.
 template <class T, bool kSame>
 HWY_NOINLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t columns,
                                  bool first, const Ahead& ahead, Compute<T>* HWY_RESTRICT sums) {
   using C = Compute<T>;
   const Lanes<C> tag;
   constexpr std::size_t kLanes = lane_count<C>();
-  Vector<C> sum[kGroup][kGroup];
+  constexpr std::size_t kRight = kSame ? kGroup : kAtOnce;
+  Vector<C> sum[kGroup][kRight];
   for (std::size_t i = 0; i < kGroup; ++i) {
-    for (std::size_t j = kSame ? i + 1 : 0; j < kGroup; ++j) {
+    for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
       sum[i][j] = first ? hn::Zero(tag) : hn::Load(tag, sums + (i * kGroup + j) * kLanes);
     }
   }
   const T* x[kGroup];
-  const T* y[kGroup];
-  for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i], y[i] = b[i];
-  for (std::size_t column = 0; column < columns; column += kParts<T> * kLanes) {
+  const T* y[kRight];
+  for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i];
+  for (std::size_t j = 0; j < kRight; ++j) y[j] = b[j];
+  for (std::size_t line = 0; line < columns; line += kStepColumns<T>) {
     for (std::size_t k = 0; k < ahead.count; ++k) {
-      __builtin_prefetch(ahead.rows[k] + column * ahead.column_bytes, 0, 3);
+      __builtin_prefetch(ahead.rows[k] + line * ahead.column_bytes, 0, 3);
     }
-    add_part<0, kSame>(x, y, column, sum);
-    if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, column, sum);
+    for (std::size_t at = 0; at < kStepColumns<T>; at += kParts<T> * kLanes) {
+      add_part<0, kSame>(x, y, line + at, sum);
+      if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, line + at, sum);
+    }
   }
   for (std::size_t i = 0; i < kGroup; ++i) {
-    for (std::size_t j = kSame ? i + 1 : 0; j < kGroup; ++j) {
+    for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
       hn::Store(sum[i][j], tag, sums + (i * kGroup + j) * kLanes);
     }
   }

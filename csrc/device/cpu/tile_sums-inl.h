@@ -43,6 +43,8 @@ class StripSums {
       : strip_(strip),
         n_(static_cast<std::size_t>(strip.n)),
         groups_((n_ + kGroup - 1) / kGroup),
+        calls_(groups_ + (groups_ - 1) * ((n_ + kAtOnce - 1) / kAtOnce) -
+               groups_ * (groups_ - 1) / 2 * (kGroup / kAtOnce)),
         as_sent_(strip.mixes == nullptr && !(std::is_same_v<T, Float16> && groups_ > 2)),
         block_(block_columns(n_, as_sent_ ? sizeof(T) : sizeof(C))),
         rows_(groups_ * kGroup),
@@ -102,8 +104,7 @@ class StripSums {
 
   template <class E>
   static std::size_t whole_steps(std::size_t columns) {
-    constexpr std::size_t kStep = kParts<E> * kLanes;
-    return (columns + kStep - 1) / kStep * kStep;
+    return (columns + kStepColumns<E> - 1) / kStepColumns<E> * kStepColumns<E>;
   }
 
   /// Row i of a block, filled up with zeros to whole steps.
@@ -127,7 +128,7 @@ class StripSums {
     if (strip_.mixes != nullptr && !strip_.mixes[i].copies()) {
       form_mix<T>(strip_.mixes[i], strip_.first_column + column, columns, to);
     } else if (strip_.x[i] == nullptr) {
-      std::fill_n(to, whole_steps<C>(columns), C(0));
+      std::fill_n(to, columns, C(0));
     } else {
       const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
       if constexpr (std::is_same_v<T, C>) {
@@ -137,6 +138,7 @@ class StripSums {
       for (; at + kLanes <= columns; at += kLanes) store(load(from + at), to + at);
       if (at < columns) store(load_first(from + at, columns - at), to + at);
     }
+    std::fill(to + columns, to + whole_steps<C>(columns), C(0));
     return to;
   }
 
@@ -151,9 +153,9 @@ class StripSums {
     for (std::size_t i = 0; i < groups_; ++i) {
       const E* const* a = rows + i * kGroup;
       add_group_pair<E, true>(a, a, columns, first, ahead(next, call++), sums_of(i, i));
-      for (std::size_t j = i + 1; j < groups_; ++j) {
-        add_group_pair<E, false>(a, rows + j * kGroup, columns, first, ahead(next, call++),
-                                 sums_of(i, j));
+      for (std::size_t j = (i + 1) * kGroup; j < n_; j += kAtOnce) {
+        add_group_pair<E, false>(a, rows + j, columns, first, ahead(next, call++),
+                                 sums_of(i, j / kGroup) + j % kGroup * kLanes);
       }
     }
   }
@@ -163,8 +165,7 @@ class StripSums {
     Ahead next;
     next.column_bytes = sizeof(T);
     if (column + static_cast<std::int64_t>(block_) > strip_.columns) return next;
-    const std::size_t calls = groups_ * (groups_ + 1) / 2;
-    for (std::size_t i = call * n_ / calls; i < (call + 1) * n_ / calls; ++i) {
+    for (std::size_t i = call * n_ / calls_; i < (call + 1) * n_ / calls_; ++i) {
       if (strip_.x[i] == nullptr) continue;
       next.rows[next.count++] =
           static_cast<const char*>(strip_.x[i]) + (strip_.first_column + column) * sizeof(T);
@@ -181,6 +182,7 @@ class StripSums {
   const Strip& strip_;
   const std::size_t n_;
   const std::size_t groups_;
+  const std::size_t calls_;          ///< of add_group_pair() for a block
   const bool as_sent_;               ///< rows meet as they are, neither formed nor widened before
   const std::size_t block_;          ///< columns
   std::vector<const T*> rows_;       ///< of the current block; the last group is filled up
