@@ -8,9 +8,11 @@
 #include "csrc/pipeline/local_selection.hpp"
 
 namespace byzccl {
+namespace {
 
-Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
-               void* out, const Caller& caller) {
+/// Fills `report` unless it is null: for short vectors that is a good part of the time.
+void reduce(const Rows& sent, const Rule& rule, void* out, const Caller& caller, Report* report) {
+  const auto& [x, d, dtype] = sent;
   const Votes votes = local_votes(x.size(), caller);
   const Plan plan = local_plan(x, d, rule, votes, caller);
   std::vector<const void*> vectors = votes.pick(x);
@@ -26,18 +28,26 @@ Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, cons
     const Timed timed(phases.combine);
     device->combine(plan, selection.decision(), rows, out);
   }
+  if (report == nullptr) return;
+  phases.describe_local(*report);
+  selection.describe(rule, *device, *report);
+}
+
+}  // namespace
+
+Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
+               void* out, const Caller& caller) {
   Report report;
   report.algorithm = "local";
   report.d = d;
-  phases.describe_local(report);
-  selection.describe(rule, *device, report);
+  reduce({x, d, dtype}, rule, out, caller, &report);
   return report;
 }
 
 void aggregate(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
                void* out, const Caller& caller) {
   check_output(out, d);
-  explain(x, d, dtype, rule, out, caller);
+  reduce({x, d, dtype}, rule, out, caller, nullptr);
 }
 
 }  // namespace byzccl
