@@ -35,23 +35,27 @@ struct WideWord {
   __device__ C operator[](int /*column*/) const { return value; }
 };
 
-// Of two zeros the negative one is the smaller, as instructions have it. No operand is NaN.
-__device__ inline float lesser(float a, float b) {
-#if defined(__CUDA_ARCH__)
-  return fminf(a, b);  // one instruction, where a comparison and a choice are two
-#else
-  return b < a || (b == a && std::signbit(b)) ? b : a;
-#endif
+/// Of two zeros the negative one is the smaller, as instructions have it. So networks of any size
+/// sort to the same bits. No operand is NaN.
+template <class C>
+__device__ bool comes_before(C a, C b) {
+  using std::signbit;
+  return a < b || (a == b && signbit(a));
 }
-__device__ inline float greater(float a, float b) {
-#if defined(__CUDA_ARCH__)
-  return fmaxf(a, b);
-#else
-  return b < a || (b == a && std::signbit(b)) ? a : b;
-#endif
+
+template <class C>
+__device__ C lesser(C a, C b) {
+  return comes_before(b, a) ? b : a;
 }
-__device__ inline double lesser(double a, double b) { return b < a ? b : a; }
-__device__ inline double greater(double a, double b) { return b < a ? a : b; }
+template <class C>
+__device__ C greater(C a, C b) {
+  return comes_before(b, a) ? a : b;
+}
+#if defined(__CUDA_ARCH__)
+// One instruction each. For float64 there is none, and fmin() takes more registers than the above.
+__device__ inline float lesser(float a, float b) { return fminf(a, b); }
+__device__ inline float greater(float a, float b) { return fmaxf(a, b); }
+#endif
 
 template <class C>
 __device__ void compare_exchange(WideWord<C>& low, WideWord<C>& high) {

@@ -37,7 +37,7 @@ bool same(C a, C b) {
 }
 
 template <class C>
-void check_wide(bool zeros_in_order) {
+void check_wide() {
   const auto values = in_order(std::numeric_limits<C>::max(), std::numeric_limits<C>::denorm_min());
   for (std::size_t i = 0; i < values.size(); ++i) {
     WideWord<C> word{values[i]};
@@ -50,10 +50,7 @@ void check_wide(bool zeros_in_order) {
       WideWord<C> low{values[i]}, high{values[j]};
       compare_exchange(low, high);
       const C less = values[std::min(i, j)], more = values[std::max(i, j)];
-      // Nothing is lost: of two zeros in the other order as well.
-      const bool swapped = same(low[0], more) && same(high[0], less);
-      CHECK(((same(low[0], less) && same(high[0], more)) ||
-             (!zeros_in_order && less == more && swapped)));
+      CHECK((same(low[0], less) && same(high[0], more)));
     }
   }
   WideWord<C> nan{std::numeric_limits<C>::quiet_NaN()};
@@ -64,8 +61,8 @@ void check_wide(bool zeros_in_order) {
 }
 
 TEST_CASE("a comparison of two values keeps both, in order") {
-  check_wide<float>(true);
-  check_wide<double>(false);
+  check_wide<float>();
+  check_wide<double>();
 }
 
 template <class T>
