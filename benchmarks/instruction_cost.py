@@ -87,7 +87,7 @@ def main() -> None:
     print("| kernel | n | dtype | registers | a column | a strip |")
     print("|---|---:|---|---:|---:|---:|")
     for step in KERNELS:
-        for n in (4,) if step == "fused_ring" else (4, 8, 16):
+        for n in (4, 8, 16):
             for dtype in ("float32", "bfloat16"):
                 # Half a strip, a whole one; one for each rank, and one more for the last.
                 lengths = (TILE // 2, TILE, n * TILE, (n + 1) * TILE)
@@ -95,7 +95,7 @@ def main() -> None:
                 for name in whole:
                     column = (whole[name] - half[name]) * LANES / (TILE - TILE // 2)
                     strip = (more[name] - each[name]) * LANES / THREADS - column * TILE / THREADS
-                    kernel = re.search(r"(pairwise|fused)_(sum|columns|registers)", name)
+                    kernel = re.search(r"(pairwise|fused)_(sum|columns|mixes|registers)", name)
                     title = f"{step}: {kernel[0] if kernel else name}"
                     print(
                         f"| {title} | {n} | {dtype} | {known[name]} | {column:.0f} | {strip:.0f} |",

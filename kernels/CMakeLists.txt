@@ -9,7 +9,8 @@ target_link_libraries(byzccl_kernels PRIVATE $<BUILD_INTERFACE:byzccl_kernel_fla
 # Kernels that touch every coordinate keep their arrays in registers: ptxas says where it does not,
 # and with BYZCCL_WERROR that ends the build.
 file(GLOB streaming CONFIGURE_DEPENDS digest.cu distances/pairwise_*.cu combine/combine_*.cu
-  combine/weighted_sum.cu fused/fused_columns.cu fused/fused_sum.cu integrity/*.cu)
+  combine/weighted_sum.cu fused/fused_columns.cu fused/fused_mixes.cu fused/fused_sum.cu
+  integrity/*.cu)
 set_source_files_properties(${streaming} PROPERTIES
   COMPILE_OPTIONS "-Xptxas=-warn-spills,-warn-lmem-usage")
 set_target_properties(byzccl_kernels PROPERTIES

@@ -64,7 +64,7 @@ if(CMAKE_CROSSCOMPILING)
   set(on_emulator aggregate centered_clipping collective columns combine_columns conformance dtype
     exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
     pairwise_distances pre_aggregate previous_output rule_properties rules scale select
-    select_reference weighted_sum)
+    select_reference shared_mixes weighted_sum)
   list(TRANSFORM on_emulator REPLACE "(.+)" "cpp/\\1_test.cpp" OUTPUT_VARIABLE test_sources)
 endif()
 
@@ -205,7 +205,7 @@ if(TARGET byzccl_cuda)
     cuda/gpu/main.cpp cuda/gpu/rank_streams.cpp cuda/support/processes.cpp)
   target_link_libraries(gpu_test_main PRIVATE test_support byzccl_cuda CUDA::cudart)
   set(gpu_tests aggregate_cuda digest golden_bits integrity_kernels pairwise_kernels cuda_device
-    graph_capture fused_all_reduce fused_measure fused_processes)
+    graph_capture fused_all_reduce fused_measure fused_mixes fused_processes)
   foreach(test ${gpu_tests})
     cmake_path(GET test FILENAME name)
     add_test_program(cuda/${test}_test.cpp NAME ${name}_gpu

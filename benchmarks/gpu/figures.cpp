@@ -255,11 +255,11 @@ void measure_on_device(const Group& group, const DeviceSetup& setup,
     for (const std::string& text : column_rule_texts(group.n)) measuring.columns(text);
   }
   if (wanted("digests")) measuring.digests();
-  for (const char* const text : {"median", "krum(f=0)"}) {
+  for (const char* const text : {"median", "krum(f=0)", "nnm+trimmed_mean(f=1)"}) {
     if (group.n == 1 || (group.n == 2 && text != std::string("median"))) continue;
     if (wanted("fused")) measuring.fused("fused", kernels::FusedShape::kSharded, text);
     // Each of its ranks keeps all vectors.
-    if (wanted("fused_ring") && group.n <= 4) {
+    if (wanted("fused_ring") && (group.n <= 4 || group.d <= 1'000'000)) {
       measuring.fused("fused_ring", kernels::FusedShape::kRing, text);
     }
   }

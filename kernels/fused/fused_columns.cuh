@@ -12,6 +12,7 @@
 #include "kernels/combine/combine_columns.cuh"
 #include "kernels/device/warp_sums.cuh"
 #include "kernels/fused/arrival.cuh"
+#include "kernels/fused/nan_count.cuh"
 
 namespace byzccl::kernels {
 
@@ -28,9 +29,8 @@ __global__ void __launch_bounds__(kStripThreads, ColumnBlock<W, N>::kBlocks)
                   const __grid_constant__ RowTable<kMaxRows> rows,
                   const __grid_constant__ ColumnJob job) {
   static_assert(ColumnBlock<W, N>::kThreads == kStripThreads);
-  const Peers& peers = common.peers;
   auto& shared = shared_memory<FusedColumnShared<W, N>>();
-  PeerMeeting meeting(peers, shared.meeting);
+  PeerMeeting meeting(common.peers, shared.meeting);
   const bool has_all = has_all_columns(common.shape);
   // The count of this rank's shard, which the others are told.
   if (!has_all && blockIdx.x == 0 && threadIdx.x == 0) *job.outcome = {};
@@ -48,19 +48,7 @@ __global__ void __launch_bounds__(kStripThreads, ColumnBlock<W, N>::kBlocks)
       rows, job, [&](const auto& result, std::int64_t column, std::int64_t count) {
         common.deliver(result, column, count);
       });
-  if (has_all) return;
-  const bool done = meeting.meet(WaitPoint::kDone, true, [&] {
-    const int peer = static_cast<int>(threadIdx.x);
-    if (peer < peers.ranks) {
-      peers.control[peer]->nan_columns[peers.rank] = job.outcome->nan_columns;
-    }
-  });
-  if (!done || blockIdx.x != 0 || threadIdx.x != 0) return;
-  std::int64_t nan_columns = 0;
-  for (int peer = 0; peer < peers.ranks; ++peer) {
-    nan_columns += peers.control[peers.rank]->nan_columns[peer];
-  }
-  common.outcome->nan_columns += nan_columns;
+  if (!has_all) count_nan_columns(common, meeting, *job.outcome);
 }
 
 }  // namespace byzccl::kernels

@@ -13,6 +13,13 @@
 
 namespace byzccl::kernels {
 
+/// How much of an all-reduce one launch does.
+enum class FusedPart : std::uint8_t {
+  kAll,
+  kMeasure,  ///< up to the sums; without distances, until the vectors are within reach
+  kCombine,  ///< from the decision on, which is in the memory of block 0
+};
+
 struct FusedJob {
   Peers peers;
   Plan plan;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The arguments that both kinds of fused kernels take from a call.
+// The arguments that all fused kernels take from a call.
 
 #pragma once
 
@@ -21,10 +21,14 @@ class FusedLaunch {
   Pointers arriving() const;
   /// Where its kernel keeps them; this rank's stays where it is.
   Pointers kept() const;
+  /// Where its kernel combines them from: without distances it keeps only what was sent to it.
+  Pointers combined() const;
   /// The previous output from there on; null: zeros.
   const void* previous() const;
   FusedJob job() const;
   std::byte* memory() const { return static_cast<std::byte*>(call.memory); }
+  /// The memory in which block 0 decides, or a selector between the two halves of a call.
+  std::byte* decided() const { return memory() + at.blocks; }
 
   const FusedCall& call;
   const FusedColumns columns;
@@ -35,11 +39,9 @@ class FusedLaunch {
   std::int64_t first_byte() const;
 };
 
-void launch_fused_sum(const FusedLaunch& launch, cudaStream_t stream);
-/// Its two halves, as fused_measure() and fused_combine().
-void launch_fused_measure(const FusedLaunch& launch, double* total, cudaStream_t stream);
-void launch_fused_combine(const FusedLaunch& launch, const rules::Decision& decision,
-                          cudaStream_t stream);
+void launch_fused_sum(const FusedLaunch& launch, FusedPart part, cudaStream_t stream);
+/// In place of FusedPart::kCombine, where the rule sorts rows of W.
+void launch_fused_mixes(const FusedLaunch& launch, cudaStream_t stream);
 void launch_fused_columns(const FusedLaunch& launch, cudaStream_t stream);
 
 }  // namespace byzccl::kernels

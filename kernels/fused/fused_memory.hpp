@@ -27,16 +27,14 @@ enum class FusedShape : std::uint8_t {
 /// Whether a rank has all columns of all vectors; else its shard.
 BYZCCL_HD constexpr bool has_all_columns(FusedShape shape) { return shape != FusedShape::kSharded; }
 
-/// Whether a rule fuses; where it does not, the steps go one by one. Rules whose D is that of the
-/// vectors, up to as many lines of it as registers hold, and rules by columns alone.
+/// Whether a rule fuses; where it does not, the steps go one by one. Rules without D, and those
+/// whose D is that of the vectors as they come, up to as many lines of it as registers hold.
 inline bool fuses(const Plan& plan, DType dtype) {
-  if (plan.ranks > kFusedRanks || plan.bucket > 0 || plan.needs_norms || plan.needs_centre ||
-      plan.needs_own) {
+  if (plan.ranks > kFusedRanks || plan.needs_norms || plan.needs_centre || plan.needs_own) {
     return false;
   }
-  if (plan.combiner == Combiner::kColumns) return plan.rows == 0;
   const int most = dtype == DType::kFloat64 ? kRegisterRows<double> : kRegisterRows<float>;
-  return !plan.needs_distances || plan.lines <= most;
+  return !plan.needs_distances || (plan.bucket == 0 && plan.lines <= most);
 }
 
 /// Whether each block decides within the kernel. Other selectors are kernels of their own, between
@@ -82,7 +80,7 @@ inline int kernel_rows(int lines, DType dtype) {
   return dtype == DType::kFloat32 && lines <= 14 ? 14 : 16;
 }
 
-/// @param mix_bytes  of the list of one row of W
+/// @param mix_bytes  of the lists of all rows of W
 inline FusedMemory fused_memory(const Plan& plan, const FusedColumns& columns, DType dtype,
                                 FusedShape shape, int blocks, std::size_t mix_bytes) {
   FusedMemory memory;
@@ -108,7 +106,8 @@ inline FusedMemory fused_memory(const Plan& plan, const FusedColumns& columns, D
   memory.decision = take(block, rules::decision_bytes(plan));
   memory.scratch = take(block, rules::select_scratch_bytes(plan));
   memory.mix = take(block, mix_bytes);
-  memory.blocks = take(memory.bytes, block * static_cast<std::size_t>(blocks));
+  const int deciding = decides_in_kernel(plan) ? blocks : 1;
+  memory.blocks = take(memory.bytes, block * static_cast<std::size_t>(deciding));
   return memory;
 }
 

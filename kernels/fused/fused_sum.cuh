@@ -23,12 +23,6 @@
 
 namespace byzccl::kernels {
 
-enum class FusedPart : std::uint8_t {
-  kAll,
-  kMeasure,  ///< to the sums
-  kCombine,  ///< from the decision on, which is in the memory of block 0
-};
-
 struct FusedSumJob {
   FusedPart part = FusedPart::kAll;
   FusedJob common;

@@ -38,7 +38,8 @@ struct FusedCall {
   std::span<void* const> control;
   /// fused_bytes() bytes of this rank's own, 64-byte aligned.
   void* memory = nullptr;
-  /// Of a rule by columns, on the device: nan_columns grows by those of all ranks. Else null.
+  /// On the device: where the rule sorts columns, nan_columns grows by those of all ranks. A rule
+  /// by columns alone needs it; other rules also leave the count of this call in fused_decision().
   rules::Outcome* outcome = nullptr;
   int most_blocks = kFusedBlocks;  ///< of each rank: all of them run at a time
   unsigned* abort = nullptr;       ///< the host ends the call with anything but 0; may be null

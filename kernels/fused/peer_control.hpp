@@ -88,7 +88,7 @@ struct PeerControl {
   unsigned come[kFusedRanks];              ///< meetings that each rank has come to, modulo 2^32
   unsigned told;                           ///< a peer's fault; 0: none has one
   double sums[kFusedRanks * kFusedPairs];  ///< [ranks, pairs] of each shard
-  std::int64_t nan_columns[kFusedRanks];
+  std::int64_t nan_columns[2][kFusedRanks];
   Channel channels[kFusedBlocks];
   // Written by the owner alone.
   unsigned fault;      ///< of the call that failed; 0: none has
@@ -96,6 +96,7 @@ struct PeerControl {
   unsigned arrived;    ///< blocks at the meeting that is under way
   unsigned passed;     ///< meetings that the blocks may leave
   unsigned one_shots;  ///< calls that ended, modulo 2^32
+  unsigned tallies;    ///< calls whose counts of NaN columns it has read, modulo 2^32
 };
 
 /// The slot in which chunk `index` of a block's channel lies, of the memory behind `control`.
@@ -111,6 +112,13 @@ BYZCCL_HD inline void* inbox_of(PeerControl* control, unsigned call, int from) {
   return reinterpret_cast<std::byte*>(control + 1) +
          (static_cast<std::size_t>(call % 2) * kFusedRanks + static_cast<std::size_t>(from)) *
              kOneShotBytes;
+}
+
+/// [ranks] Where ranks leave their counts of NaN columns, when they do so for time number `tally`.
+/// Two sets take turns: the second halves of several adds meet only once each, so a rank may write
+/// its next count while another still reads the last ones.
+BYZCCL_HD inline std::int64_t* nan_counts_of(PeerControl* control, unsigned tally) {
+  return control->nan_columns[tally % 2];
 }
 
 /// Of what lies behind a control block.

@@ -3,6 +3,7 @@
 // and messages on all ranks alike from where it cannot be.
 
 #include <byzccl/byzccl.hpp>
+#include <cmath>
 #include <cstdint>
 #include <limits>
 #include <string>
@@ -29,6 +30,7 @@ struct Add {
   std::int64_t d;
   DType dtype = kF32;
   Bytes previous = {};  ///< empty: none
+  int broken = 0;       ///< so many ranks send NaN
 };
 
 /// The vectors and the report that a rank ends with.
@@ -49,7 +51,9 @@ std::vector<std::vector<Ended>> exchange(int n, const std::vector<Rule>& rules,
       Ended one;
       for (const Add& add : adds) {
         const int seed = static_cast<int>(one.x.size());
-        one.x.push_back(test::random_vector(communicator.rank(), add.d, add.dtype, seed));
+        one.x.push_back(communicator.rank() < add.broken
+                            ? test::constant_vector(std::nan(""), add.d, add.dtype)
+                            : test::random_vector(communicator.rank(), add.d, add.dtype, seed));
       }
       Exchange exchange = communicator.begin(rule);
       for (std::size_t i = 0; i < adds.size(); ++i) {
@@ -114,6 +118,21 @@ TEST_CASE("a previous output that is not finite counts as zeros in all adds, als
   for (const CommunicatorOptions& options : ways(2)) {
     CHECK(check(2, rules, {{40, kF32, ones}, {40, kF32, ones}}, options)[0]);
     CHECK(check(2, rules, {{40, kF32, ones}, {40, kF32, bad}, {40, kF32, ones}}, options)[0]);
+  }
+}
+
+TEST_CASE("rules that sort sums count NaN columns and fail closed as they do by messages") {
+  const Devices devices(3);
+  const test::Wish wish("1");
+  // With one broken vector nnm leaves a row absent, which is too much for a median with f = 0.
+  const std::vector<Rule> rules = {Rule::parse("nnm(f=1)+median(f=0)"),
+                                   Rule::parse("nnm(f=1)+median(f=1)"), Rule::parse("bulyan(f=0)"),
+                                   Rule::parse("bucketing(s=1)+median(f=0)")};
+  const std::int64_t d = test::kInstrumented ? 7 : 3 * 1024 + 3;
+  const Add bad{.d = d, .broken = 1};
+  for (const CommunicatorOptions& options : ways(3)) {
+    CHECK(check(3, rules, {{5}, bad, {d + 9}}, options) == std::vector<bool>(rules.size(), true));
+    if (test::kInstrumented) break;
   }
 }
 

@@ -2,7 +2,6 @@
 // The fused all-reduce against the bits of cuda::aggregate.
 
 #include <byzccl/cuda.hpp>
-#include <cmath>
 #include <deque>
 #include <string>
 #include <vector>
@@ -10,74 +9,30 @@
 #include "support/catch.hpp"
 #include "support/every_rule.hpp"
 #include "support/sanitizers.hpp"
-#include "tests/cuda/support/fused_ranks.hpp"
+#include "tests/cuda/support/fused_bits.hpp"
 
 namespace byzccl {
 namespace {
 
 using kernels::FusedShape;
+using test::aggregated;
+using test::check_fused;
 using test::FusedRanks;
 using test::FusedRun;
 using test::FusedSetting;
+using test::kShapes;
 using test::Row;
-
-const std::vector<FusedShape> kShapes = {FusedShape::kSharded, FusedShape::kRing,
-                                         FusedShape::kOneShot};
-
-Row aggregated(const std::vector<Row>& rows, std::int64_t d, DType dtype, const Rule& rule,
-               const Row* previous = nullptr) {
-  const cuda::Stream stream;
-  const test::DeviceRows device(rows, stream.get());
-  Row out(d, dtype);
-  const test::DeviceRow to(out, stream.get());
-  std::unique_ptr<test::DeviceRow> before;
-  if (previous != nullptr) before = std::make_unique<test::DeviceRow>(*previous, stream.get());
-  cuda::aggregate(device.x(), d, dtype, rule, to.data(), stream.get(),
-                  {.previous = before ? before->data() : nullptr});
-  to.download(out);
-  return out;
-}
-
-/// The shapes of check number `turn`. A ring and one shot take turns: they differ only in how
-/// vectors arrive.
-std::vector<FusedShape> shapes(std::int64_t turn) {
-  return {FusedShape::kSharded, turn % 2 == 0 ? FusedShape::kRing : FusedShape::kOneShot};
-}
-
-/// @param offset  vector i starts (i + 1) * offset elements after an aligned address
-void check(const FusedRanks& ranks, const std::vector<FusedShape>& shapes, std::int64_t d,
-           DType dtype, const Rule& rule, FusedSetting setting = {}, std::size_t offset = 0) {
-  const int n = ranks.size();
-  const auto rows = test::random_stack(n, d, dtype, 11, offset * size_of(dtype));
-  const std::vector<Row> before = test::random_stack(1, d, dtype, 12);
-  const Row& previous = before.front();
-  const Row want = aggregated(rows, d, dtype, rule, &previous);
-  for (const FusedShape shape : shapes) {
-    CAPTURE(n, d, to_text(dtype), to_text(rule), static_cast<int>(shape), offset, setting.in_place);
-    setting.shape = shape;
-    const FusedRun run(ranks, rows, d, dtype, rule, setting, &previous);
-    run.enqueue();
-    int faults = 0;
-    for (int rank = 0; rank < n; ++rank) {
-      CAPTURE(rank);
-      CHECK(run.output(rank).same_bits(want));
-      const int missing = ranks.fault(rank).rank;
-      CHECK(missing == -1);
-      faults += missing != -1;
-    }
-    REQUIRE(faults == 0);  // or the next ranks may wait as long again
-  }
-}
+using test::shapes;
 
 #if defined(__SANITIZE_THREAD__)
 
 TEST_CASE("the blocks of a fused all-reduce have no race") {
   const FusedRanks ranks(3);  // of two, each is ordered after the other by what it receives
-  for (const char* rule : {"cge(f=0)", "median"}) {
+  for (const char* rule : {"krum(f=0)", "cge(f=0)", "median"}) {
     // Twice in a row, and more strips than a rank has blocks.
     for (int call = 0; call < 2; ++call) {
-      check(ranks, kShapes, 4 * 1024 + 1, DType::kFloat32, Rule::parse(rule),
-            {.most_blocks = 2, .in_place = true});
+      check_fused(ranks, kShapes, 4 * 1024 + 1, DType::kFloat32, Rule::parse(rule),
+                  {.most_blocks = 2, .in_place = true});
     }
   }
 }
@@ -100,9 +55,10 @@ void check_every_rule(int n, const FusedSetting& setting = {}) {
   for (const Rule& rule : test::every_rule(n)) {
     if (!kernels::fuses(plan(rule, n), DType::kFloat32)) continue;
     ++fused;
-    check(ranks, shapes(fused + n), 1024 + 5, DType::kFloat32, rule, setting);
+    check_fused(ranks, n == 16 ? kShapes : shapes(fused + n), 1024 + 5, DType::kFloat32, rule,
+                setting);
   }
-  CHECK(fused >= 13);
+  CHECK(fused >= 14);
 }
 
 TEST_CASE("a fused all-reduce has the bits of aggregate for every rule") {
@@ -114,7 +70,8 @@ TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slo
   const FusedRanks ranks(15);  // these have one more line of D
   std::int64_t turn = 0;
   for (const char* rule : {"cge(f=1)", "centered_clipping(tau=1,f=1)"}) {
-    check(ranks, shapes(turn++), 1024 + 5, DType::kFloat32, Rule::parse(rule), {.most_blocks = 2});
+    check_fused(ranks, shapes(turn++), 1024 + 5, DType::kFloat32, Rule::parse(rule),
+                {.most_blocks = 2});
   }
 }
 
@@ -126,7 +83,7 @@ TEST_CASE("a fused all-reduce takes every type, size and alignment, also in plac
     for (const DType dtype : test::kEveryDType) {
       for (const std::int64_t d : {0, 2, 1025, 3 * 1024 + 4}) {
         for (const Rule& rule : some_rules(n)) {
-          check(ranks, shapes(turn++), d, dtype, rule, {.in_place = d % 2 == 1}, d % 3);
+          check_fused(ranks, shapes(turn++), d, dtype, rule, {.in_place = d % 2 == 1}, d % 3);
         }
       }
     }
@@ -140,31 +97,20 @@ TEST_CASE("a fused all-reduce takes up to 16 ranks") {
     std::int64_t turn = 0;  // both kernels have both
     for (const DType dtype : {DType::kFloat32, DType::kBFloat16}) {
       for (const char* rule : {"krum(f=1)", "median"}) {
-        check(ranks, shapes(turn++), 5 * 1024 + 9, dtype, Rule::parse(rule), {.most_blocks = 2});
+        check_fused(ranks, shapes(turn++), 5 * 1024 + 9, dtype, Rule::parse(rule),
+                    {.most_blocks = 2});
       }
       ++turn;
     }
   }
 }
 
-TEST_CASE("every rank hears how many columns became NaN, whoever combined them") {
-  const std::int64_t d = 3 * 1024 + 7;  // a shard for each rank
-  auto rows = test::random_stack(3, d, DType::kFloat32, 5);
-  for (Row& row : rows) {
-    for (const std::int64_t column : {5, 1500, 1501, 3000}) row.set(column, std::nan(""));
-  }
-  const FusedRanks ranks(3);
-  for (const FusedShape shape : kShapes) {
-    CAPTURE(static_cast<int>(shape));
-    FusedRun run(ranks, rows, d, DType::kFloat32, Rule::parse("median"), {.shape = shape});
-    for (const int calls : {1, 2}) {  // of one exchange
-      run.enqueue();
-      for (int rank = 0; rank < 3; ++rank) {
-        const rules::Outcome* const outcome = run.calls()[rank].outcome;
-        const auto found = test::download<rules::Outcome>(outcome, 1, ranks.stream(rank));
-        CHECK(found[0].nan_columns == 4 * calls);
-      }
-    }
+TEST_CASE("column rules fuse for the other types at more than 8 ranks") {
+  const FusedRanks ranks(9);
+  std::int64_t turn = 0;
+  for (const DType dtype : {DType::kFloat16, DType::kFloat64}) {
+    check_fused(ranks, shapes(turn++), 1024 + 3, dtype, Rule::parse("meamed(f=2)"),
+                {.most_blocks = 1});
   }
 }
 

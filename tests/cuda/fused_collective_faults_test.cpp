@@ -101,8 +101,11 @@ bool stop_a_rank(const Way& way) {
       });
       return expect(!said.empty(), "the late rank learned nothing");
     }
+    const auto since = std::chrono::steady_clock::now();
     const auto [said, suspects] = fault_of(call());
+    const auto took = std::chrono::steady_clock::now() - since;
     ++ended;
+    expect(test::kInstrumented || took < 3 * kTimeout, "the error came after three time limits");
     named += !suspects.empty();
     expect(!said.empty() && (suspects.empty() || suspects == std::vector<int>{kLate}), said);
   });

@@ -41,10 +41,10 @@ constexpr Stop kStops[] = {
     {FusedShape::kRing, WaitPoint::kPass},     {FusedShape::kRing, WaitPoint::kPass, 1, 1},
     {FusedShape::kRing, WaitPoint::kPass, 2}};
 
-/// One that decides in its kernel, one between two kernels, and one that decides nothing.
+/// One that decides in its kernel, two between two kernels, and one that decides nothing.
 std::vector<std::string> rule_texts() {
   if (test::kTsan) return {"krum(f=0)"};
-  return {"krum(f=0)", "mda(f=1)", "median"};
+  return {"krum(f=0)", "mda(f=1)", "bulyan(f=0)", "median"};
 }
 
 /// For each rule that has the phase.
@@ -131,7 +131,8 @@ TEST_CASE("a rank that never comes, or stops in any phase, is named by all other
       CHECK(fault.phase == stop.phase);
       CHECK(!fault.aborted);
     }
-    CHECK(std::chrono::steady_clock::now() - since < std::chrono::seconds(20));
+    CHECK(std::chrono::steady_clock::now() - since <
+          std::chrono::seconds(test::kInstrumented ? 20 : 3));
     check_outputs(ranks, run, stop.phase, before);
   });
 }
@@ -177,6 +178,20 @@ TEST_CASE("in a ring, a rank neither overwrites chunks nor ends before they were
   run.enqueue(0);
   CHECK(ranks.fault(0).rank == 1);
   CHECK(control_of(ranks, 1).channels[0].stored == (d == kColumns ? kernels::kRingSlots : 1));
+}
+
+TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns") {
+  const FusedRanks ranks(2);
+  const FusedRun run(ranks, test::random_stack(2, 9, DType::kFloat32), 9, DType::kFloat32,
+                     Rule::parse("bucketing(s=1)+median"), {});
+  PeerControl& own = control_of(ranks, 0);
+  kernels::nan_counts_of(&own, 0)[1] = 5;
+  kernels::nan_counts_of(&own, 1)[1] = 7;
+  own.come[1] = 4;  // an even number of meetings a call, so these cannot say whose turn it is
+  for (const std::int64_t so_far : {5, 12}) {
+    run.enqueue(0);
+    CHECK(run.nan_columns(0) == so_far);
+  }
 }
 
 TEST_CASE("the host ends a call in any phase, the others are told by whom, and nobody writes on") {

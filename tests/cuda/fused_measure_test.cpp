@@ -11,7 +11,7 @@
 #include "kernels/launch.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
-#include "tests/cuda/support/fused_ranks.hpp"
+#include "tests/cuda/support/fused_bits.hpp"
 
 namespace byzccl {
 namespace {
@@ -21,16 +21,6 @@ using test::FusedRanks;
 using test::FusedRun;
 using test::FusedSetting;
 using test::Row;
-
-Row aggregated(const std::vector<Row>& rows, std::int64_t d, const Rule& rule) {
-  const cuda::Stream stream;
-  const test::DeviceRows device(rows, stream.get());
-  Row out(d, DType::kFloat32);
-  const test::DeviceRow to(out, stream.get());
-  cuda::aggregate(device.x(), d, DType::kFloat32, rule, to.data(), stream.get());
-  to.download(out);
-  return out;
-}
 
 /// Of one rank: the decision over the distances of all calls, and what lives as long.
 struct Decided {
@@ -66,7 +56,7 @@ TEST_CASE("calls whose vectors are alike change nothing in what is decided over 
   }
   for (const char* text : {"krum(f=0)", "mda(f=1)"}) {  // one that decides in its kernel alone
     const Rule rule = Rule::parse(text);
-    const Row want = aggregated(rows, d, rule);
+    const Row want = test::aggregated(rows, d, DType::kFloat32, rule);
     for (const FusedShape shape : {FusedShape::kSharded, FusedShape::kRing, FusedShape::kOneShot}) {
       CAPTURE(text, static_cast<int>(shape));
       const FusedRanks ranks(n);

@@ -28,9 +28,18 @@ TEST_CASE("rules fuse as far as registers hold the lines of D") {
   CHECK(!does_fuse("krum(f=1)", 9, DType::kFloat64));
   CHECK(does_fuse("median", 16, DType::kFloat64));
   CHECK(does_fuse("mean", 16, DType::kFloat64));
-  CHECK(does_fuse("nnm+krum(f=1)", 8));
-  for (const char* rule : {"bulyan(f=1)", "multi_bulyan(f=1)", "clip(tau=1)+mean", "arc+mean",
-                           "bucketing(s=2)+mean", "nnm+median", "monna(f=1)", "aksel(f=1)"}) {
+  CHECK(does_fuse("bucketing(s=2)+median", 16, DType::kFloat64));
+  CHECK(!does_fuse("nnm+median", 9, DType::kFloat64));
+}
+
+TEST_CASE("rules fuse unless their D is of something else than the vectors as they come") {
+  for (const char* rule : {"nnm+krum(f=1)", "bulyan(f=1)", "multi_bulyan(f=1)", "nnm+median",
+                           "bucketing(s=2)+mean", "bucketing(s=2)+median"}) {
+    CAPTURE(rule);
+    CHECK(does_fuse(rule, 8));
+  }
+  for (const char* rule : {"clip(tau=1)+mean", "arc+mean", "bucketing(s=2)+krum(f=0)",
+                           "bucketing(s=2)+nnm+median", "monna(f=1)", "aksel(f=1)"}) {
     CAPTURE(rule);
     CHECK(!does_fuse(rule, 8));
   }
@@ -109,7 +118,8 @@ TEST_CASE("the parts of a call's memory do not overlap, and slots lie behind the
     for (const std::int64_t d : {0, 1, 100'000}) {
       for (const FusedShape shape :
            {FusedShape::kSharded, FusedShape::kRing, FusedShape::kOneShot}) {
-        const Plan plan = byzccl::plan(Rule::parse("mda(f=0)"), n);
+        const bool krum = n >= 3 && d != 1;  // each block decides; else one kernel does
+        const Plan plan = byzccl::plan(Rule::parse(krum ? "krum(f=0)" : "mda(f=0)"), n);
         const FusedColumns columns(plan, d, shape, n - 1);
         const FusedMemory at = fused_memory(plan, columns, DType::kFloat32, shape, 5, 100);
         const std::size_t rows = static_cast<std::size_t>(n * at.stride) * sizeof(float);
@@ -118,7 +128,7 @@ TEST_CASE("the parts of a call's memory do not overlap, and slots lie behind the
         CHECK(at.partials >= rows);
         CHECK(at.tiles >= at.partials);
         CHECK(at.blocks >= at.tiles);
-        CHECK(at.bytes == at.blocks + 5 * at.block_bytes);
+        CHECK(at.bytes == at.blocks + (krum ? 5 : 1) * at.block_bytes);
         CHECK(at.mix + 100 <= at.block_bytes);
         for (const std::size_t offset : {at.partials, at.tiles, at.blocks, at.bytes}) {
           CHECK(offset % 64 == 0);

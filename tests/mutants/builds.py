@@ -42,6 +42,7 @@ PROGRAMS = {
         "fused_faults_test",
         "fused_all_reduce_test",
         "fused_measure_test",
+        "fused_mixes_test",
         "golden_bits_test",
         "aggregate_cuda_test",
         "pairwise_kernels_test",
@@ -105,7 +106,7 @@ CAREFUL = (
     "integrity_kernels_test",
 )
 """Run under ASan, for mutants that write or read a place too far."""
-THREADED = ("device_double_test", "fused_all_reduce_test")
+THREADED = ("device_double_test", "fused_all_reduce_test", "fused_mixes_test")
 """Run under TSan, for mutants of memory orders, and of the barriers beside them."""
 
 

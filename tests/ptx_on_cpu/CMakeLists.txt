@@ -41,9 +41,9 @@ add_test_program(weakened_kernels_test.cpp CASES ${cases}
   LIBRARIES gpu_test_main byzccl_cuda CUDA::cudart)
 set_tests_properties(weakened_kernels_test PROPERTIES ENVIRONMENT "${interpreted}")
 
-# All but that of graphs, as nothing is captured here.
-foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure golden_bits
-    integrity_kernels pairwise_kernels)
+# All but those of graphs and of processes: nothing is captured here, nor shared between processes.
+foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes
+    golden_bits integrity_kernels pairwise_kernels)
   add_test(NAME ${program}_ptx COMMAND ${program}_gpu ${cases})
   set_tests_properties(${program}_ptx PROPERTIES TIMEOUT ${test_seconds}
     ENVIRONMENT "${interpreted}")

@@ -209,7 +209,8 @@ void FusedRank::combine(const FusedVector& vector, std::shared_ptr<void> kept,
     // A peer may be one output ahead, and store in it while this rank still copies the last one.
     if (!kernels::has_all_columns(shape)) second_ = !second_;
     const std::size_t place = second_ ? room() / 2 / kAlignment * kAlignment : 0;
-    const Call call = call_for(vector, shape, place, std::move(kept));
+    Call call = call_for(vector, shape, place, std::move(kept));
+    call.call.outcome = decision.outcome;
     kernels::fused_combine(call.call, decision, streams_->compute());
     return copy_out(vector, call);
   }

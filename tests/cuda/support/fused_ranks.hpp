@@ -96,6 +96,11 @@ class FusedRun {
     return row;
   }
 
+  /// Of all calls so far, as `rank` has counted them.
+  std::int64_t nan_columns(int rank) const {
+    return download<rules::Outcome>(calls_[rank].outcome, 1, ranks_.stream(rank))[0].nan_columns;
+  }
+
  private:
   const FusedRanks& ranks_;
   std::int64_t d_;

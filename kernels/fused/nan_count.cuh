@@ -1,0 +1,35 @@
+// SPDX-License-Identifier: MIT
+// The last meeting of a fused all-reduce that sorts columns. Ranks that have a shard each tell each
+// other how many of their columns became NaN.
+
+#pragma once
+
+#include <byzccl/rules/decision.hpp>
+
+#include "kernels/fused/fused_job.cuh"
+
+namespace byzccl::kernels {
+
+/// By all blocks, after their last column. `own` has the count of this rank's columns, and gets
+/// that of all. The caller's outcome, if there is one, grows by it.
+__device__ inline void count_nan_columns(const FusedJob& job, PeerMeeting& meeting,
+                                         rules::Outcome& own) {
+  const Peers& peers = job.peers;
+  const bool shares = !has_all_columns(job.shape);
+  unsigned& tallies = peers.control[peers.rank]->tallies;
+  const auto counts_at = [&](int rank) { return nan_counts_of(peers.control[rank], tallies); };
+  const bool done = meeting.meet(WaitPoint::kDone, shares, [&] {
+    const int peer = static_cast<int>(threadIdx.x);
+    if (shares && peer < peers.ranks) counts_at(peer)[peers.rank] = own.nan_columns;
+  });
+  if (!done || blockIdx.x != 0 || threadIdx.x != 0) return;
+  if (shares) {
+    std::int64_t all = 0;
+    for (int peer = 0; peer < peers.ranks; ++peer) all += counts_at(peers.rank)[peer];
+    own.nan_columns = all;
+    ++tallies;
+  }
+  if (job.outcome != nullptr) job.outcome->nan_columns += own.nan_columns;
+}
+
+}  // namespace byzccl::kernels

@@ -1,0 +1,94 @@
+// SPDX-License-Identifier: MIT
+// Fused all-reduces by rules that sort sums of the vectors, against the bits of cuda::aggregate.
+
+#include <cmath>
+
+#include "support/catch.hpp"
+#include "support/sanitizers.hpp"
+#include "tests/cuda/support/fused_bits.hpp"
+
+namespace byzccl {
+namespace {
+
+using kernels::FusedShape;
+using test::aggregated;
+using test::check_fused;
+using test::FusedRanks;
+using test::FusedRun;
+using test::kShapes;
+using test::Row;
+using test::shapes;
+
+#if defined(__SANITIZE_THREAD__)
+
+TEST_CASE("the blocks that sort sums have no race") {
+  const FusedRanks ranks(3);
+  for (int call = 0; call < 2; ++call) {
+    check_fused(ranks, kShapes, 4 * 1024 + 1, DType::kFloat32, Rule::parse("bulyan(f=0)"),
+                {.most_blocks = 2, .in_place = true});
+  }
+}
+
+#else
+
+TEST_CASE("rules that sort sums of vectors fuse for every type and alignment, also in place") {
+  std::int64_t turn = 0;
+  for (const int n : {7, 9}) {  // for both networks; float64 has no room for the D of 9
+    if (test::kAsan && n == 9) continue;
+    const FusedRanks ranks(n);
+    for (const DType dtype : test::kEveryDType) {
+      const char* const mixes = turn % 2 == 0 ? "nnm+trimmed_mean(f=2)" : "multi_bulyan(f=1)";
+      const bool measures = kernels::fuses(plan(Rule::parse(mixes), n), dtype);
+      check_fused(ranks, shapes(turn / 2), 1024 + 3, dtype,
+                  Rule::parse(measures ? mixes : "bucketing(s=2)+phocas(f=1)"),
+                  {.most_blocks = 2, .in_place = turn % 3 == 0}, turn % 3 == 1);
+      ++turn;
+    }
+  }
+}
+
+TEST_CASE("all ranks agree with aggregate on the sign of a zero") {
+  const int n = 3;
+  const std::int64_t d = 6 * 6 * 6;  // every column of these values
+  const FusedRanks ranks(n);
+  for (const DType dtype : {DType::kFloat32, DType::kFloat64}) {
+    const double tiny = dtype == DType::kFloat32 ? 0x1p-149 : 0x1p-1074;  // a third of it is a zero
+    const double values[] = {0.0, -0.0, tiny, -tiny, 1, -1};
+    const auto rows = test::make_stack(n, d, dtype, [&](int rank, std::int64_t column) {
+      return values[column / (rank == 0 ? 1 : rank == 1 ? 6 : 36) % 6];
+    });
+    for (const char* text : {"median", "nnm(f=0)+median", "bucketing(s=1)+median"}) {
+      const Rule rule = Rule::parse(text);
+      const Row want = aggregated(rows, d, dtype, rule);
+      const FusedRun run(ranks, rows, d, dtype, rule, {.shape = FusedShape::kRing});
+      run.enqueue();
+      for (int rank = 0; rank < n; ++rank) {
+        CAPTURE(text, to_text(dtype), rank);
+        CHECK(run.output(rank).same_bits(want));
+      }
+    }
+  }
+}
+
+TEST_CASE("every rank hears how many columns became NaN, whoever combined them") {
+  const std::int64_t d = 3 * 1024 + 7;  // a shard for each rank
+  auto rows = test::random_stack(3, d, DType::kFloat32, 5);
+  for (Row& row : rows) {
+    for (const std::int64_t column : {5, 1500, 1501, 3000}) row.set(column, std::nan(""));
+  }
+  const FusedRanks ranks(3);
+  const char* const rule = GENERATE("median", "bucketing(s=2)+median");
+  for (const FusedShape shape : kShapes) {
+    CAPTURE(rule, static_cast<int>(shape));
+    FusedRun run(ranks, rows, d, DType::kFloat32, Rule::parse(rule), {.shape = shape});
+    for (const int calls : {1, 2}) {  // of one exchange
+      run.enqueue();
+      for (int rank = 0; rank < 3; ++rank) CHECK(run.nan_columns(rank) == 4 * calls);
+    }
+  }
+}
+
+#endif
+
+}  // namespace
+}  // namespace byzccl
