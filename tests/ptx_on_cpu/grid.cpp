@@ -3,10 +3,7 @@
 
 #include <algorithm>
 #include <cstdlib>
-#include <list>
 #include <numeric>
-#include <random>
-#include <thread>
 
 namespace ptx_on_cpu {
 namespace {
@@ -15,7 +12,9 @@ namespace {
 constexpr unsigned kSlice = 4096;
 constexpr unsigned kBlocksAtATime = 4;
 
-class Block {
+}  // namespace
+
+class Grid::Block {
  public:
   Block(const Launch& grid, const GridNumbers& numbers, unsigned index)
       : shared_(grid.shared_bytes), history_(numbers, index) {
@@ -60,29 +59,28 @@ class Block {
   std::list<Warp> warps_;
 };
 
-}  // namespace
+unsigned seed() {
+  const char* const text = std::getenv("PTX_SEED");
+  return text == nullptr ? 1 : static_cast<unsigned>(std::atoi(text));
+}
 
-std::uint64_t run(const Launch& grid, bool together) {
-  const char* const seed = std::getenv("PTX_SEED");
-  std::minstd_rand random(seed == nullptr ? 1 : static_cast<unsigned>(std::atoi(seed)));
-  const GridNumbers numbers(grid.blocks);
-  std::list<Block> running;
-  unsigned next = 0;
-  std::uint64_t count = 0;
-  while (next < grid.blocks || !running.empty()) {
-    while (next < grid.blocks && (together || running.size() < kBlocksAtATime)) {
-      running.emplace_back(grid, numbers, next++);
-    }
-    for (Block& block : running) {
-      if (random() % 4 > 0) block.run(static_cast<int>(1 + random() % kSlice));
-    }
-    running.remove_if([&](const Block& block) {
-      if (block.ended()) count += block.count();
-      return block.ended();
-    });
-    std::this_thread::yield();  // another grid may have what these wait for
+Grid::Grid(const Launch& launch, bool together)
+    : launch_(launch), together_(together), numbers_(launch.blocks) {}
+
+Grid::~Grid() = default;
+
+bool Grid::take_turn() {
+  while (next_ < launch_.blocks && (together_ || running_.size() < kBlocksAtATime)) {
+    running_.emplace_back(launch_, numbers_, next_++);
   }
-  return count;
+  for (Block& block : running_) {
+    if (random_() % 4 > 0) block.run(static_cast<int>(1 + random_() % kSlice));
+  }
+  running_.remove_if([&](const Block& block) {
+    if (block.ended()) count_ += block.count();
+    return block.ended();
+  });
+  return next_ == launch_.blocks && running_.empty();
 }
 
 }  // namespace ptx_on_cpu

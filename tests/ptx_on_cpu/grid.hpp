@@ -4,16 +4,40 @@
 #pragma once
 
 #include <cstdint>
+#include <list>
+#include <random>
 
 #include "ptx_on_cpu/warp.hpp"
 
 namespace ptx_on_cpu {
 
-/// Runs the grid to its end. Grids of several threads run side by side, and may wait for each
-/// other. Whose turn it is and how long is drawn: PTX_SEED in the environment gives another draw.
-/// @param together  all blocks run at a time, not just a few
-/// @return the instructions of all warps, as Warp::count() has them
-/// @throws Fault
-std::uint64_t run(const Launch& grid, bool together);
+/// Of all draws: PTX_SEED in the environment, or 1.
+unsigned seed();
+
+/// A grid that has begun. Others may run between its turns, so grids may wait for each other.
+class Grid {
+ public:
+  /// @param launch    is to outlive the grid
+  /// @param together  all blocks run at a time, not just a few
+  Grid(const Launch& launch, bool together);
+  ~Grid();
+
+  /// Runs some blocks for a while, both by a draw. Returns whether all have ended.
+  /// @throws Fault
+  bool take_turn();
+  /// The instructions of the blocks that have ended, as Warp::count() has them.
+  std::uint64_t count() const { return count_; }
+
+ private:
+  class Block;
+
+  const Launch& launch_;
+  const bool together_;
+  const GridNumbers numbers_;
+  std::minstd_rand random_{seed()};
+  std::list<Block> running_;
+  unsigned next_ = 0;  // block
+  std::uint64_t count_ = 0;
+};
 
 }  // namespace ptx_on_cpu

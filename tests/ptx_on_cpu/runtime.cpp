@@ -4,12 +4,12 @@
 
 #include <cuda_runtime_api.h>
 
-#include <cstdint>
+#include <chrono>
 #include <cstdlib>
 #include <cstring>
 #include <fstream>
+#include <future>
 #include <memory>
-#include <mutex>
 #include <utility>
 
 #include "ptx_on_cpu/grid.hpp"
@@ -23,13 +23,10 @@ using namespace ptx_on_cpu;
 
 /// PTX_COUNTS in the environment is a file that gets a line for each launch: the instructions of
 /// its warps, and the kernel.
-void run_and_count(const Launch& grid, bool together) {
-  const std::uint64_t count = run(grid, together);
+void write_count(const Launch& launch, const Grid& grid) {
   const char* const file = std::getenv("PTX_COUNTS");
   if (file == nullptr) return;
-  static std::mutex mutex;
-  const std::lock_guard lock(mutex);
-  std::ofstream(file, std::ios::app) << count << ' ' << grid.kernel.name << '\n';
+  std::ofstream(file, std::ios::app) << grid.count() << ' ' << launch.kernel.name << '\n';
 }
 
 Stream& stream_of(cudaStream_t stream) {
@@ -94,9 +91,15 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void* fu
     grid.parameters.resize(parameter.offset + parameter.bytes);
     std::memcpy(grid.parameters.data() + parameter.offset, arguments[i], parameter.bytes);
   }
-  stream_of(config->stream).enqueue([grid = std::move(grid), together] {
-    run_and_count(grid, together);
-  });
+  stream_of(config->stream)
+      .enqueue_turns(
+          [launch = std::move(grid), together, running = std::shared_ptr<Grid>()]() mutable {
+            if (!running) running = std::make_shared<Grid>(launch, together);
+            if (!running->take_turn()) return false;
+            write_count(launch, *running);
+            running.reset();
+            return true;
+          });
   return cudaSuccess;
 }
 
@@ -107,7 +110,11 @@ cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* attributes, const void* fu
 }
 
 cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void* data) {
-  stream_of(stream).enqueue([=] { function(data); });
+  // On a thread of its own: it may wait for the host.
+  stream_of(stream).enqueue_turns([=, call = std::shared_future<void>()]() mutable {
+    if (!call.valid()) call = std::async(std::launch::async, function, data);
+    return call.wait_for(std::chrono::milliseconds(1)) == std::future_status::ready;
+  });
   return cudaSuccess;
 }
 
@@ -185,7 +192,7 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 }
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
   if (const auto mark = event_of(event).newest) {
-    stream_of(stream).enqueue([=] { mark->wait(); });
+    stream_of(stream).enqueue_turns([=] { return mark->reached; });
   }
   return cudaSuccess;
 }
@@ -208,7 +215,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   const auto mark = std::make_shared<Mark>();
   event_of(event).newest = mark;
-  stream_of(stream).enqueue([=] { mark->reach(); });
+  stream_of(stream).enqueue([=] { mark->reached = true; });
   return cudaSuccess;
 }
 /// Time means nothing here.
@@ -217,11 +224,10 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) 
   return cudaSuccess;
 }
 cudaError_t cudaEventQuery(cudaEvent_t event) {
-  const auto mark = event_of(event).newest;
-  return mark == nullptr || mark->is_reached() ? cudaSuccess : cudaErrorNotReady;
+  return event_of(event).is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
-  if (const auto mark = event_of(event).newest) mark->wait();
+  event_of(event).wait();
   return cudaSuccess;
 }
 

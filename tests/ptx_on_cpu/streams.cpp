@@ -1,65 +1,78 @@
 // SPDX-License-Identifier: MIT
 #include "ptx_on_cpu/streams.hpp"
 
+#include <mutex>
+#include <random>
 #include <utility>
+#include <vector>
+
+#include "ptx_on_cpu/grid.hpp"
 
 namespace ptx_on_cpu {
+namespace {
 
-Stream::Stream() : thread_([this] { run(); }) {}
+struct Turns {
+  std::mutex mutex;              // held for a whole turn
+  std::vector<Stream*> streams;  // in the order in which they were made
+  std::minstd_rand random{seed()};
+};
+
+Turns& turns() {
+  static Turns& all = *new Turns;  // streams may end after main() has
+  return all;
+}
+
+}  // namespace
+
+bool ask(const std::function<bool()>& holds) {
+  Turns& all = turns();
+  const std::lock_guard lock(all.mutex);
+  if (holds()) return true;
+  std::vector<Stream*> busy = all.streams;
+  std::erase_if(busy, [](const Stream* stream) { return stream->work_.empty(); });
+  if (busy.empty()) return false;
+  auto& work = busy[all.random() % busy.size()]->work_;
+  if (work.front()()) work.pop_front();
+  return holds();
+}
+
+Stream::Stream() {
+  const std::lock_guard lock(turns().mutex);
+  turns().streams.push_back(this);
+}
 
 Stream::~Stream() {
-  {
-    const std::lock_guard lock(mutex_);
-    ends_ = true;
-    changed_.notify_all();
-  }
-  thread_.join();
+  wait();
+  const std::lock_guard lock(turns().mutex);
+  std::erase(turns().streams, this);
+}
+
+void Stream::enqueue_turns(std::function<bool()> turn) {
+  const std::lock_guard lock(turns().mutex);
+  work_.push_back(std::move(turn));
 }
 
 void Stream::enqueue(std::function<void()> work) {
-  const std::lock_guard lock(mutex_);
-  work_.push_back(std::move(work));
-  changed_.notify_all();
+  enqueue_turns([work = std::move(work)] {
+    work();
+    return true;
+  });
 }
 
 bool Stream::idle() {
-  const std::lock_guard lock(mutex_);
-  return work_.empty();
+  return ask([this] { return work_.empty(); });
 }
 
 void Stream::wait() {
-  std::unique_lock lock(mutex_);
-  changed_.wait(lock, [&] { return work_.empty(); });
+  while (!idle()) continue;
 }
 
-void Stream::run() {
-  std::unique_lock lock(mutex_);
-  while (true) {
-    changed_.wait(lock, [&] { return ends_ || !work_.empty(); });
-    if (work_.empty()) return;
-    const std::function<void()>& work = work_.front();
-    lock.unlock();
-    work();
-    lock.lock();
-    work_.pop_front();
-    changed_.notify_all();
-  }
+bool Event::is_reached() const {
+  return ask([this] { return newest == nullptr || newest->reached; });
 }
 
-void Mark::reach() {
-  const std::lock_guard lock(mutex_);
-  reached_ = true;
-  changed_.notify_all();
-}
-
-bool Mark::is_reached() {
-  const std::lock_guard lock(mutex_);
-  return reached_;
-}
-
-void Mark::wait() {
-  std::unique_lock lock(mutex_);
-  changed_.wait(lock, [&] { return reached_; });
+void Event::wait() const {
+  while (!is_reached()) continue;
 }
 
 }  // namespace ptx_on_cpu

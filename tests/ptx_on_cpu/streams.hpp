@@ -1,54 +1,50 @@
 // SPDX-License-Identifier: MIT
-// Streams and events of the stand-in for the CUDA runtime.
+// Streams and events of the stand-in for the CUDA runtime. Streams have no threads: they advance in
+// turns while the host waits or asks, and PTX_SEED decides whose turn it is. So a program with one
+// host thread runs in the same order every time.
 
 #pragma once
 
-#include <condition_variable>
 #include <deque>
 #include <functional>
 #include <memory>
-#include <mutex>
-#include <thread>
 
 namespace ptx_on_cpu {
 
-/// Runs what it is given one after the other, on a thread of its own.
+/// Does what it is given, one after the other. Any thread may call all of this.
 class Stream {
  public:
   Stream();
-  ~Stream();
+  ~Stream();  ///< waits
   Stream(const Stream&) = delete;
   Stream& operator=(const Stream&) = delete;
 
+  /// `turn` is called once in each turn of this stream, until it returns true.
+  void enqueue_turns(std::function<bool()> turn);
+  /// Takes one turn.
   void enqueue(std::function<void()> work);
   bool idle();
   void wait();
 
  private:
-  void run();
+  friend bool ask(const std::function<bool()>& holds);
 
-  std::mutex mutex_;
-  std::condition_variable changed_;
-  std::deque<std::function<void()>> work_;  // the first is under way
-  bool ends_ = false;
-  std::thread thread_;
+  std::deque<std::function<bool()>> work_;  // the first is under way
 };
 
-/// The point in a stream at which an event was recorded.
-class Mark {
- public:
-  void reach();
-  bool is_reached();
-  void wait();
+/// Whether something holds, at the latest after one more turn of some stream.
+bool ask(const std::function<bool()>& holds);
 
- private:
-  std::mutex mutex_;
-  std::condition_variable changed_;
-  bool reached_ = false;
+/// The point in a stream at which an event was recorded. Only turns and ask() touch it.
+struct Mark {
+  bool reached = false;
 };
 
 struct Event {
   std::shared_ptr<Mark> newest;  ///< null: never recorded
+
+  bool is_reached() const;
+  void wait() const;
 };
 
 }  // namespace ptx_on_cpu

@@ -10,6 +10,9 @@
 #include <chrono>
 #include <cstdlib>
 #include <deque>
+#include <filesystem>
+#include <fstream>
+#include <sstream>
 #include <stdexcept>
 #include <string>
 #include <vector>
@@ -122,6 +125,27 @@ void weaken(const Call& call) {
   CHECK(count_noticed(call, {"barrier"}, kEnough) >= kEnough);
   CHECK(count_noticed(call, {"order"}, kEnough) >= kEnough);
   CHECK(count_noticed(call, {"true", "false"}, kEnough) >= kEnough);
+}
+
+/// The instructions of each launch, in the order in which they ended. Those of waits count, too.
+std::string schedule_of(const char* seed) {
+  const std::string file = "weakened_kernels_test.counts";
+  std::filesystem::remove(file);
+  setenv("PTX_COUNTS", file.c_str(), 1);
+  setenv("PTX_SEED", seed, 1);
+  const Outcome outcome = outcome_of({"", Rule::parse("median"), FusedShape::kRing}, "");
+  for (const char* name : {"PTX_COUNTS", "PTX_SEED"}) unsetenv(name);
+  REQUIRE(outcome.verdict == Verdict::kRight);
+  std::ostringstream counts;
+  counts << std::ifstream(file).rdbuf();
+  std::filesystem::remove(file);
+  return counts.str();
+}
+
+TEST_CASE("the seed decides in which order ranks run") {
+  const std::string first = schedule_of("5");
+  CHECK(schedule_of("5") == first);
+  CHECK(schedule_of("6") != first);
 }
 
 TEST_CASE("a fused kernel that has lost a barrier, an order or a wait is found out") {
