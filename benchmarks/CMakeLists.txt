@@ -78,6 +78,10 @@ if(with_tests)
     set_tests_properties(all_reduce_perf_on_cpu_${algorithm} PROPERTIES TIMEOUT 120
       ENVIRONMENT CUDA_ON_CPU_DEVICES=4)
   endforeach()
+  add_test(NAME all_reduce_perf_on_cpu_registered COMMAND all_reduce_perf_on_cpu --as-threads
+    -g 3 -b 1K -e 512K -f 512 -n 1 -w 0 --algorithm fused -R 1 --rule "bulyan(f=0)")
+  set_tests_properties(all_reduce_perf_on_cpu_registered PROPERTIES TIMEOUT 120
+    ENVIRONMENT CUDA_ON_CPU_DEVICES=3)
   add_test(NAME all_reduce_perf_on_cpu_checked COMMAND all_reduce_perf_on_cpu --as-threads
     -g 3 -b 4 -e 8K -f 2000 -n 1 -w 0 --integrity audited)
   set_tests_properties(all_reduce_perf_on_cpu_checked PROPERTIES TIMEOUT 120)

@@ -37,6 +37,8 @@ Options parse_options(int argc, char** argv) {
   app.add_option("-w,--warmup_iters", options.warmup, "calls before")
       ->check(CLI::NonNegativeNumber);
   app.add_option("-c,--check", options.check, "1: compare the result with the CPU's, bit for bit");
+  app.add_option("-R,--local_register", options.registered,
+                 "1: vectors lie where peers reach them, so that a fused kernel copies nothing");
   app.add_option("-t,--nthreads", options.threads, "ranks: this number ..")
       ->check(CLI::Range(1, 256));
   app.add_option("-g,--ngpus", options.gpus, ".. times this one")->check(CLI::Range(1, 256));

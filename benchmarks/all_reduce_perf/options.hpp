@@ -30,6 +30,7 @@ struct Options {
   std::string tune;   ///< file of a PathTable; empty: none is made
   int byzantine = 0;  ///< the last ranks
   std::string attack = "sign_flip";
+  bool registered = false;  ///< vectors lie in memory of Communicator::allocate()
   bool as_threads = false;  ///< ranks are threads of one process, a GPU each
   int timeout_seconds = 60;
   std::string json;

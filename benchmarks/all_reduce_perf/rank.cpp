@@ -95,6 +95,9 @@ class Rank {
                                   .timeout = std::chrono::seconds(options.timeout_seconds)}),
         sum_(id(1), rank, options.ranks()) {
     communicator_.use_stream(stream_.get());
+    if (options.registered) {
+      registered_ = communicator_.allocate(static_cast<std::size_t>(options.max_bytes));
+    }
   }
 
   /// Leaves this rank's note of it at the meeting.
@@ -102,7 +105,8 @@ class Rank {
     const std::int64_t d = bytes / static_cast<std::int64_t>(size_of(options_.dtype));
     const std::vector<Vector> x = make_vectors(options_, d);
     const Vector& own = x[static_cast<std::size_t>(rank_)];
-    const std::shared_ptr<void> device = cuda::allocate(own.size(), stream_.get());
+    const std::shared_ptr<void> device =
+        registered_ ? registered_ : cuda::allocate(own.size(), stream_.get());
     Meeting::Note& note = meeting_.note(rank_);
     const auto robust = [&] {
       communicator_.all_reduce(device.get(), d, options_.dtype, rule_).wait();
@@ -163,6 +167,7 @@ class Rank {
   const cuda::Stream stream_;
   Communicator communicator_;
   const PlainSum sum_;
+  std::shared_ptr<void> registered_;  // for all sizes; null: each has plain memory
 };
 
 /// The slowest rank counts.

@@ -50,6 +50,7 @@ Table::Table(const Options& options)
   record_.set("attack", options.attack);
   record_.set("algorithm", std::string(to_text(options.algorithm)));
   record_.set("fused", std::string(to_text(options.fused)));
+  record_.set("registered", options.registered);
   record_.set("integrity", std::string(to_text(options.integrity)));
   std::printf("# %d ranks on %d x %s, %s, NCCL %s NVLS, %d of them %s\n", options.ranks(), gpus_,
               machine["device"].get<std::string>().c_str(), options.way().c_str(),
