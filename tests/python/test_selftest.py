@@ -61,7 +61,7 @@ def test_rank_0_prints_what_all_ranks_found():
     assert others == [(0, "")] * 2
     assert status == 0 and "Nothing is broken" in said
     assert [f"rank {rank} " in said for rank in range(4)] == [True, True, True, False]
-    assert said.count("cpu: 48 reductions in") == 3
+    assert said.count("cpu: 48 reductions in") == said.count("all by messages") == 3
 
 
 def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):

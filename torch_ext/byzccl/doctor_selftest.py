@@ -56,8 +56,8 @@ def payload(rule: str, rank: int, n: int, d: int, liar: int) -> torch.Tensor:
     return right + apart if rank % 2 == 0 else right - apart
 
 
-def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[str]:
-    """Makes them all on one device, and says of each what is wrong: "" if nothing is."""
+def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[tuple[str, bool]]:
+    """Makes them all on one device. Of each: what is wrong, or "", and whether it was fused."""
     milliseconds = TIMEOUT // timedelta(milliseconds=1)
     for algorithm in ALGORITHMS:
         own = PrefixStore(f"{device.type}/{algorithm}", store)
@@ -65,15 +65,18 @@ def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[str]:
         communicator = _C.Communicator(met, own, algorithm, milliseconds, 4 << 20, device=device)
         for number, (d, dtype, rule) in enumerate(product(SIZES, DTYPES, RULES)):
             x = payload(rule, job.rank, job.size, d, number % job.size).to(device, dtype)
-            communicator.all_reduce(x, _C.Rule(rule)).wait()
+            pending = communicator.all_reduce(x, _C.Rule(rule))
+            pending.wait()
+            fused = pending.report().fused
             right = answer(d)
             wrong = (x.cpu() != right).nonzero().view(-1).tolist()
             if not wrong:
-                yield ""
+                yield "", fused
                 continue
             what = f"{rule} of {d} {str(dtype).removeprefix('torch.')} on {device}, {algorithm}"
             found, wanted = x[wrong[0]].item(), right[wrong[0]]
-            yield f"{what}: {len(wrong)} wrong, first element {wrong[0]}, {found:g} for {wanted}"
+            first = f"first element {wrong[0]}, {found:g} for {wanted}"
+            yield f"{what}: {len(wrong)} wrong, {first}", fused
 
 
 def _own_gpu(store: Store, job: Job) -> torch.device | None:
@@ -98,19 +101,21 @@ def _finding(rank: int, value: str, problem: str = "") -> Finding:
 
 
 def _own_finding(store: Store, job: Job) -> Finding:
-    start, count = time.monotonic(), 0
+    start, count, kernels = time.monotonic(), 0, 0
     problems: list[str] = []
     devices = []
     try:
         for device in _devices(store, job):
             devices.append(str(device))
-            for problem in _reductions(store, job, device):
+            for problem, fused in _reductions(store, job, device):
                 count += 1
+                kernels += fused
                 problems += [problem] if problem else []
     except Exception as error:
         problems.append(f"{type(error).__name__}: {error}")
     where = f"{socket.gethostname()}, {' and '.join(devices)}"
-    value = f"{where}: {count} reductions in {time.monotonic() - start:.1f} s"
+    way = f"{kernels} by fused kernels" if kernels else "all by messages"
+    value = f"{where}: {count} reductions in {time.monotonic() - start:.1f} s, {way}"
     more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
     return _finding(job.rank, value, problems[0] + more if problems else "")
 
