@@ -155,7 +155,7 @@ def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     measure, combine = computing(job, job.bytes * (job.n if whole else 1))
     moved = Duration(latency=KERNEL if fused else 0)
     for hop in hops:
-        if fused:
+        if fused and hop.what not in ("headers", "echoes"):
             moved += Duration(moving(cluster, hop, KERNEL_PEERS))
         elif algorithm == "two-hop" and not hop.far and hop.near:  # over peer memory
             moved += Duration(moving(cluster, hop, KERNEL_PEERS), KERNEL)
@@ -164,7 +164,9 @@ def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     beside = moved.bytes if fused else moved.total if whole else 0  # what measuring runs beside
     if fused and not whole:
         combine = 0  # each column leaves as soon as it is there
-    return moved + Duration(computing=max(0, measure - beside) + combine)
+    # Into memory that peers reach, and back: each copy reads and writes the vector.
+    copies = 4 * job.bytes / MEMORY if algorithm == "fused sharded" else 0
+    return moved + Duration(computing=max(0, measure - beside) + combine + copies)
 
 
 def seconds(cluster: Cluster, algorithm: str, job: Job) -> float:

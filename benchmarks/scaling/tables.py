@@ -22,7 +22,7 @@ from benchmarks.scaling.traffic import ALGORITHMS, ELEMENT, Job, nccl_ring_sum
 MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "selection.json"
 MOST_VECTORS, MOST_FUSED = 256, 16
 MOST_LEFT_OUT = 31  # by mda
-IN_NODE = ("ring", "sharded", "fused ring", "fused sharded")
+IN_NODE = ("ring", "sharded", "fused ring", "fused sharded", "fused sharded, kernel alone")
 OVER_NODES = ("ring", "sharded", "two-hop", "sharded, all-gather", "one vector a node")
 RANKS = (16, 64, 256, 1024, 4096)
 SIZES = tuple(10**k for k in (5, 6, 7, 8, 9, 12))

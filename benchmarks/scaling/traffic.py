@@ -127,12 +127,12 @@ def two_hop(job: Job) -> list[Hop]:
 
 def fused_sharded(job: Job) -> list[Hop]:
     """One node alone."""
-    return shards(job)
+    return [*agree(job), *shards(job)]
 
 
 def fused_ring(job: Job) -> list[Hop]:
     """One node alone."""
-    return [Hop("vectors", job.n - 1, 0, job.bytes, "neighbour")]
+    return [*agree(job), Hop("vectors", job.n - 1, 0, job.bytes, "neighbour")]
 
 
 def one_vector_a_node(job: Job) -> list[Hop]:
@@ -156,6 +156,7 @@ ALGORITHMS: dict[str, Callable[[Job], list[Hop]]] = {
     "sharded": sharded,
     "fused ring": fused_ring,
     "fused sharded": fused_sharded,
+    "fused sharded, kernel alone": shards,
     "two-hop": two_hop,
     "sharded, all-gather": with_all_gather,
     "one vector a node": one_vector_a_node,
