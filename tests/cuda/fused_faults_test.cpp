@@ -187,6 +187,7 @@ TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns
   PeerControl& own = control_of(ranks, 0);
   kernels::nan_counts_of(&own, 0)[1] = 5;
   kernels::nan_counts_of(&own, 1)[1] = 7;
+  kernels::nan_counts_of(&own, 0)[2] = 100;  // no rank's
   own.come[1] = 4;  // an even number of meetings a call, so these cannot say whose turn it is
   for (const std::int64_t so_far : {5, 12}) {
     run.enqueue(0);

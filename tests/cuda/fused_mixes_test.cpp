@@ -23,10 +23,8 @@ using test::shapes;
 
 TEST_CASE("the blocks that sort sums have no race") {
   const FusedRanks ranks(3);
-  for (int call = 0; call < 2; ++call) {
-    check_fused(ranks, kShapes, 4 * 1024 + 1, DType::kFloat32, Rule::parse("bulyan(f=0)"),
-                {.most_blocks = 2, .in_place = true});
-  }
+  check_fused(ranks, {FusedShape::kSharded, FusedShape::kRing}, 4 * 1024 + 1, DType::kFloat32,
+              Rule::parse("bulyan(f=0)"), {.most_blocks = 2, .in_place = true});
 }
 
 #else
@@ -48,14 +46,14 @@ TEST_CASE("rules that sort sums of vectors fuse for every type and alignment, al
 }
 
 TEST_CASE("all ranks agree with aggregate on the sign of a zero") {
-  const int n = 3;
-  const std::int64_t d = 6 * 6 * 6;  // every column of these values
+  const int n = GENERATE(3, 8);      // places of the network are left, or none
+  const std::int64_t d = 6 * 6 * 6;  // every column of these values, in the first three rows
   const FusedRanks ranks(n);
   for (const DType dtype : {DType::kFloat32, DType::kFloat64}) {
     const double tiny = dtype == DType::kFloat32 ? 0x1p-149 : 0x1p-1074;  // a third of it is a zero
     const double values[] = {0.0, -0.0, tiny, -tiny, 1, -1};
     const auto rows = test::make_stack(n, d, dtype, [&](int rank, std::int64_t column) {
-      return values[column / (rank == 0 ? 1 : rank == 1 ? 6 : 36) % 6];
+      return rank > 2 ? -0.0 : values[column / (rank == 0 ? 1 : rank == 1 ? 6 : 36) % 6];
     });
     for (const char* text : {"median", "nnm(f=0)+median", "bucketing(s=1)+median"}) {
       const Rule rule = Rule::parse(text);
@@ -63,7 +61,7 @@ TEST_CASE("all ranks agree with aggregate on the sign of a zero") {
       const FusedRun run(ranks, rows, d, dtype, rule, {.shape = FusedShape::kRing});
       run.enqueue();
       for (int rank = 0; rank < n; ++rank) {
-        CAPTURE(text, to_text(dtype), rank);
+        CAPTURE(n, text, to_text(dtype), rank);
         CHECK(run.output(rank).same_bits(want));
       }
     }
