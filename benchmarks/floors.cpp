@@ -46,7 +46,7 @@ std::vector<Need> rule_needs(const Plan& plan, int selected, std::int64_t d, DTy
   }
   Need columns = columns_need(read, plan.window.rows, d, dtype);
   if (plan.nnm_f >= 0) {  // each row is a mean of n - f, at a fused product for each
-    columns.distance_operations =
+    columns.products =
         static_cast<double>(plan.window.rows) * (plan.n - plan.nnm_f) * static_cast<double>(d);
   }
   passes.push_back(columns);
@@ -58,8 +58,9 @@ Floor floor_of(std::span<const Need> passes, const Rates& rates, double bytes_pe
   double longest = -1;
   for (const Need& need : passes) {
     const double memory = need.bytes / bytes_per_second;
-    const double arithmetic =
-        need.distance_operations / rates.subtract_fma + need.comparator_operations / rates.min_max;
+    const double arithmetic = need.distance_operations / rates.subtract_fma +
+                              need.products / rates.fma +
+                              need.comparator_operations / rates.min_max;
     const double seconds = std::max(memory, arithmetic);
     floor.seconds += seconds;
     if (seconds > longest) floor.binds = memory >= arithmetic ? "memory" : "arithmetic";

@@ -17,6 +17,7 @@ namespace byzccl::bench {
 struct Need {
   double bytes = 0;
   double distance_operations = 0;  ///< float32 differences and fused squares
+  double products = 0;             ///< float32 fused products that form rows
   double comparator_operations = 0;
 };
 

@@ -44,9 +44,12 @@ void run(const Options& options) {
   record.set("machine", machine);
   const Rates rates = measure_rates(threads(), options.rate_seconds);
   std::printf(
-      "%d threads: %.0f G differences and fma / s, %.0f G min and max / s, %.0f of 16 bits\n",
-      threads(), rates.subtract_fma / 1e9, rates.min_max / 1e9, rates.min_max_16 / 1e9);
+      "%d threads: %.0f G differences and fma / s, %.0f G fma alone, %.0f G min and max / s, "
+      "%.0f of 16 bits\n",
+      threads(), rates.subtract_fma / 1e9, rates.fma / 1e9, rates.min_max / 1e9,
+      rates.min_max_16 / 1e9);
   record.set("rates", {{"subtract_fma", rates.subtract_fma},
+                       {"fma", rates.fma},
                        {"min_max", rates.min_max},
                        {"min_max_16", rates.min_max_16}});
   Json read_rates = Json::array();

@@ -50,6 +50,20 @@ double subtract_fma(std::int64_t rounds, float* sink) {
   return static_cast<double>(rounds) * kChains * 2 * static_cast<double>(hn::Lanes(tag));
 }
 
+// Every chain goes to the fixed point of a = a / 2 + 1/4. Returns operations.
+double fused_products(std::int64_t rounds, float* sink) {
+  const Tag tag;
+  const auto half = hn::Set(tag, 0.5f);
+  const auto quarter = hn::Set(tag, 0.25f);
+  Vector chain[kChains];
+  for (int k = 0; k < kChains; ++k) chain[k] = hn::Set(tag, sink[k]);
+  for (std::int64_t round = 0; round < rounds; ++round) {
+    for (int k = 0; k < kChains; ++k) chain[k] = hn::MulAdd(chain[k], half, quarter);
+  }
+  for (int k = 0; k < kChains; ++k) sink[k] = hn::GetLane(chain[k]);
+  return static_cast<double>(rounds) * kChains * static_cast<double>(hn::Lanes(tag));
+}
+
 // Every chain is cut to a range, and to one within it. Returns operations.
 template <class T>
 double clamp_chains(std::int64_t rounds, float* sink) {
@@ -100,6 +114,7 @@ namespace byzccl::bench {
 namespace {
 
 HWY_EXPORT(subtract_fma);
+HWY_EXPORT(fused_products);
 HWY_EXPORT(min_max);
 HWY_EXPORT(min_max_16);
 HWY_EXPORT(read_bytes);
@@ -156,6 +171,9 @@ Rates measure_rates(int threads, double seconds) {
       operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
         return HWY_DYNAMIC_DISPATCH(subtract_fma)(rounds, values);
       });
+  rates.fma = operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
+    return HWY_DYNAMIC_DISPATCH(fused_products)(rounds, values);
+  });
   rates.min_max = operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
     return HWY_DYNAMIC_DISPATCH(min_max)(rounds, values);
   });

@@ -35,6 +35,7 @@ DeviceRates measure_device_rates(const Timer& timer, std::size_t bytes, int roun
   const double operations = loop_operations(blocks, rounds);
   found.rates.subtract_fma =
       operations / timer.time_of([&] { subtract_fma_loop(blocks, rounds, sink, stream); }).median;
+  found.rates.fma = found.rates.subtract_fma;  // the same units do both
   found.rates.min_max =
       operations / timer.time_of([&] { min_max_loop(blocks, rounds, sink, stream); }).median;
   return found;
