@@ -69,13 +69,8 @@ HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight
   }
 }
 
-/// Columns that add_group_pair() takes at a time: a cache line of each row.
-template <class T>
-inline constexpr std::size_t kStepColumns =
-    std::max(kLineBytes / sizeof(T), kParts<T>* lane_count<Compute<T>>());
-
 /// sums [kGroup, kGroup, lanes] (+)= the squared differences of every row a with the first kAtOnce
-/// rows b, over `columns`, a multiple of kStepColumns<T>. kSame: a and b are the same group, and
+/// rows b, over `columns`, a multiple of kParts<T> * lanes. kSame: a and b are the same group, and
 /// all its pairs i < j are summed.
 template <class T, bool kSame>
 HWY_NOINLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t columns,
@@ -94,15 +89,20 @@ HWY_NOINLINE void add_group_pair(const T* const* a, const T* const* b, std::size
   const T* y[kRight];
   for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i];
   for (std::size_t j = 0; j < kRight; ++j) y[j] = b[j];
-  for (std::size_t line = 0; line < columns; line += kStepColumns<T>) {
+  constexpr std::size_t kStep = kParts<T> * kLanes;
+  constexpr std::size_t kLine = std::max(kLineBytes / sizeof(T), kStep);
+  const auto add_step = [&](std::size_t column) HWY_ATTR {
+    add_part<0, kSame>(x, y, column, sum);
+    if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, column, sum);
+  };
+  std::size_t column = 0;
+  for (; column + kLine <= columns; column += kLine) {
     for (std::size_t k = 0; k < ahead.count; ++k) {
-      __builtin_prefetch(ahead.rows[k] + line * ahead.column_bytes, 0, 3);
+      __builtin_prefetch(ahead.rows[k] + column * ahead.column_bytes, 0, 3);
     }
-    for (std::size_t at = 0; at < kStepColumns<T>; at += kParts<T> * kLanes) {
-      add_part<0, kSame>(x, y, line + at, sum);
-      if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, line + at, sum);
-    }
+    for (std::size_t at = 0; at < kLine; at += kStep) add_step(column + at);
   }
+  for (; column < columns; column += kStep) add_step(column);
   for (std::size_t i = 0; i < kGroup; ++i) {
     for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
       hn::Store(sum[i][j], tag, sums + (i * kGroup + j) * kLanes);

@@ -104,7 +104,8 @@ class StripSums {
 
   template <class E>
   static std::size_t whole_steps(std::size_t columns) {
-    return (columns + kStepColumns<E> - 1) / kStepColumns<E> * kStepColumns<E>;
+    constexpr std::size_t kStep = kParts<E> * kLanes;
+    return (columns + kStep - 1) / kStep * kStep;
   }
 
   /// Row i of a block, filled up with zeros to whole steps.
@@ -128,7 +129,7 @@ class StripSums {
     if (strip_.mixes != nullptr && !strip_.mixes[i].copies()) {
       form_mix<T>(strip_.mixes[i], strip_.first_column + column, columns, to);
     } else if (strip_.x[i] == nullptr) {
-      std::fill_n(to, columns, C(0));
+      std::fill_n(to, whole_steps<C>(columns), C(0));
     } else {
       const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
       if constexpr (std::is_same_v<T, C>) {
@@ -138,7 +139,6 @@ class StripSums {
       for (; at + kLanes <= columns; at += kLanes) store(load(from + at), to + at);
       if (at < columns) store(load_first(from + at, columns - at), to + at);
     }
-    std::fill(to + columns, to + whole_steps<C>(columns), C(0));
     return to;
   }
 
