@@ -72,7 +72,9 @@ def _models(size: float | str) -> dict[str, nn.Module]:
         ("DDP, bf16_compress_hook", None, default_hooks.bf16_compress_hook),
         ("DDP, powerSGD_hook", PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook),
     ):
-        models[name] = _ddp(size)
+        # PowerSGD begins all-reduces in callbacks. With several buckets their order can differ
+        # between ranks, and Gloo then waits for ever.
+        models[name] = _ddp(size, bucket_cap_mb=1024 if hook is powerSGD_hook else None)
         models[name].register_comm_hook(state, hook)  # type: ignore[operator]
     for rule in ("mean", "guarded_mean(f=1)", "median"):
         models[f"DDP, robustify {rule}"] = _ddp(size)
