@@ -213,8 +213,8 @@ schedules: build
 	export LD_LIBRARY_PATH=build/tests/ptx_on_cpu; \
 	build/tests/fused_all_reduce_gpu '[slow-on-ptx]'; \
 	build/tests/ptx_on_cpu/weakened_kernels_test '[slow-on-ptx]'; \
-	for seed in $$(seq 20); do PTX_SEED=$$seed \
-	  build/tests/fused_all_reduce_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done
+	for seed in $$(seq 20); do for test in fused_all_reduce fused_mixes; do PTX_SEED=$$seed \
+	  build/tests/$${test}_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done; done
 
 simulate: setup
 	$(call stage,Simulated groups with bad ranks)
