@@ -1,16 +1,12 @@
 // SPDX-License-Identifier: MIT
-// The thread beside a communicator's own: it warns of a rank that is late, and answers.
+// The thread beside a communicator's own: it warns of a rank that is late.
 
-#include "csrc/faults/failure_watch.hpp"
-
-#include <algorithm>
 #include <chrono>
 #include <mutex>
 #include <stdexcept>
 #include <string>
 #include <vector>
 
-#include "csrc/faults/faults.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
@@ -55,30 +51,6 @@ TEST_CASE("each rank is told once of a rank that is late, and all go on with the
     const std::string late = concat("rank ", kLate, " is 1 s late (step 1, all_reduce mean); rank ",
                                     rank, " gives it 10 s");
     CHECK(words == (rank == kLate ? Words{} : Words{late}));
-  }
-}
-
-TEST_CASE("a rank answers in time, however often its worker turns to something else") {
-  const milliseconds look = collective::look_pause(kTimeout);
-  for (const milliseconds wait : {look / 7, look / 2, look, 4 * look}) {
-    for (const int before : {0, 1, 2, 9}) {  // waits that end before another rank fails
-      CAPTURE(wait.count(), before);
-      const test::Simulation simulation(1);
-      const auto ends = local_transports(2);
-      const CommunicatorOptions options{.timeout = kTimeout};
-      collective::Waits waits(2);
-      const collective::FailureWatch watch(*ends[0], waits, options);
-      const auto keep_waiting = [&](Deadline until) {
-        while (Clock::now() < until) {
-          const collective::Waits::Scope scope(waits, 1);
-          pause_for(std::min<Clock::duration>(wait, until - Clock::now()));
-        }
-      };
-      keep_waiting(Clock::now() + before * wait);
-      collective::announce(*ends[1], "out of memory");
-      keep_waiting(Clock::now() + 3 * look);  // as long as those who judge give it
-      CHECK(ends[1]->store().get("byzccl/present/0").has_value());
-    }
   }
 }
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The answers of the thread beside a communicator's own, when other ranks judge.
 
+#include <algorithm>
 #include <byzccl/local_transport.hpp>
 #include <chrono>
 #include <memory>
@@ -144,16 +145,38 @@ TEST_CASE("a store that is out of reach is left alone") {
   CHECK(rank.answer() == std::nullopt);
 }
 
-TEST_CASE("a rank that gets on leaves the store alone") {
-  const test::Simulation simulation(1);
-  Rank rank;
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
-  const Deadline end = Clock::now() + 10 * kTimeout;
+/// The worker waits for one message after the other, each for `wait`.
+void get_on(Rank& rank, milliseconds wait, Clock::duration time) {
+  const Deadline end = Clock::now() + time;
   while (Clock::now() < end) {
     const Waits::Scope waits(rank.waits, 1);
-    pause_for(milliseconds(10));
+    pause_for(std::min<Clock::duration>(wait, end - Clock::now()));
   }
-  CHECK(rank.transport.counted.gets == 0);
+}
+
+TEST_CASE("while nobody fails, a rank asks the store once a look at most, and writes nothing") {
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  get_on(rank, milliseconds(10), 10 * kTimeout);
+  CHECK(rank.transport.counted.gets <= 10 * kTimeout / look_pause(kTimeout));
+  CHECK(rank.transport.counted.puts == 0);
+}
+
+TEST_CASE("a rank answers in time, however often its worker turns to something else") {
+  const milliseconds look = look_pause(kTimeout);
+  for (const milliseconds wait : {look / 7, look / 2, look, 4 * look}) {
+    for (const int before : {0, 1, 2, 9}) {  // waits that end before another rank fails
+      CAPTURE(wait.count(), before);
+      const test::Simulation simulation(1);
+      Rank rank(kTimeout, false);
+      FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+      get_on(rank, wait, before * wait);
+      announce(*rank.ends[2], "out of memory");
+      get_on(rank, wait, 3 * look);  // as long as those who judge give it
+      CHECK(rank.answer().has_value());
+    }
+  }
 }
 
 }  // namespace
