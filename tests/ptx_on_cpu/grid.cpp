@@ -14,7 +14,7 @@ constexpr unsigned kBlocksAtATime = 4;
 
 }  // namespace
 
-class Grid::Block {
+class RunningGrid::Block {
  public:
   Block(const Launch& grid, const GridNumbers& numbers, unsigned index)
       : shared_(grid.shared_bytes), history_(numbers, index) {
@@ -64,12 +64,12 @@ unsigned seed() {
   return text == nullptr ? 1 : static_cast<unsigned>(std::atoi(text));
 }
 
-Grid::Grid(const Launch& launch, bool together)
+RunningGrid::RunningGrid(const Launch& launch, bool together)
     : launch_(launch), together_(together), numbers_(launch.blocks) {}
 
-Grid::~Grid() = default;
+RunningGrid::~RunningGrid() = default;
 
-bool Grid::take_turn() {
+bool RunningGrid::take_turn() {
   while (next_ < launch_.blocks && (together_ || running_.size() < kBlocksAtATime)) {
     running_.emplace_back(launch_, numbers_, next_++);
   }

@@ -15,12 +15,12 @@ namespace ptx_on_cpu {
 unsigned seed();
 
 /// A grid that has begun. Others may run between its turns, so grids may wait for each other.
-class Grid {
+class RunningGrid {
  public:
   /// @param launch    is to outlive the grid
   /// @param together  all blocks run at a time, not just a few
-  Grid(const Launch& launch, bool together);
-  ~Grid();
+  RunningGrid(const Launch& launch, bool together);
+  ~RunningGrid();
 
   /// Runs some blocks for a while, both by a draw. Returns whether all have ended.
   /// @throws Fault

@@ -49,7 +49,7 @@ add.s32 %r4, %r2, %r3; // its own place in shared memory
     const Kernel kernel = parse_kernel("kernel", kernels.at("kernel"));
     Launch grid{kernel, std::vector<std::byte>(sizeof values_), blocks, kThreads, kThreads * 4};
     std::memcpy(grid.parameters.data(), &values_, sizeof values_);
-    for (ptx_on_cpu::Grid running(grid, false); !running.take_turn();) continue;
+    for (ptx_on_cpu::RunningGrid running(grid, false); !running.take_turn();) continue;
     return {values_, values_ + kThreads};
   }
 

@@ -23,7 +23,7 @@ using namespace ptx_on_cpu;
 
 /// PTX_COUNTS in the environment is a file that gets a line for each launch: the instructions of
 /// its warps, and the kernel.
-void write_count(const Launch& launch, const Grid& grid) {
+void write_count(const Launch& launch, const RunningGrid& grid) {
   const char* const file = std::getenv("PTX_COUNTS");
   if (file == nullptr) return;
   std::ofstream(file, std::ios::app) << grid.count() << ' ' << launch.kernel.name << '\n';
@@ -93,8 +93,8 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void* fu
   }
   stream_of(config->stream)
       .enqueue_turns(
-          [launch = std::move(grid), together, running = std::shared_ptr<Grid>()]() mutable {
-            if (!running) running = std::make_shared<Grid>(launch, together);
+          [launch = std::move(grid), together, running = std::shared_ptr<RunningGrid>()]() mutable {
+            if (!running) running = std::make_shared<RunningGrid>(launch, together);
             if (!running->take_turn()) return false;
             write_count(launch, *running);
             running.reset();

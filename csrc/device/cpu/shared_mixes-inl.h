@@ -71,10 +71,10 @@ class SharedMixes {
     // Each strip of each tile asks for its share of the next block.
     const std::size_t strips = tiles_ * (whole / kStrip);
     const std::size_t share = (vectors_ * lines_ + strips - 1) / strips;
-    Ahead ahead{static_cast<std::size_t>(column) + columns_};
+    NextLine next{static_cast<std::size_t>(column) + columns_};
     for (std::size_t tile = 0; tile < tiles_; ++tile) {
       for (std::size_t at = 0; at < whole; at += kStrip) {
-        fetch(share, ahead);
+        fetch(share, next);
         sum_strip(tile, at);
       }
       if (tile == 0 && !is_finite(y_.get(), whole)) return form_one_by_one(column, columns);
@@ -88,19 +88,19 @@ class SharedMixes {
   static constexpr std::size_t kMostStrips = 8;
 
   /// The next line of the next block that nobody has asked for.
-  struct Ahead {
+  struct NextLine {
     std::size_t column;
     std::size_t vector = 0;
     std::size_t line = 0;
   };
 
-  void fetch(std::size_t lines, Ahead& ahead) const {
-    for (; lines > 0 && ahead.vector < vectors_; --lines) {
-      fetch_ahead(static_cast<const T*>(job_.shared[ahead.vector]),
-                  ahead.column + ahead.line * (kLineBytes / sizeof(T)));
-      if (++ahead.line < lines_) continue;
-      ahead.line = 0;
-      ++ahead.vector;
+  void fetch(std::size_t lines, NextLine& next) const {
+    for (; lines > 0 && next.vector < vectors_; --lines) {
+      fetch_ahead(static_cast<const T*>(job_.shared[next.vector]),
+                  next.column + next.line * (kLineBytes / sizeof(T)));
+      if (++next.line < lines_) continue;
+      next.line = 0;
+      ++next.vector;
     }
   }
 
@@ -111,8 +111,9 @@ class SharedMixes {
       C* to = x_.get() + k * columns_;
       std::size_t at = 0;
       for (; at + kStrip <= columns; at += kStrip) {
-        for (std::size_t v = at; v < at + kStrip; v += kLanes)
+        for (std::size_t v = at; v < at + kStrip; v += kLanes) {
           hn::Store(load(row + v), tag, to + v);
+        }
       }
       for (; at < whole; at += kLanes) {
         const std::size_t left = std::min(kLanes, columns - std::min(at, columns));

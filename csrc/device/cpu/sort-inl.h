@@ -72,7 +72,8 @@ HWY_INLINE void sort_step(const RowVectors<K>& rows, Vector<K> (&v)[n], Vector<K
     const std::size_t turn = static_cast<std::size_t>(rows.column) / lane_count<K>() % kTurns;
     int row = static_cast<int>(request * kTurns + turn);
     if constexpr ((request + 1) * kTurns > smaller_network(n)) row = std::min(row, rows.count - 1);
-    constexpr std::size_t kAhead = n > 16 ? 2 * kLineBytes : bytes_ahead(n);  // long sorts are slow
+    // Two lines of a long sort take longer than memory does.
+    constexpr std::size_t kAhead = n > 16 ? 2 * kLineBytes : bytes_ahead(n);
     fetch_ahead(rows.at(row), kAhead / sizeof(K));
   }
   exchange<K>(v[c.low], v[c.high]);
