@@ -75,7 +75,9 @@ def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
             def broken(*arguments, **options):
                 def all_reduce(x, rule):
                     pending = real_one.all_reduce(x, rule)
-                    return SimpleNamespace(wait=lambda: (pending.wait(), x[-1:].add_(1)))
+                    return SimpleNamespace(
+                        wait=lambda: (pending.wait(), x[-1:].add_(1)), report=pending.report
+                    )
 
                 real_one = real(*arguments, **options)
                 return SimpleNamespace(all_reduce=all_reduce)
