@@ -24,7 +24,7 @@ struct FusedColumnShared {
 };
 
 template <class T, class W, int N>
-__global__ void __launch_bounds__(kStripThreads, ColumnBlock<W, N>::kBlocks)
+__global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
     fused_columns(const __grid_constant__ FusedJob common,
                   const __grid_constant__ RowTable<kMaxRows> rows,
                   const __grid_constant__ ColumnJob job) {

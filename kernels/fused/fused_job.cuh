@@ -13,6 +13,10 @@
 
 namespace byzccl::kernels {
 
+/// Blocks that a multiprocessor must hold of a kernel that sorts. A fused grid is small, so a
+/// thread may have all registers; with fewer, some architectures spill.
+inline constexpr int kResidentBlocks = 2;
+
 /// How much of an all-reduce one launch does.
 enum class FusedPart : std::uint8_t {
   kAll,

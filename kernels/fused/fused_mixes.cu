@@ -23,7 +23,7 @@ struct FusedMixShared {
 };
 
 template <class T, int N>
-__global__ void __launch_bounds__(kStripThreads)
+__global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
     fused_mixes(const __grid_constant__ FusedJob common,
                 const __grid_constant__ RowTable<kMaxRows> vectors,
                 const __grid_constant__ ColumnJob job) {
