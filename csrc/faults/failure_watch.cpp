@@ -59,10 +59,10 @@ void FailureWatch::look(Deadline now) {
   if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
   looked_ = now;
   const Waits::State state = waits_.state();
-  // What the worker has just begun may be over in a moment, so that waits for the next look. But
-  // only once: a rank that keeps moving must answer too, or it would pass for a stopped one.
-  const bool moves = now - state.since < pause_;
-  if (!std::exchange(moved_, moves) && moves) return;
+  // A new state may be over in a moment, so skip this look. Never skip two in a row: a busy rank
+  // must answer too, or it would pass for a stopped one.
+  const bool is_new = now - state.since < pause_;
+  if (!std::exchange(was_new_, is_new) && is_new) return;
   if (state.doing == Doing::kWaits && state.peer >= 0) warn(state, now);
   if (now >= silent_until_) respond(state, now);
 }

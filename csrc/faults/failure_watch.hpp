@@ -21,8 +21,8 @@ namespace byzccl::collective {
 /// How long a rank waits for another before it warns.
 std::chrono::milliseconds patience(std::chrono::milliseconds timeout);
 
-/// A thread of its own, which looks every now and then. It asks the store for one key at most
-/// each time, and leaves it alone for good once it is out of reach.
+/// A thread of its own, which looks every now and then. Until a rank fails, it reads at most one
+/// key of the store each time. It gives up on a store that is out of reach.
 class FailureWatch {
  public:
   /// All of these outlive it.
@@ -48,7 +48,7 @@ class FailureWatch {
   // The thread's alone.
   Deadline looked_ = Clock::now();
   Deadline silent_until_ = {};
-  bool moved_ = false;  // the worker had just begun something at the last look
+  bool was_new_ = false;  // the worker's state, at the last look
   std::optional<Presence> answered_;
   int awaited_ = -1;  // in that answer
   bool store_is_lost_ = false;

@@ -13,8 +13,8 @@
 
 namespace byzccl::kernels {
 
-/// Blocks that a multiprocessor must hold of a kernel that sorts. A fused grid is small, so a
-/// thread may have all registers; with fewer, some architectures spill.
+/// Blocks per multiprocessor, for the kernels that sort. A fused grid is small, so a thread may use
+/// all registers. With fewer, some architectures spill.
 inline constexpr int kResidentBlocks = 2;
 
 /// How much of an all-reduce one launch does.

@@ -44,8 +44,8 @@ void launch_network(const FusedLaunch& launch, cudaStream_t stream) {
   const FusedLaunch::Pointers rows = launch.combined();
   const auto vectors = std::span(rows).first(static_cast<std::size_t>(plan.ranks));
   auto table = row_table<kMaxRows>(vectors);
-  // The same on every rank, and as in combine_mixes(): with a weight of 0 it can still decide the
-  // sign of a zero.
+  // Every rank pads with vector 0, as combine_mixes() does. The padding has a weight of 0, but it
+  // can still change the sign of a zero.
   for (int i = plan.ranks; i < N; ++i) table.x[i] = rows[0];
   const ColumnJob job{.window = plan.window,
                       .columns = launch.columns.strips.columns,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The last meeting of a fused all-reduce that sorts columns. Ranks that have a shard each tell each
+// The last meeting of a fused all-reduce that sorts columns. In `sharded`, the ranks tell each
 // other how many of their columns became NaN.
 
 #pragma once

@@ -114,7 +114,7 @@ BYZCCL_HD inline void* inbox_of(PeerControl* control, unsigned call, int from) {
              kOneShotBytes;
 }
 
-/// [ranks] Where ranks leave their counts of NaN columns, when they do so for time number `tally`.
+/// [ranks] Where ranks leave their counts of NaN columns; `tally` earlier calls have done so.
 /// Two sets take turns: the second halves of several adds meet only once each, so a rank may write
 /// its next count while another still reads the last ones.
 BYZCCL_HD inline std::int64_t* nan_counts_of(PeerControl* control, unsigned tally) {
