@@ -19,11 +19,10 @@ milliseconds patience(milliseconds timeout) {
 
 namespace {
 
-/// None where the worker is about to say more itself.
-std::optional<Presence> presence_in(const Waits::State& state) {
+/// Every state has an answer: a single liar can have a silent rank named.
+Presence presence_in(const Waits::State& state) {
   if (state.doing == Doing::kWaits) return Presence::kWaits;
-  if (state.doing == Doing::kPosts || state.stage == Stage::kLeaving) return std::nullopt;
-  return state.stage == Stage::kTogether ? Presence::kHere : Presence::kIdle;
+  return state.stage == Stage::kMeeting ? Presence::kIdle : Presence::kHere;
 }
 
 }  // namespace
@@ -82,17 +81,17 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
-  const std::optional<Presence> presence = presence_in(state);
+  const Presence presence = presence_in(state);
   const bool waits = presence == Presence::kWaits;
   const int awaited = waits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
   // It takes back neither that it waits nor for which rank.
-  if (!presence || (answered_ == Presence::kWaits && !waits)) return;
+  if (answered_ == Presence::kWaits && !waits) return;
   if (answered_ == presence && (awaited < 0 || awaited_ >= 0)) return;
   if (store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
   if (!failed.value_or(false)) return;
-  answer(transport_, *presence, awaited);
+  answer(transport_, presence, awaited);
   answered_ = presence;
   awaited_ = awaited;
 }

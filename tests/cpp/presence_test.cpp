@@ -19,6 +19,7 @@ namespace byzccl::collective {
 namespace {
 
 using std::chrono::milliseconds;
+using Doing = Waits::State::Doing;
 
 constexpr milliseconds kTimeout{2000};  // so it looks ten times a second
 constexpr milliseconds kLooks{1000};    // some of them
@@ -115,22 +116,20 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
   }
 }
 
-TEST_CASE("a rank says nothing where it is about to say more itself, or nobody has failed") {
+TEST_CASE("a rank answers in every state of its worker, once another one has failed") {
+  const Stage stage = GENERATE(Stage::kMeeting, Stage::kTogether, Stage::kLeaving);
+  const Doing doing = GENERATE(Doing::kComputes, Doing::kPosts, Doing::kWaits);
+  const bool alarm = GENERATE(false, true);
+  CAPTURE(stage, doing, alarm);
   const test::Simulation simulation(1);
-  Rank leaves;
-  leaves.waits.enter(Stage::kLeaving);
-  Rank posts;
-  const Waits::Scope posting(posts.waits);
-  Rank well(kTimeout, false);
-  {
-    FailureWatch first(leaves.transport, leaves.waits, leaves.options);
-    FailureWatch second(posts.transport, posts.waits, posts.options);
-    FailureWatch third(well.transport, well.waits, well.options);
-    pause_for(kLooks);
-  }
-  for (const Rank* const rank : {&leaves, &posts, &well}) {
-    CHECK(rank->answer() == std::nullopt);
-  }
+  Rank rank(kTimeout, alarm);
+  rank.waits.enter(stage);
+  std::optional<Waits::Scope> scope;
+  if (doing == Doing::kPosts) scope.emplace(rank.waits);
+  if (doing == Doing::kWaits) scope.emplace(rank.waits, 1);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  pause_for(3 * look_pause(kTimeout));  // as long as those who judge give it
+  CHECK(rank.answer().has_value() == alarm);
 }
 
 TEST_CASE("a store that is out of reach is left alone") {

@@ -124,11 +124,14 @@ std::unique_ptr<Work> FaultyTransport::recv(int peer, void* data, std::size_t by
 }
 
 Store& FaultyTransport::store() {
+  std::unique_lock lock(mutex_);
+  changed_.wait(lock, [this] { return !frozen_ || released_; });
   return plan_.store_fails ? *broken_store_ : PassingTransport::store();
 }
 
 void FaultyTransport::freeze() {
   std::unique_lock lock(mutex_);
+  frozen_ = true;
   changed_.wait(lock, [this] { return released_; });
 }
 

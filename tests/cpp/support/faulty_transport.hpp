@@ -83,7 +83,8 @@ class FaultyTransport final : public PassingTransport {
 
   /// Sends a message now.
   void post(Letter letter);
-  /// Stops as a stopped process does: alive to the others, and silent. Returns after release().
+  /// Stops as a stopped process does: alive to the others, and silent. No other thread of the rank
+  /// reaches the store meanwhile. Returns after release().
   void freeze();
   /// As a killed process: its connections close, and it leaves no word. Returns after release().
   void die();
@@ -102,6 +103,7 @@ class FaultyTransport final : public PassingTransport {
   Posted* posted_ = nullptr;  // while a strike decides what goes out
   std::mutex mutex_;
   Condition changed_;
+  bool frozen_ = false;
   bool released_ = false;
 };
 
