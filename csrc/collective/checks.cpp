@@ -11,6 +11,7 @@
 
 #include "csrc/collective/echoes.hpp"
 #include "csrc/integrity/sha256.hpp"
+#include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl::collective {
 
@@ -48,41 +49,84 @@ void Checks::post(const ContentTag& tag, std::span<const Outgoing> out,
   const auto moves = [](const auto& parcel) { return parcel.bytes > 0; };
   std::copy_if(out.begin(), out.end(), std::back_inserter(delivery.out), moves);
   std::copy_if(in.begin(), in.end(), std::back_inserter(delivery.in), moves);
-  post_digests(delivery);
+  if (among_.options().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
+    delivery.secret.emplace(Scheduler::current().draw_secret());
+  }
+  take_digests(delivery);
+  if (!delivery.secret) post_digests(delivery);
   if (!shared || delivery.out.empty()) return;
   const Outgoing& own = delivery.out.front();
-  hear(among_.rank(), tag, delivery.sent.front(), own.data, own.bytes);
+  hear(among_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
 }
 
-void Checks::post_digests(Delivery& delivery) {
+void Checks::take_digests(Delivery& delivery) const {
+  const integrity::Digester& digest = delivery.secret ? *delivery.secret : *digest_;
   std::vector<MessageReader::Message> messages;  // those that are not the one before
   std::vector<std::size_t> which;                // of them each parcel is
   for (const Outgoing& parcel : delivery.out) {
     const bool again = !messages.empty() && parcel.data == messages.back().data &&
                        parcel.bytes == messages.back().bytes;
     if (!again) {
-      messages.push_back({*digest_, number_of(delivery, among_.rank()), parcel.data, parcel.bytes});
+      messages.push_back({digest, number_of(delivery, among_.rank()), parcel.data, parcel.bytes});
     }
     which.push_back(messages.size() - 1);
   }
   const std::vector<Digest> digests = this->digests(delivery, messages);
-  delivery.sent.resize(delivery.out.size());
+  delivery.sent.clear();
+  for (const std::size_t message : which)
+    delivery.sent.push_back({digests[message], digest.seed()});
+}
+
+/// Tells each sender that its message is here, and waits until all receivers have said the same.
+/// From then on no relay can change what they have.
+void Checks::await_arrivals(Delivery& delivery) {
+  reader_.await_vectors();
+  delivery.arrivals.resize(delivery.in.size() + delivery.out.size());
+  std::byte* next = delivery.arrivals.data();
+  std::vector<Outgoing> out;
+  std::vector<Incoming> in;
+  for (const Incoming& parcel : delivery.in) out.push_back({parcel.peer, next++, 1});
+  for (const Outgoing& parcel : delivery.out) in.push_back({parcel.peer, next++, 1});
+  among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
+}
+
+void Checks::post_digests(Delivery& delivery) {
+  const std::size_t bytes = delivery.secret ? sizeof(SeededDigest) : sizeof(Digest);
   delivery.told.resize(delivery.in.size());
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (std::size_t i = 0; i < delivery.in.size(); ++i) {
-    in.push_back({delivery.in[i].peer, &delivery.told[i], sizeof(Digest)});
+    in.push_back({delivery.in[i].peer, &delivery.told[i], bytes});
   }
   for (std::size_t i = 0; i < delivery.out.size(); ++i) {
-    delivery.sent[i] = digests[which[i]];
-    out.push_back({delivery.out[i].peer, &delivery.sent[i], sizeof(Digest)});
+    out.push_back({delivery.out[i].peer, &delivery.sent[i], bytes});
   }
   delivery.digests = among_.post_uncut(Channel::kDigests, out, in);
+}
+
+/// [in] whether each message has the digest that its sender gave.
+std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
+  std::deque<integrity::Digester> revealed;
+  std::vector<MessageReader::Message> messages;
+  for (std::size_t i = 0; i < delivery.in.size(); ++i) {
+    const Incoming& parcel = delivery.in[i];
+    const integrity::Digester& digest =
+        delivery.secret ? revealed.emplace_back(delivery.told[i].seed) : *digest_;
+    messages.push_back({digest, number_of(delivery, parcel.peer), parcel.data, parcel.bytes});
+  }
+  const std::vector<Digest> came = digests(delivery, messages);
+  std::vector<bool> fits;
+  for (std::size_t i = 0; i < came.size(); ++i) fits.push_back(came[i] == delivery.told[i].digest);
+  return fits;
 }
 
 std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   if (!digest_) return {};
   Delivery& delivery = deliveries_.front();
+  if (delivery.secret) {
+    await_arrivals(delivery);
+    post_digests(delivery);
+  }
   for (int tries = 1;; ++tries) {
     among_.wait_for(delivery.digests);
     exchange_receipts(delivery, tries, objects);
@@ -95,6 +139,7 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
       throw_broken_link(delivery.in.front().peer, among_.rank(), what);
     }
     const std::size_t end = among_.post(delivery.tag, delivery.out, delivery.in);
+    take_digests(delivery);
     post_digests(delivery);
     among_.wait_through(end);
   }
@@ -113,18 +158,12 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
                                    static_cast<std::uint64_t>(says)};
     return (*digest_)(number_of(delivery, sender), words, sizeof words);
   };
-  std::vector<MessageReader::Message> messages;
-  for (const Incoming& parcel : delivery.in) {
-    messages.push_back({*digest_, number_of(delivery, parcel.peer), parcel.data, parcel.bytes});
-  }
-  const std::vector<Digest> came = digests(delivery, messages);
-  std::vector<bool> fits;
+  const std::vector<bool> fits = which_fit(delivery);
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   delivery.receipts_out.clear();
   delivery.receipts_out.reserve(delivery.in.size());
   delivery.receipts_in.resize(delivery.out.size());
-  for (std::size_t i = 0; i < delivery.in.size(); ++i) fits.push_back(came[i] == delivery.told[i]);
   const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
   const Receipt good = all_fit && objects && objects() ? Receipt::kFitsAndObjects : Receipt::kFits;
   for (std::size_t i = 0; i < delivery.in.size(); ++i) {
@@ -162,7 +201,7 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
     const Incoming& parcel = delivery.in[i];
     if (!fits[i]) in.push_back(parcel);
     if (fits[i] && delivery.shared) {
-      hear(parcel.peer, delivery.tag, delivery.told[i], parcel.data, parcel.bytes);
+      hear(parcel.peer, delivery.tag, delivery.told[i].digest, parcel.data, parcel.bytes);
     }
   }
   delivery.out = std::move(out);
@@ -175,9 +214,7 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
   if (!tell || lost == arrived.end()) return;
   const int to = delivery.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
-  const bool relayed =
-      among_.options().algorithm == Algorithm::kRing && delivery.tag.content == Content::kOwn;
-  const int from = relayed ? (to + among_.size() - 1) % among_.size() : among_.rank();
+  const int from = delivery.secret ? (to + among_.size() - 1) % among_.size() : among_.rank();
   try {
     tell(concat(describe_link(from, to), " has altered a message; rank ",
                 among_.rank_of(among_.rank()), " sends it again"));

@@ -26,6 +26,9 @@ namespace byzccl::collective {
 ///    bytes. If they came altered it sends them again, up to `kTries` times in all.
 /// 3. Of what one rank tells all others it keeps a digest, for the Comparison at the end.
 ///
+/// A relay that knew the seed of a digest could alter a vector so that the digest still fits. So in
+/// a ring the sender draws a secret seed, and sends it with the digest when all have the vector.
+///
 /// After a PeerError the object must stay until the transport has been aborted.
 class Checks {
  public:
@@ -39,7 +42,8 @@ class Checks {
          const MessageReader& reader);
 
   bool on() const { return digest_.has_value(); }
-  /// Sends the digests of messages that have just been posted.
+  /// Takes the digests of messages that have just been posted. Those of a ring's vectors stay here
+  /// until verify(), the others leave at once.
   /// @param shared  every other rank gets the same bytes from one sender
   void post(const ContentTag& tag, std::span<const Outgoing> out, std::span<const Incoming> in,
             bool shared);
@@ -64,17 +68,23 @@ class Checks {
   using Digest = integrity::Digest;
 
   enum class Receipt : std::uint8_t { kAltered, kFits, kFitsAndObjects };
+  struct SeededDigest {
+    Digest digest;
+    std::uint64_t seed = 0;  // travels only where it is secret
+  };
   struct Delivery {
     ContentTag tag;
     bool shared;
-    std::uint64_t number;  // of deliveries before it
+    std::uint64_t number;                       // of deliveries before it
+    std::optional<integrity::Digester> secret;  // of the own messages, if others relay them
     // Messages without a receipt yet, with the digests that their senders gave.
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
-    std::vector<Digest> sent;
-    std::vector<Digest> told;
+    std::vector<SeededDigest> sent;
+    std::vector<SeededDigest> told;
     std::vector<int> satisfied;  // those who got the own messages, and have not objected
     Parcels digests;
+    std::vector<std::byte> arrivals;  // [in + out] their contents mean nothing
     std::vector<Digest> receipts_out;
     std::vector<Digest> receipts_in;
   };
@@ -82,7 +92,10 @@ class Checks {
   std::uint64_t number_of(const Delivery& delivery, int sender) const;
   std::vector<Digest> digests(const Delivery& delivery,
                               std::span<const MessageReader::Message> messages) const;
+  void take_digests(Delivery& delivery) const;
+  void await_arrivals(Delivery& delivery);
   void post_digests(Delivery& delivery);
+  std::vector<bool> which_fit(const Delivery& delivery) const;
   void exchange_receipts(Delivery& delivery, int tries, const std::function<bool()>& objects);
   void settle(Delivery& delivery, const std::vector<bool>& arrived, const std::vector<bool>& fits);
   void hear(int sender, const ContentTag& tag, const Digest& digest, const void* data,

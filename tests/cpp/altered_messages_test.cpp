@@ -113,7 +113,8 @@ TEST_CASE("a message that is altered on its way comes again") {
 
 TEST_CASE("a digest that is altered on its way comes again with its message") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const auto wrap = over_link(1, 2, Channel::kDigests, [](int message) { return message == 0; });
+  const int first = algorithm == Algorithm::kRing ? 1 : 0;  // a ring says first what has arrived
+  const auto wrap = over_link(1, 2, Channel::kDigests, [=](int sent) { return sent == first; });
   const Outcome outcome = reduce_over(wrap, algorithm, "mda(f=1)");
   for (const Fate& fate : outcome.fates) {
     CAPTURE(fate.message);

@@ -48,25 +48,21 @@ class TwoFaced final : public test::PassingTransport {
 
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
-    if (channel == Channel::kHeaders) {
-      truth_ = digest_of(0, test::nonce_of(data));
-      lie_ = digest_of(1, test::nonce_of(data));
+    if (channel == Channel::kHeaders) nonce_ = test::nonce_of(data);
+    test::RevealedDigest told;
+    if (peer != 3 || channel != Channel::kDigests || bytes != sizeof told) {
+      return PassingTransport::send(peer, data, bytes, channel);
     }
-    const bool tells =
-        peer == 3 && channel == Channel::kDigests && std::memcmp(data, &truth_, sizeof truth_) == 0;
-    return PassingTransport::send(peer, tells ? &lie_ : data, bytes, channel);
+    std::memcpy(static_cast<void*>(&told), data, bytes);
+    Bytes x = test::checked::vector_of(rank());
+    x[2] ^= std::byte{1};
+    const std::uint64_t number = nonce_ + static_cast<std::uint64_t>(rank());
+    told.digest = integrity::Digester(told.seed)(number, x.data(), x.size());
+    return PassingTransport::send(peer, &told, bytes, channel);
   }
 
  private:
-  integrity::Digest digest_of(int change, std::uint64_t nonce) const {
-    Bytes x = test::checked::vector_of(rank());
-    x[2] ^= static_cast<std::byte>(change);
-    const std::uint64_t number = nonce + static_cast<std::uint64_t>(rank());
-    return integrity::Digester(0)(number, x.data(), x.size());
-  }
-
-  integrity::Digest truth_;
-  integrity::Digest lie_;
+  std::uint64_t nonce_ = 0;
   bool lied_ = false;
 };
 

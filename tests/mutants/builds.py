@@ -78,6 +78,7 @@ PROGRAMS = {
         "votes_test",
         "ballot_test",
         "checked_liars_test",
+        "relays_test",
         "checked_parts_test",
         "healing_test",
         "altered_messages_test",

@@ -21,12 +21,7 @@ void Culprit::send(FaultyTransport& rank, Letter letter) {
     return;
   }
   if (letter.channel == Channel::kHeaders) digests_->take_nonce(nonce_of(letter.bytes.data()));
-  integrity::Digest digest;
-  if (letter.channel == Channel::kDigests && letter.bytes.size() == sizeof digest) {
-    std::memcpy(digest.lanes, letter.bytes.data(), sizeof digest);
-    digest = digests_->fit(letter.peer, digest);
-    std::memcpy(letter.bytes.data(), digest.lanes, sizeof digest);
-  }
+  if (letter.channel == Channel::kDigests) digests_->fit(letter.peer, letter.bytes);
   deliver(rank, std::move(letter));
 }
 

@@ -22,10 +22,14 @@ void FittingDigests::add(int peer, Content content, const Bytes& truth, const By
   told.lie.insert(told.lie.end(), lie.begin(), lie.end());
 }
 
-integrity::Digest FittingDigests::fit(int peer, const integrity::Digest& of_truth) {
+void FittingDigests::fit(int peer, Bytes& message) {
   constexpr std::uint64_t kMostDeliveries = 100;
+  RevealedDigest of_truth{.digest = {}, .seed = seed_};
+  if (message.size() != sizeof of_truth.digest && message.size() != sizeof of_truth) return;
+  std::memcpy(static_cast<void*>(&of_truth), message.data(), message.size());
   const Told told = std::exchange(told_[peer], {});
-  if (told.truth == told.lie) return of_truth;
+  if (told.truth == told.lie) return;
+  const integrity::Digester digest(of_truth.seed);
   // Ranks that hold parts of one vector count by themselves, and so do those with the same part.
   const bool same_vector = peer / parts_ == rank_ / parts_;
   const int ranks = same_vector ? parts_ : ranks_ / parts_;
@@ -33,11 +37,11 @@ integrity::Digest FittingDigests::fit(int peer, const integrity::Digest& of_trut
   for (std::uint64_t delivery = 0; delivery < kMostDeliveries; ++delivery) {
     const std::uint64_t number =
         nonce_ + delivery * static_cast<std::uint64_t>(ranks) + static_cast<std::uint64_t>(rank);
-    if (of_truth == digest_(number, told.truth.data(), told.truth.size())) {
-      return digest_(number, told.lie.data(), told.lie.size());
-    }
+    if (of_truth.digest != digest(number, told.truth.data(), told.truth.size())) continue;
+    const integrity::Digest of_lie = digest(number, told.lie.data(), told.lie.size());
+    std::memcpy(message.data(), &of_lie, sizeof of_lie);
+    return;
   }
-  return of_truth;
 }
 
 }  // namespace byzccl::test

@@ -15,18 +15,24 @@ namespace byzccl::test {
 /// That goes into the digests of a rank's messages, as the rank's header has it.
 std::uint64_t nonce_of(const void* header);
 
+/// The digest of a vector in a ring, as it travels.
+struct RevealedDigest {
+  integrity::Digest digest;
+  std::uint64_t seed = 0;
+};
+
 class FittingDigests {
  public:
   /// @param parts  as CommunicatorOptions::parts
   FittingDigests(int rank, int ranks, std::int64_t step, int parts = 1)
-      : rank_(rank), ranks_(ranks), parts_(parts), digest_(static_cast<std::uint64_t>(step)) {}
+      : rank_(rank), ranks_(ranks), parts_(parts), seed_(static_cast<std::uint64_t>(step)) {}
 
   /// Before all else: the rank's own.
   void take_nonce(std::uint64_t nonce) { nonce_ = nonce; }
   /// The rank sends `lie` to `peer` in place of `truth`.
   void add(int peer, Content content, const Bytes& truth, const Bytes& lie);
-  /// In place of the next digest that the rank would send to `peer`.
-  integrity::Digest fit(int peer, const integrity::Digest& of_truth);
+  /// Changes a message of the channel of digests to `peer`, if it is the digest of the truth.
+  void fit(int peer, Bytes& message);
 
  private:
   struct Told {
@@ -38,7 +44,7 @@ class FittingDigests {
   const int rank_;
   const int ranks_;
   const int parts_;
-  const integrity::Digester digest_;
+  const std::uint64_t seed_;  // of digests that come without one
   std::uint64_t nonce_ = 0;
   std::map<int, Told> told_;  // by peer, since the last digest
 };

@@ -4,12 +4,10 @@
 #pragma once
 
 #include <cstddef>
-#include <cstring>
 #include <functional>
 #include <memory>
 #include <utility>
 
-#include "csrc/integrity/digest.hpp"
 #include "support/fitting_digests.hpp"
 #include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
@@ -25,13 +23,10 @@ class FittingTransport : public PassingTransport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (channel == Channel::kHeaders) digests_.take_nonce(nonce_of(data));
-    integrity::Digest digest;
-    if (channel != Channel::kDigests || bytes != sizeof digest) {
-      return PassingTransport::send(peer, data, bytes, channel);
-    }
-    std::memcpy(digest.lanes, data, sizeof digest);
-    digest = digests_.fit(peer, digest);
-    return PassingTransport::send(peer, &digest, sizeof digest, channel);
+    const auto* const begin = static_cast<const std::byte*>(data);
+    Bytes message(begin, begin + bytes);
+    if (channel == Channel::kDigests) digests_.fit(peer, message);
+    return PassingTransport::send(peer, message.data(), bytes, channel);
   }
 
  protected:

@@ -1,0 +1,114 @@
+// SPDX-License-Identifier: MIT
+// integrity="checked": a relay of a ring cannot alter a vector, however well it knows the digest.
+
+#include <algorithm>
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+#include <iterator>
+#include <memory>
+#include <set>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "csrc/integrity/digest.hpp"
+#include "support/catch.hpp"
+#include "support/checked_ranks.hpp"
+#include "support/faulty_transport.hpp"
+#include "support/fitting_digests.hpp"
+
+namespace byzccl {
+namespace {
+
+using test::Bytes;
+using test::FaultPlan;
+using test::FaultyTransport;
+using test::Letter;
+using test::Part;
+using test::checked::Fate;
+using test::checked::kRanks;
+using test::checked::Outcome;
+using test::checked::reduce_over;
+
+/// Added to the bits of every other element of a vector of ones, these leave its digest as it is,
+/// if the seed is 0: the public seed of step 0. Lattice reduction finds such numbers in a moment.
+constexpr std::int32_t kChanges[] = {-428146, 338783,  837167, -506848, 907190,
+                                     -585304, -431606, 39658,  -198626, 20002};
+
+/// Elements of float32 that a vector begins with.
+Bytes ones(bool changed) {
+  std::vector<std::int32_t> bits(2 * std::size(kChanges), 0x3f800000);
+  for (std::size_t i = 0; changed && i < std::size(kChanges); ++i) bits[2 * i] += kChanges[i];
+  const auto* const begin = reinterpret_cast<const std::byte*>(bits.data());
+  return {begin, begin + bits.size() * sizeof(std::int32_t)};
+}
+
+Bytes beginning_with(const Bytes& start, Bytes x) {
+  std::copy(start.begin(), start.end(), x.begin());
+  return x;
+}
+
+/// Each rank sends by its own plan. The vector of rank 0 begins with ones.
+template <class PlanOf>
+Outcome reduce_in_ring(const PlanOf& plan_of) {
+  const auto wrap = [&](int rank, std::shared_ptr<Transport> end, Bytes& x) {
+    if (rank == 0) std::ranges::copy(ones(false), x.begin());
+    return std::make_shared<FaultyTransport>(std::move(end), plan_of(rank));
+  };
+  return reduce_over(wrap, Algorithm::kRing, "mean");
+}
+
+}  // namespace
+
+TEST_CASE("a relay that knows two vectors with the same digest cannot pass one for the other") {
+  const Bytes truth = beginning_with(ones(false), test::checked::vector_of(0));
+  const Bytes lie = beginning_with(ones(true), truth);
+  const integrity::Digester digest(0);
+  REQUIRE(digest(0, truth.data(), truth.size()) == digest(0, lie.data(), lie.size()));
+
+  const auto forge = [](FaultyTransport& rank, Letter letter) {
+    const Bytes start = ones(false);
+    if (letter.part() == Part::kRelayed && letter.bytes.size() >= start.size() &&
+        std::equal(start.begin(), start.end(), letter.bytes.begin())) {
+      letter.bytes = beginning_with(ones(true), letter.bytes);
+    }
+    rank.post(std::move(letter));
+  };
+  const Bytes right = reduce_in_ring([](int) { return FaultPlan{}; }).fates.front().x;
+  const Outcome outcome = reduce_in_ring(
+      [&](int rank) { return rank == 1 ? FaultPlan{.strike = forge} : FaultPlan{}; });
+  for (const Fate& fate : outcome.fates) {
+    CAPTURE(fate.message);
+    CHECK(fate.x == right);
+  }
+  CHECK(outcome.warnings ==
+        std::set<std::string>{
+            "the link from rank 1 to rank 2 has altered a message; rank 0 sends it again"});
+}
+
+TEST_CASE("a relay that waits hears no seed before it has passed everything on") {
+  const int relay = GENERATE(range(0, kRanks));
+  std::set<std::uint64_t> seeds;
+  int passed_on_since = 0;  // the first seed was told
+  const auto plan_of = [&](int rank) {
+    return FaultPlan{.strike = [&, rank](FaultyTransport& from, Letter letter) {
+      if (letter.part() == Part::kRelayed) {
+        if (rank == relay) pause_for(std::chrono::milliseconds(10));
+        passed_on_since += seeds.empty() ? 0 : 1;
+      }
+      if (test::RevealedDigest told;
+          letter.part() == Part::kDigest && letter.bytes.size() == sizeof told) {
+        std::memcpy(static_cast<void*>(&told), letter.bytes.data(), sizeof told);
+        seeds.insert(told.seed);
+      }
+      from.post(std::move(letter));
+    }};
+  };
+  for (const Fate& fate : reduce_in_ring(plan_of).fates) CHECK(fate.message.empty());
+  CHECK(passed_on_since == 0);
+  CHECK(seeds.size() == kRanks);
+}
+
+}  // namespace byzccl
