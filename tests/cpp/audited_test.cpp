@@ -222,12 +222,17 @@ TEST_CASE("ranks that own no columns are audited as well") {
 TEST_CASE("a lying owner is caught after as many calls as the guide says") {
   constexpr double kRate = 0.2;
   constexpr int kGroups = test::kInstrumented ? 20 : 200;
+  const int f = GENERATE(1, 2);  // the second one is an accomplice, and accuses nobody
+  const Alter keep_quiet = [](std::span<std::byte> message) {
+    if (message.size() == sizeof(std::int32_t)) std::ranges::fill(message, std::byte{0xff});
+  };
   int calls = 0;
   for (int group = 0; group < kGroups; ++group) {
     const test::Simulation simulation(static_cast<std::uint64_t>(group));
     auto ends = local_transports(kRanks);
     Bytes none;
     ends[kOwner] = std::make_shared<WrongWork>(ends[kOwner], none, Content::kCombined);
+    if (f == 2) ends[0] = std::make_shared<WrongWork>(ends[0], none, Content::kHeld, keep_quiet);
     std::vector<int> lived(kRanks);
     test::run(kRanks, [&](int rank) {
       const auto index = static_cast<std::size_t>(rank);
@@ -246,8 +251,9 @@ TEST_CASE("a lying owner is caught after as many calls as the guide says") {
     calls += lived[0] + 1;
   }
   const double mean = static_cast<double>(calls) / kGroups;
-  CAPTURE(mean);
-  CHECK((test::kInstrumented || std::fabs(mean * kRate - 1) < 0.15));
+  const double promised = (kRanks - 1) / (kRate * (kRanks - f));
+  CAPTURE(f, mean, promised);
+  CHECK((test::kInstrumented || std::fabs(mean / promised - 1) < 0.15));
 }
 
 }  // namespace byzccl
