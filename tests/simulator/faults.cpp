@@ -38,6 +38,12 @@ void fill_with_zeros(Culprit&, Letter& letter) {
   std::fill(letter.bytes.begin(), letter.bytes.end(), std::byte{0});
 }
 
+/// The rank itself believes what it sends: it is the same for all, and its digests fit.
+void miscalculate(Culprit& culprit, Letter& letter) {
+  fill_with_zeros(culprit, letter);
+  std::memset(const_cast<void*>(letter.source), 0, letter.bytes.size());
+}
+
 /// Changes the bytes of the elements [first, first + count) of a message of payload.
 void change_elements(Letter& letter, std::size_t first, std::size_t count,
                      const std::function<void(std::byte* element, std::size_t size)>& change) {
@@ -194,6 +200,7 @@ std::vector<Fault> message_faults() {
        .strike = altered<fill_with_zeros>,
        .repeats = true,
        .fits = true},
+      {"miscalculates its shard", Of::kWork, altered<miscalculate>, true},
       {"lies in a header", Of::kHeaders, altered<lie_in_header>},
       {"lies in all headers", Of::kHeaders, altered<lie_in_header>, true},
   };
@@ -207,6 +214,8 @@ bool Fault::can_strike(Part part) const {
       return part == Part::kOwn || part == Part::kRelayed || part == Part::kCombined;
     case Of::kPayload:
       return part >= Part::kOwn && part <= Part::kHeld;
+    case Of::kWork:
+      return part == Part::kSums || part == Part::kCombined;
     case Of::kHeaders:
       return part == Part::kHeader;
     case Of::kEchoes:

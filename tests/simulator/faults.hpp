@@ -18,6 +18,7 @@ struct Fault {
     kBytes,     ///< any message: other bytes
     kVectors,   ///< elements of vectors
     kPayload,   ///< any message of payload: other bytes
+    kWork,      ///< an owner's sums or result: wrong in its own memory, too
     kHeaders,   ///< lies in headers
     kEchoes,    ///< lies about the headers of others
     kStore,     ///< lies on the control path, when some message is due

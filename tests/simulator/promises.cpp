@@ -18,6 +18,7 @@ const Weakness kWeaknesses[] = {
     {Deed::kAlteredRelay, Promise::kRightResult, "a relay alters vectors"},
     {Deed::kAlteredRelay, Promise::kSameResult, "a relay parts the replicas"},
     {Deed::kAlteredCount, Promise::kRightResult, "a report has a wrong count of NaN columns"},
+    {Deed::kMiscalculated, Promise::kRightResult, "an owner miscalculates, and nobody audits it"},
     {Deed::kForgedWords, Promise::kFairBlame, "words in the name of others are believed"},
     {Deed::kColluded, Promise::kFairBlame, "two that accuse an honest rank are believed"},
     {Deed::kDelayed, Promise::kInTime, "a call takes as many time limits as it has messages"},

@@ -30,6 +30,8 @@ enum class Deed : std::uint8_t {
   kAlteredResult,  ///< an owner sent another shard of the result
   kAlteredRelay,   ///< a relay (ring) passed on other bytes
   kAlteredCount,   ///< another number of NaN columns, for the report
+  kMiscalculated,  ///< an owner gave all the same wrong sums or result, and may not have been
+                   ///< audited
   kForgedWords,    ///< it wrote on the store in the name of another rank
   kColluded,       ///< two bad ranks at least accused honest ones
   kDelayed,        ///< it kept the time limit of each message, and no more

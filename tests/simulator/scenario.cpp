@@ -153,7 +153,7 @@ Scenario scenario_of(std::uint64_t seed) {
                       .fused = Fused::kNever,
                       .integrity = draw.of({Integrity::kNone, Integrity::kNone, Integrity::kChecked,
                                             Integrity::kAudited}),
-                      .audit_rate = 0.5,
+                      .audit_rate = draw.of({0.5, 1.0}),
                       .timeout = milliseconds(draw.of({200, 1000, 30'000})),
                       .chunk_bytes = draw.of<std::size_t>({500, 4096, 1 << 22})};
   if (draw.one_in(3)) scenario.latest = scenario.options.timeout / 3;

@@ -45,6 +45,14 @@ bool stays_unseen(const Scenario& scenario, const Fault* fault, int step, Part p
   return fault != nullptr && fault->fits && part == Part::kCombined && of != Call::Of::kAllReduce;
 }
 
+/// Whether an honest rank repeats the work of every owner in this call.
+bool all_are_audited(const Scenario& scenario, int step) {
+  const CommunicatorOptions& options = scenario.options;
+  return options.integrity == Integrity::kAudited && options.audit_rate == 1 &&
+         scenario.villains.size() == 1 &&
+         scenario.calls[static_cast<std::size_t>(step)].of == Call::Of::kAllReduce;
+}
+
 }  // namespace
 
 std::vector<std::vector<Bytes>> sent_vectors(const Scenario& scenario, const Play& play, int step) {
@@ -99,10 +107,12 @@ std::set<Deed> deeds(const Scenario& scenario, const Play& play, int step) {
     for (int peer = 0; peer < scenario.n; ++peer) {
       for (const Delivery& delivery : culprit->deliveries(peer)) {
         if (delivery.step > step || delivery.meant->part() == Part::kOwn) continue;
+        if (delivery.sent == nullptr || *delivery.sent == delivery.meant->bytes) continue;
         const Part part = delivery.meant->part();
-        if (!stays_unseen(scenario, fault, delivery.step, part)) continue;
-        if (delivery.sent != nullptr && *delivery.sent != delivery.meant->bytes) {
+        if (stays_unseen(scenario, fault, delivery.step, part)) {
           found.insert(deed_of(part));
+        } else if (fault->of == Fault::Of::kWork && !all_are_audited(scenario, delivery.step)) {
+          found.insert(Deed::kMiscalculated);
         }
       }
     }

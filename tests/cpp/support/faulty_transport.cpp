@@ -95,7 +95,7 @@ std::unique_ptr<Work> FaultyTransport::send(int peer, const void* data, std::siz
 std::unique_ptr<Work> FaultyTransport::send_tagged(int peer, const void* data, std::size_t bytes,
                                                    const ContentTag& tag) {
   const auto* const begin = static_cast<const std::byte*>(data);
-  return deliver({.peer = peer, .tag = tag, .bytes = {begin, begin + bytes}});
+  return deliver({.peer = peer, .tag = tag, .bytes = {begin, begin + bytes}, .source = data});
 }
 
 std::unique_ptr<Work> FaultyTransport::deliver(Letter letter) {

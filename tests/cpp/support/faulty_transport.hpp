@@ -42,6 +42,7 @@ struct Letter {
   Channel channel = Channel::kPayload;
   ContentTag tag = {};  ///< of payload
   Bytes bytes = {};
+  const void* source = nullptr;  ///< of payload: where the rank has these bytes, while it sends
 
   Part part() const;
 };
