@@ -10,12 +10,10 @@ namespace byzccl::collective {
 
 std::size_t Messenger::post_send(const ContentTag& tag, int peer, const void* data,
                                  std::size_t bytes) {
-  const Waits::Scope scope(waits_);
   return keep(peer, transport_.send_tagged(peer, data, bytes, tag), bytes, traffic_.sent);
 }
 
 std::size_t Messenger::post_recv(int peer, void* data, std::size_t bytes) {
-  const Waits::Scope scope(waits_);
   return keep(peer, transport_.recv(peer, data, bytes), bytes, traffic_.received);
 }
 
@@ -39,7 +37,6 @@ void Messenger::wait(std::size_t index, Deadline deadline) {
 void Messenger::post_cut(Transport& over, Channel channel, const ContentTag& tag,
                          std::span<const Outgoing> out, std::span<const Incoming> in,
                          std::size_t limit) {
-  const Waits::Scope scope(waits_);
   over.start_batch();
   // A round posts the next message of every parcel. Receives go first, so that data can land where
   // it belongs without a copy in between.

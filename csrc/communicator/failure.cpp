@@ -40,8 +40,12 @@ std::vector<int> suspects_in(const std::exception_ptr& error, int rank) {
 }  // namespace
 
 CommunicatorFailure::CommunicatorFailure(std::shared_ptr<Transport> transport,
-                                         collective::Messenger& messenger, InFlights& in_flights)
-    : transport_(std::move(transport)), messenger_(messenger), in_flights_(in_flights) {}
+                                         collective::Messenger& messenger, InFlights& in_flights,
+                                         collective::FailureWatch& watch)
+    : transport_(std::move(transport)),
+      messenger_(messenger),
+      in_flights_(in_flights),
+      watch_(watch) {}
 
 void CommunicatorFailure::give_up(std::string_view reason) noexcept {
   {
@@ -126,6 +130,7 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   }
   const Stage stage = messenger_.waits().state().stage;
   seen.everybody = seen.peers.empty() || stage == Stage::kTogether;
+  seen.has_waited = watch_.has_waited_long();
   const bool late = seen.kind == Kind::kTimedOut;
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);

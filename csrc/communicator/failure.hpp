@@ -11,6 +11,7 @@
 
 #include "csrc/collective/messenger.hpp"
 #include "csrc/communicator/in_flight.hpp"
+#include "csrc/faults/failure_watch.hpp"
 #include "csrc/faults/faults.hpp"
 
 namespace byzccl {
@@ -21,7 +22,7 @@ class CommunicatorFailure {
   /// @param messenger  knows what is on its way, and how far the ranks have come
   /// @param in_flights  fail with it
   CommunicatorFailure(std::shared_ptr<Transport> transport, collective::Messenger& messenger,
-                      InFlights& in_flights);
+                      InFlights& in_flights, collective::FailureWatch& watch);
 
   /// Fails all that is under way and all that comes after it. Any thread; again is a no-op.
   void give_up(std::string_view reason) noexcept;
@@ -48,6 +49,7 @@ class CommunicatorFailure {
   const std::shared_ptr<Transport> transport_;
   collective::Messenger& messenger_;
   InFlights& in_flights_;
+  collective::FailureWatch& watch_;
   std::exception_ptr error_;
   bool ended_ = false;  // and the others have been seen off
 

@@ -37,7 +37,6 @@ struct Request {
   collective::FusedExchange* fused = nullptr;  ///< the exchange, while the device reduces
   std::shared_ptr<const DeviceEvent> ready;    ///< as the newest task's
   std::int64_t bytes_sent_before = 0;
-  std::vector<double> waits_before;  ///< seconds by rank
 
   Result result;  ///< if there is no error, once the last task is done
 

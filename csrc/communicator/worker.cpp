@@ -35,9 +35,9 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       echoes_(messenger_),
       fusing_(messenger_, headers_),
       in_flights_(options.timeout),
-      failure_(transport_, messenger_, in_flights_),
-      lookout_(options.timeout),
-      failure_watch_(*transport_, messenger_.waits(), options_) {
+      failure_watch_(*transport_, messenger_.waits(), options_),
+      failure_(transport_, messenger_, in_flights_, failure_watch_),
+      lookout_(options.timeout) {
   transport_->interrupt_by([this] { lookout_.look(*transport_); });
   thread_ = Thread([this] { loop(); });
 }
@@ -141,7 +141,6 @@ void Worker::carry_out(const Task& task) {
   if (request.step < 0) {
     request.step = step_;
     request.bytes_sent_before = traffic_.sent;
-    request.waits_before = messenger_.waits().seconds();
     messenger_.waits().begin(request.context());
     messenger_.waits().enter(Stage::kMeeting);
   }
@@ -291,7 +290,6 @@ Report Worker::report_of(const Request& request) {
   report.step = request.step;
   report.bytes_sent = traffic_.sent - request.bytes_sent_before;
   report.waits = messenger_.waits().seconds();
-  for (std::size_t r = 0; r < report.waits.size(); ++r) report.waits[r] -= request.waits_before[r];
   request.phases.describe(report);
   return report;
 }

@@ -86,10 +86,9 @@ class Worker {
   const std::uint64_t nonce_ =  // 0: nothing is checked
       options_.integrity == Integrity::kNone ? 0 : Scheduler::current().draw_secret();
   InFlights in_flights_;
+  collective::FailureWatch failure_watch_;
   CommunicatorFailure failure_;
   collective::FailureLookout lookout_;  // while a call waits for peers
-
-  collective::FailureWatch failure_watch_;
 
   std::mutex mutex_;
   Condition changed_;

@@ -4,14 +4,15 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <exception>
+#include <numeric>
 #include <utility>
+#include <vector>
 
 #include "csrc/faults/faults.hpp"
 
 namespace byzccl::collective {
 
 using std::chrono::milliseconds;
-using Doing = Waits::State::Doing;
 
 milliseconds patience(milliseconds timeout) {
   return std::max(timeout / 10, std::min(timeout / 2, milliseconds(1000)));
@@ -19,10 +20,14 @@ milliseconds patience(milliseconds timeout) {
 
 namespace {
 
-/// Every state has an answer: a single liar can have a silent rank named.
-Presence presence_in(const Waits::State& state) {
-  if (state.doing == Doing::kWaits) return Presence::kWaits;
-  return state.stage == Stage::kMeeting ? Presence::kIdle : Presence::kHere;
+/// The rank that the worker has waited for longest in this call; -1: none.
+int slowest_peer(std::vector<double> seconds, const Waits::State& state, Deadline now) {
+  if (state.waits && state.peer >= 0) {
+    const std::chrono::duration<double> so_far = now - state.since;
+    seconds[static_cast<std::size_t>(state.peer)] += so_far.count();
+  }
+  const auto longest = std::max_element(seconds.begin(), seconds.end());
+  return *longest > 0 ? static_cast<int>(longest - seconds.begin()) : -1;
 }
 
 }  // namespace
@@ -44,6 +49,21 @@ void FailureWatch::stop() noexcept {
   if (thread_.joinable()) thread_.join();
 }
 
+bool FailureWatch::has_waited_long() {
+  const std::vector<double> seconds = waits_.seconds();
+  const std::chrono::duration<double> all(std::accumulate(seconds.begin(), seconds.end(), 0.0));
+  return all >= options_.timeout / 2 && !was_stopped(Clock::now());
+}
+
+/// A process that was stopped has kept the others waiting, whatever its worker says now. When it
+/// goes on, either thread may be the first to notice.
+bool FailureWatch::was_stopped(Deadline now) {
+  const std::lock_guard lock(mutex_);
+  if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
+  looked_ = now;
+  return now < silent_until_;
+}
+
 void FailureWatch::loop() {
   std::unique_lock lock(mutex_);
   while (!changed_.wait_for(lock, pause_, [&] { return stopping_; })) {
@@ -54,16 +74,14 @@ void FailureWatch::loop() {
 }
 
 void FailureWatch::look(Deadline now) {
-  // A process that was stopped has kept the others waiting, whatever its worker says now.
-  if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
-  looked_ = now;
+  const bool is_silent = was_stopped(now);
   const Waits::State state = waits_.state();
   // A new state may be over in a moment, so skip this look. Never skip two in a row: a busy rank
   // must answer too, or it would pass for a stopped one.
   const bool is_new = now - state.since < pause_;
   if (!std::exchange(was_new_, is_new) && is_new) return;
-  if (state.doing == Doing::kWaits && state.peer >= 0) warn(state, now);
-  if (now >= silent_until_) respond(state, now);
+  if (state.waits && state.peer >= 0) warn(state, now);
+  if (!is_silent) respond(state, now);
 }
 
 void FailureWatch::warn(const Waits::State& state, Deadline now) {
@@ -81,8 +99,9 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
-  const Presence presence = presence_in(state);
-  const bool waits = presence == Presence::kWaits;
+  // Every state has an answer: a single liar can have a silent rank named.
+  const bool waits = state.waits;
+  const Presence presence = waits ? Presence::kWaits : Presence::kHere;
   const int awaited = waits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
   // It takes back neither that it waits nor for which rank.
   if (answered_ == Presence::kWaits && !waits) return;
@@ -91,7 +110,7 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
   if (!failed.value_or(false)) return;
-  answer(transport_, presence, awaited);
+  answer(transport_, {presence, awaited, slowest_peer(waits_.seconds(), state, now)});
   answered_ = presence;
   awaited_ = awaited;
 }

@@ -34,7 +34,12 @@ class FailureWatch {
   /// Joins the thread. Again is a no-op.
   void stop() noexcept;
 
+  /// Whether other ranks have kept the worker waiting for half of the time limit in this call, in
+  /// all. Any thread.
+  bool has_waited_long();
+
  private:
+  bool was_stopped(Deadline now);
   void loop();
   void look(Deadline now);
   void warn(const Waits::State& state, Deadline now);
@@ -46,8 +51,6 @@ class FailureWatch {
   const std::chrono::milliseconds pause_;
 
   // The thread's alone.
-  Deadline looked_ = Clock::now();
-  Deadline silent_until_ = {};
   bool was_new_ = false;  // the worker's state, at the last look
   std::optional<Presence> answered_;
   int awaited_ = -1;  // in that answer
@@ -55,7 +58,9 @@ class FailureWatch {
   std::int64_t call_ = 0;  // that `warned_` is about
   std::set<int> warned_;
 
-  std::mutex mutex_;
+  std::mutex mutex_;  // guards what follows
+  Deadline looked_ = Clock::now();
+  Deadline silent_until_ = {};
   Condition changed_;
   bool stopping_ = false;
   Thread thread_;  // last: it starts when all else is there

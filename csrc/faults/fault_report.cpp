@@ -24,9 +24,12 @@ constexpr std::string_view kKindLetters = "tglac";
 constexpr char kEverybody = '*';
 /// Behind that: after a verdict.
 constexpr char kAfterVerdict = '!';
+/// Behind that: it has waited.
+constexpr char kHasWaited = '~';
 constexpr std::string_view kWaits = "waits";
 constexpr std::string_view kHere = "here";
-constexpr std::string_view kIdle = "idle";
+constexpr std::string_view kAwaited = " ";
+constexpr std::string_view kSlowest = ", longest for ";
 
 /// Whether others keep waiting for `rank`, which has written no report. A rank that answers has
 /// neither closed its connections nor kept anybody waiting, whatever one other rank says.
@@ -72,6 +75,7 @@ std::string to_text(const FaultReport& fault_report) {
   }
   if (fault_report.everybody) text += kEverybody;
   if (fault_report.after_verdict) text += kAfterVerdict;
+  if (fault_report.has_waited) text += kHasWaited;
   return cut(concat(text, " ", printable(fault_report.detail)), kMaxText);
 }
 
@@ -93,6 +97,8 @@ std::optional<FaultReport> parse_fault_report(const std::string& text, int n) {
   if (fault_report.everybody) rest.remove_prefix(1);
   fault_report.after_verdict = rest.starts_with(kAfterVerdict);
   if (fault_report.after_verdict) rest.remove_prefix(1);
+  fault_report.has_waited = rest.starts_with(kHasWaited);
+  if (fault_report.has_waited) rest.remove_prefix(1);
   if (!rest.starts_with(' ') || (fault_report.peers.empty() && !fault_report.everybody)) {
     return std::nullopt;
   }
@@ -108,31 +114,32 @@ std::optional<FaultReport> parse_fault_report(const std::string& text, int n) {
   return fault_report;
 }
 
-std::string to_text(Presence presence, int awaited) {
-  switch (presence) {
-    case Presence::kWaits:
-      return awaited < 0 ? std::string(kWaits) : concat(kWaits, " ", awaited);
-    case Presence::kHere:
-      return std::string(kHere);
-    case Presence::kIdle:
-      break;
-  }
-  return std::string(kIdle);
+std::string to_text(const Answer& answer) {
+  std::string text(answer.presence == Presence::kWaits ? kWaits : kHere);
+  if (answer.awaited >= 0) text += concat(kAwaited, answer.awaited);
+  if (answer.slowest >= 0) text += concat(kSlowest, answer.slowest);
+  return text;
 }
 
-std::optional<Presence> parse_presence(const std::string& text) {
-  if (text == kWaits || text.starts_with(concat(kWaits, " "))) return Presence::kWaits;
-  if (text == kHere) return Presence::kHere;
-  if (text == kIdle) return Presence::kIdle;
-  return std::nullopt;
-}
-
-std::optional<int> parse_awaited(const std::string& text, int n) {
+std::optional<Answer> parse_answer(const std::string& text, int n) {
   std::string_view rest = text;
-  if (!rest.starts_with(concat(kWaits, " "))) return std::nullopt;
-  rest.remove_prefix(kWaits.size() + 1);
-  const std::optional<int> awaited = take_rank(rest, n);
-  return rest.empty() ? awaited : std::nullopt;
+  const auto takes = [&](std::string_view word) {
+    const bool is_there = rest.starts_with(word);
+    if (is_there) rest.remove_prefix(word.size());
+    return is_there;
+  };
+  const bool waits = takes(kWaits);
+  if (!waits && !takes(kHere)) return std::nullopt;
+  const std::optional<int> awaited = waits && takes(kAwaited) ? take_rank(rest, n) : -1;
+  const std::optional<int> slowest = takes(kSlowest) ? take_rank(rest, n) : -1;
+  if (!awaited || !slowest || !rest.empty()) return std::nullopt;
+  return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest};
+}
+
+void Words::add(int rank, const Answer& answer) {
+  present[rank] = answer.presence;
+  if (answer.awaited >= 0) awaited[rank] = answer.awaited;
+  if (answer.slowest >= 0) slowest[rank] = answer.slowest;
 }
 
 int Words::silent(int n) const {
@@ -211,6 +218,10 @@ std::string explain_suspects(const std::vector<int>& suspects, const Words& word
     const bool known = !fault_report.peers.empty();
     text += concat(text.empty() ? "" : "; ", "rank ", rank, " lost ",
                    known ? concat("rank ", fault_report.peers.front()) : "some rank");
+  }
+  // A rank that is a little late again and again keeps every time limit, but makes others miss it.
+  for (const auto& [rank, slowest] : words.slowest) {
+    text += concat("; rank ", rank, " has waited longest for rank ", slowest);
   }
   return text;
 }

@@ -29,6 +29,9 @@ struct FaultReport {
   bool everybody = false;  ///< and any other rank that says nothing: all must be there
   /// A verdict stood by then. So `peers` may have been judging, and have closed their connections.
   bool after_verdict = false;
+  /// Others have kept this rank waiting for half of the time limit in this call: if it is late,
+  /// that is why. It may fail before it can answer so.
+  bool has_waited = false;
 };
 
 std::string to_text(const FaultReport& fault_report);
@@ -38,18 +41,23 @@ std::optional<FaultReport> parse_fault_report(const std::string& text, int n);
 /// FaultReports by the rank that wrote them.
 using FaultReports = std::map<int, FaultReport>;
 
-/// The answer of a rank that has not failed when others have.
 enum class Presence {
   kWaits,  ///< it waits for another rank itself
-  kHere,   ///< it is in the exchange, but computes, or its caller has not made the next call
-  kIdle,   ///< it lives, and is in no exchange
+  kHere,   ///< it lives, and waits for nobody
 };
 
-/// @param awaited  a rank that has kept it waiting for half of the time limit at least; -1: none
-std::string to_text(Presence presence, int awaited = -1);
-std::optional<Presence> parse_presence(const std::string& text);
-/// Nothing if `text` is not the answer of one among `n` ranks that has waited so long.
-std::optional<int> parse_awaited(const std::string& text, int n);
+/// The answer of a rank that has not failed when others have.
+struct Answer {
+  Presence presence = Presence::kHere;
+  int awaited = -1;  ///< a rank that has kept it waiting for half of the time limit at least
+  int slowest = -1;  ///< the rank that it has waited for longest in this call; -1: none
+
+  friend bool operator==(const Answer&, const Answer&) = default;
+};
+
+std::string to_text(const Answer& answer);
+/// Nothing if `text` is not the answer of one among `n` ranks.
+std::optional<Answer> parse_answer(const std::string& text, int n);
 
 /// All that the ranks of a group have said.
 struct Words {
@@ -57,7 +65,10 @@ struct Words {
   std::map<int, Presence> present;
   bool early = false;               ///< a rank that lives may not have had the time to say anything
   std::map<int, int> awaited = {};  ///< by the ranks that answered so
+  std::map<int, int> slowest = {};  ///< likewise; only shown, and only if nobody is named
 
+  /// Takes in the answer of a rank that has not failed.
+  void add(int rank, const Answer& answer);
   bool has(int rank) const { return fault_reports.contains(rank) || present.contains(rank); }
   /// Ranks among n that have said nothing.
   int silent(int n) const;

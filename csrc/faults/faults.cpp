@@ -89,10 +89,7 @@ class Hearing {
         words.present.erase(rank);  // what it said before it failed
         continue;
       }
-      if (const auto text = store_.get(presence_key(rank))) {
-        if (const auto presence = parse_presence(*text)) words.present[rank] = *presence;
-        if (const auto awaited = parse_awaited(*text, n_)) words.awaited[rank] = *awaited;
-      }
+      if (const std::optional<Answer> answer = answer_of(rank)) words.add(rank, *answer);
     }
     read_old_answers(words);
   }
@@ -109,11 +106,14 @@ class Hearing {
     if (!anyone_is_called_late(words)) return;
     for (const auto& [rank, report] : words.fault_reports) {
       if (words.awaited.contains(rank)) continue;
-      const std::string text = store_.get(presence_key(rank)).value_or("");
-      if (const auto awaited = parse_awaited(text, n_)) words.awaited[rank] = *awaited;
-      const std::optional<Presence> presence = parse_presence(text);
-      if (report.after_verdict && presence) words.present[rank] = *presence;
+      const std::optional<Answer> answer = answer_of(rank);
+      if (!answer) continue;
+      if (answer->awaited >= 0) words.awaited[rank] = answer->awaited;
+      if (report.after_verdict) words.present[rank] = answer->presence;
     }
+  }
+  std::optional<Answer> answer_of(int rank) {
+    return parse_answer(store_.get(presence_key(rank)).value_or(""), n_);
   }
   std::optional<FaultReport> fault_report_of(int rank) {
     const auto text = store_.get(fault_report_key(rank));
@@ -208,7 +208,8 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
       look_again(store, witness, is_over, me, words);
       const Verdict own = verdict_on(words, n, timeout, context);
       const std::string text = store.put_first(kVerdictKey, to_text(own));
-      standing = parse_verdict(text, n).value_or(own);
+      standing = parse_verdict(text, n);
+      if (!standing) return contested({{}, "(unreadable)"}, own, me);  // others may have another
       if (text == to_text(own) || is_alike(*standing, own, witness.seen, me)) return *standing;
       continue;  // another one came meanwhile: hear its reasons
     }
@@ -266,12 +267,12 @@ bool somebody_failed(Transport& transport) noexcept {
   return look_for_failure(transport).value_or(false);
 }
 
-void answer(Transport& transport, Presence presence, int awaited) noexcept {
+void answer(Transport& transport, Answer own) noexcept {
   try {
     Store& store = transport.store();
     // Once a verdict stands, a rank may be late because it judges.
-    if (awaited >= 0 && store.get(kVerdictKey)) awaited = -1;
-    store.put(presence_key(transport.rank()), to_text(presence, awaited));
+    if (own.awaited >= 0 && store.get(kVerdictKey)) own.awaited = -1;
+    store.put(presence_key(transport.rank()), to_text(own));
   } catch (...) {  // who judges cannot reach it either
   }
 }

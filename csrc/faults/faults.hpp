@@ -46,7 +46,7 @@ std::optional<bool> look_for_failure(Transport& transport) noexcept;
 bool somebody_failed(Transport& transport) noexcept;
 
 /// Tells those who judge that this rank is alive, and for which one it has waited long.
-void answer(Transport& transport, Presence presence, int awaited = -1) noexcept;
+void answer(Transport& transport, Answer own) noexcept;
 
 /// Leaves a word for the others before this rank stops.
 void announce(Transport& transport, const std::string& reason) noexcept;

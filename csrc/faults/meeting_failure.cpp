@@ -28,7 +28,7 @@ TransportError agree_on_failure(Transport& transport, const MeetingFailure& seen
                                 std::chrono::milliseconds timeout, const std::string& context) {
   const FaultReport fault_report = fault_report_of(seen, transport.rank());
   if (seen.kind == MeetingFailure::Kind::kFoundFailing && !seen.missed.empty()) {
-    collective::answer(transport, collective::Presence::kWaits, seen.missed.front());
+    collective::answer(transport, {collective::Presence::kWaits, seen.missed.front()});
   }
   return collective::judge(transport, {fault_report}, timeout, context);
 }

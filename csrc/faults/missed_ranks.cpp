@@ -41,7 +41,9 @@ std::vector<int> kept_waiting_by(int rank, const Words& words) {
   std::vector<int> waiting;
   const auto presence = words.present.find(rank);
   const bool waits = presence != words.present.end() && presence->second == Presence::kWaits;
-  if (waits || words.awaited.contains(rank)) return waiting;
+  const auto own = words.fault_reports.find(rank);
+  const bool has_waited = own != words.fault_reports.end() && own->second.has_waited;
+  if (waits || has_waited || words.awaited.contains(rank)) return waiting;
   for (const auto& [by, report] : words.fault_reports) {
     if (by != rank && calls_late(report, rank)) waiting.push_back(by);
   }

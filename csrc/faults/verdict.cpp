@@ -44,19 +44,19 @@ bool may_slander(int rank, const std::vector<int>& named, const Words& words) {
   });
 }
 
-/// Whether a verdict may name `rank`, which has said nothing. It may be about to, if only one other
-/// rank misses it.
+/// Whether a verdict may name `rank`, which has said nothing. It may be about to, unless its
+/// connections are closed: a rank that is late may only wait for another.
 bool may_be_silent(int rank, const Words& words, int me, int n) {
-  int missing = 0;
-  bool all_must_be_there = false;
+  int lost = 0;
+  bool is_missed = false;
   for (const auto& [by, report] : words.fault_reports) {
-    all_must_be_there = all_must_be_there || report.everybody;
-    if (report.kind != Kind::kTimedOut && report.kind != Kind::kGone) continue;
-    if (!contains(report.peers, rank)) continue;
-    if (by == me) return true;
-    ++missing;
+    const bool is_listed = contains(report.peers, rank);
+    const bool is_gone = is_listed && report.kind == Kind::kGone;
+    if (is_gone && by == me) return true;
+    if (is_gone) ++lost;
+    is_missed |= is_gone || report.everybody || (is_listed && report.kind == Kind::kTimedOut);
   }
-  return missing >= enough_of(n) || (!words.early && (missing > 0 || all_must_be_there));
+  return lost >= enough_of(n) || (!words.early && is_missed);
 }
 
 /// Whether there is a reason to name `rank`, with all that are `named`. What `me` says is true.

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <algorithm>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <cstdint>
@@ -26,8 +27,7 @@ class Waits {
   explicit Waits(int n) : seconds_(static_cast<std::size_t>(n)) {}
 
   struct State {
-    enum class Doing { kComputes, kPosts, kWaits };
-    Doing doing = Doing::kComputes;
+    bool waits = false;
     int peer = -1;  ///< whom it waits for; PeerError::kAny: some rank
     Deadline since = {};
     Stage stage = Stage::kMeeting;
@@ -47,6 +47,7 @@ class Waits {
     const std::lock_guard lock(mutex_);
     ++state_.calls;
     state_.call = std::move(call);
+    std::fill(seconds_.begin(), seconds_.end(), 0.0);
     state_.begun_before = std::exchange(state_.begun, Clock::now());
   }
   void enter(Stage stage) {
@@ -54,42 +55,40 @@ class Waits {
     state_.stage = stage;
   }
 
-  /// Seconds [n] that it has waited for each rank: where several are late, for the one that it
-  /// happened to wait for.
+  /// Seconds [n] that it has waited for each rank in this call, in waits that are over: where
+  /// several are late, for the one that it happened to wait for.
   std::vector<double> seconds() const {
     const std::lock_guard lock(mutex_);
     return seconds_;
   }
 
-  /// For its own lifetime the worker posts messages, or waits for `peer`.
+  /// For its own lifetime the worker waits for `peer`.
   class Scope {
    public:
-    explicit Scope(Waits& waits) : Scope(waits, State::Doing::kPosts, -1) {}
-    Scope(Waits& waits, int peer) : Scope(waits, State::Doing::kWaits, peer) {}
+    Scope(Waits& waits, int peer) : waits_(waits) { waits_.start(peer); }
     ~Scope() { waits_.end(); }
     Scope(const Scope&) = delete;
     Scope& operator=(const Scope&) = delete;
 
    private:
-    Scope(Waits& waits, State::Doing doing, int peer) : waits_(waits) { waits_.set(doing, peer); }
     Waits& waits_;
   };
 
  private:
-  void set(State::Doing doing, int peer) {
+  void start(int peer) {
     const std::lock_guard lock(mutex_);
-    state_.doing = doing;
+    state_.waits = true;
     state_.peer = peer;
     state_.since = Clock::now();
   }
   void end() {
     const std::lock_guard lock(mutex_);
     const Deadline now = Clock::now();
-    if (state_.doing == State::Doing::kWaits && state_.peer >= 0) {
+    if (state_.peer >= 0) {
       const std::chrono::duration<double> time = now - state_.since;
       seconds_[static_cast<std::size_t>(state_.peer)] += time.count();
     }
-    state_.doing = State::Doing::kComputes;
+    state_.waits = false;
     state_.since = now;
   }
 

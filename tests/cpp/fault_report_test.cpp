@@ -148,7 +148,7 @@ TEST_CASE("silent is who has written neither a fault_report nor an answer") {
   const FaultReports fault_reports = {{1, {Kind::kGone, {0}}}};
   CHECK(Words{fault_reports, {}}.silent(4) == 3);
   CHECK(Words{fault_reports, {{3, Presence::kHere}}}.silent(4) == 2);
-  CHECK(Words{fault_reports, {{0, Presence::kIdle}}}.silent(2) == 0);
+  CHECK(Words{fault_reports, {{0, Presence::kHere}}}.silent(2) == 0);
 }
 
 TEST_CASE("all whose messages are missing are named, however many") {
@@ -178,7 +178,7 @@ TEST_CASE(
   const FaultReports fault_reports = {{0, {Kind::kTimedOut, {2, 1}}}, {3, {Kind::kTimedOut, {1}}}};
   CHECK(suspects_of({fault_reports, {{1, Presence::kWaits}}}, 4) == Ranks{2});
   CHECK(suspects_of({fault_reports, {{1, Presence::kHere}}}, 4) == Ranks{1, 2});
-  CHECK(suspects_of({fault_reports, {{1, Presence::kIdle}}}, 4) == Ranks{1, 2});
+  CHECK(suspects_of({fault_reports, {{1, Presence::kHere}}}, 4) == Ranks{1, 2});
 }
 
 TEST_CASE("fault_reports and answers survive the store") {
@@ -201,15 +201,18 @@ TEST_CASE("fault_reports and answers survive the store") {
   const auto both = parse_fault_report(to_text(FaultReport{Kind::kTimedOut, {1}, "", true}), 2);
   REQUIRE(both.has_value());
   CHECK((both->peers == Ranks{1} && both->everybody));
-  for (const Presence presence : {Presence::kWaits, Presence::kHere, Presence::kIdle}) {
-    CHECK(parse_presence(to_text(presence)) == presence);
+  for (const Answer& answer : {Answer{}, Answer{Presence::kWaits}, Answer{Presence::kWaits, 12},
+                               Answer{Presence::kWaits, 0, 0}, Answer{Presence::kHere, -1, 12}}) {
+    CHECK(parse_answer(to_text(answer), 13) == answer);
   }
-  CHECK_FALSE(parse_presence("wait").has_value());
-  const std::string waits = to_text(Presence::kWaits, 12);
-  CHECK((parse_presence(waits) == Presence::kWaits && parse_awaited(waits, 13) == 12));
-  for (const char* text : {"waits", "waits ", "waits 13", "waits -1", "waits 1 ", "here 1"}) {
+  for (const char* text : {"", "wait", "waits ", "waits 13", "waits -1", "waits 1 ", "here 1",
+                           "here, longest for ", "here, longest for 13"}) {
     CAPTURE(text);
-    CHECK_FALSE(parse_awaited(text, 13).has_value());
+    CHECK_FALSE(parse_answer(text, 13).has_value());
+  }
+  for (const bool has_waited : {false, true}) {
+    const FaultReport report{Kind::kGone, {3}, "d", false, false, has_waited};
+    CHECK(parse_fault_report(to_text(report), 13).value().has_waited == has_waited);
   }
   for (const bool everybody : {false, true}) {
     const FaultReport after{Kind::kGone, {3}, "d", everybody, true};

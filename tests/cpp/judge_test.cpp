@@ -112,10 +112,18 @@ TEST_CASE("a rank that is framed does not name itself") {
   CHECK(error.suspects().empty());
 }
 
+TEST_CASE("a verdict that cannot be read is contested") {
+  const auto ends = local_transports(3);
+  ends[2]->store().put(kVerdictKey, "noise");
+  const TransportError error = judge_as(*ends[0], saw({Kind::kGone, {2}}));
+  CHECK(std::string(error.what()).starts_with("contested: "));
+  CHECK(error.suspects() == Ranks{2});
+}
+
 TEST_CASE("a rank that says it waits is not named with the one that is silent") {
   const auto ends = local_transports(4);
-  answer(*ends[1], Presence::kWaits);
-  answer(*ends[3], Presence::kHere);
+  answer(*ends[1], {Presence::kWaits});
+  answer(*ends[3], {Presence::kHere});
   const TransportError error = judge_as(*ends[0], saw({Kind::kGone, {2}, "", true}));
   CHECK(error.suspects() == Ranks{2});
 }
@@ -123,7 +131,7 @@ TEST_CASE("a rank that says it waits is not named with the one that is silent") 
 TEST_CASE(
     "a rank that lives but has not called is not named beside one that is gone; a silent one is") {
   const auto ends = local_transports(5);
-  answer(*ends[1], Presence::kIdle);
+  answer(*ends[1], {Presence::kHere});
   Witness witness = saw({Kind::kGone, {2}});
   witness.missing = [] { return Ranks{1, 2, 3}; };  // rank 4 has sent all that it is to send
   CHECK(judge_as(*ends[0], witness).suspects() == Ranks{2, 3});
@@ -200,7 +208,7 @@ TEST_CASE("the last of those that time out is not named before it can write") {
 
 TEST_CASE("a rank that wrote why it failed is no longer taken for one that waits") {
   const auto ends = local_transports(3);
-  answer(*ends[1], Presence::kWaits);
+  answer(*ends[1], {Presence::kWaits});
   ends[1]->store().put("byzccl/fault_report/1", to_text(FaultReport{Kind::kGone, {0}}));
   ends[2]->store().put("byzccl/fault_report/2", to_text(FaultReport{Kind::kTimedOut, {1}}));
   const TransportError error = judge_as(*ends[0], saw({Kind::kTimedOut, {1}}));
@@ -210,9 +218,9 @@ TEST_CASE("a rank that wrote why it failed is no longer taken for one that waits
 TEST_CASE("a late rank that answers is named alone if another one has waited for it as well") {
   const test::Simulation simulation(1);
   const auto ends = local_transports(4);
-  answer(*ends[3], Presence::kIdle);
-  answer(*ends[1], Presence::kWaits, 3);
-  answer(*ends[2], Presence::kWaits);
+  answer(*ends[3], {Presence::kHere});
+  answer(*ends[1], {Presence::kWaits, 3});
+  answer(*ends[2], {Presence::kWaits});
   const TransportError error = judge_as(*ends[0], saw({Kind::kTimedOut, {3}, "", true}));
   CHECK(error.what() == std::string("rank 3 did not answer within 300 ms (the words of rank 0)"));
   CHECK(error.suspects() == Ranks{3});

@@ -17,7 +17,7 @@ using Ranks = std::vector<int>;
 
 TEST_CASE("a rank that answers is late if two say so, and is named with one that says so alone") {
   FaultReports fault_reports = {{0, {Kind::kTimedOut, {1}}}, {3, {Kind::kGone, {0}}}};
-  const std::map<int, Presence> present = {{1, Presence::kIdle}, {2, Presence::kWaits}};
+  const std::map<int, Presence> present = {{1, Presence::kHere}, {2, Presence::kWaits}};
   CHECK(suspects_of({fault_reports, present}, 4) == Ranks{0, 1});
   CHECK(explain_suspects({0, 1}, {fault_reports, present}, std::chrono::seconds(1)) ==
         "rank 0 says that rank 1 did not answer within 1 s; rank 1 says that it is there");
@@ -26,7 +26,7 @@ TEST_CASE("a rank that answers is late if two say so, and is named with one that
   fault_reports[3] = {Kind::kTimedOut, {1}};
   CHECK(suspects_of({fault_reports, present}, 4) == Ranks{1});
   const FaultReports of_two = {{0, {Kind::kTimedOut, {1}}}};
-  CHECK(suspects_of({of_two, {{1, Presence::kIdle}}}, 2) == Ranks{1});  // nobody else could say so
+  CHECK(suspects_of({of_two, {{1, Presence::kHere}}}, 2) == Ranks{1});  // nobody else could say so
 }
 
 TEST_CASE("a rank that judges closes its connections, so one that is gone then may have") {
@@ -43,6 +43,24 @@ TEST_CASE("a rank that waited itself is not late, though it fails after the verd
                                       {2, {Kind::kTimedOut, {1}}}};
   CHECK(suspects_of({fault_reports, {{3, Presence::kWaits}}}, 4) == Ranks{1});
   CHECK(suspects_of({fault_reports, {{1, Presence::kWaits}, {3, Presence::kWaits}}}, 4).empty());
+}
+
+TEST_CASE("a rank that waited itself is not late, though it fails before it can answer") {
+  // Rank 2 kept rank 1 waiting, closed its connection, and says that it waits for rank 1.
+  Words words{{{0, {Kind::kTimedOut, {1}}}, {1, {Kind::kGone, {2}}}}, {}};
+  words.add(2, {Presence::kWaits, 1});
+  CHECK(suspects_of(words, 3) == Ranks{1});  // as one that has woken up late
+  words.fault_reports[1].has_waited = true;
+  CHECK(suspects_of(words, 3).empty());
+}
+
+TEST_CASE("where nobody is named, the error says for whom ranks have waited longest") {
+  Words words{{{0, {Kind::kTimedOut, {2}}}}, {}};
+  words.add(1, {Presence::kHere});
+  words.add(2, {Presence::kWaits, -1, 1});
+  REQUIRE(suspects_of(words, 3).empty());
+  CHECK(explain_suspects({}, words, std::chrono::seconds(1)) ==
+        "rank 0 lost rank 2; rank 2 has waited longest for rank 1");
 }
 
 TEST_CASE("a rank that answers is not gone, whatever one other rank says") {

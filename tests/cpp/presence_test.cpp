@@ -19,7 +19,6 @@ namespace byzccl::collective {
 namespace {
 
 using std::chrono::milliseconds;
-using Doing = Waits::State::Doing;
 
 constexpr milliseconds kTimeout{2000};  // so it looks ten times a second
 constexpr milliseconds kLooks{1000};    // some of them
@@ -64,14 +63,8 @@ struct Rank {
     if (alarm) announce(*ends[2], "out of memory");
   }
 
-  std::optional<Presence> answer() const {
-    const auto text = ends[1]->store().get("byzccl/present/0");
-    return text ? parse_presence(*text) : std::nullopt;
-  }
-  /// The rank that it says it has waited for.
-  std::optional<int> awaited() const {
-    const auto text = ends[1]->store().get("byzccl/present/0");
-    return text ? parse_awaited(*text, 3) : std::nullopt;
+  std::optional<Answer> answer() const {
+    return parse_answer(ends[1]->store().get("byzccl/present/0").value_or(""), 3);
   }
 
   std::vector<std::shared_ptr<Transport>> ends = local_transports(3);
@@ -85,18 +78,15 @@ TEST_CASE("a rank answers what it is at, once, and takes back that it waits neve
   Rank rank;
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   pause_for(kLooks);
-  CHECK(rank.answer() == Presence::kIdle);
-  rank.waits.enter(Stage::kTogether);
-  pause_for(kLooks);
-  CHECK(rank.answer() == Presence::kHere);
+  CHECK(rank.answer() == Answer{Presence::kHere});
   {
     const Waits::Scope waits(rank.waits, 1);
     pause_for(kLooks / 2);
-    CHECK(rank.answer() == Presence::kWaits);
+    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
   }
   pause_for(kLooks);
-  CHECK(rank.answer() == Presence::kWaits);
-  CHECK(rank.transport.counted.puts == 3);
+  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+  CHECK(rank.transport.counted.puts == 2);
 }
 
 TEST_CASE("a rank says for which one it has waited for half of the time limit") {
@@ -108,9 +98,9 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
     FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
     const Waits::Scope waits(rank.waits, 1);
     pause_for(kLooks / 2);
-    CHECK((rank.answer() == Presence::kWaits && !rank.awaited()));
+    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
     pause_for(kLooks);
-    CHECK(rank.awaited() == (judged ? std::nullopt : std::optional<int>(1)));
+    CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 1, 1});
     pause_for(kLooks);
     CHECK(rank.transport.counted.puts == 2);
   }
@@ -118,15 +108,14 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
 
 TEST_CASE("a rank answers in every state of its worker, once another one has failed") {
   const Stage stage = GENERATE(Stage::kMeeting, Stage::kTogether, Stage::kLeaving);
-  const Doing doing = GENERATE(Doing::kComputes, Doing::kPosts, Doing::kWaits);
+  const bool waits = GENERATE(false, true);
   const bool alarm = GENERATE(false, true);
-  CAPTURE(stage, doing, alarm);
+  CAPTURE(stage, waits, alarm);
   const test::Simulation simulation(1);
   Rank rank(kTimeout, alarm);
   rank.waits.enter(stage);
   std::optional<Waits::Scope> scope;
-  if (doing == Doing::kPosts) scope.emplace(rank.waits);
-  if (doing == Doing::kWaits) scope.emplace(rank.waits, 1);
+  if (waits) scope.emplace(rank.waits, 1);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   pause_for(3 * look_pause(kTimeout));  // as long as those who judge give it
   CHECK(rank.answer().has_value() == alarm);
@@ -151,6 +140,34 @@ void get_on(Rank& rank, milliseconds wait, Clock::duration time) {
     const Waits::Scope waits(rank.waits, 1);
     pause_for(std::min<Clock::duration>(wait, end - Clock::now()));
   }
+}
+
+TEST_CASE("short waits for a rank add up, in one call") {
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  get_on(rank, kTimeout / 10, kTimeout * 4 / 10);
+  CHECK_FALSE(failure_watch.has_waited_long());
+  get_on(rank, kTimeout / 10, kTimeout * 2 / 10);
+  CHECK(failure_watch.has_waited_long());
+  {
+    const Waits::Scope waits(rank.waits, 2);
+    announce(*rank.ends[2], "out of memory");
+    pause_for(kTimeout / 5);
+  }
+  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+  rank.waits.begin("the next call");
+  CHECK_FALSE(failure_watch.has_waited_long());
+}
+
+TEST_CASE("the time in which a process was stopped is no waiting") {
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  failure_watch.stop();  // it has not looked since
+  get_on(rank, kTimeout, kTimeout);
+  CHECK_FALSE(failure_watch.has_waited_long());
+  CHECK_FALSE(failure_watch.has_waited_long());  // nor after it has noticed
 }
 
 TEST_CASE("while nobody fails, a rank asks the store once a look at most, and writes nothing") {

@@ -129,14 +129,26 @@ TEST_CASE("a rank that has yet to speak is not believed to be lost because one o
   CHECK_FALSE(agrees({{1}, ""}, words, 0));
   words.early = false;  // by now it would have answered
   CHECK(agrees({{1}, ""}, words, 0));
-  words.present[1] = Presence::kIdle;  // it has
+  words.present[1] = Presence::kHere;  // it has
   CHECK_FALSE(agrees({{1}, ""}, words, 0));
   CHECK(agrees({{1, 3}, ""}, words, 0));
 }
 
+TEST_CASE("a late rank gets the time to answer, however many have waited for it") {
+  Words words{{{0, {Kind::kTimedOut, {1}}}, {2, {Kind::kTimedOut, {1}}}}, {}, true};
+  CHECK_FALSE(agrees({{1}, ""}, words, 0));
+  words.early = false;
+  CHECK(agrees({{1}, ""}, words, 0));
+  // One that lives closes no connection before it has spoken.
+  CHECK(agrees({{1}, ""}, {{{0, {Kind::kGone, {1}}}}, {}, true}, 0));
+  const FaultReports two = {
+      {0, {Kind::kGone, {2}}}, {2, {Kind::kGone, {1}}}, {3, {Kind::kGone, {1}}}};
+  CHECK(agrees({{1}, ""}, {two, {}, true}, 0));
+}
+
 TEST_CASE("a verdict on a late rank stands for that one and others that come later still") {
   Words words{{{0, {Kind::kTimedOut, {5, 3}, "", true}}},
-              {{1, Presence::kWaits}, {3, Presence::kIdle}, {5, Presence::kIdle}}};
+              {{1, Presence::kWaits}, {3, Presence::kHere}, {5, Presence::kHere}}};
   for (const int late : {5, 3}) {
     words.fault_reports[late] = {Kind::kGone, {0}, "", false, true};
     CHECK(agrees({{0, 5}, ""}, words, late));

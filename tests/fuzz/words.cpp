@@ -51,8 +51,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       verdict = parse_verdict(entry + "\n" + entry, kRanks);
       if (verdict) check(*verdict);
     } else if (kind == 1) {
-      if (const auto presence = parse_presence(entry)) words.present[rank] = *presence;
-      if (const auto awaited = parse_awaited(entry, kRanks)) words.awaited[rank] = *awaited;
+      if (const auto answer = parse_answer(entry, kRanks)) words.add(rank, *answer);
     } else if (const auto report = parse_fault_report(entry, kRanks)) {
       check(*report);
       if (rank != 0) words.fault_reports[rank] = *report;

@@ -112,8 +112,6 @@ Play check(const Scenario& scenario) {
   for (int rank = 0; rank < scenario.n; ++rank) {
     for (const Ending& ending : result.endings[static_cast<std::size_t>(rank)]) {
       if (rank == kBad || ending.kind != Ending::Kind::kLost) continue;
-      // Known: ranks that waited for each other because of a late one may suspect nobody.
-      if (scenario.villains[0].fault->name == "is late" && ending.suspects.empty()) continue;
       CHECK((std::any_of(ending.suspects.begin(), ending.suspects.end(), may_be_named) ||
              ending.message.find(concat("rank ", kBad)) != std::string::npos));
     }

@@ -12,8 +12,10 @@
 namespace byzccl::test {
 namespace {
 
+using collective::Answer;
 using collective::FaultReport;
 using collective::Header;
+using collective::Presence;
 using Kind = FaultReport::Kind;
 using Of = Fault::Of;
 
@@ -80,6 +82,28 @@ void judge_falsely(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   rank.die();
 }
 
+/// Its right neighbour falls behind, so that others miss it. Nobody has failed, so that one has no
+/// reason to answer.
+void delay_after_verdict(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  const int victim = (rank.rank() + 1) % rank.size();
+  rank.store().put_first(kVerdictKey, to_text(collective::Verdict{{victim}, "it is bad"}));
+  pause_for(culprit.limit() * 4 / 10);
+  culprit.post(rank, std::move(letter));
+}
+
+/// The same neighbour fails as soon as another one misses it: before it can answer that it waits.
+void delay_and_die(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  for (int look = 0; look < 40; ++look) {
+    if (rank.store().get(kAlarmKey)) {
+      const Answer waits{Presence::kWaits, (rank.rank() + 1) % rank.size()};
+      rank.store().put(presence_key(rank.rank()), to_text(waits));
+      return rank.die();
+    }
+    pause_for(culprit.limit() / 100);
+  }
+  culprit.post(rank, std::move(letter));
+}
+
 void forge(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   const int victim = culprit.victim(rank, letter.peer);
   write(rank, victim, {Kind::kGaveUp, {victim}, "out of memory", false});
@@ -96,8 +120,13 @@ void scribble(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   culprit.post(rank, std::move(letter));
 }
 
+void spoil_verdict(Culprit&, FaultyTransport& rank, Letter) {
+  rank.store().put_first(kVerdictKey, "noise");
+  rank.die();
+}
+
 void pretend_to_wait(Culprit&, FaultyTransport& rank, Letter) {
-  rank.store().put(presence_key(rank.rank()), to_text(collective::Presence::kWaits));
+  rank.store().put(presence_key(rank.rank()), to_text(Answer{Presence::kWaits}));
 }
 
 }  // namespace
@@ -113,6 +142,17 @@ std::vector<Fault> slanders() {
       {"says that others differ, and dies", Of::kStore, say_they_differ},
       {"judges falsely, and dies", Of::kStore, judge_falsely},
       {"scribbles on the store", Of::kStore, scribble},
+      {"spoils the verdict, and dies", Of::kStore, spoil_verdict},
+      {.name = "judges falsely, and is always late",
+       .of = Of::kStore,
+       .strike = delay_after_verdict,
+       .repeats = true,
+       .delays = true},
+      {.name = "is always late, and dies as if it waited",
+       .of = Of::kStore,
+       .strike = delay_and_die,
+       .repeats = true,
+       .delays = true},
       {"pretends to wait", Of::kStore, pretend_to_wait, true, true},
       {.name = "forges that another gave up, and dies",
        .of = Of::kStore,
