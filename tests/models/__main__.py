@@ -14,6 +14,10 @@ has the same result, all leave after the same one to let a newcomer in, and all 
 checked.pml models the checked exchange. What must hold: all that get a result have the same, and
 the right one if its owner is honest; all end; a failure names the liar, or the link.
 
+verdict.pml models how ranks agree whom to name. What must hold: all end; no honest rank is named
+without the bad one; all name exactly that one unless it lies; all that do not contest name the
+same. Against a liar this holds only if mended, by guards that the code lacks: see "OPEN".
+
 Each is compiled once; environment variables choose ranks, faults and mutant."""
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ FATES = {
     "adds": ("all come", "one stops", "a host aborts"),
     "survival": ("none dies", "1 may die", "2 may die"),
     "checked": ("links alter 3 messages", "one lies", "one sends wrong bytes"),
+    "verdict": ("one dies", "one stops", "one gives up", "one lies"),
 }
 MOST_MEMORY = 3000
 """MiB of one search."""
@@ -56,6 +61,7 @@ class Case:
     calls: int = 2
     adds: int = 2
     newcomers: int = 0
+    mended: int = 0
 
     def __str__(self) -> str:
         parts = [f"{self.model}, {self.ranks} ranks"]
@@ -65,6 +71,7 @@ class Case:
         parts += ["1 call"] * (self.calls == 1)
         parts += [f"{self.adds} add{'s' * (self.adds > 1)}"] * (self.model == "adds")
         parts += ["newcomers"] * self.newcomers
+        parts += ["mended"] * self.mended
         return ", ".join([*parts, FATES[self.model][self.fate]])
 
 
@@ -84,6 +91,8 @@ QUICK = [
     *(Case("survival", ranks, 1) for ranks in (3, 4)),
     Case("survival", 3, 1, calls=3, newcomers=1),
     *(Case("checked", 3, fate) for fate in range(3)),
+    *(Case("verdict", 3, fate) for fate in range(3)),
+    *(Case("verdict", 3, fate, mended=1) for fate in range(4)),
 ]
 WHOLE = [
     Case("ring", 3, 2),
@@ -99,6 +108,8 @@ WHOLE = [
     Case("survival", 4, 1, calls=3, newcomers=1),
     Case("survival", 5, 2, calls=1),
     *(Case("checked", 4, fate) for fate in range(3)),
+    *(Case("verdict", 4, fate) for fate in range(3)),
+    *(Case("verdict", 4, fate, mended=1) for fate in range(4)),
 ]
 
 
@@ -113,15 +124,17 @@ class Result:
 class Models:
     """The compiled searches, in a folder of their own."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, quick: bool) -> None:
         self.folder = folder
+        # Small searches do not repay the time of a better compilation.
+        self.level = "-O1" if quick else "-O2"
 
     def build(self, model: str) -> None:
         place = self.folder / model
         place.mkdir()
         subprocess.run(["spin", "-a", FOLDER / f"{model}.pml"], cwd=place, check=True)
         # Clauses that stop a rank rule out the reduction by partial orders.
-        options = ["-O2", "-w", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MOST_MEMORY}"]
+        options = [self.level, "-w", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MOST_MEMORY}"]
         subprocess.run(["gcc", *options, "-o", "search", "pan.c"], cwd=place, check=True)
 
     def explore(self, case: Case, mutant: int = 0) -> Result:
@@ -145,8 +158,8 @@ class Models:
 
 
 def mutants(model: str) -> list[tuple[str, int, str]]:
-    """The model, the mutant's number, and what it does."""
-    line = r"^#define \w+ (\d+) +/\* mutant: (.*) \*/$"
+    """The model, the mutant's number, and what it does. An open one does what the code does."""
+    line = r"^#define \w+ (\d+) +/\* (?:mutant: |(?=OPEN: ))(.*) \*/$"
     text = (FOLDER / f"{model}.pml").read_text()
     for included in re.findall(r'^#include "(.*)"$', text, re.MULTILINE):
         text += (FOLDER / included).read_text()
@@ -171,7 +184,7 @@ def main() -> int:
     cases = QUICK if quick else QUICK + WHOLE
     failed = False
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(os.cpu_count()) as pool:
-        models = Models(Path(folder))
+        models = Models(Path(folder), quick)
         list(pool.map(models.build, FATES))
         for case, result in zip(cases, pool.map(models.explore, cases), strict=True):
             failed |= bool(result.error)
