@@ -151,7 +151,7 @@ class Odd(torch.nn.Module):
 
 
 def test_every_kind_of_tensor(monkeypatch):
-    monkeypatch.setattr(drift, "_PIECE", 4)  # several pieces each
+    monkeypatch.setattr(drift, "_PIECE", 12)  # several pieces each
 
     def body(rank):
         model = Odd()
@@ -182,8 +182,8 @@ def test_a_rank_that_sends_wrong_values_has_one_vote():
         if rank == 0:
             sent = drift._outvote
 
-            def lie(exchanges, part, is_wrong):
-                sent(exchanges, part._replace(tensor=part.tensor + 1), is_wrong)
+            def lie(exchanges, part):
+                sent(exchanges, part._replace(tensor=part.tensor + 1))
 
             drift._outvote = lie
         byzccl.check_replicas(model)

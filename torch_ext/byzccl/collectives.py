@@ -47,6 +47,7 @@ def communicator_of(
     timeout: Timeout = None,
     integrity: str = "none",
     survive: bool = False,
+    algorithm: str | None = None,
 ) -> Communicator:
     """The communicator that all_reduce uses for `group`, tensors on `device` and these options.
 
@@ -55,7 +56,7 @@ def communicator_of(
     if device.type != "cuda":  # the CPU's communicator says what is wrong with others, to all ranks
         device = torch.device("cpu")
     integrity = text_of(integrity, "integrity")
-    key = (default_algorithm(), device, resolve(timeout, group), integrity, survive)
+    key = (algorithm or default_algorithm(), device, resolve(timeout, group), integrity, survive)
     of_group = _cache.setdefault(group, {})
     if key not in of_group:
         made = Communicator(group, key[0], key[2], device=device, integrity=integrity)

@@ -151,6 +151,8 @@ class Robust:
     ) -> tuple[Drift, ...]:
         """Compares the model on all ranks bit for bit and heals it, as byzccl.check_replicas.
 
+        It uses the communicator of the gradients, and trusts owners and relays as far as they do.
+
         With `every` it does so again after that many reductions of gradients, always before a
         forward pass, which then raises what this call would. Steps in between cost nothing. Another
         call with `every` replaces the former; 0 ends it.

@@ -15,7 +15,8 @@ from byzccl.exchanges import Exchanges
 from byzccl.replica_parts import Part
 
 _logger = logging.getLogger("byzccl")
-_PIECE = 1 << 22  # elements that are healed at a time
+_PIECE = 1 << 22  # elements that a rank has to keep at a time while it heals
+_NO_NAMES = "nobody can be named, as a rank lies or is lost"
 
 
 def _digests(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
@@ -31,11 +32,11 @@ def _digests(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     return _C.digests([as_floats(tensor) for tensor in tensors])
 
 
-def _summary(parts: Sequence[Part], digests: torch.Tensor) -> torch.Tensor:
-    """[3] int64: how many parts there are, a digest of what they are, and one of what they hold."""
+def _kinds(parts: Sequence[Part]) -> torch.Tensor:
+    """[1] int64: a digest of what the parts are, whatever they hold."""
     kinds = [f"{part.name} {part.tensor.dtype} {tuple(part.tensor.shape)}" for part in parts]
     text = torch.frombuffer(bytearray("\n".join([*kinds, "end"]).encode()), dtype=torch.uint8)
-    return torch.cat([torch.tensor([len(parts)], device="cpu"), _digests([text, digests])])
+    return _digests([text])
 
 
 def _camps(values: torch.Tensor, left: Sequence[int]) -> tuple[tuple[int, ...], ...]:
@@ -50,42 +51,70 @@ def _text(ranks: Sequence[int]) -> str:
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
 
 
-def _check_kinds(summaries: torch.Tensor, left: Sequence[int]) -> None:
-    camps = _camps(summaries[:, 1], left)
+def _mismatch(held: str) -> MismatchError:
+    return MismatchError(
+        f"replicas hold tensors of other names, shapes or dtypes: {held}. An optimizer has no "
+        "state before its first step: load that of another rank, or a checkpoint"
+    )
+
+
+def _check_kinds(exchanges: Exchanges, kinds: torch.Tensor, count: int) -> None:
+    table, ranks = exchanges.gather(torch.tensor([int(kinds), count], device="cpu"))
+    camps = _camps(table[:, 0], ranks)
     if len(camps) > 1:
-        held = "; ".join(f"{summaries[camp[0], 0]} on {_text(camp)}" for camp in camps)
-        raise MismatchError(
-            f"replicas hold tensors of other names, shapes or dtypes: {held}. An optimizer has no "
-            "state before its first step: load that of another rank, or a checkpoint"
-        )
+        raise _mismatch("; ".join(f"{table[camp[0], 1]} on {_text(camp)}" for camp in camps))
 
 
-def _outvote(exchanges: Exchanges, part: Part, is_wrong: bool) -> None:
-    """Where it is wrong, `part` gets the bits that most ranks have.
+def _no_majority(exchanges: Exchanges, part: Part) -> DriftError:
+    table, ranks = exchanges.gather(_digests([part.tensor]))
+    camps = _camps(table[:, 0], ranks)
+    said = " | ".join(map(_text, camps)) or _NO_NAMES
+    return DriftError(
+        f"replicas differ in {part.name}, and no majority agrees: {said}. Load a checkpoint on all "
+        "of them",
+        camps=camps,
+    )
 
-    They are the median of all ranks' bits, 16 at a time, which are exact in float32. So no rank is
-    trusted with the right values: one that sends others has one vote.
+
+def _drifts(exchanges: Exchanges, parts: Sequence[Part], wrong: torch.Tensor) -> tuple[Drift, ...]:
+    """What each rank says of itself: which of its parts are `wrong` [k]. Only for the report."""
+    table, ranks = exchanges.gather(torch.stack([wrong.int().argmax(), wrong.sum()]))
+    return tuple(
+        Drift(rank, parts[first].name, count)
+        for rank, (first, count) in zip(ranks, table[list(ranks)].tolist(), strict=True)
+        if 0 <= first < first + count <= len(parts)
+    )
+
+
+def _outvote(exchanges: Exchanges, part: Part) -> None:
+    """`part` gets the bits that most ranks have.
+
+    The ranks vote on the bits themselves before any is written: a liar could make others that have
+    the right digest.
     """
     flat = part.tensor.contiguous()
     bits = flat.view(-1).view(torch.uint8 if flat.element_size() == 1 else torch.int16)
-    for piece in bits.split(_PIECE):
+    kept = exchanges.communicator.size if exchanges.communicator.algorithm == "ring" else 1
+    for piece in bits[None].split(_PIECE // kept, 1):
 
-        def land(median: torch.Tensor, piece: torch.Tensor = piece) -> None:
-            if is_wrong:
-                piece.copy_(median)
+        def land(most: torch.Tensor, held: list[bool], piece: torch.Tensor = piece) -> bool:
+            if held[0] and not torch.equal(piece, most):
+                piece.copy_(most)
                 part.take(flat)
+            return held[0]
 
-        exchanges.reduce(piece.to(exchanges.communicator.device, torch.float32), "median", land)
+        if not exchanges.majority(piece, land):
+            raise _no_majority(exchanges, part)
 
 
 def _heal(exchanges: Exchanges, parts: Sequence[Part], right: torch.Tensor) -> None:
     """Gives `parts` the values of most ranks, whose digests are `right` [k], and looks again."""
-    tensors = [part.tensor for part in parts]
-    for part, is_wrong in zip(parts, (_digests(tensors) != right).tolist(), strict=True):
-        _outvote(exchanges, part, is_wrong)
-    table, left = exchanges.gather(_digests(tensors))
-    still = [rank for rank in left if (table[rank] != right).any()]
-    if still:
+    for part in parts:
+        _outvote(exchanges, part)
+    is_wrong = (_digests(part.tensor for part in parts) != right).any()
+    table, _ = exchanges.gather(is_wrong.long()[None])
+    table[exchanges.communicator.rank] = is_wrong  # even if a liar has spoiled this row
+    if still := table[:, 0].nonzero().view(-1).tolist():
         raise DriftError(
             f"{_text(still)} did not keep the majority's values: memory there is at fault, or what "
             "the values travel through"
@@ -95,37 +124,29 @@ def _heal(exchanges: Exchanges, parts: Sequence[Part], right: torch.Tensor) -> N
 def check(exchanges: Exchanges, parts: Sequence[Part], heal: bool) -> tuple[Drift, ...]:
     """Compares the parts of all ranks, as byzccl.check_replicas says."""
     exchanges.rewind()
-    digests = _digests(part.tensor for part in parts)
-    summaries, left = exchanges.gather(_summary(parts, digests))
-    _check_kinds(summaries, left)
-    if len(_camps(summaries[:, 2], left)) == 1:
+    kinds, digests = _kinds(parts), _digests(part.tensor for part in parts)
+    other_kinds, other_values = exchanges.differ(torch.cat([kinds, _digests([digests])]))
+    if other_kinds:
+        _check_kinds(exchanges, kinds, len(parts))
+    elif not other_values:
         return ()
 
-    table, left = exchanges.gather(digests)
-    right: dict[int, int] = {}  # by the place of a part
-    wrong: defaultdict[int, list[str]] = defaultdict(list)  # by rank
-    held = table[list(left)]
-    for place in (held != held[0]).any(0).nonzero().view(-1).tolist():
-        name = parts[place].name
-        most, *others = camps = _camps(table[:, place], left)
-        if 2 * len(most) > len(left):
-            right[place] = int(table[most[0], place])
-            for rank in sum(others, ()):
-                wrong[rank].append(name)
-        elif not parts[place].is_buffer:  # those without a majority are each rank's own
-            said = " | ".join(map(_text, camps))
-            raise DriftError(
-                f"replicas differ in {name}, and no majority agrees: {said}. Load a checkpoint on "
-                "all of them",
-                camps=camps,
-            )
-    drifts = tuple(Drift(rank, names[0], len(names)) for rank, names in sorted(wrong.items()))
-    if not drifts:
+    own = torch.cat([kinds, digests])[:, None]
+    most, (is_held, *held) = exchanges.majority(own, lambda most, held: (most[:, 0], held))
+    if not is_held or most[0] != kinds:  # a liar has spoiled the rows that would have shown it
+        raise _mismatch(f"{len(parts)} on this rank")
+    for part, has_majority in zip(parts, held, strict=True):
+        if not has_majority and not part.is_buffer:  # buffers without one are each rank's own
+            raise _no_majority(exchanges, part)
+    right = most[1:]
+    wrong = (digests != right) & torch.tensor(held, dtype=torch.bool, device="cpu")
+    places = exchanges.anybody(wrong).nonzero().view(-1).tolist()
+    if not places:
         return ()
-    said = "; ".join(map(str, drifts))
+    drifts = _drifts(exchanges, parts, wrong)
+    said = "; ".join(map(str, drifts)) or _NO_NAMES
     if not heal:
         raise DriftError(f"replicas differ from what most ranks hold: {said}", drifts)
-    values = torch.tensor([*right.values()], device="cpu")
-    _heal(exchanges, [parts[place] for place in right], values)
+    _heal(exchanges, [parts[place] for place in places], right[places])
     _logger.warning("replicas differed, and now have what most ranks hold: %s", said)
     return drifts

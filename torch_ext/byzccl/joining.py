@@ -3,8 +3,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import torch
 
 from byzccl import drift
@@ -36,14 +34,15 @@ def catch_up(
     """
     has_state = optimizer is not None and len(optimizer.state) > 0
     own = torch.tensor([step, has_state], dtype=torch.int64, device="cpu")
-    table, ranks = Exchanges(communicator).gather(own)
-    held = Counter((int(table[rank, 0]), bool(table[rank, 1])) for rank in ranks)
-    (agreed, most_have_state), count = held.most_common(1)[0]
-    if 2 * count <= len(ranks):
+    exchanges = Exchanges(communicator)
+    most, is_held = exchanges.majority(own[None], lambda most, held: (most[0], held[0]))
+    if not is_held:
+        table, ranks = exchanges.gather(own)
         steps = ", ".join(f"rank {rank} at {int(table[rank, 0])}" for rank in ranks)
         raise DriftError(f"no majority of the ranks is at the same step: {steps}")
+    agreed, most_have_state = most.tolist()
     if optimizer is not None and most_have_state and not has_state:
         _begin_state(optimizer)
     with torch.no_grad():
         drift.check(Exchanges(communicator), parts_of(module, optimizer), heal=True)
-    return agreed
+    return int(agreed)

@@ -135,7 +135,8 @@ class Rendezvous:
     def _catch_up(
         self, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None, step: int
     ) -> int:
-        communicator = Communicator(timeout=self._timeout)
+        # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+        communicator = Communicator(algorithm="ring", timeout=self._timeout, integrity="checked")
         try:
             return catch_up(communicator, module, optimizer, step)
         finally:

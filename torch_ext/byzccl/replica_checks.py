@@ -33,8 +33,9 @@ def check_replicas(
     """Compares the replicas of `module` on all ranks of `group`, bit for bit, and heals them.
 
     Compared are its parameters and buffers, and the tensors and numbers in the state and the
-    parameter groups of `optimizer`, such as the learning rate. Each rank sends 8 bytes for all of
-    them, and 8 for each tensor if they differ: docs/guide/drift.md says what that can miss.
+    parameter groups of `optimizer`, such as the learning rate. The ranks compare one digest of all
+    of them, and one of each tensor if they differ. docs/guide/drift.md says what that can miss, and
+    what a lying rank can do.
 
     Returns the replicas that differed from what most ranks hold; they have that now. Only buffers
     on which no majority agrees are left as they are: each rank has its own running statistics.
@@ -65,7 +66,8 @@ def check_replicas(
         ignored = getattr(module, "parameters_to_ignore", ())
         module = module.module
     first = next(module.parameters(), torch.empty(0, device="cpu"))
-    communicator = communicator_of(member, first.device, timeout)
+    # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+    communicator = communicator_of(member, first.device, timeout, "checked", algorithm="ring")
     return _check(Exchanges(communicator), lambda: parts_of(module, optimizer, ignored), heal)
 
 
