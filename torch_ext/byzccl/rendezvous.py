@@ -30,7 +30,7 @@ class Rendezvous:
         rendezvous = byzccl.Rendezvous(store, rank, size)
         while step < steps:
             step = rendezvous.join(model, optimizer, step)
-            ddp = DistributedDataParallel(model, broadcast_buffers=False)
+            ddp = DistributedDataParallel(model, broadcast_buffers=False, init_sync=False)
             byzccl.robustify(ddp, "krum(f=1)", survive=True)
             while step < steps and not rendezvous.waiting:
                 ...  # one step
