@@ -9,7 +9,8 @@ import torch
 import byzccl
 from byzccl.equal_gradients import EqualGradients
 from byzccl.machine import Machine
-from byzccl.suspicion import Limits, Suspicion, reason
+from byzccl.reasons import reason
+from byzccl.suspicion import Limits, Suspicion
 
 N = 7
 NODE = Machine("node-17", "GPU-ab12cd34-5678")

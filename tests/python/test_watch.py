@@ -201,6 +201,9 @@ def test_every_rank_raises_alike():
 
 @pytest.mark.parametrize("policy", ["ignore", "raise"])
 def test_more_suspects_than_the_rule_tolerates_end_the_training(policy):
+    why = r"\(\S+\) sent a gradient that is not finite.*3rd time in 20 steps \(step 2\)"
+    said = rf"2 ranks are suspects.*tolerates 1: rank 1 {why}; rank 3 {why}"
+
     def body(rank):
         ddp = model()
         bad = rank in (1, 3)
@@ -212,7 +215,7 @@ def test_more_suspects_than_the_rule_tolerates_end_the_training(policy):
             if step < 3:
                 once(ddp, rank, step)
                 continue
-            with pytest.raises(byzccl.SuspectError, match=r"2 ranks are suspects.*tolerates 1"):
+            with pytest.raises(byzccl.SuspectError, match=said):
                 once(ddp, rank, step)
         return robust.report().step
 
@@ -276,6 +279,8 @@ def test_mistakes():
         for options, said in (
             ({"policy": "shoot"}, '"warn", "ignore" or "raise"'),
             ({"policy": "ignore"}, "mean cannot ignore"),
+            ({"on_exceed": "skip"}, 'on_exceed must be "raise" or "warn"'),
+            ({"on_exceed": "warn", "policy": "raise"}, 'needs the policy "warn"'),
             ({"threshold": 0.5}, "threshold must be at least 1"),
             ({"threshold": math.nan}, "threshold must be at least 1"),
             ({"k": 5, "m": 4}, "k must be from 1 to m"),

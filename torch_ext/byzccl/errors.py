@@ -103,7 +103,7 @@ class QuorumError(Error, RuntimeError):
 
 
 class SuspectError(Error, RuntimeError):
-    """Ranks have sent bad gradients, and the policy of byzccl.watch() is to stop.
+    """More ranks are suspects than the rule tolerates, or byzccl.watch() was told to stop at one.
 
     `suspects` are the ranks of the group, ascending. Every rank raises it, out of the forward pass.
     """

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import groupby
 from typing import Protocol
@@ -17,9 +18,10 @@ import torch
 from byzccl import _C
 from byzccl.equal_gradients import EqualGradients
 from byzccl.errors import InvalidArgument, SuspectError
-from byzccl.rule_traits import blindness, tolerated
+from byzccl.reasons import lasting_reason, reason
+from byzccl.rule_traits import blindness, protects, tolerated
 from byzccl.run_log import RunLog
-from byzccl.suspicion import Limits, RankRecord, Reported, Suspicion, reason
+from byzccl.suspicion import Limits, RankRecord, Reported, Sight, Suspicion
 from byzccl.testimony import Testimonies, Testimony
 from byzccl.voters import Voters
 
@@ -71,6 +73,7 @@ class Watch:
         *,
         limits: Limits = Limits(),  # noqa: B008
         policy: str = "warn",
+        on_exceed: str = "raise",
         log: str | os.PathLike[str] | None = None,
         on_suspect: Callable[[RankRecord], object] | None = None,
     ) -> None:
@@ -84,8 +87,12 @@ class Watch:
         self._testimonies = Testimonies(voters.store, voters.own)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
         self._on_suspect = on_suspect
+        self._on_exceed = on_exceed
         self._rule = ""
-        self._told: set[int] = set()
+        self._told: dict[int, str] = {}
+        """Why each suspect has become one."""
+        self._excess: tuple[str, list[int]] | None = None
+        """Of the SuspectError, once there were more suspects than the rule tolerates."""
         self._raised: set[int] = set()
         self._ignored: set[int] = set()
         self._closed = False
@@ -99,11 +106,15 @@ class Watch:
 
         `robustify` calls it before each forward pass. It waits for nothing, but for up to a second
         when a rank has become a suspect by a gradient that was not finite. Raises SuspectError, on
-        all ranks alike, if the policy says so.
+        all ranks alike, if there are too many suspects or the policy says so.
         """
+        if self._closed:
+            return
         self._take_in()
-        if self.policy != "warn":
+        if self.policy != "warn" and not self._excess:
             self._act()
+        if self._excess:
+            raise SuspectError(*self._excess)
 
     def suspects(self) -> tuple[RankRecord, ...]:
         """The ranks that are suspects now, ascending. On a CUDA device reports are read 64 at a
@@ -131,8 +142,11 @@ class Watch:
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
         self._take_in()
         self._suspicion.forgive(rank)
-        for ranks in (self._told, self._raised, self._ignored):
-            ranks.discard(rank)
+        self._told.pop(rank, None)
+        self._raised.discard(rank)
+        self._ignored.discard(rank)
+        if self._excess and rank in self._excess[1]:
+            self._excess = None
         self.source.ignore(sorted(self._ignored))
         if self._log:
             self._log.write("released", step=self._suspicion.next_step, rank=rank)
@@ -143,6 +157,7 @@ class Watch:
         self._equal_gradients = EqualGradients(self.limits.k)
         self._told.clear()
         self._raised.clear()
+        self._excess = None
 
     def close(self) -> None:
         """Takes in the last steps, and looks no more. Waits for a CUDA device.
@@ -180,22 +195,25 @@ class Watch:
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
             self._rule = reports[0].rule
             self._tell(step)
+            if self.policy == "warn" and self._on_exceed == "raise" and not self._excess:
+                self._count_lasting(step, sights)
             for ranks in self._equal_gradients.observe(reports):
                 self._tell_equal(step, ranks)
 
     def _tell(self, step: int) -> None:
         """Once of each rank that has become a suspect."""
         suspects = self._suspicion.suspects()
-        for rank in self._told.difference(suspects):
-            self._told.discard(rank)
+        for rank in sorted(self._told.keys() - suspects):
+            del self._told[rank]
             if self._log:
                 self._log.write("well", step=step, rank=rank)
         for rank in suspects:
             if rank in self._told:
                 continue
-            self._told.add(rank)
             record = self._record(rank, _PATIENCE)
-            said = f"{record} {reason(record, self.limits.m)}{self._consequence(suspects)}"
+            why = reason(record, self.limits.m)
+            self._told[rank] = f"{why} (step {step})"
+            said = f"{record} {why}{self._consequence(suspects)}"
             if self.voters.speaks():
                 _logger.warning("step %d: %s", step, said)
             if self._log:
@@ -211,6 +229,27 @@ class Watch:
         if self._log:
             self._log.write("equal", step=step, said=said, ranks=ranks)
 
+    def _count_lasting(self, step: int, sights: Sequence[Sight]) -> None:
+        """For each step: of 64 that are read at once, the last may show nothing any more."""
+        # By the report, not by voters.left(): ranks may learn of a loss one step apart.
+        there = {rank for rank, sight in enumerate(sights) if not math.isnan(sight.reach)}
+        spells = self._suspicion.lasting()
+        bad = {rank: lasting_reason(spells[rank]) for rank in there & spells.keys()}
+        if len(bad) > self._tolerated() and protects(self._rule, len(sights)):
+            self._exceed(step, bad)
+
+    def _exceed(self, step: int, bad: Mapping[int, str]) -> None:
+        ranks = sorted(bad)
+        evidence = [f"{self._record(rank)} {bad[rank]}" for rank in ranks]
+        said = (
+            f"{len(ranks)} {self.voters.kind}s are suspects, and {self._rule} tolerates "
+            f"{self._tolerated()}: {'; '.join(evidence)}"
+        )
+        way_on = 'To train on regardless, call byzccl.watch(robust, on_exceed="warn") on every rank'
+        self._excess = f"step {step}: {said}. {way_on}", ranks
+        if self._log:
+            self._log.write("exceeded", step=step, said=said, ranks=ranks, evidence=evidence)
+
     def _act(self) -> None:
         """By the policy. All ranks have seen the same steps."""
         suspects = set(self._suspicion.suspects())
@@ -218,11 +257,9 @@ class Watch:
             return
         bad = (suspects | self._ignored) & set(self.voters.left())
         if len(bad) > self._tolerated():
-            raise SuspectError(
-                f"{len(bad)} {self.voters.kind}s are suspects, and {self._rule} tolerates "
-                f"{self._tolerated()}: {self._names(bad)}",
-                sorted(bad),
-            )
+            why = {rank: self._told.get(rank, "is ignored from earlier on") for rank in bad}
+            self._exceed(self._suspicion.next_step - 1, why)
+            return
         if self.policy == "raise" and not suspects <= self._raised:
             new = suspects - self._raised
             self._raised |= new

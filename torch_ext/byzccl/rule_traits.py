@@ -29,6 +29,12 @@ def can_ignore(rule: str) -> bool:
     return name != "mean" or any(step in ("nnm", "clip", "arc") for step, _ in before)
 
 
+@lru_cache(maxsize=64)
+def protects(rule: str, n: int) -> bool:
+    """Whether it promises anything against a bad rank. A plain mean does not, nor does f = 0."""
+    return can_ignore(rule) and tolerated(rule, n) > 0
+
+
 def blindness(rule: str) -> str:
     """The warning for a rule whose measures_ranks() is False."""
     return (

@@ -18,7 +18,7 @@ _logger = logging.getLogger("byzccl")
 
 Entry = dict[str, Any]
 """`event` says what it is: "start", "step", "suspect", "well" (a suspect no more), "released",
-"equal" (ranks that send the same gradient) or "healed".
+"exceeded" (too many suspects), "equal" (ranks that send the same gradient) or "healed".
 `time` is seconds of the Unix clock. Numbers that JSON lacks (NaN, infinity) are null."""
 
 

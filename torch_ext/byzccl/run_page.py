@@ -115,6 +115,8 @@ def write(log: Path, out: Path) -> dict[str, object]:
         f"{view.rule}, {len(view.ranks)} ranks, steps {steps[0]} to {steps[-1]}.",
         f"Ranks that became suspects: {len(said)}. The policy was {view.policy}.",
     ]
+    if view.exceeded:
+        sentences.append(f"Too many suspects in {view.exceeded}.")
     if not measured:
         sentences.append(f"{view.rule} measured no distances between ranks: nobody can be named.")
     out.write_text(page.html(f"byzccl: {log.name}", sentences, sections), encoding="utf-8")

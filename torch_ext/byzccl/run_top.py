@@ -47,7 +47,7 @@ def screen(view: RunView | None, path: Path) -> Group:
     if view is None:
         return Group(Text(f"{path} has no step yet"))
     head = f"{view.rule}, {len(view.ranks)} ranks, step {view.step}, {view.pace:.1f} steps/s"
-    lines = [Text(line) for line in view.said[-LINES:]]
+    lines = [Text(line) for line in (*view.said[-LINES:], view.exceeded) if line]
     return Group(Text(head, style="bold"), table(view), *lines)
 
 

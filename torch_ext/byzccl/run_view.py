@@ -43,6 +43,8 @@ class RunView:
     """The newest."""
     said: list[str] = field(default_factory=list)
     """A line for each time that a rank became a suspect."""
+    exceeded: str = ""
+    """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
     """When the newest steps were seen."""
 
@@ -60,6 +62,8 @@ class RunView:
                 state = "ignored" if self.policy == "ignore" else "suspect"
                 self.ranks[entry["rank"]].state = f"{state} since step {entry['step']}"
                 self.said.append(f"step {entry['step']}: {entry['said']}")
+            case "exceeded":
+                self.exceeded = f"step {entry['step']}: {entry['said']}"
             case "well" | "released":
                 self.ranks[entry["rank"]].state = ""
 

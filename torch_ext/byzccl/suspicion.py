@@ -50,6 +50,11 @@ class Limits(NamedTuple):
     m: int = 20
     """... of the last so many steps that measured distances."""
 
+    @property
+    def lasting(self) -> int:
+        """So many steps in a row far out are no chance. Good ranks with small batches reach k."""
+        return max(self.k, self.m // 2)
+
 
 @dataclass(frozen=True)
 class RankRecord:
@@ -111,6 +116,15 @@ class Sight(NamedTuple):
 UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan)
 
 
+class Spell(NamedTuple):
+    """Steps in a row in which a rank was far out."""
+
+    steps: int
+    last: int
+    times_farther: float
+    """In the last one."""
+
+
 class _State(NamedTuple):
     """One rank over the steps."""
 
@@ -122,6 +136,10 @@ class _State(NamedTuple):
     first_bad: int | None = None
     since: int | None = None
     last: Sight = UNSEEN
+    far: int = 0
+    """Steps in a row in which it was far out, by a finite ratio."""
+    lasted: Spell | None = None
+    """The newest of `Limits.lasting` steps or more; None again once it is well."""
 
     def after(self, step: int, sight: Sight, limits: Limits) -> _State:
         excluded = self.excluded + sight.excluded
@@ -135,9 +153,15 @@ class _State(NamedTuple):
         if since is None and (at_once or (bad and history.bit_count() >= limits.k)):
             since = step
         first_bad = step if bad and self.first_bad is None else self.first_bad
+        # Good ranks have infinite ratios: they overflow under a GradScaler, and under Join they
+        # differ from the zeros of those that have run out of data.
+        far = self.far + 1 if bad and math.isfinite(sight.ratio) else 0
+        lasted = None if since is None else self.lasted
+        if far >= limits.lasting:
+            lasted = Spell(far, step, math.sqrt(sight.ratio))
         return _State(
             excluded, self.streak + 1 if bad else 0, history, self.not_finite + (not sight.finite),
-            first_bad, since, sight,
+            first_bad, since, sight, far, lasted,
         )  # fmt: skip
 
 
@@ -179,6 +203,10 @@ class Suspicion:
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
 
+    def lasting(self) -> dict[int, Spell]:
+        """The suspects that were far out for too long to be so by chance, and when that was."""
+        return {rank: state.lasted for rank, state in enumerate(self._books.ranks) if state.lasted}
+
     def is_blind(self) -> bool:
         """No step so far has measured distances between ranks."""
         books = self._books
@@ -208,32 +236,6 @@ class Suspicion:
             recently=state.history.bit_count(),
             kind=self._kind,
         )
-
-
-def reason(record: RankRecord, m: int) -> str:
-    """Why it has become a suspect, as the rest of a sentence."""
-    times = record.times_farther
-    if math.isfinite(times):
-        figure = f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
-        said = f"is {figure} times farther out than most"
-    elif math.isfinite(record.reach):
-        said = "differs from most, which are equal"
-    else:
-        said = "sent a gradient that is not finite"
-        if not record.bad_parameter:
-            said += " or cannot be squared"
-        else:
-            said += f", first in {record.bad_parameter}"
-            if record.bad_bucket is not None:
-                said += f" (bucket {record.bad_bucket})"
-            if record.bad_parameters > 1:
-                said += f" of {record.bad_parameters} parameters"
-    return f"{said}, {_ordinal(record.recently)} time in {m} steps"
-
-
-def _ordinal(count: int) -> str:
-    endings = {1: "st", 2: "nd", 3: "rd"}
-    return f"{count}{'th' if count % 100 in (11, 12, 13) else endings.get(count % 10, 'th')}"
 
 
 def see(report: Reported) -> list[Sight]:

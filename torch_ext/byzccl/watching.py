@@ -30,6 +30,7 @@ def watch(
     *,
     log: str | os.PathLike[str] | None = None,
     policy: str = "warn",
+    on_exceed: str = "raise",
     threshold: float = 9.0,
     k: int = 3,
     m: int = 20,
@@ -54,8 +55,11 @@ def watch(
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
             `python -m byzccl top FILE` and `python -m byzccl report FILE` show it.
         policy: "warn" only says so. "ignore" leaves the suspect's gradient out from the next step
-            on, until `Watch.release(rank)`. "raise" raises SuspectError. With these two the forward
-            pass also raises SuspectError while more ranks are suspects than the rule tolerates.
+            on, until `Watch.release(rank)`. "raise" raises SuspectError.
+        on_exceed: for more suspects than the rule tolerates. With "raise" every forward pass from
+            then on raises SuspectError, on every rank. Under the policy "warn" a suspect counts
+            only once it was far out in m / 2 steps in a row (at least `k`), with finite gradients.
+            "warn" trains on regardless; it needs the policy "warn".
         measure_every: for rules that measure no distances between ranks, such as median: every so
             many steps copies of the gradients are exchanged to measure them. Such a step takes one
             more all-reduce, and memory for one more gradient. 0: never, and nobody can be named; a
@@ -70,6 +74,10 @@ def watch(
         raise InvalidArgument(f"measure_every must not be negative, got {every}")
     if policy not in ("warn", "ignore", "raise"):
         raise InvalidArgument(f'policy must be "warn", "ignore" or "raise", got {policy!r}')
+    if on_exceed not in ("raise", "warn"):
+        raise InvalidArgument(f'on_exceed must be "raise" or "warn", got {on_exceed!r}')
+    if on_exceed == "warn" and policy != "warn":
+        raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
     if policy == "ignore" and not can_ignore(robust.rule):
         raise InvalidArgument(f"{robust.rule} cannot ignore a gradient; guarded_mean(f=1) can")
     if on_suspect is not None and not callable(on_suspect):
@@ -81,7 +89,7 @@ def watch(
     old.close()
     new = Watch(
         robust, old.source, old.voters,
-        limits=limits, policy=policy, log=log, on_suspect=on_suspect,
+        limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
     )  # fmt: skip
     new._ignored |= old._ignored
     new.source.measure(every, _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)})"))
