@@ -5,7 +5,7 @@
     python tests/python/crashes.py --cases 100:200  # these
 
 Each call of the others must end within three time limits, with the right result or an error that
-leads to the rank.
+leads to the rank. The cases take the levels of `integrity` in turn.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ TIMEOUT = timedelta(seconds=2)
 CALLS = 3
 MOMENTS = 14
 SIZES = (3, 4, 8)
+LEVELS = ("none", "checked", "audited")
 
 
 def _pause() -> None:
@@ -71,13 +72,17 @@ class Case(NamedTuple):
     moment: int
     """Of MOMENTS that are spread over the messages of the victim."""
     way: str
+    integrity: str
 
 
 def all_cases() -> list[Case]:
+    """Of the three victims of each size, moment and way, each has another level."""
     return [
-        Case(n, victim, moment, way)
+        Case(n, victim, moment, way, LEVELS[(v + moment + w) % len(LEVELS)])
         for n in SIZES
-        for victim, moment, way in itertools.product((0, 1, n - 1), range(MOMENTS), WAYS)
+        for (v, victim), moment, (w, way) in itertools.product(
+            enumerate((0, 1, n - 1)), range(MOMENTS), enumerate(WAYS)
+        )
     ]
 
 
@@ -107,23 +112,24 @@ def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
 
 
 @functools.cache
-def _messages(n: int) -> int:
-    """That a rank sends if nothing happens."""
+def _messages(n: int, integrity: str) -> int:
+    """That a rank sends if nothing happens, not even an audit: so every moment comes."""
 
     def body(rank: int) -> int:
         sent = [0]
         with byzccl.attack.inject(before_message=lambda number: sent.__setitem__(0, number + 1)):
-            communicator = byzccl.Communicator()
+            communicator = byzccl.Communicator(integrity=integrity)
         _reduce(communicator)
         communicator.close()
         return sent[0]
 
-    return min(run(n, body))
+    tries = 4 if integrity == "audited" else 1  # one run in seven has an audit
+    return min(run(n, lambda rank: min(body(rank) for _ in range(tries))))
 
 
 def play(case: Case) -> str:
     """How the other ranks ended. Raises AssertionError where that breaks a promise."""
-    strikes_at = _messages(case.n) * case.moment // MOMENTS
+    strikes_at = _messages(case.n, case.integrity) * case.moment // MOMENTS
 
     def strike(number: int) -> None:
         if number == strikes_at:
@@ -132,7 +138,7 @@ def play(case: Case) -> str:
     def body(rank: int) -> list[tuple[object, float]]:
         faults = {"before_message": strike} if rank == case.victim else {}
         with byzccl.attack.inject(**faults):
-            communicator = byzccl.Communicator(timeout=TIMEOUT)
+            communicator = byzccl.Communicator(timeout=TIMEOUT, integrity=case.integrity)
         return _reduce(communicator)
 
     results = run(case.n, body, lost={case.victim}, limit=60)
@@ -162,17 +168,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--cases", type=_range, default=range(len(cases)), metavar="A:B")
     wanted = parser.parse_args().cases
-    ends: Counter[tuple[str, str]] = Counter()
+    ends: Counter[tuple[str, str, str]] = Counter()
     for number in wanted:
         case = cases[number]
         try:
-            ends[case.way, play(case)] += 1
+            ends[case.integrity, case.way, play(case)] += 1
         except AssertionError as error:
-            ends[case.way, "a broken promise"] += 1
+            ends[case.integrity, case.way, "a broken promise"] += 1
             print(f"{error}\n  again: {sys.argv[0]} --cases {number}:{number + 1}", flush=True)
-    for (way, end), count in sorted(ends.items()):
-        print(f"a rank {way}: {count} times the others got {end}")
-    return int(any(end == "a broken promise" for _, end in ends))
+    for (level, way, end), count in sorted(ends.items()):
+        print(f"{level}, a rank {way}: {count} times the others got {end}")
+    return int(any(end == "a broken promise" for *_, end in ends))
 
 
 if __name__ == "__main__":

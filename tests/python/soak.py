@@ -3,6 +3,7 @@
 
     python tests/python/soak.py                                 # `make soak`
     python tests/python/soak.py --minutes 600 --steps 10000000  # a night
+    python tests/python/soak.py --integrity none                # "audited" unless you say so
 
 In each period one rank, which a seed draws, goes wrong in one of many ways. If the others lose it,
 they train on without it until it is back: a process that was killed is started anew. The lower half
@@ -124,9 +125,14 @@ class Trainer:
             try:
                 ddp = DistributedDataParallel(self.model, broadcast_buffers=False)
                 with byzccl.attack.inject(before_message=self.before_message):
-                    robust = byzccl.robustify(ddp, "mda(f=1)", timeout=TIMEOUT, survive=True)
+                    robust = byzccl.robustify(
+                        ddp, "mda(f=1)", timeout=TIMEOUT, survive=True,
+                        integrity=self.options.integrity,
+                    )  # fmt: skip
                 while not self.over and not self.rendezvous.waiting:
                     self.take_step(ddp, robust)
+            except byzccl.SuspectError:
+                raise  # one rank at a time goes wrong, and the rule tolerates that
             except RuntimeError as error:
                 print(f"rank {self.rank} meets the others again: {error}", flush=True)
         if self.rank == 0:
@@ -255,6 +261,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--every", type=int, default=200, help="steps from one fault to the next")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--integrity", choices=("none", "checked", "audited"), default="audited")
     options = parser.parse_args(arguments)
     with hosted_store() as port:
         return supervise(port, options)
