@@ -16,7 +16,7 @@ the right one if its owner is honest; all end; a failure names the liar, or the 
 
 verdict.pml models how ranks agree whom to name. What must hold: all end; no honest rank is named
 without the bad one; all name exactly that one unless it lies; all that do not contest name the
-same. Against a liar this holds only if mended, by guards that the code lacks: see "OPEN".
+same.
 
 Each is compiled once; environment variables choose ranks, faults and mutant."""
 
@@ -61,7 +61,6 @@ class Case:
     calls: int = 2
     adds: int = 2
     newcomers: int = 0
-    mended: int = 0
 
     def __str__(self) -> str:
         parts = [f"{self.model}, {self.ranks} ranks"]
@@ -71,7 +70,6 @@ class Case:
         parts += ["1 call"] * (self.calls == 1)
         parts += [f"{self.adds} add{'s' * (self.adds > 1)}"] * (self.model == "adds")
         parts += ["newcomers"] * self.newcomers
-        parts += ["mended"] * self.mended
         return ", ".join([*parts, FATES[self.model][self.fate]])
 
 
@@ -91,8 +89,7 @@ QUICK = [
     *(Case("survival", ranks, 1) for ranks in (3, 4)),
     Case("survival", 3, 1, calls=3, newcomers=1),
     *(Case("checked", 3, fate) for fate in range(3)),
-    *(Case("verdict", 3, fate) for fate in range(3)),
-    *(Case("verdict", 3, fate, mended=1) for fate in range(4)),
+    *(Case("verdict", 3, fate) for fate in range(4)),
 ]
 WHOLE = [
     Case("ring", 3, 2),
@@ -108,8 +105,7 @@ WHOLE = [
     Case("survival", 4, 1, calls=3, newcomers=1),
     Case("survival", 5, 2, calls=1),
     *(Case("checked", 4, fate) for fate in range(3)),
-    *(Case("verdict", 4, fate) for fate in range(3)),
-    *(Case("verdict", 4, fate, mended=1) for fate in range(4)),
+    *(Case("verdict", 4, fate) for fate in range(4)),
 ]
 
 
@@ -158,8 +154,8 @@ class Models:
 
 
 def mutants(model: str) -> list[tuple[str, int, str]]:
-    """The model, the mutant's number, and what it does. An open one does what the code does."""
-    line = r"^#define \w+ (\d+) +/\* (?:mutant: |(?=OPEN: ))(.*) \*/$"
+    """The model, the mutant's number, and what it does."""
+    line = r"^#define \w+ (\d+) +/\* mutant: (.*) \*/$"
     text = (FOLDER / f"{model}.pml").read_text()
     for included in re.findall(r'^#include "(.*)"$', text, re.MULTILINE):
         text += (FOLDER / included).read_text()

@@ -19,16 +19,14 @@
 #define SPARES 6     /* mutant: a rank that waits is not spared */
 #define STAYS 7      /* mutant: a rank closes its connections before it judges */
 #define TIMES_OUT 8  /* mutant: a wait has no time limit */
-/* Guards that the code lacks. Only a search with `mended` has them. */
-#define DOUBTS 9     /* OPEN: a verdict on a rank that is called late is believed before it can answer */
-#define EXCUSES 10   /* OPEN: a rank that fails before it has answered is not known to have waited */
-#define REJECTS 11   /* OPEN: if the verdict is unreadable, each rank takes its own for it */
+#define DOUBTS 9     /* mutant: a verdict on a rank that is called late is believed before it can answer */
+#define EXCUSES 10   /* mutant: a rank that fails before it has answered is not known to have waited */
+#define REJECTS 11   /* mutant: if the verdict is unreadable, each rank takes its own for it */
 
 #define KEPT(what) (mutant != what)
-#define MENDED(what) (mended && KEPT(what))
 
 /* Set by the driver; these are no part of the search. */
-byte ranks, fate, mended, mutant;
+byte ranks, fate, mutant;
 #define STOPS (fate == 1) /* with 0 it dies */
 #define GIVES_UP (fate == 2)
 #define LIES (fate == 3)  /* and closes connections, stops or goes on, as it likes */
@@ -40,7 +38,7 @@ byte ranks, fate, mended, mutant;
 #define BAD (ranks - 1)
 #define HONEST (BIT(BAD) - 1)
 
-/* Kinds of fault reports, and answers; 0: none. An idle rank is judged like one that is HERE. */
+/* Kinds of fault reports, and answers; 0: none. */
 #define TIMED_OUT 1
 #define GONE 2
 #define ACCUSES 3 /* one peer has lied, or several contradict each other */
@@ -69,7 +67,7 @@ c_code {
   \#define IN(set, r) ((set) >> (r) & 1)
   \#define SAW_LIE (w[me].kind == ACCUSES && COUNT(w[me].peers) == 1)
   static struct Word w[MOST]; /* as they are read */
-  static int ranks, fate, mended, mutant, me, early, all_there, accuser, mute; /* the silent ranks */
+  static int ranks, fate, mutant, me, early, all_there, accuser, mute; /* the silent ranks */
   static int kept[MOST], lost[MOST], disputed[MOST], by[MOST];
 
   static int setting(const char* name) { return getenv(name) ? atoi(getenv(name)) : 0; }
@@ -81,7 +79,7 @@ c_code {
   static int contradicts(int b, int r) {
     return !w[r].kind || w[r].after_verdict ? w[r].answer && !waits(r) : w[r].kind == GONE && IN(w[b].first, r);
   }
-  /* A mended report says whether its rank had waited long. By assumption 2 these ranks had. */
+  /* A report says whether its rank had waited long. By assumption 2 these ranks had. */
   static int has_waited(int r) {
     return w[r].kind == TIMED_OUT || (r != BAD && w[r].kind && THOSE(b, b != BAD && IN(late(b) | w[b].awaited, r)));
   }
@@ -93,7 +91,7 @@ c_code {
     EACH(r) {
       if (w[r].kind && !(called_late && w[r].after_verdict)) w[r].answer = 0;
       kept[r] = waits(r) || (w[r].awaited && KEPT(SPARES)) ? 0 : THOSE(b, b != r && IN(late(b), r));
-      if (kept[r] && MENDED(EXCUSES) && has_waited(r)) kept[r] = 0;
+      if (kept[r] && KEPT(EXCUSES) && has_waited(r)) kept[r] = 0;
       if (kept[r]) kept[r] |= THOSE(b, b != r && IN(w[b].awaited, r));
       lost[r] = THOSE(b, b != r && w[b].kind == GONE && !w[b].after_verdict && IN(w[b].peers, r));
       by[r] = w[r].kind != ACCUSES ? 0 : THOSE(b, w[b].kind == ACCUSES && w[b].peers == w[r].peers);
@@ -135,7 +133,7 @@ c_code {
   static int may_be_late(int r, int named) { return enough(kept[r]) || kept[r] & named; }
   static int may_be_silent(int r) {
     const int missing = THOSE(b, w[b].kind <= GONE && IN(w[b].peers, r));
-    const int sure = MENDED(DOUBTS) ? missing & THOSE(b, w[b].kind == GONE) : missing;
+    const int sure = KEPT(DOUBTS) ? missing & THOSE(b, w[b].kind == GONE) : missing;
     return IN(sure, me) || enough(sure) || (!early && (missing || all_there));
   }
   static int is_accused(int r, int named) {
@@ -266,7 +264,7 @@ proctype Rank(byte me) {
   atomic { /* A jump into it is part of the step that jumps. */
     skip;
 ends:
-    one = (verdict == UNREADABLE && MENDED(REJECTS) -> CONTESTS + (one & ~BIT(me)) : one);
+    one = (verdict == UNREADABLE && KEPT(REJECTS) -> CONTESTS + (one & ~BIT(me)) : one);
     assert(one % CONTESTS == 0 || one & BIT(BAD));  /* no honest rank is named without the bad one */
     assert(LIES || one == BIT(BAD));                /* all name exactly it, and none contests */
     assert(one >= CONTESTS || believed == NONE || believed == one);
@@ -284,7 +282,7 @@ init {
   atomic {
     c_code {
       now.ranks = ranks = setting("RANKS"), now.fate = fate = setting("FATE");
-      now.mended = mended = setting("MENDED"), now.mutant = mutant = setting("MUTANT");
+      now.mutant = mutant = setting("MUTANT");
     };
     closed = (STOPS -> 0 : BIT(BAD));
     if :: GIVES_UP -> said[BAD].kind = GAVE_UP; said[BAD].peers = BIT(BAD) :: else fi;
