@@ -50,9 +50,12 @@ void FailureWatch::stop() noexcept {
 }
 
 bool FailureWatch::has_waited_long() {
+  const Deadline now = Clock::now();
+  if (was_stopped(now)) return false;
   const std::vector<double> seconds = waits_.seconds();
   const std::chrono::duration<double> all(std::accumulate(seconds.begin(), seconds.end(), 0.0));
-  return all >= options_.timeout / 2 && !was_stopped(Clock::now());
+  const std::lock_guard lock(mutex_);
+  return all >= options_.timeout / 4 && now >= late_until_;
 }
 
 /// A process that was stopped has kept the others waiting, whatever its worker says now. When it
@@ -76,6 +79,10 @@ void FailureWatch::loop() {
 void FailureWatch::look(Deadline now) {
   const bool is_silent = was_stopped(now);
   const Waits::State state = waits_.state();
+  if (!state.waits && now - state.since > options_.timeout / 2) {
+    const std::lock_guard lock(mutex_);
+    late_until_ = now + options_.timeout / 2;
+  }
   // A new state may be over in a moment, so skip this look. Never skip two in a row: a busy rank
   // must answer too, or it would pass for a stopped one.
   const bool is_new = now - state.since < pause_;
@@ -100,9 +107,9 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
   // Every state has an answer: a single liar can have a silent rank named.
-  const bool waits = state.waits;
+  const bool waits = state.waits || has_waited_long();
   const Presence presence = waits ? Presence::kWaits : Presence::kHere;
-  const int awaited = waits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
+  const int awaited = state.waits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
   // It takes back neither that it waits nor for which rank.
   if (answered_ == Presence::kWaits && !waits) return;
   if (answered_ == presence && (awaited < 0 || awaited_ >= 0)) return;

@@ -34,8 +34,8 @@ class FailureWatch {
   /// Joins the thread. Again is a no-op.
   void stop() noexcept;
 
-  /// Whether other ranks have kept the worker waiting for half of the time limit in this call, in
-  /// all. Any thread.
+  /// Whether other ranks have kept the worker waiting for a quarter of the time limit in this call,
+  /// in all, and it has not been late by itself since. Any thread.
   bool has_waited_long();
 
  private:
@@ -61,6 +61,7 @@ class FailureWatch {
   std::mutex mutex_;  // guards what follows
   Deadline looked_ = Clock::now();
   Deadline silent_until_ = {};
+  Deadline late_until_ = {};  // the worker has long waited for nobody: no earlier wait excuses it
   Condition changed_;
   bool stopping_ = false;
   Thread thread_;  // last: it starts when all else is there

@@ -29,8 +29,8 @@ struct FaultReport {
   bool everybody = false;  ///< and any other rank that says nothing: all must be there
   /// A verdict stood by then. So `peers` may have been judging, and have closed their connections.
   bool after_verdict = false;
-  /// Others have kept this rank waiting for half of the time limit in this call: if it is late,
-  /// that is why. It may fail before it can answer so.
+  /// Others have kept this rank waiting long in this call: if it is late, that is why. It may fail
+  /// before it can answer so.
   bool has_waited = false;
 };
 
@@ -42,7 +42,7 @@ std::optional<FaultReport> parse_fault_report(const std::string& text, int n);
 using FaultReports = std::map<int, FaultReport>;
 
 enum class Presence {
-  kWaits,  ///< it waits for another rank itself
+  kWaits,  ///< it waits for another rank itself, or has just done so for long
   kHere,   ///< it lives, and waits for nobody
 };
 

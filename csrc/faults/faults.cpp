@@ -3,11 +3,10 @@
 
 #include <algorithm>
 #include <exception>
-#include <map>
 #include <optional>
-#include <utility>
 
 #include "csrc/faults/accusations.hpp"
+#include "csrc/faults/hearing.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/verdict.hpp"
@@ -19,9 +18,6 @@ namespace {
 using std::chrono::milliseconds;
 using Kind = FaultReport::Kind;
 
-/// A rank's first word stands.
-std::string fault_report_key(int rank) { return concat("byzccl/fault_report/", rank); }
-std::string presence_key(int rank) { return concat("byzccl/present/", rank); }
 const std::string kVerdictKey = "byzccl/verdict";
 /// Set once there is a fault report: one key to look at instead of n.
 const std::string kAlarmKey = "byzccl/alarm";
@@ -69,70 +65,6 @@ bool all_explained(const Words& words, int n) {
   return std::all_of(reports.begin(), reports.end(), is_gone) ||
          (!words.early && std::any_of(reports.begin(), reports.end(), is_missed));
 }
-
-/// Reads the words of the others, as far as this rank can believe them.
-class Hearing {
- public:
-  Hearing(Transport& transport, const Witness& witness, milliseconds timeout)
-      : store_(transport.store()),
-        n_(transport.size()),
-        me_(transport.rank()),
-        late_from_(witness.since + timeout),
-        timeout_(timeout) {}
-
-  /// Adds to `words` all that is new.
-  void read(Words& words) {
-    for (int rank = 0; rank < n_; ++rank) {
-      if (words.fault_reports.contains(rank)) continue;
-      if (const std::optional<FaultReport> fault_report = fault_report_of(rank)) {
-        words.fault_reports.emplace(rank, *fault_report);
-        words.present.erase(rank);  // what it said before it failed
-        continue;
-      }
-      if (const std::optional<Answer> answer = answer_of(rank)) words.add(rank, *answer);
-    }
-    read_old_answers(words);
-  }
-  /// Reads all of it again, as a rank adds to its fault report before it writes a verdict.
-  void read_again(Words& words) {
-    Words anew{{{me_, words.fault_reports.at(me_)}}, {}};
-    read(anew);
-    words = std::move(anew);
-  }
-
- private:
-  /// Of ranks that have failed since: for which ones they had waited, and what they were at.
-  void read_old_answers(Words& words) {
-    if (!anyone_is_called_late(words)) return;
-    for (const auto& [rank, report] : words.fault_reports) {
-      if (words.awaited.contains(rank)) continue;
-      const std::optional<Answer> answer = answer_of(rank);
-      if (!answer) continue;
-      if (answer->awaited >= 0) words.awaited[rank] = answer->awaited;
-      if (report.after_verdict) words.present[rank] = answer->presence;
-    }
-  }
-  std::optional<Answer> answer_of(int rank) {
-    return parse_answer(store_.get(presence_key(rank)).value_or(""), n_);
-  }
-  std::optional<FaultReport> fault_report_of(int rank) {
-    const auto text = store_.get(fault_report_key(rank));
-    const auto fault_report = text ? parse_fault_report(*text, n_) : std::nullopt;
-    if (!fault_report || fault_report->kind != Kind::kTimedOut) return fault_report;
-    const Deadline heard = heard_.try_emplace(rank, Clock::now()).first->second;
-    if (heard >= late_from_) return fault_report;
-    return FaultReport{Kind::kGaveUp,
-                       {rank},
-                       concat("it called others late before ", in_words(timeout_), " had passed")};
-  }
-
-  Store& store_;
-  const int n_;
-  const int me_;
-  const Deadline late_from_;
-  const milliseconds timeout_;
-  std::map<int, Deadline> heard_;  // when a report of lateness was there first
-};
 
 void write(Store& store, int rank, const FaultReport& fault_report) {
   store.put_first(fault_report_key(rank), to_text(fault_report));
@@ -193,14 +125,11 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   write(store, me, seen);
   const Deadline start = Clock::now();
   const Deadline end = start + grace(timeout);
-  Hearing others(transport, witness, timeout);
+  Hearing others(transport, witness.since, timeout);
   while (true) {
     if (!standing) standing = standing_verdict();
-    if (standing) {
-      others.read_again(words);
-    } else {
-      others.read(words);
-    }
+    if (!standing) others.read(words);
+    if (standing && !others.read_again(words)) break;
     words.early = Clock::now() < start + time_to_answer(timeout);
     const bool is_over = Clock::now() >= end;
     if (standing && (is_over || agrees(*standing, words, me, n))) break;

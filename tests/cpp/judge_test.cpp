@@ -54,6 +54,36 @@ class LateStoreTransport final : public test::PassingTransport {
   LateStore store_{PassingTransport::store()};
 };
 
+/// The process that hosts its store ends after a while.
+class EndingStoreTransport final : public test::PassingTransport, private Store {
+ public:
+  using PassingTransport::PassingTransport;
+  Store& store() override { return *this; }
+
+ private:
+  void put(const std::string& key, const std::string& value) override { live().put(key, value); }
+  std::optional<std::string> get(const std::string& key) override { return live().get(key); }
+  std::string put_first(const std::string& key, const std::string& value) override {
+    return live().put_first(key, value);
+  }
+  Store& live() {
+    if (Clock::now() >= end_) throw Error("the store is out of reach");
+    return PassingTransport::store();
+  }
+
+  const Deadline end_ = Clock::now() + std::chrono::milliseconds(10);
+};
+
+TEST_CASE("a rank that has read the verdict keeps it if the store ends while it waits for words") {
+  const test::Simulation simulation(1);
+  const auto ends = local_transports(3);
+  const std::string first = judge_as(*ends[0], saw({Kind::kTimedOut, {2}})).what();
+  EndingStoreTransport straggler(ends[1]);
+  const TransportError error = judge_as(straggler, saw({Kind::kTimedOut, {2}}));
+  CHECK(error.what() == first);
+  CHECK(error.suspects() == Ranks{2});
+}
+
 TEST_CASE("a rank throws the verdict that stands, not its own") {
   const auto ends = local_transports(3);
   const std::string first = judge_as(*ends[1], saw({Kind::kGone, {2}})).what();

@@ -146,9 +146,9 @@ TEST_CASE("short waits for a rank add up, in one call") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
-  get_on(rank, kTimeout / 10, kTimeout * 4 / 10);
-  CHECK_FALSE(failure_watch.has_waited_long());
   get_on(rank, kTimeout / 10, kTimeout * 2 / 10);
+  CHECK_FALSE(failure_watch.has_waited_long());
+  get_on(rank, kTimeout / 10, kTimeout / 10);
   CHECK(failure_watch.has_waited_long());
   {
     const Waits::Scope waits(rank.waits, 2);
@@ -158,6 +158,20 @@ TEST_CASE("short waits for a rank add up, in one call") {
   CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
   rank.waits.begin("the next call");
   CHECK_FALSE(failure_watch.has_waited_long());
+}
+
+TEST_CASE("long waits excuse a rank that computes after them, until it is late by itself") {
+  const bool is_late = GENERATE(false, true);
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  get_on(rank, kTimeout, kTimeout * 6 / 10);
+  pause_for(is_late ? kTimeout : kTimeout / 10);
+  announce(*rank.ends[2], "out of memory");
+  pause_for(3 * look_pause(kTimeout));
+  CHECK(rank.answer() == Answer{is_late ? Presence::kHere : Presence::kWaits, -1, 1});
+  get_on(rank, milliseconds(1), milliseconds(1));  // a wait that fails at once
+  CHECK(failure_watch.has_waited_long() == !is_late);
 }
 
 TEST_CASE("the time in which a process was stopped is no waiting") {
