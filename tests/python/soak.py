@@ -123,7 +123,7 @@ class Trainer:
             self.step = self.rendezvous.join(self.model, self.optimizer, self.step)
             self.fails = False
             try:
-                ddp = DistributedDataParallel(self.model, broadcast_buffers=False)
+                ddp = DistributedDataParallel(self.model, broadcast_buffers=False, init_sync=False)
                 with byzccl.attack.inject(before_message=self.before_message):
                     robust = byzccl.robustify(
                         ddp, "mda(f=1)", timeout=TIMEOUT, survive=True,

@@ -103,7 +103,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     why = r"\(\S+\) was far out in 10 steps in a row, and in step {} [\d,]+ times farther out"
     assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: ")
     assert re.search(f"rank 1 {why.format(9)}.*; rank 3 {why.format(19)}", said)
-    assert 'byzccl.watch(robust, on_exceed="warn")' in said
+    assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said
 
 
 def test_under_fsdp():
@@ -201,6 +201,19 @@ def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
     else:
         assert not ends
     assert steps.suspects() == [1, 3]
+
+
+def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(monkeypatch):
+    def interrupt(step):
+        raise KeyboardInterrupt
+
+    steps = Steps()
+    steps.train(19)
+    monkeypatch.setattr(steps.watching, "_tell", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        steps.train(1)
+    with pytest.raises(byzccl.SuspectError, match="step 19"):
+        steps.watching.look()
 
 
 def test_healthy_training_with_small_batches_goes_on():

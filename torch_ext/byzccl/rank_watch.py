@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import warnings
 import weakref
@@ -21,7 +20,7 @@ from byzccl.errors import InvalidArgument, SuspectError
 from byzccl.reasons import lasting_reason, reason
 from byzccl.rule_traits import blindness, protects, tolerated
 from byzccl.run_log import RunLog
-from byzccl.suspicion import Limits, RankRecord, Reported, Sight, Suspicion
+from byzccl.suspicion import Limits, RankRecord, Reported, Suspicion
 from byzccl.testimony import Testimonies, Testimony
 from byzccl.voters import Voters
 
@@ -179,6 +178,7 @@ class Watch:
     def _take_in(self, all: bool = False) -> None:
         if self._closed:
             return
+        self._count_lasting()  # a signal's handler may have cut the last call short
         steps = self.source.steps(self._suspicion.next_step, all)
         for step, several in groupby(steps, key=lambda reduction: reduction.step):
             reductions = list(several)
@@ -195,8 +195,7 @@ class Watch:
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
             self._rule = reports[0].rule
             self._tell(step)
-            if self.policy == "warn" and self._on_exceed == "raise" and not self._excess:
-                self._count_lasting(step, sights)
+            self._count_lasting()
             for ranks in self._equal_gradients.observe(reports):
                 self._tell_equal(step, ranks)
 
@@ -229,14 +228,13 @@ class Watch:
         if self._log:
             self._log.write("equal", step=step, said=said, ranks=ranks)
 
-    def _count_lasting(self, step: int, sights: Sequence[Sight]) -> None:
+    def _count_lasting(self) -> None:
         """For each step: of 64 that are read at once, the last may show nothing any more."""
-        # By the report, not by voters.left(): ranks may learn of a loss one step apart.
-        there = {rank for rank, sight in enumerate(sights) if not math.isnan(sight.reach)}
-        spells = self._suspicion.lasting()
-        bad = {rank: lasting_reason(spells[rank]) for rank in there & spells.keys()}
-        if len(bad) > self._tolerated() and protects(self._rule, len(sights)):
-            self._exceed(step, bad)
+        if self.policy != "warn" or self._on_exceed != "raise" or self._excess:
+            return
+        bad = {rank: lasting_reason(spell) for rank, spell in self._suspicion.lasting().items()}
+        if bad and len(bad) > self._tolerated() and protects(self._rule, len(self.voters.machines)):
+            self._exceed(self._suspicion.next_step - 1, bad)
 
     def _exceed(self, step: int, bad: Mapping[int, str]) -> None:
         ranks = sorted(bad)
@@ -245,7 +243,7 @@ class Watch:
             f"{len(ranks)} {self.voters.kind}s are suspects, and {self._rule} tolerates "
             f"{self._tolerated()}: {'; '.join(evidence)}"
         )
-        way_on = 'To train on regardless, call byzccl.watch(robust, on_exceed="warn") on every rank'
+        way_on = 'To train on, add on_exceed="warn" to byzccl.watch(robust, ...) on every rank'
         self._excess = f"step {step}: {said}. {way_on}", ranks
         if self._log:
             self._log.write("exceeded", step=step, said=said, ranks=ranks, evidence=evidence)

@@ -97,10 +97,10 @@ class Rendezvous:
         """Forms a group with the other processes, and takes over what most of them hold.
 
         Call it at the start, when `waiting` is not empty after a step, and when a step has failed
-        with a RuntimeError. It makes a new default group of torch.distributed, over Gloo, and ends
-        what used the old one: build the model's DDP anew. Parameters, buffers, the optimizer's
-        state and the step are compared bit for bit; whoever differs gets those of the majority, as
-        in check_replicas.
+        with a RuntimeError other than SuspectError. It makes a new default group of
+        torch.distributed, over Gloo, and ends what used the old one: build the model's DDP anew.
+        Parameters, buffers, the optimizer's state and the step are compared bit for bit; whoever
+        differs gets those of the majority, as in check_replicas.
 
         The first group has all processes. Later ones may lack some, but have more than half.
 

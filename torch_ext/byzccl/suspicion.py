@@ -169,6 +169,8 @@ class _Books(NamedTuple):
     next_step: int
     steps: int
     ranks: list[_State]
+    sights: Sequence[Sight] = ()
+    """Of the last step."""
 
 
 class Suspicion:
@@ -197,15 +199,19 @@ class Suspicion:
             sights[rank] = UNSEEN
         pairs = zip(books.ranks, sights, strict=True)
         after = [state.after(step, sight, self.limits) for state, sight in pairs]
-        self._books = _Books(step + 1, books.steps + 1, after)
+        self._books = _Books(step + 1, books.steps + 1, after, sights)
         return sights
 
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
 
     def lasting(self) -> dict[int, Spell]:
-        """The suspects that were far out for too long to be so by chance, and when that was."""
-        return {rank: state.lasted for rank, state in enumerate(self._books.ranks) if state.lasted}
+        """The suspects that were far out for too long to be so by chance, and when that was.
+
+        Only those that the last step has seen: ranks may learn of a loss one step apart.
+        """
+        pairs = enumerate(zip(self._books.ranks, self._books.sights, strict=False))
+        return {r: s.lasted for r, (s, sight) in pairs if s.lasted and not math.isnan(sight.reach)}
 
     def is_blind(self) -> bool:
         """No step so far has measured distances between ranks."""
