@@ -8,13 +8,16 @@
 
 namespace byzccl::collective {
 
-std::size_t Messenger::post_send(const ContentTag& tag, int peer, const void* data,
-                                 std::size_t bytes) {
-  return keep(peer, transport_.send_tagged(peer, data, bytes, tag), bytes, traffic_.sent);
-}
-
-std::size_t Messenger::post_recv(int peer, void* data, std::size_t bytes) {
-  return keep(peer, transport_.recv(peer, data, bytes), bytes, traffic_.received);
+Messenger::PostedPair Messenger::post_pair(const ContentTag& tag, const Outgoing& out,
+                                           const Incoming& in) {
+  const Waits::Scope scope(waits_);
+  transport_.start_batch();
+  const PostedPair posted{
+      keep(in.peer, transport_.recv(in.peer, in.data, in.bytes), in.bytes, traffic_.received),
+      keep(out.peer, transport_.send_tagged(out.peer, out.data, out.bytes, tag), out.bytes,
+           traffic_.sent)};
+  transport_.end_batch();
+  return posted;
 }
 
 std::size_t Messenger::keep(int peer, std::unique_ptr<Work> work, std::size_t bytes,
@@ -37,6 +40,7 @@ void Messenger::wait(std::size_t index, Deadline deadline) {
 void Messenger::post_cut(Transport& over, Channel channel, const ContentTag& tag,
                          std::span<const Outgoing> out, std::span<const Incoming> in,
                          std::size_t limit) {
+  const Waits::Scope scope(waits_);
   over.start_batch();
   // A round posts the next message of every parcel. Receives go first, so that data can land where
   // it belongs without a copy in between.

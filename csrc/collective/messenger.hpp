@@ -92,9 +92,12 @@ class Messenger {
   /// ... for peers that may have messages of their own to wait for.
   Deadline late_deadline() const { return Clock::now() + 2 * options_.timeout; }
 
-  /// One message of payload each. They count as moved once they are waited for.
-  std::size_t post_send(const ContentTag& tag, int peer, const void* data, std::size_t bytes);
-  std::size_t post_recv(int peer, void* data, std::size_t bytes);
+  struct PostedPair {
+    std::size_t in;
+    std::size_t out;
+  };
+  /// One message of payload each way, as a batch. They count as moved once they are waited for.
+  PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in);
   /// Waits for what post_* returned, unless that was done. @throws PeerError
   void wait(std::size_t posted) { wait(posted, deadline()); }
 

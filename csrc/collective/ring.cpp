@@ -116,10 +116,10 @@ class Ring final : public Exchange {
       for (std::size_t at = 0; at < bytes; at += chunk) {
         const std::size_t size = std::min(chunk, bytes - at);
         if (round > 1) messenger.wait(arriving[next.size()]);
-        messenger.transport().start_batch();
-        next.push_back(messenger.post_recv(left, in + at, size));
-        sent.push_back(messenger.post_send(tag, right, out + at, size));
-        messenger.transport().end_batch();
+        const auto posted =
+            messenger.post_pair(tag, {right, out + at, size}, {left, in + at, size});
+        next.push_back(posted.in);
+        sent.push_back(posted.out);
       }
       arriving = std::move(next);
       if (round == 1) post_digests(add, columns);

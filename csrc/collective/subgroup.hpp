@@ -49,11 +49,9 @@ class Subgroup {
   void wait_for(Parcels parcels) { wait_for(parcels, messenger_.deadline()); }
   /// The same for peers that may have messages of their own to wait for.
   void wait_long_for(Parcels parcels) { wait_for(parcels, messenger_.late_deadline()); }
-  std::size_t post_send(const ContentTag& tag, int peer, const void* data, std::size_t bytes) {
-    return messenger_.post_send(tag, rank_of(peer), data, bytes);
-  }
-  std::size_t post_recv(int peer, void* data, std::size_t bytes) {
-    return messenger_.post_recv(rank_of(peer), data, bytes);
+  Messenger::PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in) {
+    return messenger_.post_pair(tag, {rank_of(out.peer), out.data, out.bytes},
+                                {rank_of(in.peer), in.data, in.bytes});
   }
   void wait(std::size_t posted) { messenger_.wait(posted); }
   void clear() { messenger_.clear(); }

@@ -13,6 +13,7 @@
 namespace byzccl::collective {
 
 using std::chrono::milliseconds;
+using Doing = Waits::State::Doing;
 
 milliseconds patience(milliseconds timeout) {
   return std::max(timeout / 10, std::min(timeout / 2, milliseconds(1000)));
@@ -22,7 +23,7 @@ namespace {
 
 /// The rank that the worker has waited for longest in this call; -1: none.
 int slowest_peer(std::vector<double> seconds, const Waits::State& state, Deadline now) {
-  if (state.waits && state.peer >= 0) {
+  if (state.doing == Doing::kWaits && state.peer >= 0) {
     const std::chrono::duration<double> so_far = now - state.since;
     seconds[static_cast<std::size_t>(state.peer)] += so_far.count();
   }
@@ -79,7 +80,8 @@ void FailureWatch::loop() {
 void FailureWatch::look(Deadline now) {
   const bool is_silent = was_stopped(now);
   const Waits::State state = waits_.state();
-  if (!state.waits && now - state.since > options_.timeout / 2) {
+  const bool is_late = state.doing != Doing::kWaits && now - state.since > options_.timeout / 2;
+  if (is_late) {
     const std::lock_guard lock(mutex_);
     late_until_ = now + options_.timeout / 2;
   }
@@ -87,8 +89,11 @@ void FailureWatch::look(Deadline now) {
   // must answer too, or it would pass for a stopped one.
   const bool is_new = now - state.since < pause_;
   if (!std::exchange(was_new_, is_new) && is_new) return;
-  if (state.waits && state.peer >= 0) warn(state, now);
-  if (!is_silent) respond(state, now);
+  if (state.doing == Doing::kWaits && state.peer >= 0) warn(state, now);
+  // A worker that hangs in a transport or a device counts as a stopped one. On a device no message
+  // tells who is late, so only its silence can name it.
+  const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving);
+  if (!is_silent && !hangs) respond(state, now);
 }
 
 void FailureWatch::warn(const Waits::State& state, Deadline now) {
@@ -106,10 +111,10 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
-  // Every state has an answer: a single liar can have a silent rank named.
-  const bool waits = state.waits || has_waited_long();
+  const bool waits = state.doing == Doing::kWaits || has_waited_long();
   const Presence presence = waits ? Presence::kWaits : Presence::kHere;
-  const int awaited = state.waits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
+  const int awaited =
+      state.doing == Doing::kWaits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
   // It takes back neither that it waits nor for which rank.
   if (answered_ == Presence::kWaits && !waits) return;
   if (answered_ == presence && (awaited < 0 || awaited_ >= 0)) return;

@@ -27,7 +27,8 @@ class Waits {
   explicit Waits(int n) : seconds_(static_cast<std::size_t>(n)) {}
 
   struct State {
-    bool waits = false;
+    enum class Doing { kComputes, kPosts, kWaits };
+    Doing doing = Doing::kComputes;
     int peer = -1;  ///< whom it waits for; PeerError::kAny: some rank
     Deadline since = {};
     Stage stage = Stage::kMeeting;
@@ -62,33 +63,35 @@ class Waits {
     return seconds_;
   }
 
-  /// For its own lifetime the worker waits for `peer`.
+  /// For its own lifetime the worker posts messages, or waits for `peer`.
   class Scope {
    public:
-    Scope(Waits& waits, int peer) : waits_(waits) { waits_.start(peer); }
+    explicit Scope(Waits& waits) : Scope(waits, State::Doing::kPosts, -1) {}
+    Scope(Waits& waits, int peer) : Scope(waits, State::Doing::kWaits, peer) {}
     ~Scope() { waits_.end(); }
     Scope(const Scope&) = delete;
     Scope& operator=(const Scope&) = delete;
 
    private:
+    Scope(Waits& waits, State::Doing doing, int peer) : waits_(waits) { waits_.set(doing, peer); }
     Waits& waits_;
   };
 
  private:
-  void start(int peer) {
+  void set(State::Doing doing, int peer) {
     const std::lock_guard lock(mutex_);
-    state_.waits = true;
+    state_.doing = doing;
     state_.peer = peer;
     state_.since = Clock::now();
   }
   void end() {
     const std::lock_guard lock(mutex_);
     const Deadline now = Clock::now();
-    if (state_.peer >= 0) {
+    if (state_.doing == State::Doing::kWaits && state_.peer >= 0) {
       const std::chrono::duration<double> time = now - state_.since;
       seconds_[static_cast<std::size_t>(state_.peer)] += time.count();
     }
-    state_.waits = false;
+    state_.doing = State::Doing::kComputes;
     state_.since = now;
   }
 

@@ -19,6 +19,7 @@ namespace byzccl::collective {
 namespace {
 
 using std::chrono::milliseconds;
+using Doing = Waits::State::Doing;
 
 constexpr milliseconds kTimeout{2000};  // so it looks ten times a second
 constexpr milliseconds kLooks{1000};    // some of them
@@ -106,19 +107,26 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
   }
 }
 
-TEST_CASE("a rank answers in every state of its worker, once another one has failed") {
+TEST_CASE("a rank answers in every state of its worker, unless that has long hung") {
   const Stage stage = GENERATE(Stage::kMeeting, Stage::kTogether, Stage::kLeaving);
-  const bool waits = GENERATE(false, true);
-  const bool alarm = GENERATE(false, true);
-  CAPTURE(stage, waits, alarm);
+  const Doing doing = GENERATE(Doing::kComputes, Doing::kPosts, Doing::kWaits);
+  const bool for_long = GENERATE(false, true);
+  CAPTURE(stage, doing, for_long);
   const test::Simulation simulation(1);
-  Rank rank(kTimeout, alarm);
+  Rank rank(kTimeout, false);
   rank.waits.enter(stage);
+  { const Waits::Scope before(rank.waits); }
   std::optional<Waits::Scope> scope;
-  if (waits) scope.emplace(rank.waits, 1);
+  if (doing == Doing::kPosts) scope.emplace(rank.waits);
+  if (doing == Doing::kWaits) scope.emplace(rank.waits, 1);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  pause_for(for_long ? kTimeout * 6 / 10 : kTimeout * 4 / 10);
+  CHECK_FALSE(rank.answer().has_value());
+  announce(*rank.ends[2], "out of memory");
   pause_for(3 * look_pause(kTimeout));  // as long as those who judge give it
-  CHECK(rank.answer().has_value() == alarm);
+  const bool is_at_work =
+      doing == Doing::kPosts || (doing != Doing::kWaits && stage == Stage::kLeaving);
+  CHECK(rank.answer().has_value() == !(for_long && is_at_work));
 }
 
 TEST_CASE("a store that is out of reach is left alone") {
