@@ -30,7 +30,7 @@ Halt halt_for(Draw& draw) {
 const Fault& fault_for(Draw& draw) {
   while (true) {
     const Fault& fault = draw.of(all_faults());
-    if (!fault.fits) return fault;
+    if (!fault.fits && fault.of != Fault::Of::kWork) return fault;
   }
 }
 
