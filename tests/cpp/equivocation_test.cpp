@@ -113,7 +113,7 @@ TEST_CASE("a rank that tells some another header than others is among the named"
       {"vote ", [](Header& h) { h.weighs = 1; }},
       {"step ", [](Header& h) { h.step = 7; }},
       {"count ", [](Header& h) { h.count = 9; }},
-      {"protocol version ", [](Header& h) { h.version = 9; }},
+      {"protocol version ", [](Header& h) { h.version = collective::kVersion + 1; }},
       {"device kind ", [](Header& h) { collective::write_text(h.kind, "abacus"); }},
       {"previous output ", [](Header& h) { h.previous = 5; }},
       {"root ", [](Header& h) { h.root = 3; }},
