@@ -46,6 +46,7 @@ double relative_error(const std::vector<Row>& rows, std::int64_t d, DType dtype)
         want += (x[i][column] - x[j][column]) * (x[i][column] - x[j][column]);
       }
       const double got = sums[static_cast<std::size_t>(rules::pair_index(i, j, n))];
+      if (std::isnan(got)) return INFINITY;  // a maximum would pass over it
       worst = std::max(worst, want == 0 ? got : std::fabs(got - want) / want);
     }
   }

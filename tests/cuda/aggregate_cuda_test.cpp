@@ -24,6 +24,11 @@ using test::Row;
 
 constexpr std::int64_t kLargest = test::kInstrumented ? 1300 : 12'300;
 
+/// Infinite if only one is NaN: a maximum would pass over that.
+double apart(double a, double b) {
+  return std::isnan(a) != std::isnan(b) ? INFINITY : std::fabs(a - b);
+}
+
 /// Vectors on the device, on a stream of their own.
 struct Uploaded {
   explicit Uploaded(const std::vector<Row>& host) : rows(host, stream_.get()) {}
@@ -86,7 +91,7 @@ TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
         }
         double worst = 0;
         for (std::int64_t i = 0; i < d; ++i) {
-          worst = std::max(worst, std::fabs(got.at(i) - want.at(i)));
+          worst = std::max(worst, apart(got.at(i), want.at(i)));
         }
         // Scales come from norms, whose last bits differ.
         CHECK(worst <= (rule.before.scaling ? 1e-2 : 0.0));
@@ -114,8 +119,7 @@ void check_as_cpu(const std::vector<Row>& rows, std::int64_t d, DType dtype, con
   }
   double worst = 0;
   for (std::int64_t i = 0; i < d; ++i) {
-    const double apart = std::fabs(got.at(i) - want.at(i));
-    worst = std::max(worst, apart / std::max(1.0, std::fabs(want.at(i))));
+    worst = std::max(worst, apart(got.at(i), want.at(i)) / std::max(1.0, std::fabs(want.at(i))));
   }
   CHECK(worst <= 1e-2);  // an element of bfloat16, where weights differ in their last bits
 }
@@ -147,6 +151,18 @@ TEST_CASE("columns of rows that are formed, in 16 bits, for every size of the ne
         check_as_cpu(attacked(n, d, dtype), d, dtype, Rule::parse(text));
       }
     }
+  }
+}
+
+TEST_CASE("a NaN stays out of the rows that are formed, whichever vector alone has it") {
+  constexpr int n = 8;  // as many as the kernel has places for: none is filled with another vector
+  for (int broken = 0; broken < (test::kInstrumented ? 1 : n); ++broken) {
+    test::SplitMix random(5);
+    const auto rows = test::make_stack(n, 40, DType::kFloat32, [&](int i, std::int64_t column) {
+      return i == broken && column == 9 ? std::nan("") : random.uniform();
+    });
+    CAPTURE(broken);
+    check_as_cpu(rows, 40, DType::kFloat32, Rule::parse("nnm(f=1)+median(f=1)"));
   }
 }
 
@@ -247,7 +263,7 @@ TEST_CASE("a previous output is read on the device, and is zeros where it is not
     CHECK(std::fabs(gpu.previous_weight - cpu.previous_weight) < 1e-5);
     double worst = 0;
     for (std::int64_t i = 0; i < d; ++i) {
-      worst = std::max(worst, std::fabs(got.at(i) - want.at(i)));
+      worst = std::max(worst, apart(got.at(i), want.at(i)));
     }
     CHECK(worst < 1e-5);
   }
