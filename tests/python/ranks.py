@@ -31,13 +31,20 @@ def free_port() -> int:
             return port
 
 
+def _host_store(port: int) -> dist.Store:
+    return dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+
+
 @contextlib.contextmanager
-def hosted_store() -> Iterator[int]:
-    """The port of a store that a process of its own hosts."""
+def hosted_store(host: Callable[[int], dist.Store] = _host_store) -> Iterator[int]:
+    """The port of a store that a process of its own hosts.
+
+    In this process its thread might hold a lock when a rank is forked, and that rank would hang.
+    """
     port = free_port()
     pid = os.fork()
     if pid == 0:
-        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        store = host(port)
         while os.getppid() != 1:
             time.sleep(1)
         os._exit(store is None)

@@ -29,7 +29,7 @@ LIES = {
     "refused": 1,
     "step": 7,
     "last": 0,
-    "version": 9,
+    "version": 99,
     "count": 5,
     "dtype": 3,
     "chunk": 1,

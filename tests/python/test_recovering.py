@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import free_port, hosted_store, run
+from ranks import hosted_store, run
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "recovering.md"
 
@@ -126,11 +126,9 @@ def test_a_model_trains_on_after_a_rank_is_lost(page):
 
 
 def test_rank_0_may_be_lost_where_the_store_is_elsewhere(page):
-    port = free_port()
-    store = page["host_store"](port)
-    body = trains_on(page, 0, lambda rank: page["join"]("127.0.0.1", port, rank, 4))
-    run(4, body, lost={0}, limit=60, init=False)
-    del store
+    with hosted_store(page["host_store"]) as port:
+        body = trains_on(page, 0, lambda rank: page["join"]("127.0.0.1", port, rank, 4))
+        run(4, body, lost={0}, limit=60, init=False)
 
 
 def test_a_rank_that_was_started_anew_trains_on(page):
