@@ -35,7 +35,6 @@ bool Hearing::read_again(Words& words) {
   try {
     read(anew);
   } catch (const std::exception&) {
-    if (words.silent(n_) == n_ - 1) throw;  // nothing to check a verdict against
     words.early = false;
     return false;
   }

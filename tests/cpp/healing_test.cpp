@@ -153,7 +153,9 @@ TEST_CASE("several shards are healed at once, each on the ranks that need it") {
     };
     return std::make_shared<FittingLies>(std::move(end), x, lie);
   };
-  const Outcome outcome = reduce_over(both, Algorithm::kSharded, "median");
+  const auto seed = GENERATE(range<std::uint64_t>(1, 9));  // a rank may send before it is healed
+  const Outcome outcome =
+      reduce_over(both, Algorithm::kSharded, "median", Integrity::kChecked, seed);
   for (const Fate& fate : outcome.fates) {
     CHECK(fate.x == expected("median"));
     CHECK(fate.healed == std::vector<Healed>{{1, {0}}, {2, {1}}});

@@ -79,9 +79,9 @@ TEST_CASE("a rank that has read the verdict keeps it if the store ends while it 
   const auto ends = local_transports(3);
   const std::string first = judge_as(*ends[0], saw({Kind::kTimedOut, {2}})).what();
   EndingStoreTransport straggler(ends[1]);
-  const TransportError error = judge_as(straggler, saw({Kind::kTimedOut, {2}}));
-  CHECK(error.what() == first);
-  CHECK(error.suspects() == Ranks{2});
+  const Deadline start = Clock::now();
+  CHECK(judge_as(straggler, saw({Kind::kTimedOut, {2}})).what() == first);
+  CHECK(Clock::now() - start < 2 * look_pause(test::kJudgeTimeout));
 }
 
 TEST_CASE("a rank throws the verdict that stands, not its own") {

@@ -69,6 +69,17 @@ TEST_CASE("a rank that answers is not gone, whatever one other rank says") {
   CHECK(suspects_of({fault_reports, {}}, 3) == Ranks{1});
   fault_reports[2] = {Kind::kGone, {1}};
   CHECK(suspects_of({fault_reports, {{1, Presence::kHere}}}, 3) == Ranks{1});
+  CHECK(suspects_of({fault_reports, {{1, Presence::kWaits}}}, 3).empty());
+}
+
+TEST_CASE("ranks that have waited for half of the time limit only confirm what another one says") {
+  Words words{{{1, {Kind::kGone, {2}}}}, {}};
+  words.add(0, {Presence::kHere});
+  for (const int rank : {2, 3}) words.add(rank, {Presence::kWaits, 0, 0});
+  CHECK(suspects_of(words, 4).empty());
+  CHECK(words.slowest == std::map<int, int>{{2, 0}, {3, 0}});
+  words.fault_reports[1] = {Kind::kTimedOut, {0}};
+  CHECK(suspects_of(words, 4) == Ranks{0});
 }
 
 }  // namespace

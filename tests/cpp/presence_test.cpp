@@ -58,18 +58,18 @@ class CountingTransport final : public test::PassingTransport {
   CountingStore counted;
 };
 
-/// Rank 0 of a group in which rank 2 has failed.
+/// Rank 1 of a group in which rank 2 has failed.
 struct Rank {
   explicit Rank(milliseconds timeout = kTimeout, bool alarm = true) : options{.timeout = timeout} {
     if (alarm) announce(*ends[2], "out of memory");
   }
 
   std::optional<Answer> answer() const {
-    return parse_answer(ends[1]->store().get("byzccl/present/0").value_or(""), 3);
+    return parse_answer(ends[0]->store().get("byzccl/present/1").value_or(""), 3);
   }
 
   std::vector<std::shared_ptr<Transport>> ends = local_transports(3);
-  CountingTransport transport{ends[0]};
+  CountingTransport transport{ends[1]};
   Waits waits{3};
   CommunicatorOptions options;
 };
@@ -81,12 +81,12 @@ TEST_CASE("a rank answers what it is at, once, and takes back that it waits neve
   pause_for(kLooks);
   CHECK(rank.answer() == Answer{Presence::kHere});
   {
-    const Waits::Scope waits(rank.waits, 1);
+    const Waits::Scope waits(rank.waits, 0);
     pause_for(kLooks / 2);
-    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
   }
   pause_for(kLooks);
-  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
   CHECK(rank.transport.counted.puts == 2);
 }
 
@@ -97,11 +97,11 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
     // After a verdict that one may be late because it judges.
     if (judged) rank.ends[2]->store().put("byzccl/verdict", "2 \nrank 2 gave up");
     FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
-    const Waits::Scope waits(rank.waits, 1);
+    const Waits::Scope waits(rank.waits, 0);
     pause_for(kLooks / 2);
-    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+    CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
     pause_for(kLooks);
-    CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 1, 1});
+    CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 0, 0});
     pause_for(kLooks);
     CHECK(rank.transport.counted.puts == 2);
   }
@@ -118,7 +118,7 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   { const Waits::Scope before(rank.waits); }
   std::optional<Waits::Scope> scope;
   if (doing == Doing::kPosts) scope.emplace(rank.waits);
-  if (doing == Doing::kWaits) scope.emplace(rank.waits, 1);
+  if (doing == Doing::kWaits) scope.emplace(rank.waits, 0);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   pause_for(for_long ? kTimeout * 6 / 10 : kTimeout * 4 / 10);
   CHECK_FALSE(rank.answer().has_value());
@@ -145,7 +145,7 @@ TEST_CASE("a store that is out of reach is left alone") {
 void get_on(Rank& rank, milliseconds wait, Clock::duration time) {
   const Deadline end = Clock::now() + time;
   while (Clock::now() < end) {
-    const Waits::Scope waits(rank.waits, 1);
+    const Waits::Scope waits(rank.waits, 0);
     pause_for(std::min<Clock::duration>(wait, end - Clock::now()));
   }
 }
@@ -163,7 +163,7 @@ TEST_CASE("short waits for a rank add up, in one call") {
     announce(*rank.ends[2], "out of memory");
     pause_for(kTimeout / 5);
   }
-  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 1});
+  CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
   rank.waits.begin("the next call");
   CHECK_FALSE(failure_watch.has_waited_long());
 }
@@ -177,7 +177,7 @@ TEST_CASE("long waits excuse a rank that computes after them, until it is late b
   pause_for(is_late ? kTimeout : kTimeout / 10);
   announce(*rank.ends[2], "out of memory");
   pause_for(3 * look_pause(kTimeout));
-  CHECK(rank.answer() == Answer{is_late ? Presence::kHere : Presence::kWaits, -1, 1});
+  CHECK(rank.answer() == Answer{is_late ? Presence::kHere : Presence::kWaits, -1, 0});
   get_on(rank, milliseconds(1), milliseconds(1));  // a wait that fails at once
   CHECK(failure_watch.has_waited_long() == !is_late);
 }

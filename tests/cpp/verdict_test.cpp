@@ -146,6 +146,20 @@ TEST_CASE("a late rank gets the time to answer, however many have waited for it"
   CHECK(agrees({{1}, ""}, {two, {}, true}, 0));
 }
 
+TEST_CASE("a rank that answers is lost if two say so, unless it waits itself") {
+  const FaultReports two = {{0, {Kind::kGone, {1}}}, {2, {Kind::kGone, {1}}}};
+  CHECK(agrees({{1}, ""}, {two, {{1, Presence::kHere}}}, 0));
+  CHECK_FALSE(agrees({{1}, ""}, {two, {{1, Presence::kWaits}}}, 0));
+}
+
+TEST_CASE("a rank that has waited in vain itself does not believe that it is late") {
+  FaultReports reports = {
+      {0, {Kind::kTimedOut, {1}}}, {1, {Kind::kGone, {0}}}, {2, {Kind::kTimedOut, {1}}}};
+  CHECK(agrees({{1}, ""}, {reports, {}}, 1));
+  reports[1].kind = Kind::kTimedOut;
+  CHECK_FALSE(agrees({{1}, ""}, {reports, {}}, 1));
+}
+
 TEST_CASE("a verdict on a late rank stands for that one and others that come later still") {
   Words words{{{0, {Kind::kTimedOut, {5, 3}, "", true}}},
               {{1, Presence::kWaits}, {3, Presence::kHere}, {5, Presence::kHere}}};

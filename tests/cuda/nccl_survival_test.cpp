@@ -235,6 +235,21 @@ TEST_CASE("after a loss ranks repeat the step, unless all have its result") {
   CHECK(made == exchanges);
 }
 
+TEST_CASE("a rank warns once if more are lost than the rule tolerates") {
+  const int f = GENERATE(0, 1);
+  MeetingPlace place;
+  std::barrier together(2);
+  std::atomic<int> warned{0};
+  const auto warn = [&](const std::string& text) { warned += text.ends_with("checkpoint"); };
+  test::run(2, [&](int i) {
+    torch::Survival survival(std::make_unique<TwoOfThree>(place, together, 0),
+                             torch::Members::all(3), 2 * i, 3, {.warn = warn});
+    const Rule rule = Rule::parse(concat("median(f=", f, ")"));
+    for (int step = 0; step < 2; ++step) survival.settle(rule, [](bool) {});
+  });
+  CHECK(warned == (f == 0 ? 2 : 0));
+}
+
 TEST_CASE("a rank that has the result waits for nobody who has ended with it") {
   for (const int settled : {0, 1}) {
     MeetingPlace place;
