@@ -161,7 +161,7 @@ def test_nothing_is_formed_of_half_of_the_ranks():
         def body(rank):
             rendezvous = byzccl.Rendezvous(store_at(port), rank, 4, timedelta(seconds=1))
             # The other one may have given up a while before.
-            with pytest.raises(byzccl.TransportError, match="it heard nothing: ([01], )?2, 3"):
+            with pytest.raises(byzccl.TransportError, match=r"it heard nothing: ([01], )?2, 3"):
                 rendezvous.join(torch.nn.Linear(2, 2))
 
         run(2, body, init=False)
