@@ -73,8 +73,9 @@ void Checks::take_digests(Delivery& delivery) const {
   }
   const std::vector<Digest> digests = this->digests(delivery, messages);
   delivery.sent.clear();
-  for (const std::size_t message : which)
+  for (const std::size_t message : which) {
     delivery.sent.push_back({digests[message], digest.seed()});
+  }
 }
 
 /// Tells each sender that its message is here, and waits until all receivers have said the same.

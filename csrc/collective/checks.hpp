@@ -19,6 +19,12 @@
 
 namespace byzccl::collective {
 
+/// A digest as it is sent. The seed is sent with it only if it was secret.
+struct SeededDigest {
+  integrity::Digest digest;
+  std::uint64_t seed = 0;
+};
+
 /// Of one exchange. At another level nothing here does anything.
 ///
 /// 1. With its messages a rank sends the digest of each.
@@ -68,10 +74,6 @@ class Checks {
   using Digest = integrity::Digest;
 
   enum class Receipt : std::uint8_t { kAltered, kFits, kFitsAndObjects };
-  struct SeededDigest {
-    Digest digest;
-    std::uint64_t seed = 0;  // travels only where it is secret
-  };
   struct Delivery {
     ContentTag tag;
     bool shared;

@@ -42,7 +42,7 @@ bool Hearing::read_again(Words& words) {
   return true;
 }
 
-/// Of ranks that have failed since: for which ones they had waited, and what they were at.
+/// A rank may have answered before it failed. That answer says whether it waited, and for whom.
 void Hearing::read_old_answers(Words& words) {
   if (!anyone_is_called_late(words)) return;
   for (const auto& [rank, report] : words.fault_reports) {

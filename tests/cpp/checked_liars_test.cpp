@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/collective/checks.hpp"
 #include "csrc/collective/header.hpp"
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
@@ -49,7 +50,7 @@ class TwoFaced final : public test::PassingTransport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (channel == Channel::kHeaders) nonce_ = test::nonce_of(data);
-    test::RevealedDigest told;
+    collective::SeededDigest told;
     if (peer != 3 || channel != Channel::kDigests || bytes != sizeof told) {
       return PassingTransport::send(peer, data, bytes, channel);
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// What a rank that judges reads of the words on the store.
+// A failed rank reads the reports and answers of the others from the store.
 
 #include "csrc/faults/hearing.hpp"
 

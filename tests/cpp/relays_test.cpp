@@ -13,11 +13,11 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/collective/checks.hpp"
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"
 #include "support/faulty_transport.hpp"
-#include "support/fitting_digests.hpp"
 
 namespace byzccl {
 namespace {
@@ -98,7 +98,7 @@ TEST_CASE("a relay that waits hears no seed before it has passed everything on")
         if (rank == relay) pause_for(std::chrono::milliseconds(10));
         passed_on_since += seeds.empty() ? 0 : 1;
       }
-      if (test::RevealedDigest told;
+      if (collective::SeededDigest told;
           letter.part() == Part::kDigest && letter.bytes.size() == sizeof told) {
         std::memcpy(static_cast<void*>(&told), letter.bytes.data(), sizeof told);
         seeds.insert(told.seed);

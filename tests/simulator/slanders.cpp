@@ -7,21 +7,22 @@
 
 #include "csrc/collective/header.hpp"
 #include "csrc/faults/fault_report.hpp"
+#include "csrc/faults/hearing.hpp"
 #include "csrc/faults/verdict.hpp"
 
 namespace byzccl::test {
 namespace {
 
 using collective::Answer;
+using collective::fault_report_key;
 using collective::FaultReport;
 using collective::Header;
 using collective::Presence;
+using collective::presence_key;
 using Kind = FaultReport::Kind;
 using Of = Fault::Of;
 
 // The keys that the ranks of a group write on their store.
-std::string report_key(int rank) { return concat("byzccl/fault_report/", rank); }
-std::string presence_key(int rank) { return concat("byzccl/present/", rank); }
 constexpr const char* kVerdictKey = "byzccl/verdict";
 constexpr const char* kAlarmKey = "byzccl/alarm";
 
@@ -44,7 +45,7 @@ void slander_by_echo(Culprit& culprit, FaultyTransport& rank, Letter echo) {
 }
 
 void write(FaultyTransport& rank, int as, const FaultReport& report) {
-  rank.store().put(report_key(as), to_text(report));
+  rank.store().put(fault_report_key(as), to_text(report));
   rank.store().put(kAlarmKey, "!");
 }
 
@@ -111,7 +112,7 @@ void forge(Culprit& culprit, FaultyTransport& rank, Letter letter) {
 }
 
 void scribble(Culprit& culprit, FaultyTransport& rank, Letter letter) {
-  for (const std::string& key : {report_key(rank.rank()), presence_key(rank.rank())}) {
+  for (const std::string& key : {fault_report_key(rank.rank()), presence_key(rank.rank())}) {
     std::string noise(std::size_t{1} << culprit.draw(20), '\0');
     for (char& c : noise) c = static_cast<char>(culprit.draw(256));
     rank.store().put(key, noise);

@@ -4,6 +4,7 @@
 #include <cstring>
 #include <utility>
 
+#include "csrc/collective/checks.hpp"
 #include "csrc/collective/header.hpp"
 
 namespace byzccl::test {
@@ -24,7 +25,7 @@ void FittingDigests::add(int peer, Content content, const Bytes& truth, const By
 
 void FittingDigests::fit(int peer, Bytes& message) {
   constexpr std::uint64_t kMostDeliveries = 100;
-  RevealedDigest of_truth{.digest = {}, .seed = seed_};
+  collective::SeededDigest of_truth{.digest = {}, .seed = seed_};
   if (message.size() != sizeof of_truth.digest && message.size() != sizeof of_truth) return;
   std::memcpy(static_cast<void*>(&of_truth), message.data(), message.size());
   const Told told = std::exchange(told_[peer], {});

@@ -15,12 +15,6 @@ namespace byzccl::test {
 /// That goes into the digests of a rank's messages, as the rank's header has it.
 std::uint64_t nonce_of(const void* header);
 
-/// The digest of a vector in a ring, as it travels.
-struct RevealedDigest {
-  integrity::Digest digest;
-  std::uint64_t seed = 0;
-};
-
 class FittingDigests {
  public:
   /// @param parts  as CommunicatorOptions::parts
