@@ -37,8 +37,7 @@ void Comparison::run(bool draws) {
     const std::vector<int> satisfied = exchange(kDigests, rows, false, [this] { return differ(); });
     if (!differ()) break;
     const std::vector<Held> results = this->results();
-    std::optional<Split> split = split_of(told());
-    if (!split) split = split_of(totals_told());  // sums are made of what was told
+    std::optional<Split> split = split_before_results();
     // Only ranks that know that all others go on may wait for them. A commitment has no digest:
     // where a link has altered one, others do.
     if (satisfied.empty() && tries <= kRepairs && know_the_same() &&
@@ -145,6 +144,19 @@ std::vector<Held> Comparison::totals_told() const {
     }
   }
   return told;
+}
+
+/// A rank that was deceived makes other sums from then on, and is honest all the same. So the
+/// causes come first: a rule with several rounds makes the sum over the own part from the sums that
+/// other parts told in the round before.
+std::optional<Split> Comparison::split_before_results() const {
+  if (auto split = split_of(told())) return split;
+  const std::vector<Held> all = totals_told();
+  if (all.empty()) return std::nullopt;
+  std::vector<Held> of_other_parts = all;
+  of_other_parts.erase(of_other_parts.begin() + parts_.rank());
+  if (auto split = split_of(of_other_parts)) return split;
+  return split_of(all);
 }
 
 std::vector<Held> Comparison::results() const {

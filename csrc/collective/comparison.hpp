@@ -79,6 +79,7 @@ class Comparison {
   Held held(std::size_t column, int sender, std::string name) const;
   std::vector<Held> told() const;
   std::vector<Held> totals_told() const;
+  std::optional<Split> split_before_results() const;
   std::vector<Held> results() const;
   std::string describe(int owner) const;
   std::optional<Split> split_of(const std::vector<Held>& all) const;

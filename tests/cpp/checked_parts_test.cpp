@@ -193,6 +193,21 @@ TEST_CASE("a rank that tells others of its vector false sums is named with one o
   for (const Fate& fate : outcome.fates) CHECK(fate.message == first.message);
 }
 
+TEST_CASE("false sums of one round are not blamed on those who make the next round from them") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  const int bad = GENERATE(3, 4, 5);  // the parts of one vector
+  const int deceived = GENERATE(3, 4, 5);
+  if (bad == deceived) return;
+  CAPTURE(to_text(algorithm), bad, deceived);
+  // With norms that are far too large the deceived rank clips other vectors than the others do.
+  const auto lie = [=](int peer, Content content, Bytes& message) {
+    if (content == Content::kSums && peer == deceived) message[7] ^= std::byte{0x10};
+  };
+  const Outcome outcome = reduce_over(liar(bad, lie), algorithm, "clip(tau=1)+mda(f=1)");
+  check_all(outcome, {std::min(bad, deceived), std::max(bad, deceived)},
+            concat("the sum over part ", bad % kParts, " is not the same on all ranks"));
+}
+
 TEST_CASE("a rank that tells those with the same part different sums is named by all") {
   const auto lie = [](int peer, Content content, Bytes& message) {
     if (content == Content::kSums && peer == 1) message.front() ^= std::byte{1};
