@@ -14,6 +14,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <thread>
 #include <utility>
 #include <vector>
 
@@ -25,13 +26,22 @@ namespace byzccl::test {
 /// The control paths and the store of all ranks.
 class MeetingPlace {
  public:
-  /// The control path of a rank among `size` that meet under `prefix`.
-  std::shared_ptr<Transport> end(const std::string& prefix, int rank, int size) {
-    if (before_end) before_end(prefix, rank);
-    const std::lock_guard lock(mutex_);
-    auto& ends = ends_[prefix];
-    if (ends.empty()) ends = local_transports(size);
-    return std::move(ends[static_cast<std::size_t>(rank)]);
+  /// The control path of a rank, when all have come or time is up. As the extension's meeting does,
+  /// it asks `place.interrupt` meanwhile: others may have ended with their last result.
+  std::shared_ptr<Transport> end(const torch::Survivors::Place& place,
+                                 std::chrono::milliseconds timeout) {
+    const Deadline deadline = Clock::now() + timeout;
+    std::unique_lock lock(mutex_);
+    Meeting& meeting = meetings_[place.prefix];
+    if (meeting.come++ == 0) meeting.ends = local_transports(place.size);
+    while (meeting.come < place.size && Clock::now() < deadline) {
+      lock.unlock();
+      if (place.interrupt) place.interrupt();
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      lock.lock();
+    }
+    if (before_end) before_end(place.prefix, place.rank);
+    return std::move(meeting.ends[static_cast<std::size_t>(place.rank)]);
   }
 
   /// If it throws, the rank ends with that error, and the others miss it there.
@@ -67,8 +77,13 @@ class MeetingPlace {
   };
 
  private:
+  struct Meeting {
+    int come = 0;  ///< ranks
+    std::vector<std::shared_ptr<Transport>> ends;
+  };
+
   std::mutex mutex_;
-  std::map<std::string, std::vector<std::shared_ptr<Transport>>> ends_;
+  std::map<std::string, Meeting> meetings_;  // by prefix
   std::map<std::string, std::string> words_;
 };
 
@@ -95,8 +110,7 @@ class NcclSurvivors final : public torch::Survivors {
     return {};
   }
   std::shared_ptr<Transport> connect(const Place& place) override {
-    auto control = place_.end(place.prefix, place.rank, place.size);
-    auto transport = nccl_transport(std::move(control), options_.timeout);
+    auto transport = nccl_transport(place_.end(place, options_.timeout), options_.timeout);
     return tamper_ ? tamper_(std::move(transport)) : transport;
   }
   void go_on(torch::Members, std::shared_ptr<Transport> transport,
