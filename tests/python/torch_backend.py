@@ -34,15 +34,11 @@ BACKEND = os.environ.get("BYZCCL_BACKEND", "byzccl")
 TESTS = distributed_test.DistributedTest._DistTestBase
 REASONS = {skip.exit_code: skip.message for skip in TEST_SKIPS.values()}
 
-_TOO_SOON = "ranks may end too soon, with Gloo alone as well"
 _GLOO_ONLY = "torch refuses every backend but Gloo"
 LEFT_OUT = {
-    "test_barrier_timeout_full_group": _TOO_SOON,
-    "test_barrier_timeout_group": _TOO_SOON,
     "test_ddp_logging_data_cpu": "torch logs the names of its own backends only",
     "test_monitored_barrier_failure_order": _GLOO_ONLY,
     "test_monitored_barrier_gloo": _GLOO_ONLY,
-    "test_monitored_barrier_gloo_rank_0_timeout": _TOO_SOON,
     "test_monitored_barrier_gloo_subgroup": _GLOO_ONLY,
     "test_monitored_barrier_wait_all_ranks": _GLOO_ONLY,
 }
@@ -74,8 +70,11 @@ def outcome_on(name: str, store: str) -> Callable[[int], str]:
         torch.manual_seed(0)
         case = Case(name)
         case.rank = rank
+        # As torch's own runner does: Gloo fails on a rank that still connects when another ends.
+        case._barrier(timeout=60)
         try:
             getattr(case, name)()
+            case._barrier(timeout=60)
         except SystemExit as end:
             return f"skipped: {REASONS[end.code]}"
         except unittest.SkipTest as skip:
@@ -109,7 +108,7 @@ def main() -> int:
         start = time.monotonic()
         outcomes[name] = outcome_of(name)
         seconds = time.monotonic() - start
-        print(f"{seconds:6.2f} s  {name}: {outcomes[name][:100]}", file=sys.stderr, flush=True)
+        print(f"{seconds:6.2f} s  {name}: {outcomes[name]}", file=sys.stderr, flush=True)
     print(json.dumps(outcomes))
     kinds = Counter(outcome.partition(":")[0] for outcome in outcomes.values())
     print(
