@@ -108,6 +108,42 @@ def test_of_two_that_were_killed_one_comes_back():
     assert ends[-1].steps[0] > 6
 
 
+def test_a_process_comes_back_to_ranks_that_reduce_without_ddp():
+    size = 5
+
+    def descend(rank, before_step=nothing, seed=0, groups=2):
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(20, 1, bias=False).requires_grad_(False)
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT)
+        step = 0
+        for later in reversed(range(groups)):
+            step = began = rendezvous.join(model, step=step)
+            while not rendezvous.waiting and (later or step < began + STEPS):
+                before_step(step)
+                gradient = model.weight - rank
+                byzccl.all_reduce(gradient, "mda(f=1)", survive=True)
+                model.weight -= 0.01 * gradient
+                step += 1
+        return model.weight.tolist(), began, rendezvous.ranks
+
+    def die(step):
+        if step == 3:
+            store_at(port).set("killed", "")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def body(process):
+        if process < size:
+            return descend(process, die if process == 2 else nothing)
+        store_at(port).wait(["killed"])
+        return descend(2, seed=7, groups=1)
+
+    with hosted_store() as port:
+        ends = [end for end in run(size + 1, body, lost={2}, init=False, limit=60) if end]
+    assert ends == [ends[0]] * size
+    assert ends[0][1] > 3
+    assert ends[0][2] == (0, 1, 2, 3, 4)
+
+
 def test_a_process_that_was_only_late_comes_back():
     size = 4
 
