@@ -180,6 +180,10 @@ TEST_CASE("a later add that must go by a kernel and cannot is refused on all ran
 }
 
 TEST_CASE("where there is no memory for a larger add, a rule without distances cuts it") {
+  if (test::kTsan) {
+    WARN("left out under TSan, which cannot start a thread for each lane of so many blocks");
+    return;
+  }
   const Devices devices(2);
   const test::Wish wish("1");
   cuda_on_cpu::machine().largest_block = std::size_t{10} << 20;  // 8 MiB of it are flags and slots

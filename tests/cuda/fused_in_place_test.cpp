@@ -13,6 +13,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/peer_vectors.hpp"
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
@@ -110,6 +111,10 @@ TEST_CASE("if one rank's vector lies elsewhere, all are copied") {
 }
 
 TEST_CASE("ranks may reduce one vector by all_reduce, or by an exchange with one add") {
+  if (test::kTsan) {
+    WARN("left out under TSan, which cannot start a thread for each lane of so many blocks");
+    return;
+  }
   const Devices devices(kRanks);
   constexpr std::int64_t kMany = 300'000;  // more than the ranks share without a vector
   test::run_nccl(kRanks, [&](NcclRank& rank) {

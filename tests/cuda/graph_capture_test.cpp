@@ -84,8 +84,8 @@ TEST_CASE("aggregate is captured in a graph, and its replays follow the values")
 /// The counts by which ranks meet are on the device, so replays and plain calls may take turns.
 TEST_CASE("a fused all-reduce is captured in a graph on each rank, and the replays meet") {
   using kernels::FusedShape;
-  const int n = test::kTsan ? 2 : 3;
-  const std::int64_t d = 3 * 1024 + 5;
+  const int n = 3;  // as krum needs
+  const std::int64_t d = (test::kTsan ? 1 : 3) * 1024 + 5;
   const test::FusedRanks ranks(n);
   // The last one decides between two parts of the kernel.
   for (const char* text : {"median", "krum(f=0)", "mda(f=0)"}) {
