@@ -23,6 +23,7 @@ Checks::Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& he
   if (among.options().integrity == Integrity::kNone) return;
   digest_.emplace(static_cast<std::uint64_t>(step));
   told_.resize(static_cast<std::size_t>(among.size()));
+  if (among.options().algorithm == Algorithm::kRing) hashes_.resize(told_.size());
 }
 
 /// Different for all messages of an exchange, but for those that are the same bytes. The receipt of
@@ -124,7 +125,9 @@ std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
 std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   if (!digest_) return {};
   Delivery& delivery = deliveries_.front();
+  std::vector<Outgoing> vectors;
   if (delivery.secret) {
+    vectors = by_sender(delivery);
     await_arrivals(delivery);
     post_digests(delivery);
   }
@@ -144,9 +147,33 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
     post_digests(delivery);
     among_.wait_through(end);
   }
+  if (delivery.secret) hash_disputed(delivery, vectors);
   std::vector<int> satisfied = std::move(delivery.satisfied);
   deliveries_.pop_front();
   return satisfied;
+}
+
+/// The segment of each rank's vector, the own one included. `peer` is that rank.
+std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
+  std::vector<Outgoing> vectors;
+  for (const Incoming& in : delivery.in) vectors.push_back({in.peer, in.data, in.bytes});
+  if (delivery.out.empty()) return vectors;
+  vectors.push_back({among_.rank(), delivery.out.front().data, delivery.out.front().bytes});
+  return vectors;
+}
+
+/// An objection counts as told. So a rank that makes only some others hash is named for that, and
+/// not the senders whose hashes then differ.
+void Checks::hash_disputed(const Delivery& delivery, std::span<const Outgoing> vectors) {
+  if (delivery.objectors.empty()) return;
+  for (const int rank : delivery.objectors) {
+    Digest& told = told_[static_cast<std::size_t>(rank)];
+    told = extend(told, std::as_bytes(std::span(&delivery.number, 1)));
+  }
+  for (const Outgoing& vector : vectors) {
+    Digest& hash = hashes_[static_cast<std::size_t>(vector.peer)];
+    hash = extend(hash, reader_.read(vector.data, vector.bytes));
+  }
 }
 
 /// Tells each sender whether its message fits, and hears the same of the own ones. What fits is
@@ -166,7 +193,9 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
   delivery.receipts_out.reserve(delivery.in.size());
   delivery.receipts_in.resize(delivery.out.size());
   const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
-  const Receipt good = all_fit && objects && objects() ? Receipt::kFitsAndObjects : Receipt::kFits;
+  const bool objection = delivery.secret ? !all_fit : all_fit && objects && objects();
+  if (objection && tries == 1) delivery.objectors.push_back(among_.rank());
+  const Receipt good = objection ? Receipt::kFitsAndObjects : Receipt::kFits;
   for (std::size_t i = 0; i < delivery.in.size(); ++i) {
     const int sender = delivery.in[i].peer;
     delivery.receipts_out.push_back(receipt(sender, fits[i] ? good : Receipt::kAltered));
@@ -182,7 +211,11 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
     const Digest& answer = delivery.receipts_in[i];
     const bool objects_to_it = answer == receipt(among_.rank(), Receipt::kFitsAndObjects);
     arrived.push_back(objects_to_it || answer == receipt(among_.rank(), Receipt::kFits));
-    if (arrived.back() && !objects_to_it) delivery.satisfied.push_back(delivery.out[i].peer);
+    if (arrived.back() && !objects_to_it) {
+      delivery.satisfied.push_back(delivery.out[i].peer);
+    } else if (tries == 1) {
+      delivery.objectors.push_back(delivery.out[i].peer);
+    }
     if (!arrived.back() && answer != receipt(among_.rank(), Receipt::kAltered)) {
       throw_broken_link(delivery.out[i].peer, among_.rank(), "a receipt came that is none");
     }

@@ -34,6 +34,8 @@ struct SeededDigest {
 ///
 /// A relay that knew the seed of a digest could alter a vector so that the digest still fits. So in
 /// a ring the sender draws a secret seed, and sends it with the digest when all have the vector.
+/// The sender knows that seed. But it can give a rank a vector of its own only by sending again. So
+/// a rank that asks again tells all others, and all then hash the vectors: see hashes().
 ///
 /// After a PeerError the object must stay until the transport has been aborted.
 class Checks {
@@ -67,6 +69,9 @@ class Checks {
   /// [ranks] of all that each rank has told all others. Nobody can tell something else that has the
   /// same digest. Only a vector is too long for that: its digest is the message's.
   const std::vector<integrity::Digest>& told() const { return told_; }
+  /// [ranks] in a ring, otherwise empty. By SHA-256, of each rank's part of the segments in which
+  /// any rank has asked again. Ranks that agree on told() have hashed the same segments.
+  const std::vector<integrity::Digest>& hashes() const { return hashes_; }
   /// Of what `told` is of, and more: 128 bits of a SHA-256.
   static integrity::Digest extend(const integrity::Digest& told, std::span<const std::byte> more);
 
@@ -85,6 +90,7 @@ class Checks {
     std::vector<SeededDigest> sent;
     std::vector<SeededDigest> told;
     std::vector<int> satisfied;  // those who got the own messages, and have not objected
+    std::vector<int> objectors;  // at the first try: the other receivers, and maybe this rank
     Parcels digests;
     std::vector<std::byte> arrivals;  // [in + out] their contents mean nothing
     std::vector<Digest> receipts_out;
@@ -97,6 +103,8 @@ class Checks {
   void take_digests(Delivery& delivery) const;
   void await_arrivals(Delivery& delivery);
   void post_digests(Delivery& delivery);
+  std::vector<Outgoing> by_sender(const Delivery& delivery) const;
+  void hash_disputed(const Delivery& delivery, std::span<const Outgoing> vectors);
   std::vector<bool> which_fit(const Delivery& delivery) const;
   void exchange_receipts(Delivery& delivery, int tries, const std::function<bool()>& objects);
   void settle(Delivery& delivery, const std::vector<bool>& arrived, const std::vector<bool>& fits);
@@ -113,6 +121,7 @@ class Checks {
   std::uint64_t deliveries_before_ = 0;
   std::deque<Delivery> deliveries_;  // those that are not verified
   std::vector<Digest> told_;
+  std::vector<Digest> hashes_;
 };
 
 }  // namespace byzccl::collective

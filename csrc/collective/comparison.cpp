@@ -68,14 +68,21 @@ std::vector<int> Comparison::exchange(const ContentTag& tag, const Gathering& me
   return satisfied;
 }
 
+std::size_t Comparison::first_hash() const {
+  return static_cast<std::size_t>(among_.size() + totals());
+}
+
+std::size_t Comparison::first_result() const { return first_hash() + checks_.hashes().size(); }
+
 std::size_t Comparison::row_bytes() const {
-  return (static_cast<std::size_t>(among_.size() + totals()) + results_.size()) * sizeof(Digest);
+  return (first_result() + results_.size()) * sizeof(Digest);
 }
 
 /// Writes the own row of the table.
 void Comparison::take_digests(bool draws) {
   std::vector<Digest> row = checks_.told();
   if (totals() > 0) row.insert(row.end(), totals_.told().begin(), totals_.told().end());
+  row.insert(row.end(), checks_.hashes().begin(), checks_.hashes().end());
   if (draws || !results_.empty()) {
     reader_.await_vectors();  // who commits itself has its result
     beacon_.commit([this](const Gathering& words) {
@@ -128,6 +135,15 @@ std::vector<Held> Comparison::told() const {
   return told;
 }
 
+std::vector<Held> Comparison::vectors() const {
+  std::vector<Held> vectors;
+  for (int rank = 0; rank < std::ssize(checks_.hashes()); ++rank) {
+    vectors.push_back(held(first_hash() + static_cast<std::size_t>(rank), rank,
+                           concat("the vector of rank ", among_.rank_of(rank))));
+  }
+  return vectors;
+}
+
 /// Of each part the sum that each rank has from the rank with that part of its own vector. Its own
 /// part each has summed up by itself; in a ring from what its left neighbour has passed on.
 std::vector<Held> Comparison::totals_told() const {
@@ -150,13 +166,12 @@ std::vector<Held> Comparison::totals_told() const {
 /// causes come first: a rule with several rounds makes the sum over the own part from the sums that
 /// other parts told in the round before.
 std::optional<Split> Comparison::split_before_results() const {
-  if (auto split = split_of(told())) return split;
-  const std::vector<Held> all = totals_told();
-  if (all.empty()) return std::nullopt;
-  std::vector<Held> of_other_parts = all;
-  of_other_parts.erase(of_other_parts.begin() + parts_.rank());
-  if (auto split = split_of(of_other_parts)) return split;
-  return split_of(all);
+  std::vector<Held> of_other_parts = totals_told();
+  if (totals() > 0) of_other_parts.erase(of_other_parts.begin() + parts_.rank());
+  for (const std::vector<Held>& held : {told(), vectors(), of_other_parts, totals_told()}) {
+    if (std::optional<Split> split = split_of(held)) return split;
+  }
+  return std::nullopt;
 }
 
 std::vector<Held> Comparison::results() const {
@@ -164,8 +179,7 @@ std::vector<Held> Comparison::results() const {
   std::vector<Held> results;
   for (std::size_t i = 0; i < results_.size(); ++i) {
     const int owner = ring ? Held::kNobody : static_cast<int>(i);
-    const std::size_t column = static_cast<std::size_t>(among_.size() + totals()) + i;
-    results.push_back(held(column, owner, describe(owner)));
+    results.push_back(held(first_result() + i, owner, describe(owner)));
   }
   return results;
 }

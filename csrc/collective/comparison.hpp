@@ -74,10 +74,14 @@ class Comparison {
   void take_digests(bool draws);
   /// Of the parts whose sums are compared.
   int totals() const { return parts_.size() > 1 ? parts_.size() : 0; }
+  // Columns of the table.
+  std::size_t first_hash() const;
+  std::size_t first_result() const;
   std::size_t row_bytes() const;
   bool differ() const;
   Held held(std::size_t column, int sender, std::string name) const;
   std::vector<Held> told() const;
+  std::vector<Held> vectors() const;
   std::vector<Held> totals_told() const;
   std::optional<Split> split_before_results() const;
   std::vector<Held> results() const;
@@ -100,7 +104,7 @@ class Comparison {
   Repairs repairs_;
   std::vector<Healed> healed_;
   // Members, as messages may still arrive in them after a failure.
-  // [ranks, ranks + totals() + results] by who says so
+  // [ranks, ranks + totals() + hashes + results] by who says so
   std::vector<integrity::Digest> table_;
   std::vector<integrity::Sha256> tables_;  // [ranks] of the table that each of them got
 };

@@ -245,7 +245,7 @@ std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
                        (ring ? peers * all : 2 * peers * all / n + 8 * pairs * peers * adds);
   if (options.integrity == Integrity::kNone) return bytes;
   const int checked = ring ? adds : adds + 1;  // messages to each peer
-  bytes += (ring ? 41 * checked + 16 * (n + 5) : 32 * (checked + n + 2)) * peers;
+  bytes += (ring ? 41 * checked + 16 * (2 * n + 5) : 32 * (checked + n + 2)) * peers;
   if (ring || options.integrity == Integrity::kChecked) return bytes;
   bytes += 64 * peers;
   bytes += all / n + 32 * adds + 36 * peers + (8 + 16 * adds) * (n - 2);

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": a relay of a ring cannot alter a vector, however well it knows the digest.
+// integrity="checked": in a ring neither a relay nor a vector's own rank can pass another vector
+// for it, however well it knows the digest.
 
 #include <algorithm>
 #include <chrono>
@@ -9,6 +10,7 @@
 #include <iterator>
 #include <memory>
 #include <set>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -18,6 +20,7 @@
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"
 #include "support/faulty_transport.hpp"
+#include "support/simulation.hpp"
 
 namespace byzccl {
 namespace {
@@ -50,14 +53,31 @@ Bytes beginning_with(const Bytes& start, Bytes x) {
   return x;
 }
 
+struct Ring {
+  std::string rule = "mean";
+  int parts = 1;
+  bool secrets_are_zero = false;
+};
+
 /// Each rank sends by its own plan. The vector of rank 0 begins with ones.
 template <class PlanOf>
-Outcome reduce_in_ring(const PlanOf& plan_of) {
+Outcome reduce_in_ring(const PlanOf& plan_of, const Ring& ring = {}) {
   const auto wrap = [&](int rank, std::shared_ptr<Transport> end, Bytes& x) {
+    dynamic_cast<test::Simulation&>(Scheduler::current()).secrets_are_zero = ring.secrets_are_zero;
     if (rank == 0) std::ranges::copy(ones(false), x.begin());
     return std::make_shared<FaultyTransport>(std::move(end), plan_of(rank));
   };
-  return reduce_over(wrap, Algorithm::kRing, "mean");
+  return reduce_over(wrap, Algorithm::kRing, ring.rule, Integrity::kChecked, 1,
+                     {.parts = ring.parts});
+}
+
+/// Swaps the ones at the start of a message for the other numbers that have their digest.
+void swap_ones(Letter& letter) {
+  const Bytes start = ones(false);
+  if (letter.bytes.size() >= start.size() &&
+      std::equal(start.begin(), start.end(), letter.bytes.begin())) {
+    letter.bytes = beginning_with(ones(true), letter.bytes);
+  }
 }
 
 }  // namespace
@@ -69,11 +89,7 @@ TEST_CASE("a relay that knows two vectors with the same digest cannot pass one f
   REQUIRE(digest(0, truth.data(), truth.size()) == digest(0, lie.data(), lie.size()));
 
   const auto forge = [](FaultyTransport& rank, Letter letter) {
-    const Bytes start = ones(false);
-    if (letter.part() == Part::kRelayed && letter.bytes.size() >= start.size() &&
-        std::equal(start.begin(), start.end(), letter.bytes.begin())) {
-      letter.bytes = beginning_with(ones(true), letter.bytes);
-    }
+    if (letter.part() == Part::kRelayed) swap_ones(letter);
     rank.post(std::move(letter));
   };
   const Bytes right = reduce_in_ring([](int) { return FaultPlan{}; }).fates.front().x;
@@ -109,6 +125,55 @@ TEST_CASE("a relay that waits hears no seed before it has passed everything on")
   for (const Fate& fate : reduce_in_ring(plan_of).fates) CHECK(fate.message.empty());
   CHECK(passed_on_since == 0);
   CHECK(seeds.size() == kRanks);
+}
+
+TEST_CASE("a rank that sends one other a second vector with the same digest is named with it") {
+  const std::string rule = GENERATE("median", "geometric_median");
+  const int parts = GENERATE(1, 2);
+  const int deceived = parts * GENERATE(range(1, kRanks));
+  bool asks_again = false;
+  const auto deceive = [&](FaultyTransport& rank, Letter letter) {
+    if (letter.peer == deceived && letter.part() == Part::kOwn && asks_again) swap_ones(letter);
+    if (letter.peer == deceived && letter.part() == Part::kDigest &&
+        letter.bytes.size() == sizeof(collective::SeededDigest) &&
+        !std::exchange(asks_again, true)) {
+      letter.bytes.front() ^= std::byte{1};
+    }
+    rank.post(std::move(letter));
+  };
+  const Outcome outcome = reduce_in_ring(
+      [&](int rank) { return rank == 0 ? FaultPlan{.strike = deceive} : FaultPlan{}; },
+      {.rule = rule, .parts = parts, .secrets_are_zero = true});
+  for (const Fate& fate : outcome.fates) {
+    CAPTURE(rule, parts, fate.message);
+    CHECK(fate.message.starts_with("the vector of rank 0 is not the same on all ranks"));
+    CHECK(fate.suspects == std::vector<int>{0, deceived});
+  }
+}
+
+TEST_CASE("a rank that tells one other alone that it has asked again is named with it") {
+  constexpr int kLiar = 3;
+  constexpr int kDeceived = 1;
+  // At the first try, for the first message of that rank, whose nonce is 0.
+  const auto receipt = [](std::uint64_t says) {
+    const std::uint64_t words[] = {1, says};
+    const integrity::Digest digest = integrity::Digester(0)(kDeceived, words, sizeof words);
+    const auto bytes = std::as_bytes(std::span(digest.lanes));
+    return Bytes(bytes.begin(), bytes.end());
+  };
+  const Bytes fits = receipt(1);
+  const Bytes fits_and_objects = receipt(2);
+  const auto object = [&](FaultyTransport& rank, Letter letter) {
+    if (letter.bytes == fits) letter.bytes = fits_and_objects;
+    rank.post(std::move(letter));
+  };
+  const Outcome outcome = reduce_in_ring(
+      [&](int rank) { return rank == kLiar ? FaultPlan{.strike = object} : FaultPlan{}; },
+      {.secrets_are_zero = true});
+  for (const Fate& fate : outcome.fates) {
+    CAPTURE(fate.message);
+    CHECK(fate.suspects == std::vector<int>{kDeceived, kLiar});
+  }
 }
 
 }  // namespace byzccl

@@ -37,8 +37,10 @@ class Simulation final : public Scheduler {
   Deadline now() noexcept override { return now_; }
   void wait(Condition& condition, std::unique_lock<std::mutex>& lock, Deadline deadline) override;
   void notify_all(Condition& condition) noexcept override;
-  std::uint64_t draw_secret() override { return random_(); }
+  std::uint64_t draw_secret() override { return secrets_are_zero ? 0 : random_(); }
   std::unique_ptr<Started> start(std::function<void()> run) override;
+
+  bool secrets_are_zero = false;  ///< for a liar that must know its own beforehand
 
   // Threads may be one process, which can be stopped from outside wherever they are.
 
