@@ -7,11 +7,15 @@
 #include <unistd.h>
 
 #include <byzccl/aggregate.hpp>
+#include <byzccl/cuda.hpp>
 #include <chrono>
 #include <cstdlib>
 #include <deque>
 #include <filesystem>
 #include <fstream>
+#include <iostream>
+#include <limits>
+#include <map>
 #include <sstream>
 #include <stdexcept>
 #include <string>
@@ -36,18 +40,31 @@ struct Call {
 };
 
 /// Two all-reduces in a row, of other vectors: whether both have the right bits on every rank.
+/// A kernel on each rank's stream writes its vector, so a peer must not read that too early.
 bool is_right(const Call& call, std::chrono::milliseconds limit) {
   const test::FusedRanks ranks(kRanks);
   std::vector<Row> want;
+  std::deque<test::DeviceRow> sources;  // [runs, ranks]
   std::deque<test::FusedRun> runs;
   for (const std::uint64_t seed : {1, 2}) {
     const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32, seed);
     want.emplace_back(kColumns, DType::kFloat32);
     aggregate(test::pointers(rows), kColumns, DType::kFloat32, call.rule, want.back().data());
-    runs.emplace_back(ranks, rows, kColumns, DType::kFloat32, call.rule,
-                      test::FusedSetting{.shape = call.shape, .most_blocks = 2, .limit = limit});
+    for (const Row& row : rows) sources.emplace_back(row, ranks.stream(0));
+    runs.emplace_back(ranks, test::random_stack(kRanks, kColumns, DType::kFloat32, seed + 2),
+                      kColumns, DType::kFloat32, call.rule,
+                      test::FusedSetting{
+                          .shape = call.shape, .most_blocks = 2, .in_place = true, .limit = limit});
   }
-  for (const test::FusedRun& run : runs) run.enqueue();
+  auto source = sources.begin();
+  for (const test::FusedRun& run : runs) {
+    for (int rank = 0; rank < kRanks; ++rank) {
+      const void* const x[] = {source++->data()};
+      cuda::aggregate(x, kColumns, DType::kFloat32, Rule::parse("mean"),
+                      run.calls()[rank].out[rank], ranks.stream(rank));
+      run.enqueue(rank);
+    }
+  }
   bool right = true;
   for (int rank = 0; rank < kRanks; ++rank) {
     for (std::size_t k = 0; k < runs.size(); ++k) {
@@ -101,30 +118,49 @@ Outcome outcome_of(const Call& call, const std::string& change) {
   return outcome;
 }
 
-/// Makes one change after the other until `enough` were noticed; returns how many were. Some change
-/// nothing: the selector has barriers for more rows than there are, and some code is not reached.
-int count_noticed(const Call& call, const std::vector<std::string>& kinds, int enough) {
+/// Of changes, by what came of them.
+struct Tally {
+  int unreached = 0;
   int noticed = 0;
-  for (int number = 0; noticed < enough; ++number) {
+  int hangs = 0;
+  int unnoticed = 0;  ///< docs/notebook/test_runs.md says why there are some
+};
+
+/// Makes one change after the other, until `enough` were noticed or there are no more.
+Tally tally_of(const Call& call, const std::vector<std::string>& kinds, int enough) {
+  Tally tally;
+  for (int number = 0; tally.noticed < enough; ++number) {
     for (const std::string& kind : kinds) {
       const Outcome outcome = outcome_of(call, kind + " " + std::to_string(number));
-      if (outcome.verdict == Verdict::kNoSuchChange) return noticed;
-      const bool reached = outcome.said.find("weakened: ") != std::string::npos;
-      noticed += reached && outcome.in_time && outcome.verdict == Verdict::kWrong;
+      if (outcome.verdict == Verdict::kNoSuchChange) return tally;
+      if (outcome.said.find("weakened: ") == std::string::npos) {
+        ++tally.unreached;
+      } else if (!outcome.in_time) {
+        ++tally.hangs;
+      } else {
+        ++(outcome.verdict == Verdict::kWrong ? tally.noticed : tally.unnoticed);
+      }
     }
   }
-  return noticed;
+  return tally;
 }
 
-void weaken(const Call& call) {
+constexpr int kLeastNoticed = 3;  // of each kind
+
+std::map<std::string, Tally> weaken(const Call& call, int enough = kLeastNoticed) {
   CAPTURE(call.kernel, static_cast<int>(call.shape));
   const Outcome unchanged = outcome_of(call, "");
   CAPTURE(unchanged.said);
   REQUIRE(unchanged.verdict == Verdict::kRight);
-  constexpr int kEnough = 3;
-  CHECK(count_noticed(call, {"barrier"}, kEnough) >= kEnough);
-  CHECK(count_noticed(call, {"order"}, kEnough) >= kEnough);
-  CHECK(count_noticed(call, {"true", "false"}, kEnough) >= kEnough);
+  const std::map<std::string, Tally> tallies = {
+      {"barrier", tally_of(call, {"barrier"}, enough)},
+      {"order", tally_of(call, {"order"}, enough)},
+      {"wait", tally_of(call, {"true", "false"}, enough)}};
+  for (const auto& [kind, tally] : tallies) {
+    CAPTURE(kind);
+    CHECK(tally.noticed >= kLeastNoticed);
+  }
+  return tallies;
 }
 
 /// The instructions of each launch, in the order in which they ended. Those of waits count, too.
@@ -154,8 +190,21 @@ TEST_CASE("a fused kernel that has lost a barrier, an order or a wait is found o
   weaken({"fused_columns", Rule::parse("median"), FusedShape::kSharded});
 }
 
-TEST_CASE("so is one that exchanges sums", "[slow-on-ptx]") {
-  weaken({"fused_sum", Rule::parse("krum(f=0)"), FusedShape::kSharded});
+TEST_CASE("every change to each fused kernel, counted", "[slow-on-ptx]") {
+  std::cout << "| kernel | shape | change | not reached | noticed | hangs | not noticed |\n";
+  for (const Call& call :
+       {Call{"fused_sum", Rule::parse("krum(f=0)"), FusedShape::kSharded},
+        Call{"fused_sum", Rule::parse("krum(f=0)"), FusedShape::kRing},
+        Call{"fused_columns", Rule::parse("median"), FusedShape::kSharded},
+        Call{"fused_mixes", Rule::parse("nnm(f=0)+median"), FusedShape::kSharded}}) {
+    for (const auto& [kind, tally] : weaken(call, std::numeric_limits<int>::max())) {
+      std::cout << concat("| ", call.kernel, " | ",
+                          call.shape == FusedShape::kRing ? "ring" : "sharded", " | ", kind, " | ",
+                          tally.unreached, " | ", tally.noticed, " | ", tally.hangs, " | ",
+                          tally.unnoticed, " |")
+                << std::endl;
+    }
+  }
 }
 
 }  // namespace
