@@ -81,10 +81,11 @@ Options parse_options(int argc, char** argv) {
     app.parse(argc, argv);
     if (algorithm == "ring") options.algorithm = Algorithm::kRing;
     if (algorithm == "fused") options.fused = Fused::kRequire;
-    if (!options.tune.empty() && app.count("--minbytes") + app.count("--maxbytes") == 0) {
-      options.min_bytes = std::int64_t{4} << 10;
-      options.max_bytes = std::int64_t{64} << 20;
-      options.factor = 2;
+    if (!options.tune.empty()) {
+      if (app.count("--minbytes") == 0) options.min_bytes = std::int64_t{4} << 10;
+      // Beyond the 200 MB from which a kernel's copies should cost more than it saves.
+      if (app.count("--maxbytes") == 0) options.max_bytes = std::int64_t{512} << 20;
+      if (app.count("--stepfactor") + app.count("--stepbytes") == 0) options.factor = 2;
     }
   } catch (const CLI::ParseError& error) {
     std::exit(app.exit(error));
