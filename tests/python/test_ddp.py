@@ -173,8 +173,12 @@ def test_a_rank_that_leaves_the_backward_pass_is_named():
         else:
             with pytest.raises(RuntimeError, match="rank 1"):
                 ddp(batch(rank, 3)).sum().backward()
-            assert isinstance(robust.error, byzccl.TransportError)
-            assert robust.error.suspects == (1,)
+            # Rank 1 drops its exchange, and then its communicator. Either may be heard of first.
+            if isinstance(robust.error, byzccl.TransportError):
+                assert robust.error.suspects == (1,)
+            else:
+                assert isinstance(robust.error, byzccl.MismatchError)
+                assert "rank 1 refused: the exchange was dropped" in str(robust.error)
 
     run(3, body)
 
