@@ -8,6 +8,7 @@ between all ranks are the floor of headers and echoes.
 
     python -m benchmarks.calls_in_a_row --ranks 4 --megabytes 25
     python -m benchmarks.calls_in_a_row --ranks 64 --megabytes 0.004 --calls 3 --adds
+    python -m benchmarks.calls_in_a_row --ranks 64 --connect
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ def ticks() -> tuple[int, int]:
     return counts[3], sum(counts)
 
 
-def cases_of(communicator: Communicator, x: torch.Tensor, adds: list[int]) -> dict[str, Any]:
+def cases_of(
+    communicator: Communicator, x: torch.Tensor, rules: list[str], adds: list[int]
+) -> dict[str, Any]:
     headers = torch.zeros(dist.get_world_size() * HEADER, dtype=torch.uint8)
 
     def bare_rounds() -> None:
@@ -58,7 +61,7 @@ def cases_of(communicator: Communicator, x: torch.Tensor, adds: list[int]) -> di
     return {
         PLAIN: partial(dist.all_reduce, x),
         "two bare rounds": bare_rounds,
-        **{rule: partial(whole, rule) for rule in ("mean", "median", DISTANCE_RULE)},
+        **{rule: partial(whole, rule) for rule in rules},
         **{f"{DISTANCE_RULE}, {count} adds": partial(in_pieces, count) for count in adds},
     }
 
@@ -75,18 +78,42 @@ def in_a_row(case: Callable[[], object], calls: int) -> dict[str, float]:
     return {"seconds": seconds / calls, "busy": busy / calls, "idle": idle}
 
 
+def to_connect() -> dict[str, float]:
+    """Seconds until all ranks have a new group of Gloo, and a new communicator."""
+    seconds = {}
+    for name, make in (("a group of Gloo", dist.new_group), ("a communicator", Communicator)):
+        dist.barrier()
+        start = time.monotonic()
+        made = make()
+        seconds[name] = time.monotonic() - start
+        dist.barrier()
+        if isinstance(made, Communicator):
+            made.close()
+        else:
+            dist.destroy_process_group(made)
+    return seconds
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--megabytes", type=float, default=25)
+    parser.add_argument("--rules", nargs="+", default=["mean", "median", DISTANCE_RULE])
     parser.add_argument("--adds", type=int, nargs="*", default=[2, 4], help="of a pipeline")
     parser.add_argument("--calls", type=int, default=12, help="in a row")
     parser.add_argument("--turns", type=int, default=5, help="of each case")
+    parser.add_argument("--connect", action="store_true", help="time new communicators instead")
     args = parser.parse_args()
+    if args.connect:
+        turns = run(args.ranks, lambda _: [to_connect() for _ in range(args.turns)])
+        for name in turns[0][0]:
+            times = slowest([[turn[name] for turn in rank] for rank in turns])
+            print(f"{name}: {', '.join(f'{seconds:.2f}' for seconds in times)} s")
+        return
 
     def body(rank: int) -> dict[str, list[dict[str, float]]]:
         x = torch.empty(int(args.megabytes * 1e6) // 4)
-        cases = cases_of(Communicator(), x, args.adds)
+        cases = cases_of(Communicator(), x, args.rules, args.adds)
         found: dict[str, list[dict[str, float]]] = {name: [] for name in cases}
         for _ in range(args.turns):
             for name, case in cases.items():

@@ -165,8 +165,10 @@ class Meeting {
 
   void check_devices() {
     std::map<std::string, std::vector<int>> ranks_by_device;
+    const auto texts = timed_->get_all(keys(kCome));
     for (int rank = 0; rank < party_.size; ++rank) {
-      std::optional<Arrival> arrival = read_arrival(timed_->get(key(kCome, rank)).value_or(""));
+      std::optional<Arrival> arrival =
+          read_arrival(texts.at(static_cast<std::size_t>(rank)).value_or(""));
       if (!arrival) {
         fail({Kind::kBrokeProtocol, rank, "it names no device that its tensors are on"},
              headline());

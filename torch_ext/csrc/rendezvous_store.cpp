@@ -3,7 +3,7 @@
 
 #include "rendezvous_store.hpp"
 
-#include <thread>
+#include <algorithm>
 
 #include "backoff.hpp"
 
@@ -33,19 +33,32 @@ void RendezvousStore::set(const std::string& key, const std::vector<uint8_t>& va
 
 std::vector<uint8_t> RendezvousStore::get(const std::string& key) {
   wait({key});
-  const std::string value = timed_->get(in_store(key)).value_or("");
+  const std::string value = read(key).value_or("");
   return {value.begin(), value.end()};
+}
+
+/// Gloo writes each key once. It waits for one of each peer and then gets it: one question does
+/// for both.
+std::optional<std::string> RendezvousStore::read(const std::string& key) {
+  std::unique_lock lock(mutex_);
+  if (const auto known = read_.find(key); known != read_.end()) return known->second;
+  lock.unlock();
+  std::optional<std::string> value = timed_->get(in_store(key));
+  lock.lock();
+  if (value) read_.emplace(key, *value);
+  return value;
 }
 
 bool RendezvousStore::deleteKey(const std::string& key) {
   timed_->remove({in_store(key)});
+  const std::lock_guard lock(mutex_);
+  read_.erase(key);
   return true;
 }
 
 bool RendezvousStore::check(const std::vector<std::string>& keys) {
-  std::vector<std::string> names;
-  for (const std::string& key : keys) names.push_back(in_store(key));
-  return timed_->has(names);
+  return std::all_of(keys.begin(), keys.end(),
+                     [this](const std::string& key) { return read(key).has_value(); });
 }
 
 void RendezvousStore::wait(const std::vector<std::string>& keys) { wait(keys, timeout_); }

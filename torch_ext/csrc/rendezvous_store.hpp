@@ -4,8 +4,10 @@
 #pragma once
 
 #include <atomic>
+#include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <vector>
@@ -38,10 +40,13 @@ class RendezvousStore : public c10d::Store {
   std::vector<std::string> written();
 
  private:
+  std::optional<std::string> read(const std::string& key);
+
   std::shared_ptr<TimedStore> timed_;
   std::atomic<bool> given_up_ = false;
   std::mutex mutex_;
   std::vector<std::string> written_;
+  std::map<std::string, std::string> read_;
 };
 
 }  // namespace byzccl::torch

@@ -118,21 +118,37 @@ void TimedStore::put(const std::string& key, const std::string& value) {
 }
 
 std::optional<std::string> TimedStore::get(const std::string& key) {
-  return ask([key](c10d::Store& store) -> Answer {
+  const Answer answer = ask([key](c10d::Store& store) -> Answer {
     if (!store.check({key})) return std::nullopt;  // get alone would wait for it
-    return store.get_to_str(key);
+    return std::vector{store.get_to_str(key)};
   });
+  return answer ? std::optional(answer->front()) : std::nullopt;
+}
+
+std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<std::string>& keys) {
+  const Answer all = ask([keys](c10d::Store& store) -> Answer {
+    if (!store.check(keys)) return std::nullopt;
+    std::vector<std::string> values;
+    for (const auto& bytes : store.multiGet(keys)) values.emplace_back(bytes.begin(), bytes.end());
+    return values;
+  });
+  if (all) return {all->begin(), all->end()};
+  std::vector<std::optional<std::string>> values;
+  for (const std::string& key : keys) values.push_back(get(key));
+  return values;
 }
 
 std::string TimedStore::put_first(const std::string& key, const std::string& value) {
   // With nothing expected, every store writes an absent key and answers with what stands.
-  return *ask(
-      [key, value](c10d::Store& store) -> Answer { return store.compareSet(key, "", value); });
+  const Answer answer = ask([key, value](c10d::Store& store) -> Answer {
+    return std::vector{store.compareSet(key, "", value)};
+  });
+  return answer->front();
 }
 
 bool TimedStore::has(const std::vector<std::string>& keys) {
   return ask([keys](c10d::Store& store) -> Answer {
-           if (store.check(keys)) return "";
+           if (store.check(keys)) return std::vector<std::string>{};
            return std::nullopt;
          })
       .has_value();

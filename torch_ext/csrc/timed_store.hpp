@@ -39,11 +39,13 @@ class TimedStore : public KeyStore {
   std::string put_first(const std::string& key, const std::string& value) override;
   int host() const override { return host_; }
 
+  /// [keys] as get() has them. One question if all are there: n ranks read n keys each.
+  std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys);
   bool has(const std::vector<std::string>& keys) override;
   void remove(const std::vector<std::string>& keys) override;
 
  private:
-  using Answer = std::optional<std::string>;
+  using Answer = std::optional<std::vector<std::string>>;  ///< nothing: a key is missing
   using Question = std::function<Answer(c10d::Store&)>;
   struct Lines;
   struct Call;
