@@ -29,6 +29,7 @@ add_library(byzccl_flags INTERFACE)
 target_compile_options(byzccl_flags INTERFACE
   $<$<COMPILE_LANGUAGE:CXX>:-Wall -Wextra -Wshadow -Wconversion -Wno-sign-conversion -ffp-contract=off>
   $<$<COMPILE_LANG_AND_ID:CXX,Clang>:-fbracket-depth=1024>  # a sorting network is one expression
+  $<$<COMPILE_LANG_AND_ID:CXX,Clang>:-fconstexpr-steps=100000000>  # and is ordered at compile time
   $<$<AND:$<BOOL:${BYZCCL_WERROR}>,$<COMPILE_LANGUAGE:CXX>>:-Werror>)
 if(BYZCCL_SANITIZE)
   # -O1: instrumented SIMD code takes gcc minutes a file above it. Instrumentation also makes gcc 12

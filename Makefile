@@ -158,7 +158,8 @@ tidy: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
 	@$(CONFIGURE) --preset default
 	@git ls-files 'csrc/*.cpp' | grep -vE 'device/cuda|transport/nccl' | \
-	  xargs -P $(CORES) -n 4 $(BIN)/clang-tidy -p build --quiet --extra-arg=-fbracket-depth=1024
+	  xargs -P $(CORES) -n 4 $(BIN)/clang-tidy -p build --quiet --extra-arg=-fbracket-depth=1024 \
+	  --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations
 
 wheel: setup
 	$(call stage,Wheel)

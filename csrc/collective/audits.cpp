@@ -45,12 +45,14 @@ void Audits::hold_sums(const BucketState& add, const void* sums) {
   if (!on()) return;
   HeldSums& held = sums_.back();
   std::vector<MessageReader::Message> of_owners;
+  of_owners.reserve(static_cast<std::size_t>(among_.size()));
   for (int owner = 0; owner < among_.size(); ++owner) {
     of_owners.push_back(
         {*digest_, 0, static_cast<const std::byte*>(sums) + owner * held.bytes, held.bytes});
   }
   const std::vector<Digest> digests = reader_.digests(of_owners);
-  std::copy(digests.begin(), digests.end(), held.of.begin() + add.index * among_.size());
+  std::copy(digests.begin(), digests.end(),
+            held.of.begin() + std::ptrdiff_t{add.index} * among_.size());
 }
 
 void Audits::run(const Work& work) {
@@ -202,6 +204,7 @@ std::optional<Audits::Fault> Audits::check_columns(int owner) const {
     const std::vector<std::uint64_t>& seal = seals_in_[of];
     const integrity::Digester digest(seal.front());
     std::vector<MessageReader::Message> had;
+    had.reserve(columns_.size());
     for (const BucketState& columns : columns_) {
       had.push_back({digest, static_cast<std::uint64_t>(columns.index), columns.rows[of],
                      columns.bytes(columns.held.size())});
@@ -223,7 +226,7 @@ std::optional<Audits::Fault> Audits::check_sums(int owner, const Work& work) con
     const std::shared_ptr<void> sums = device_.allocate(held.bytes);
     for (const BucketState& columns : columns_) {
       work.measure(columns, held.squares, static_cast<double*>(sums.get()));
-      const Digest& sent = held.of[static_cast<std::size_t>(columns.index * among_.size() + owner)];
+      const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * among_.size() + owner];
       const MessageReader::Message right{*digest_, 0, sums.get(), held.bytes};
       if (reader_.digests({&right, 1}).front() == sent) continue;
       return Fault{{owner},

@@ -87,6 +87,8 @@ void Checks::await_arrivals(Delivery& delivery) {
   std::byte* next = delivery.arrivals.data();
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
+  out.reserve(delivery.in.size());
+  in.reserve(delivery.out.size());
   for (const Incoming& parcel : delivery.in) out.push_back({parcel.peer, next++, 1});
   for (const Outgoing& parcel : delivery.out) in.push_back({parcel.peer, next++, 1});
   among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
@@ -156,6 +158,7 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
 /// The segment of each rank's vector, the own one included. `peer` is that rank.
 std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   std::vector<Outgoing> vectors;
+  vectors.reserve(delivery.in.size() + 1);
   for (const Incoming& in : delivery.in) vectors.push_back({in.peer, in.data, in.bytes});
   if (delivery.out.empty()) return vectors;
   vectors.push_back({among_.rank(), delivery.out.front().data, delivery.out.front().bytes});

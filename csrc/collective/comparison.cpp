@@ -69,7 +69,7 @@ std::vector<int> Comparison::exchange(const ContentTag& tag, const Gathering& me
 }
 
 std::size_t Comparison::first_hash() const {
-  return static_cast<std::size_t>(among_.size() + totals());
+  return static_cast<std::size_t>(among_.size()) + totals();
 }
 
 std::size_t Comparison::first_result() const { return first_hash() + checks_.hashes().size(); }
@@ -128,6 +128,7 @@ Held Comparison::held(std::size_t column, int sender, std::string name) const {
 
 std::vector<Held> Comparison::told() const {
   std::vector<Held> told;
+  told.reserve(static_cast<std::size_t>(among_.size()));
   for (int rank = 0; rank < among_.size(); ++rank) {
     told.push_back(held(static_cast<std::size_t>(rank), rank,
                         concat("what rank ", among_.rank_of(rank), " tells all others")));
@@ -137,6 +138,7 @@ std::vector<Held> Comparison::told() const {
 
 std::vector<Held> Comparison::vectors() const {
   std::vector<Held> vectors;
+  vectors.reserve(checks_.hashes().size());
   for (int rank = 0; rank < std::ssize(checks_.hashes()); ++rank) {
     vectors.push_back(held(first_hash() + static_cast<std::size_t>(rank), rank,
                            concat("the vector of rank ", among_.rank_of(rank))));
@@ -151,7 +153,7 @@ std::vector<Held> Comparison::totals_told() const {
   const int n = among_.size();
   std::vector<Held> told;
   for (int part = 0; part < totals(); ++part) {
-    Held& total = told.emplace_back(held(static_cast<std::size_t>(n + part), Held::kNobody,
+    Held& total = told.emplace_back(held(static_cast<std::size_t>(n) + part, Held::kNobody,
                                          concat("the sum over part ", part)));
     const int distance = part - parts_.rank();
     for (int rank = 0; rank < n; ++rank) {

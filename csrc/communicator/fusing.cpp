@@ -62,6 +62,7 @@ void Fusing::prepare_add(Request& request, const collective::Bucket& bucket) {
 std::string Fusing::prepare(collective::FusedExchange& exchange, const collective::Bucket& bucket) {
   const Path path = fastest(bucket);
   std::vector<std::uint64_t> places;
+  places.reserve(headers_.size());
   for (const collective::Header& header : headers_) places.push_back(header.place);
   return exchange.prepare(bucket, path == Path::kMessages ? look_up({}, bucket) : path,
                           std::move(places),

@@ -258,7 +258,8 @@ std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, b
   plan.step = request.step;
   if (task.adds()) {
     auto fused = fusing_.make_exchange(tools, {request.call, plan, votes, task.bucket, whole});
-    if ((request.fused = fused.get()) != nullptr) return fused;
+    request.fused = fused.get();
+    if (fused) return fused;
   }
   return collective::make_exchange(tools, request.call, plan, std::move(votes));
 }

@@ -60,7 +60,7 @@ std::optional<Answer> Hearing::answer_of(int rank) {
 
 std::optional<FaultReport> Hearing::fault_report_of(int rank) {
   const auto text = store_.get(fault_report_key(rank));
-  const auto fault_report = text ? parse_fault_report(*text, n_) : std::nullopt;
+  auto fault_report = text ? parse_fault_report(*text, n_) : std::nullopt;
   if (!fault_report || fault_report->kind != Kind::kTimedOut) return fault_report;
   const Deadline heard = heard_.try_emplace(rank, Clock::now()).first->second;
   if (heard >= late_from_) return fault_report;

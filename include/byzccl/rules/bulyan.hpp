@@ -49,8 +49,8 @@ struct Bulyan : DistanceRule {
     const int n = plan.n;
     const bool is_bounded = kKeepsBounds<Team> && n > kRowsWithoutBounds;
     double* scores = static_cast<double*>(in.scratch);
-    const ScoreBounds bounds{scores + n, scores + 2 * n};
-    std::uint8_t* gone = reinterpret_cast<std::uint8_t*>(scores + 3 * n);
+    const ScoreBounds bounds{scores + n, scores + 2 * n};                  // NOLINT: n <= 256
+    std::uint8_t* gone = reinterpret_cast<std::uint8_t*>(scores + 3 * n);  // NOLINT: n <= 256
     std::uint8_t* last = gone + n;
     team.for_each(n, [=](int i) { gone[i] = decision.broken[i]; });
     int winner = -1;

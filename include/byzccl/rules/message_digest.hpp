@@ -49,7 +49,7 @@ BYZCCL_HD inline std::uint64_t field_power(std::uint64_t base, std::uint64_t exp
 inline constexpr int kHashes = 2;        ///< of a digest
 inline constexpr int kChunkSums = 4;     ///< of each chunk, two for each hash
 inline constexpr int kChunkWords = 128;  ///< of 64 bits
-inline constexpr std::int64_t kChunkBytes = 8 * kChunkWords;
+inline constexpr std::int64_t kChunkBytes = std::int64_t{8} * kChunkWords;
 /// The last chunk ends with zeros up to a multiple of these bytes.
 inline constexpr std::int64_t kChunkStep = 64;
 
@@ -67,7 +67,7 @@ BYZCCL_HD inline std::uint64_t digest_point(std::uint64_t seed, int hash) {
 
 /// The key of a word in a sum of its chunk.
 BYZCCL_HD inline std::uint64_t digest_key(std::uint64_t seed, int sum, int word) {
-  return draw(seed, static_cast<std::uint64_t>(kHashes + sum * kChunkWords + word));
+  return draw(seed, static_cast<std::uint64_t>(kHashes + sum * kChunkWords + word));  // NOLINT
 }
 
 /// The term of a word in a sum, modulo 2^64.

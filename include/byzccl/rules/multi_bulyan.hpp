@@ -60,9 +60,9 @@ struct MultiBulyan : DistanceRule {
     const int q = plan.q;
     const bool is_bounded = kKeepsBounds<Team> && n > kRowsWithoutBounds;
     double* scores = static_cast<double*>(in.scratch);
-    const ScoreBounds bounds{scores + n, scores + 2 * n};
-    std::uint8_t* gone = reinterpret_cast<std::uint8_t*>(scores + 3 * n);
-    std::uint8_t* farthest = gone + n;    // neighbour of each row
+    const ScoreBounds bounds{scores + n, scores + 2 * n};                  // NOLINT: n <= 256
+    std::uint8_t* gone = reinterpret_cast<std::uint8_t*>(scores + 3 * n);  // NOLINT: n <= 256
+    std::uint8_t* farthest = gone + n;                                     // neighbour of each row
     std::uint8_t* places = farthest + n;  // of the scores, where their bounds tell
     team.for_each(n, [=](int i) {
       gone[i] = decision.broken[i];

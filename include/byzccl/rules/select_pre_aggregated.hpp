@@ -164,7 +164,7 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
     int last = n - 1;
     while (first < last && row[first] == 0) ++first;
     while (first < last && row[last] == 0) --last;
-    scratch.ends[2 * k] = static_cast<std::uint8_t>(first);
+    scratch.ends[2 * k] = static_cast<std::uint8_t>(first);  // NOLINT: k < 256
     scratch.ends[2 * k + 1] = static_cast<std::uint8_t>(last);
   });
   team.for_each(plan.rows * n, [=](int item) {
@@ -172,8 +172,8 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
     const int j = item % n;
     const double share = scratch.shares[item / n];
     double sum = mixes ? 0 : exact_mul(row[j], share);
-    const std::uint8_t* ends = scratch.ends + 2 * (item / n);  // of a column rule's row the same
-    for (int i = ends[0]; i <= ends[1] && mixes; ++i) {
+    const std::uint8_t* ends = scratch.ends + 2 * (item / n);  // NOLINT: n <= 256
+    for (int i = ends[0]; i <= ends[1] && mixes; ++i) {  // a column rule's row has the same ends
       if (row[i] == 0) continue;
       const double weight = exact_mul(row[i], share);
       sum = exact_add(sum, exact_mul(weight, scratch.V[static_cast<std::size_t>(i) * n + j]));

@@ -52,9 +52,9 @@ class Merge {
       : left_(from),
         left_last_(from + size - 1),
         right_(from + size),
-        right_last_(from + 2 * size - 1),
+        right_last_(from + 2 * size - 1),  // NOLINT: n <= 256
         low_(to),
-        high_(to + 2 * size - 1) {}
+        high_(to + 2 * size - 1) {}  // NOLINT: n <= 256
 
   BYZCCL_HD void take() {
     const bool takes_right = *right_ < *left_;
@@ -82,7 +82,7 @@ BYZCCL_HD inline void merge_runs(const LineKey* from, int size, int run, LineKey
   int first = 0;
   for (; first + 4 * run <= size; first += 4 * run) {
     Merge one(from + first, run, to + first);
-    Merge other(from + first + 2 * run, run, to + first + 2 * run);
+    Merge other(from + first + 2 * run, run, to + first + 2 * run);  // NOLINT: n <= 256
     for (int k = 0; k < run; ++k) {
       one.take();
       other.take();
