@@ -151,6 +151,20 @@ TEST_CASE("a rank that sends one other a second vector with the same digest is n
   }
 }
 
+TEST_CASE("where nobody asks again, nobody spends time on SHA-256 of vectors") {
+  constexpr std::size_t kHashes = kRanks * sizeof(integrity::Digest);
+  std::vector<Bytes>
+      hashes;  // in each rank's row they stand between what it was told and its result
+  const auto listen = [&](FaultyTransport& rank, Letter letter) {
+    if (letter.part() == Part::kHeld && letter.bytes.size() > 2 * kHashes) {
+      hashes.emplace_back(letter.bytes.begin() + kHashes, letter.bytes.begin() + 2 * kHashes);
+    }
+    rank.post(std::move(letter));
+  };
+  reduce_in_ring([&](int) { return FaultPlan{.strike = listen}; });
+  CHECK(hashes == std::vector<Bytes>(kRanks * (kRanks - 1), Bytes(kHashes)));
+}
+
 TEST_CASE("a rank that tells one other alone that it has asked again is named with it") {
   constexpr int kLiar = 3;
   constexpr int kDeceived = 1;
