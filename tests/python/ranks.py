@@ -61,6 +61,13 @@ def join_world(rank: int, n: int, where: str) -> None:
     )
 
 
+def _await_connections(rank: int, n: int, folder: Path) -> None:
+    """Gloo fails on a rank that still connects when another one ends or dies."""
+    (folder / f"connected{rank}").touch()
+    while not all((folder / f"connected{peer}").exists() for peer in range(n)):
+        time.sleep(0.001)
+
+
 def _child(rank: int, n: int, body: Callable[[int], Any], where: str | None, folder: Path) -> None:
     # The parent's objects are no garbage here, and looking through them would copy each of their
     # pages.
@@ -70,6 +77,7 @@ def _child(rank: int, n: int, body: Callable[[int], Any], where: str | None, fol
         torch.set_num_threads(1)
         if where is not None:
             join_world(rank, n, where)
+            _await_connections(rank, n, folder)
         result = body(rank)
         gc.collect()
         if dist.is_initialized():
