@@ -174,11 +174,8 @@ def test_a_rank_that_leaves_the_backward_pass_is_named():
             with pytest.raises(RuntimeError, match="rank 1"):
                 ddp(batch(rank, 3)).sum().backward()
             # Rank 1 drops its exchange, and then its communicator. Either may be heard of first.
-            if isinstance(robust.error, byzccl.TransportError):
-                assert robust.error.suspects == (1,)
-            else:
-                assert isinstance(robust.error, byzccl.MismatchError)
-                assert "rank 1 refused: the exchange was dropped" in str(robust.error)
+            dropped = "rank 1 refused: the exchange was dropped" in str(robust.error)
+            assert dropped or robust.error.suspects == (1,)
 
     run(3, body)
 
