@@ -37,6 +37,8 @@ std::vector<int> suspects_in(const std::exception_ptr& error, int rank) {
   }
 }
 
+bool is_on_host(Transport& transport) { return &transport.control() == &transport; }
+
 }  // namespace
 
 CommunicatorFailure::CommunicatorFailure(std::shared_ptr<Transport> transport,
@@ -106,10 +108,10 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
 
 std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std::string& context) {
   if (const std::exception_ptr reason = given_up()) return reason;
+  if (const auto verdict = watch_.verdict_while_stopped()) return std::make_exception_ptr(*verdict);
   collective::Witness seen = witness(error);
   // A device comes to a call later than the call is made.
-  const bool on_host = &transport_->control() == transport_.get();
-  if (on_host) seen.since = messenger_.waits().state().begun_before;
+  if (is_on_host(*transport_)) seen.since = messenger_.waits().state().begun_before;
   return std::make_exception_ptr(
       collective::judge(*transport_, seen, messenger_.options().timeout, context));
 }
@@ -128,9 +130,11 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   if (const auto* contradiction = dynamic_cast<const collective::ContradictionError*>(&error)) {
     return {{Kind::kContradicted, contradiction->suspects(), error.what()}};
   }
-  const Stage stage = messenger_.waits().state().stage;
-  seen.everybody = seen.peers.empty() || stage == Stage::kTogether;
+  const collective::Waits::State state = messenger_.waits().state();
+  seen.everybody = seen.peers.empty() || state.stage == Stage::kTogether;
   seen.has_waited = watch_.has_waited_long();
+  seen.was_stuck = seen.has_waited && !seen.peers.empty() && is_on_host(*transport_) &&
+                   state.last_wait >= messenger_.options().timeout / 2;
   const bool late = seen.kind == Kind::kTimedOut;
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);

@@ -59,11 +59,23 @@ bool FailureWatch::has_waited_long() {
   return all >= options_.timeout / 4 && now >= late_until_;
 }
 
+std::optional<TransportError> FailureWatch::verdict_while_stopped() {
+  was_stopped(Clock::now());
+  std::unique_lock lock(mutex_);
+  if (!could_not_answer_) return std::nullopt;
+  lock.unlock();
+  std::optional<TransportError> verdict = verdict_against(transport_);
+  lock.lock();
+  could_not_answer_ = verdict.has_value();
+  return verdict;
+}
+
 /// A process that was stopped has kept the others waiting, whatever its worker says now. When it
 /// goes on, either thread may be the first to notice.
 bool FailureWatch::was_stopped(Deadline now) {
   const std::lock_guard lock(mutex_);
   if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
+  if (now - looked_ > time_to_answer(options_.timeout)) could_not_answer_ = true;
   looked_ = now;
   return now < silent_until_;
 }
@@ -111,20 +123,23 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
-  const bool waits = state.doing == Doing::kWaits || has_waited_long();
-  const Presence presence = waits ? Presence::kWaits : Presence::kHere;
-  const int awaited =
-      state.doing == Doing::kWaits && now - state.since >= options_.timeout / 2 ? state.peer : -1;
-  // It takes back neither that it waits nor for which rank.
-  if (answered_ == Presence::kWaits && !waits) return;
-  if (answered_ == presence && (awaited < 0 || awaited_ >= 0)) return;
-  if (store_is_lost_) return;
+  const Answer before = answered_.value_or(Answer{});
+  const bool waits_now = state.doing == Doing::kWaits;
+  const int stuck_on = waits_now && now - state.since >= options_.timeout / 2 ? state.peer : -1;
+  // It takes back neither that it has waited nor for which rank: that is its excuse.
+  const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long();
+  Answer own{.presence = waits ? Presence::kWaits : Presence::kHere,
+             .awaited = before.awaited >= 0 ? before.awaited : stuck_on,
+             .slowest = before.slowest,
+             .stuck_on = stuck_on};
+  if (own == answered_ || store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
-  if (!failed.value_or(false)) return;
-  answer(transport_, {presence, awaited, slowest_peer(waits_.seconds(), state, now)});
-  answered_ = presence;
-  awaited_ = awaited;
+  // The process may also be stopped in the middle of this look.
+  if (store_is_lost_ || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
+  own.slowest = slowest_peer(waits_.seconds(), state, now);
+  answered_ = own;
+  said_ = answer(transport_, own, said_);
 }
 
 }  // namespace byzccl::collective

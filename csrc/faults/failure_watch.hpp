@@ -38,6 +38,11 @@ class FailureWatch {
   /// in all, and it has not been late by itself since. Any thread.
   bool has_waited_long();
 
+  /// The verdict, if it named this rank while its process was stopped. Then the rank accepts it,
+  /// and stays silent: if it spoke, those who read the verdict later would not believe it. Any
+  /// thread.
+  std::optional<TransportError> verdict_while_stopped();
+
  private:
   bool was_stopped(Deadline now);
   void loop();
@@ -51,9 +56,9 @@ class FailureWatch {
   const std::chrono::milliseconds pause_;
 
   // The thread's alone.
-  bool was_new_ = false;  // the worker's state, at the last look
-  std::optional<Presence> answered_;
-  int awaited_ = -1;  // in that answer
+  bool was_new_ = false;            // the worker's state, at the last look
+  std::optional<Answer> answered_;  // as it was meant
+  Answer said_;                     // as it stands on the store
   bool store_is_lost_ = false;
   std::int64_t call_ = 0;  // that `warned_` is about
   std::set<int> warned_;
@@ -61,6 +66,7 @@ class FailureWatch {
   std::mutex mutex_;  // guards what follows
   Deadline looked_ = Clock::now();
   Deadline silent_until_ = {};
+  bool could_not_answer_ = false;  // lately; cleared once no verdict is found to name this rank
   Deadline late_until_ = {};  // the worker has long waited for nobody: no earlier wait excuses it
   Condition changed_;
   bool stopping_ = false;

@@ -6,8 +6,10 @@
 #include <cstddef>
 #include <set>
 #include <string_view>
+#include <utility>
 
 #include "csrc/faults/accusations.hpp"
+#include "csrc/faults/circles.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
@@ -20,16 +22,17 @@ using Kind = FaultReport::Kind;
 
 /// How a kind is written on the store, in the order of the kinds.
 constexpr std::string_view kKindLetters = "tglac";
-/// Behind the peers: everybody.
 constexpr char kEverybody = '*';
-/// Behind that: after a verdict.
-constexpr char kAfterVerdict = '!';
-/// Behind that: it has waited.
-constexpr char kHasWaited = '~';
+/// The signs that may stand behind the peers, in this order.
+constexpr std::pair<char, bool FaultReport::*> kSigns[] = {{kEverybody, &FaultReport::everybody},
+                                                           {'!', &FaultReport::after_verdict},
+                                                           {'~', &FaultReport::has_waited},
+                                                           {'>', &FaultReport::was_stuck}};
 constexpr std::string_view kWaits = "waits";
 constexpr std::string_view kHere = "here";
 constexpr std::string_view kAwaited = " ";
 constexpr std::string_view kSlowest = ", longest for ";
+constexpr std::string_view kStuckOn = ", stuck on ";
 
 /// Whether others keep waiting for `rank`, which has written no report. A rank that answers has
 /// neither closed its connections nor kept anybody waiting, whatever one other rank says.
@@ -73,9 +76,9 @@ std::string to_text(const FaultReport& fault_report) {
   for (std::size_t i = 0; i < fault_report.peers.size(); ++i) {
     text += concat(i == 0 ? "" : ",", fault_report.peers[i]);
   }
-  if (fault_report.everybody) text += kEverybody;
-  if (fault_report.after_verdict) text += kAfterVerdict;
-  if (fault_report.has_waited) text += kHasWaited;
+  for (const auto& [sign, holds] : kSigns) {
+    if (fault_report.*holds) text += sign;
+  }
   return cut(concat(text, " ", printable(fault_report.detail)), kMaxText);
 }
 
@@ -93,12 +96,10 @@ std::optional<FaultReport> parse_fault_report(const std::string& text, int n) {
     if (!rest.starts_with(',')) break;
     rest.remove_prefix(1);
   }
-  fault_report.everybody = rest.starts_with(kEverybody);
-  if (fault_report.everybody) rest.remove_prefix(1);
-  fault_report.after_verdict = rest.starts_with(kAfterVerdict);
-  if (fault_report.after_verdict) rest.remove_prefix(1);
-  fault_report.has_waited = rest.starts_with(kHasWaited);
-  if (fault_report.has_waited) rest.remove_prefix(1);
+  for (const auto& [sign, holds] : kSigns) {
+    fault_report.*holds = rest.starts_with(sign);
+    if (fault_report.*holds) rest.remove_prefix(1);
+  }
   if (!rest.starts_with(' ') || (fault_report.peers.empty() && !fault_report.everybody)) {
     return std::nullopt;
   }
@@ -118,6 +119,7 @@ std::string to_text(const Answer& answer) {
   std::string text(answer.presence == Presence::kWaits ? kWaits : kHere);
   if (answer.awaited >= 0) text += concat(kAwaited, answer.awaited);
   if (answer.slowest >= 0) text += concat(kSlowest, answer.slowest);
+  if (answer.stuck_on >= 0) text += concat(kStuckOn, answer.stuck_on);
   return text;
 }
 
@@ -132,14 +134,16 @@ std::optional<Answer> parse_answer(const std::string& text, int n) {
   if (!waits && !takes(kHere)) return std::nullopt;
   const std::optional<int> awaited = waits && takes(kAwaited) ? take_rank(rest, n) : -1;
   const std::optional<int> slowest = takes(kSlowest) ? take_rank(rest, n) : -1;
-  if (!awaited || !slowest || !rest.empty()) return std::nullopt;
-  return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest};
+  const std::optional<int> stuck_on = waits && takes(kStuckOn) ? take_rank(rest, n) : -1;
+  if (!awaited || !slowest || !stuck_on || !rest.empty()) return std::nullopt;
+  return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest, *stuck_on};
 }
 
 void Words::add(int rank, const Answer& answer) {
   present[rank] = answer.presence;
   if (answer.awaited >= 0) awaited[rank] = answer.awaited;
   if (answer.slowest >= 0) slowest[rank] = answer.slowest;
+  stuck_on[rank] = answer.stuck_on;
 }
 
 int Words::silent(int n) const {
@@ -167,7 +171,9 @@ std::vector<int> suspects_of(const Words& words, int n) {
   if (suspects.empty()) suspects = woken_late(words, n);
   if (!suspects.empty()) return {suspects.begin(), suspects.end()};
   const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
-  return disputes.empty() ? std::vector<int>{} : disputes.front().suspects();
+  if (!disputes.empty()) return disputes.front().suspects();
+  const std::vector<Circle> circles = circles_in(words);
+  return circles.empty() ? std::vector<int>{} : circles.front().suspects();
 }
 
 std::string explain_suspects(const std::vector<int>& suspects, const Words& words,
@@ -183,6 +189,9 @@ std::string explain_suspects(const std::vector<int>& suspects, const Words& word
   if (accusations.empty()) {
     for (const LatenessDispute& dispute : lateness_disputes_in(words)) {
       if (dispute.suspects() == suspects) return explain(dispute, words, timeout);
+    }
+    for (const Circle& circle : circles_in(words)) {
+      if (circle.suspects() == suspects) return explain(circle);
     }
   }
   const bool all_waited =

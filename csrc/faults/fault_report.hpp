@@ -32,6 +32,9 @@ struct FaultReport {
   /// Others have kept this rank waiting long in this call: if it is late, that is why. It may fail
   /// before it can answer so.
   bool has_waited = false;
+  /// When it failed, it had been waiting for one message of the first of `peers` for half of the
+  /// time limit. Never on a device, nor at a meeting: there a rank waits for several at once.
+  bool was_stuck = false;
 };
 
 std::string to_text(const FaultReport& fault_report);
@@ -51,6 +54,8 @@ struct Answer {
   Presence presence = Presence::kHere;
   int awaited = -1;  ///< a rank that has kept it waiting for half of the time limit at least
   int slowest = -1;  ///< the rank that it has waited for longest in this call; -1: none
+  /// Like `awaited`, but only as long as that wait lasts, or until a verdict stands.
+  int stuck_on = -1;
 
   friend bool operator==(const Answer&, const Answer&) = default;
 };
@@ -66,6 +71,7 @@ struct Words {
   bool early = false;               ///< a rank that lives may not have had the time to say anything
   std::map<int, int> awaited = {};  ///< by the ranks that answered so
   std::map<int, int> slowest = {};  ///< likewise; only shown, and only if nobody is named
+  std::map<int, int> stuck_on = {};  ///< by the last answer of each; -1: on nobody
 
   /// Takes in the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
@@ -82,7 +88,7 @@ struct Words {
 /// knows that all must be there, every silent rank. If all awaited ranks are victims, blame those
 /// that did not time out themselves: a rank that woke up late finds the connections closed. One
 /// that has said anything is called late by two others, or named with the one that does
-/// (missed_ranks.hpp).
+/// (missed_ranks.hpp). Last of all come ranks that wait for each other (circles.hpp).
 std::vector<int> suspects_of(const Words& words, int n);
 
 /// "rank 3 did not answer within 300 s", for every suspect.

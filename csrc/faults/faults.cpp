@@ -32,9 +32,6 @@ milliseconds grace(milliseconds timeout) {
 
 constexpr milliseconds kStorePause{5};
 
-/// How long a rank that lives takes at most to say so, if it does not fail itself.
-milliseconds time_to_answer(milliseconds timeout) { return 3 * look_pause(timeout); }
-
 /// Whether `report` says that its author waited for `rank`.
 bool awaited(const FaultReport& report, int rank) { return contains(report.peers, rank); }
 
@@ -93,6 +90,11 @@ void look_again(Store& store, const Witness& witness, bool at_the_end, int me, W
     store.put(fault_report_key(me), after);
 }
 
+std::optional<Verdict> standing_verdict(Transport& transport) {
+  const std::optional<std::string> text = transport.store().get(kVerdictKey);
+  return text ? parse_verdict(*text, transport.size()) : std::nullopt;
+}
+
 TransportError error_of(const Verdict& verdict) {
   return TransportError(verdict.message, verdict.suspects);
 }
@@ -114,11 +116,7 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   Store& store = transport.store();
   const int n = transport.size();
   const int me = transport.rank();
-  const auto standing_verdict = [&] {
-    const std::optional<std::string> text = store.get(kVerdictKey);
-    return text ? parse_verdict(*text, n) : std::nullopt;
-  };
-  std::optional<Verdict> standing = standing_verdict();
+  std::optional<Verdict> standing = standing_verdict(transport);
   FaultReport seen = witness.seen;
   seen.after_verdict = standing.has_value();
   Words words{{{me, seen}}, {}};
@@ -127,7 +125,7 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   const Deadline end = start + grace(timeout);
   Hearing others(transport, witness.since, timeout);
   while (true) {
-    if (!standing) standing = standing_verdict();
+    if (!standing) standing = standing_verdict(transport);
     if (!standing) others.read(words);
     if (standing && !others.read_again(words)) break;
     words.early = Clock::now() < start + time_to_answer(timeout);
@@ -184,6 +182,15 @@ TransportError judge(Transport& transport, const Witness& witness, milliseconds 
   }
 }
 
+std::optional<TransportError> verdict_against(Transport& transport) noexcept {
+  try {
+    const std::optional<Verdict> standing = standing_verdict(transport);
+    if (standing && contains(standing->suspects, transport.rank())) return error_of(*standing);
+  } catch (...) {  // judge() says so, if it comes to that
+  }
+  return std::nullopt;
+}
+
 std::optional<bool> look_for_failure(Transport& transport) noexcept {
   try {
     return transport.store().get(kAlarmKey).has_value();
@@ -196,14 +203,19 @@ bool somebody_failed(Transport& transport) noexcept {
   return look_for_failure(transport).value_or(false);
 }
 
-void answer(Transport& transport, Answer own) noexcept {
+Answer answer(Transport& transport, Answer own, const Answer& before) noexcept {
   try {
     Store& store = transport.store();
     // Once a verdict stands, a rank may be late because it judges.
-    if (own.awaited >= 0 && store.get(kVerdictKey)) own.awaited = -1;
+    if (own.awaited >= 0 && store.get(kVerdictKey)) {
+      own.awaited = before.awaited;
+      // A circle must stay as the verdict found it. After noise in its place, reports still count.
+      if (standing_verdict(transport)) own.stuck_on = before.stuck_on;
+    }
     store.put(presence_key(transport.rank()), to_text(own));
   } catch (...) {  // who judges cannot reach it either
   }
+  return own;
 }
 
 void announce(Transport& transport, const std::string& reason) noexcept {
@@ -216,5 +228,7 @@ void announce(Transport& transport, const std::string& reason) noexcept {
 milliseconds look_pause(milliseconds timeout) {
   return std::clamp(timeout / 20, milliseconds(10), milliseconds(1000));
 }
+
+milliseconds time_to_answer(milliseconds timeout) { return 3 * look_pause(timeout); }
 
 }  // namespace byzccl::collective

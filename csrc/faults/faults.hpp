@@ -39,6 +39,9 @@ struct Witness {
 TransportError judge(Transport& transport, const Witness& witness,
                      std::chrono::milliseconds timeout, const std::string& context);
 
+/// The verdict on the store, unchecked, if one stands and names this rank.
+std::optional<TransportError> verdict_against(Transport& transport) noexcept;
+
 /// Whether some rank has left a word on the store that it fails; nothing if that is out of reach.
 std::optional<bool> look_for_failure(Transport& transport) noexcept;
 
@@ -46,7 +49,9 @@ std::optional<bool> look_for_failure(Transport& transport) noexcept;
 bool somebody_failed(Transport& transport) noexcept;
 
 /// Tells those who judge that this rank is alive, and for which one it has waited long.
-void answer(Transport& transport, Answer own) noexcept;
+/// @param before  its last answer. Once a verdict stands, it names the same ranks as then
+/// @return        what it has said
+Answer answer(Transport& transport, Answer own, const Answer& before = {}) noexcept;
 
 /// Leaves a word for the others before this rank stops.
 void announce(Transport& transport, const std::string& reason) noexcept;
@@ -54,5 +59,8 @@ void announce(Transport& transport, const std::string& reason) noexcept;
 /// Between two looks at the store: well below the time that ranks give each other to say what they
 /// saw.
 std::chrono::milliseconds look_pause(std::chrono::milliseconds timeout);
+
+/// How long a rank that lives takes at most to say so, if it does not fail itself.
+std::chrono::milliseconds time_to_answer(std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::collective

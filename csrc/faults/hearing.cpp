@@ -50,7 +50,9 @@ void Hearing::read_old_answers(Words& words) {
     const std::optional<Answer> answer = answer_of(rank);
     if (!answer) continue;
     if (answer->awaited >= 0) words.awaited[rank] = answer->awaited;
-    if (report.after_verdict) words.present[rank] = answer->presence;
+    if (!report.after_verdict) continue;
+    words.present[rank] = answer->presence;
+    words.stuck_on[rank] = answer->stuck_on;
   }
 }
 

@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "csrc/faults/accusations.hpp"
+#include "csrc/faults/circles.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
@@ -69,6 +70,14 @@ bool is_accused(int rank, const std::vector<int>& named, const Words& words, int
          contains(kept_waiting_by(rank, words), me) || may_slander(rank, named, words);
 }
 
+/// Whether just these wait for each other.
+bool is_circle(const std::vector<int>& named, const Words& words) {
+  const std::vector<Circle> circles = circles_in(words);
+  return !named.empty() && std::any_of(circles.begin(), circles.end(), [&](const Circle& circle) {
+    return circle.suspects() == named;
+  });
+}
+
 std::string list(const std::vector<int>& ranks) {
   std::string text;
   for (const int rank : ranks) text += concat(text.empty() ? "" : ", ", rank);
@@ -100,6 +109,7 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n) {
 bool agrees(const Verdict& verdict, const Words& words, int me, int n) {
   const FaultReport& own = words.fault_reports.at(me);
   const std::vector<int>& named = verdict.suspects;
+  if (is_circle(named, words)) return own.kind != Kind::kLied || contains(named, own.peers.front());
   for (const int suspect : named) {
     if (suspect != me && !is_accused(suspect, named, words, me, n)) return false;
   }
@@ -113,9 +123,10 @@ bool agrees(const Verdict& verdict, const Words& words, int me, int n) {
     return own.kind != Kind::kLied && may_be_late(me, named, words, n);
   }
   if (own.kind == Kind::kContradicted) return true;  // a narrower one may stand
-  return std::all_of(own.peers.begin(), own.peers.end(), [&](int peer) {
-    return contains(named, peer) || (own.kind != Kind::kLied && words.has(peer));
-  });
+  if (own.kind == Kind::kLied) return contains(named, own.peers.front());
+  // Its author may not have known of a second loss. Ranks that go on find that when they meet.
+  return !named.empty() ||
+         std::all_of(own.peers.begin(), own.peers.end(), [&](int peer) { return words.has(peer); });
 }
 
 Verdict contested(const Verdict& standing, Verdict own, int me) {

@@ -23,10 +23,12 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n);
 
 /// Whether `verdict` agrees with what rank `me` has seen itself; the words hold its fault report.
 /// It does not if it
-/// - names a rank that nobody accuses, or one that waits as a victim does;
+/// - names a rank that nobody accuses, or one that waits as a victim does, unless it names just
+///   the ranks of a circle;
 /// - names a rank for a lie that one other alone speaks of, without that other, or calls one late
 ///   that has answered, likewise;
-/// - spares a rank that `me` saw break the protocol, or one that `me` misses and that is silent;
+/// - spares a rank that `me` saw break the protocol;
+/// - names nobody, although `me` misses a rank that is silent;
 /// - names `me`, unless `me` gave up, or is accused as above and did not wait in vain itself.
 /// @param n  ranks
 bool agrees(const Verdict& verdict, const Words& words, int me, int n);

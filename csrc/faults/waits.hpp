@@ -31,6 +31,7 @@ class Waits {
     Doing doing = Doing::kComputes;
     int peer = -1;  ///< whom it waits for; PeerError::kAny: some rank
     Deadline since = {};
+    Clock::duration last_wait = {};  ///< how long it has just waited for one rank
     Stage stage = Stage::kMeeting;
     std::int64_t calls = 0;            ///< so far
     std::string call = {};             ///< "step 12, all_reduce krum(f=1)"
@@ -87,8 +88,10 @@ class Waits {
   void end() {
     const std::lock_guard lock(mutex_);
     const Deadline now = Clock::now();
+    state_.last_wait = {};
     if (state_.doing == State::Doing::kWaits && state_.peer >= 0) {
-      const std::chrono::duration<double> time = now - state_.since;
+      state_.last_wait = now - state_.since;
+      const std::chrono::duration<double> time = state_.last_wait;
       seconds_[static_cast<std::size_t>(state_.peer)] += time.count();
     }
     state_.doing = State::Doing::kComputes;

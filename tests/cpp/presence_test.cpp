@@ -101,7 +101,7 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
     pause_for(kLooks / 2);
     CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
     pause_for(kLooks);
-    CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 0, 0});
+    CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 0, 0, judged ? -1 : 0});
     pause_for(kLooks);
     CHECK(rank.transport.counted.puts == 2);
   }

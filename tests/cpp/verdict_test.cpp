@@ -123,6 +123,12 @@ TEST_CASE("a rank does not believe a verdict that contradicts what it saw") {
   CHECK_FALSE(agrees({{1}, ""}, {framed, {{1, Presence::kWaits}}}, 0));
 }
 
+TEST_CASE("a verdict that names one lost rank stands, though this rank misses a second one") {
+  const Words words{{{0, {Kind::kTimedOut, {2, 3}}}}, {}};
+  CHECK(agrees({{3}, ""}, words, 0));
+  CHECK_FALSE(agrees({{}, ""}, words, 0));
+}
+
 TEST_CASE("a rank that has yet to speak is not believed to be lost because one other says so") {
   const FaultReports fault_reports = {{0, {Kind::kGone, {3}}}, {3, {Kind::kTimedOut, {1}}}};
   Words words{fault_reports, {}, true};

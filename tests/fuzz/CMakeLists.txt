@@ -11,7 +11,7 @@ get_filename_component(root ${CMAKE_CURRENT_SOURCE_DIR}/../.. ABSOLUTE)
 file(GLOB sources CONFIGURE_DEPENDS ${root}/csrc/*.cpp ${root}/csrc/rule/*.cpp
   ${root}/csrc/attack/text.cpp ${root}/csrc/attack/table.cpp
   ${root}/csrc/faults/accusations.cpp ${root}/csrc/faults/fault_report.cpp
-  ${root}/csrc/faults/missed_ranks.cpp
+  ${root}/csrc/faults/circles.cpp ${root}/csrc/faults/missed_ranks.cpp
   ${root}/csrc/faults/store_text.cpp ${root}/csrc/faults/verdict.cpp
   ${root}/csrc/collective/differences.cpp ${root}/csrc/collective/header.cpp)
 add_library(readers STATIC ${sources})

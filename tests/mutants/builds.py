@@ -57,6 +57,7 @@ PROGRAMS = {
         "path_table_test",
         "fault_report_test",
         "missed_ranks_test",
+        "circles_test",
         "hearing_test",
         "verdict_test",
         "judge_test",

@@ -93,6 +93,10 @@ std::vector<Aim> aims_at(const Group& group, Part part) {
   return aims;
 }
 
+bool says(const Ending& ending, const std::string& words) {
+  return ending.message.find(words) != std::string::npos;
+}
+
 /// Plays it, and expects all that is promised.
 Play check(const Scenario& scenario) {
   Play result = play(scenario);
@@ -112,8 +116,11 @@ Play check(const Scenario& scenario) {
   for (int rank = 0; rank < scenario.n; ++rank) {
     for (const Ending& ending : result.endings[static_cast<std::size_t>(rank)]) {
       if (rank == kBad || ending.kind != Ending::Kind::kLost) continue;
-      CHECK((std::any_of(ending.suspects.begin(), ending.suspects.end(), may_be_named) ||
-             ending.message.find(concat("rank ", kBad)) != std::string::npos));
+      if (std::any_of(ending.suspects.begin(), ending.suspects.end(), may_be_named)) continue;
+      // A circle too long to be named, or a rank that was late or lied on the store, and then
+      // waits.
+      CHECK(says(ending, concat("rank ", kBad)));
+      if (scenario.villains.front().fault->shows()) CHECK(says(ending, "has vanished"));
     }
   }
   return result;

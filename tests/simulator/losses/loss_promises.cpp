@@ -161,21 +161,11 @@ class LossJudge {
   }
 
   /// A known one, although nobody lies; else empty.
-  std::string_view reason_to_stop(const Ending& last) const {
-    const auto names_nobody = [](const Ending& ending, std::string_view says) {
-      return ending.suspects.empty() && ending.message.find(says) != std::string::npos;
-    };
+  static std::string_view reason_to_stop(const Ending& last) {
     // One has stopped while they connected, and gone on as the time was up: nobody is silent.
-    if (names_nobody(last, "not known that they have connected")) {
-      return "nobody knows who was late to connect";
-    }
-    // Those who believe such a verdict then miss the others at their meeting.
-    const bool is_unclear = std::any_of(honest_.begin(), honest_.end(), [&](int rank) {
-      const Ending& other = endings(rank).back();
-      return other.message.starts_with("contested:") || names_nobody(other, "has waited longest");
-    });
-    const bool several = scenario_.group.villains.size() > 1;
-    return several && is_unclear ? "a second rank stops while the first is judged" : "";
+    const bool could_not_connect =
+        last.message.find("not known that they have connected") != std::string::npos;
+    return last.suspects.empty() && could_not_connect ? "nobody knows who was late to connect" : "";
   }
 
   /// All that go on leave after the same call where a newcomer waits.

@@ -63,6 +63,30 @@ TEST_CASE("a rank dies when some have a message of it, and all others go on alik
   }
 }
 
+// The second may pause while the first is judged, wake up named, or be missed by only some.
+TEST_CASE("two ranks stop at about the same time, and all others go on") {
+  using Then = Halt::Then;
+  for (const Then first : {Then::kDies, Then::kGoesOnLate}) {
+    for (const Then second : {Then::kGoesOn, Then::kDies}) {
+      for (int turns = 0; turns < 100; ++turns) {
+        LossScenario scenario;
+        Scenario& group = scenario.group;
+        group.seed = static_cast<std::uint64_t>(turns);
+        group.n = 5;
+        group.options.algorithm = turns % 2 == 0 ? Algorithm::kRing : Algorithm::kSharded;
+        group.options.fused = Fused::kNever;
+        group.options.timeout = std::chrono::seconds(1);
+        group.latest = turns % 3 * group.options.timeout / 6;
+        group.calls.assign(1, {.rule = "median", .adds = {1}});
+        group.villains = {{.rank = 1, .halt = Halt{5 + turns / 10, first}},
+                          {.rank = 3, .halt = Halt{5 + turns % 10, second}}};
+        check(scenario);
+      }
+    }
+  }
+  for (const std::uint64_t seed : {3012742, 3025359, 3027195}) check(loss_scenario_of(seed));
+}
+
 // Some have given up to meet then, and others not yet.
 TEST_CASE("a rank that comes as the time is up, or right after, does not stop the others") {
   for (const Lie& lie : all_lies()) {
