@@ -108,8 +108,11 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
 
 std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std::string& context) {
   if (const std::exception_ptr reason = given_up()) return reason;
-  if (const auto verdict = watch_.verdict_while_stopped()) return std::make_exception_ptr(*verdict);
   collective::Witness seen = witness(error);
+  if (misses_ranks(seen.seen)) {  // a lie must be told in any case
+    if (const auto verdict = watch_.verdict_while_stopped())
+      return std::make_exception_ptr(*verdict);
+  }
   // A device comes to a call later than the call is made.
   if (is_on_host(*transport_)) seen.since = messenger_.waits().state().begun_before;
   return std::make_exception_ptr(
@@ -134,7 +137,7 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   seen.everybody = seen.peers.empty() || state.stage == Stage::kTogether;
   seen.has_waited = watch_.has_waited_long();
   seen.was_stuck = seen.has_waited && !seen.peers.empty() && is_on_host(*transport_) &&
-                   state.last_wait >= messenger_.options().timeout / 2;
+                   state.last_wait >= collective::time_to_be_stuck(messenger_.options().timeout);
   const bool late = seen.kind == Kind::kTimedOut;
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);

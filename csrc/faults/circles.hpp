@@ -20,8 +20,8 @@ struct Circle {
 };
 
 /// The shortest come first. Only ranks that were stuck when they failed, or are so still, count,
-/// and only before any verdict. That stands within a third of the time limit after the first
-/// report, and a rank is stuck after half of it: so they all waited at the same time.
+/// and only before any verdict. It takes longer to get stuck than from the first report to the
+/// verdict, so they all waited at the same time.
 std::vector<Circle> circles_in(const Words& words);
 
 /// "rank 0 waits for rank 3, and rank 3 for rank 0: ..."

@@ -62,11 +62,12 @@ bool FailureWatch::has_waited_long() {
 std::optional<TransportError> FailureWatch::verdict_while_stopped() {
   was_stopped(Clock::now());
   std::unique_lock lock(mutex_);
-  if (!could_not_answer_) return std::nullopt;
+  const int stops = stops_;
+  if (stops == harmless_stops_ || has_answered_) return std::nullopt;
   lock.unlock();
   std::optional<TransportError> verdict = verdict_against(transport_);
   lock.lock();
-  could_not_answer_ = verdict.has_value();
+  if (!verdict) harmless_stops_ = std::max(harmless_stops_, stops);
   return verdict;
 }
 
@@ -75,7 +76,7 @@ std::optional<TransportError> FailureWatch::verdict_while_stopped() {
 bool FailureWatch::was_stopped(Deadline now) {
   const std::lock_guard lock(mutex_);
   if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
-  if (now - looked_ > time_to_answer(options_.timeout)) could_not_answer_ = true;
+  if (now - looked_ > time_to_answer(options_.timeout)) ++stops_;
   looked_ = now;
   return now < silent_until_;
 }
@@ -125,13 +126,15 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
   const Answer before = answered_.value_or(Answer{});
   const bool waits_now = state.doing == Doing::kWaits;
-  const int stuck_on = waits_now && now - state.since >= options_.timeout / 2 ? state.peer : -1;
+  const auto awaited_for = [&](milliseconds time) {
+    return waits_now && now - state.since >= time ? state.peer : -1;
+  };
   // It takes back neither that it has waited nor for which rank: that is its excuse.
   const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long();
   Answer own{.presence = waits ? Presence::kWaits : Presence::kHere,
-             .awaited = before.awaited >= 0 ? before.awaited : stuck_on,
+             .awaited = before.awaited >= 0 ? before.awaited : awaited_for(options_.timeout / 2),
              .slowest = before.slowest,
-             .stuck_on = stuck_on};
+             .stuck_on = awaited_for(time_to_be_stuck(options_.timeout))};
   if (own == answered_ || store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
@@ -140,6 +143,8 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   own.slowest = slowest_peer(waits_.seconds(), state, now);
   answered_ = own;
   said_ = answer(transport_, own, said_);
+  const std::lock_guard lock(mutex_);
+  has_answered_ = true;
 }
 
 }  // namespace byzccl::collective

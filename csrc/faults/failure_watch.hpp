@@ -38,9 +38,9 @@ class FailureWatch {
   /// in all, and it has not been late by itself since. Any thread.
   bool has_waited_long();
 
-  /// The verdict, if it named this rank while its process was stopped. Then the rank accepts it,
-  /// and stays silent: if it spoke, those who read the verdict later would not believe it. Any
-  /// thread.
+  /// The verdict, if this process has just been stopped for too long to answer, and others have
+  /// failed and named it. Then the rank accepts it, and stays silent: if it spoke, those who read
+  /// the verdict later would not believe it. Any thread.
   std::optional<TransportError> verdict_while_stopped();
 
  private:
@@ -66,7 +66,9 @@ class FailureWatch {
   std::mutex mutex_;  // guards what follows
   Deadline looked_ = Clock::now();
   Deadline silent_until_ = {};
-  bool could_not_answer_ = false;  // lately; cleared once no verdict is found to name this rank
+  int stops_ = 0;           // that were too long to answer in time
+  int harmless_stops_ = 0;  // no verdict named this rank after so many of them
+  bool has_answered_ = false;
   Deadline late_until_ = {};  // the worker has long waited for nobody: no earlier wait excuses it
   Condition changed_;
   bool stopping_ = false;

@@ -32,10 +32,14 @@ struct FaultReport {
   /// Others have kept this rank waiting long in this call: if it is late, that is why. It may fail
   /// before it can answer so.
   bool has_waited = false;
-  /// When it failed, it had been waiting for one message of the first of `peers` for half of the
-  /// time limit. Never on a device, nor at a meeting: there a rank waits for several at once.
+  /// When it failed, it had been waiting for one message of the first of `peers` for
+  /// time_to_be_stuck(). Never on a device, nor at a meeting: there it waits for several at once.
   bool was_stuck = false;
 };
+
+inline bool misses_ranks(const FaultReport& report) {
+  return report.kind == FaultReport::Kind::kTimedOut || report.kind == FaultReport::Kind::kGone;
+}
 
 std::string to_text(const FaultReport& fault_report);
 /// Nothing if `text` is no fault report among `n` ranks.

@@ -153,7 +153,7 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
   const int n = transport.size();
   const int me = transport.rank();
   seen.everybody = seen.peers.empty() && n == 2;
-  const bool misses = seen.kind == Kind::kTimedOut || seen.kind == Kind::kGone;
+  const bool misses = misses_ranks(seen);
   const Words words{{{me, seen}}, {}};
   if (misses && n == 2) return verdict_on(words, n, timeout, context);
   if (!misses) {  // it knows what it saw
@@ -184,6 +184,7 @@ TransportError judge(Transport& transport, const Witness& witness, milliseconds 
 
 std::optional<TransportError> verdict_against(Transport& transport) noexcept {
   try {
+    if (!somebody_failed(transport)) return std::nullopt;
     const std::optional<Verdict> standing = standing_verdict(transport);
     if (standing && contains(standing->suspects, transport.rank())) return error_of(*standing);
   } catch (...) {  // judge() says so, if it comes to that
@@ -230,5 +231,9 @@ milliseconds look_pause(milliseconds timeout) {
 }
 
 milliseconds time_to_answer(milliseconds timeout) { return 3 * look_pause(timeout); }
+
+milliseconds time_to_be_stuck(milliseconds timeout) {
+  return std::max(timeout / 2, 3 * grace(timeout) / 2);
+}
 
 }  // namespace byzccl::collective

@@ -39,7 +39,8 @@ struct Witness {
 TransportError judge(Transport& transport, const Witness& witness,
                      std::chrono::milliseconds timeout, const std::string& context);
 
-/// The verdict on the store, unchecked, if one stands and names this rank.
+/// The verdict on the store, unchecked, if it names this rank. It counts only once somebody has
+/// failed: before that nobody was asked to answer, and a liar may have planted it.
 std::optional<TransportError> verdict_against(Transport& transport) noexcept;
 
 /// Whether some rank has left a word on the store that it fails; nothing if that is out of reach.
@@ -62,5 +63,9 @@ std::chrono::milliseconds look_pause(std::chrono::milliseconds timeout);
 
 /// How long a rank that lives takes at most to say so, if it does not fail itself.
 std::chrono::milliseconds time_to_answer(std::chrono::milliseconds timeout);
+
+/// A rank that has waited so long for one message is stuck: half of the time limit, and longer than
+/// ranks take to judge.
+std::chrono::milliseconds time_to_be_stuck(std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::collective

@@ -34,6 +34,7 @@ class CountingStore final : public Store {
   }
   std::optional<std::string> get(const std::string& key) override {
     ++gets;
+    if (hiccup.count() > 0) pause_for(std::exchange(hiccup, {}));
     if (is_lost) throw Error("the store is out of reach");
     return inner_.get(key);
   }
@@ -44,6 +45,7 @@ class CountingStore final : public Store {
   int puts{0};
   int gets{0};
   bool is_lost{false};
+  milliseconds hiccup{};  ///< of the next question
 
  private:
   Store& inner_;
@@ -105,6 +107,28 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
     pause_for(kLooks);
     CHECK(rank.transport.counted.puts == 2);
   }
+}
+
+TEST_CASE("a rank that could not answer accepts a verdict only if another failed meanwhile") {
+  for (const bool has_failed : {false, true}) {
+    const test::Simulation simulation(1);
+    Rank rank(kTimeout, false);
+    rank.transport.counted.hiccup = kTimeout / 4;
+    FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+    pause_for(kTimeout / 8);
+    rank.ends[2]->store().put("byzccl/verdict", "1 \nrank 1 did not answer");
+    if (has_failed) announce(*rank.ends[0], "out of memory");
+    pause_for(kLooks);
+    announce(*rank.ends[0], "out of memory");  // a planted verdict does not come true later
+    pause_for(kLooks);
+    CHECK(failure_watch.verdict_while_stopped().has_value() == has_failed);
+    CHECK(rank.answer().has_value() == !has_failed);
+  }
+}
+
+TEST_CASE("it takes longer to get stuck than to judge, however short the time limit is") {
+  CHECK(time_to_be_stuck(kTimeout) == kTimeout / 2);
+  CHECK(time_to_be_stuck(milliseconds(60)) == milliseconds(75));
 }
 
 TEST_CASE("a rank answers in every state of its worker, unless that has long hung") {
