@@ -2,6 +2,13 @@
 find_package(Threads REQUIRED)
 find_library(HWY_LIBRARY NAMES hwy REQUIRED)
 find_path(HWY_INCLUDE_DIR hwy/highway.h REQUIRED)
+# For SHA-256. The archive where there is one: then a wheel needs no libcrypto.so, of which Python
+# loads its own. Not by FindOpenSSL, which would ask for zlib and all else that other parts need.
+find_library(CRYPTO_LIBRARY NAMES libcrypto.a crypto)
+find_path(CRYPTO_INCLUDE_DIR openssl/sha.h)
+if(NOT CRYPTO_LIBRARY OR NOT CRYPTO_INCLUDE_DIR)
+  message(FATAL_ERROR "OpenSSL's libcrypto was not found; Debian has it as libssl-dev")
+endif()
 
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.cpp)
 # The CUDA files belong to byzccl_cuda, and to the CUDA double; attacks are a library of their own.
@@ -11,8 +18,11 @@ add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl
   PUBLIC $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:include>
   PRIVATE ${PROJECT_SOURCE_DIR})
-target_include_directories(byzccl SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
-target_link_libraries(byzccl PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} Threads::Threads)
+target_include_directories(byzccl SYSTEM PRIVATE ${HWY_INCLUDE_DIR} ${CRYPTO_INCLUDE_DIR})
+target_link_libraries(byzccl
+  PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} ${CRYPTO_LIBRARY} Threads::Threads)
+# Our copy stays hidden: it neither replaces another OpenSSL in the process nor is replaced by one.
+target_link_options(byzccl PRIVATE LINKER:--exclude-libs,libcrypto.a)
 target_compile_features(byzccl PUBLIC cxx_std_20)
 # $ORIGIN: a wheel brings Highway's library, and puts it beside this one.
 set_target_properties(byzccl PROPERTIES SOVERSION ${PROJECT_VERSION_MAJOR}

@@ -64,7 +64,7 @@ if(CMAKE_CROSSCOMPILING)
   set(on_emulator aggregate centered_clipping collective columns combine_columns conformance dtype
     exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
     pairwise_distances pre_aggregate previous_output rule_properties rules scale select
-    select_reference shared_mixes weighted_sum)
+    select_reference sha256 shared_mixes weighted_sum)
   list(TRANSFORM on_emulator REPLACE "(.+)" "cpp/\\1_test.cpp" OUTPUT_VARIABLE test_sources)
 endif()
 

@@ -21,7 +21,7 @@ ALL_REDUCE = "byzccl_all_reduce_perf"
 BENCHMARKS = (BENCHMARK, ALL_REDUCE)
 BENCHMARK_ON_DOUBLE = "gpu_bench_on_cpu"
 ALL_REDUCE_ON_DOUBLE = "all_reduce_perf_on_cpu"
-HEADERS = ("catch2", "CLI", "hwy", "nlohmann")
+HEADERS = ("catch2", "CLI", "hwy", "nlohmann", "openssl")
 PEERS = ("byzfl==0.0.11", "byzpy==0.1.4")
 # Not taken along: the system's, and NCCL, which is larger than all else and comes with torch.
 LEFT_BEHIND = (
@@ -156,11 +156,16 @@ def libraries_of(program: Path) -> list[Path]:
 
 
 def bundle_dependencies(to: Path) -> None:
-    """Copies dependencies that some machines lack: headers, Highway, Catch2 and its CMake files."""
+    """Copies what some machines lack: headers, Highway, libcrypto, Catch2 and its CMake files."""
     (to / "lib").mkdir(parents=True)
     for name in HEADERS:
         shutil.copytree(Path("/usr/include") / name, to / "include" / name)
     usr = Path("/usr/lib")
+    # Debian keeps these apart for each processor.
+    processor = output_of("g++", "-print-multiarch")
+    headers = Path("/usr/include") / processor / "openssl"
+    shutil.copytree(headers, to / "include" / "openssl", dirs_exist_ok=True)
+    shutil.copy2(usr / processor / "libcrypto.a", to / "lib")
     for catch in [*usr.glob("cmake/Catch2"), *usr.glob("*/cmake/Catch2")]:
         shutil.copytree(catch, to / "lib" / "cmake" / "Catch2")
     for library in [*usr.glob("libCatch2*.a"), *usr.glob("*/libCatch2*.a")]:

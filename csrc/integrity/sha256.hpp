@@ -12,8 +12,7 @@ namespace byzccl::integrity {
 
 using Sha256 = std::array<std::uint32_t, 8>;
 
-/// SHA-256 (FIPS 180-4), for short messages. For that alone, everybody who builds byzccl would need
-/// a library more.
+/// SHA-256 by OpenSSL, as the eight words of FIPS 180-4.
 Sha256 sha256(std::span<const std::byte> message);
 
 }  // namespace byzccl::integrity

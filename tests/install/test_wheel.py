@@ -76,7 +76,8 @@ def test_holds_the_package_and_its_libraries(wheel: Path) -> None:
     tracked = run("git", "ls-files", "torch_ext/byzccl", cwd=ROOT).split()
     assert {name.removeprefix("torch_ext/") for name in tracked} <= set(names)
     assert {f"byzccl/{name}" for name in LIBRARIES} <= set(names)
-    assert any(name.endswith("licenses/cmake/highway-license.txt") for name in names)
+    for library in ("highway", "openssl"):
+        assert f"{info}/licenses/cmake/{library}-license.txt" in names
     assert not any(name.endswith((".cpp", ".pyc")) for name in names)
 
 
@@ -91,6 +92,11 @@ def test_asks_for_nothing_that_it_does_not_bring(site: Path) -> None:
             assert asked == set(section["NEEDED"]) and not asked & ON_CUDA, library.name
         if library.name in LIBRARIES:
             assert set(section["RUNPATH"]) <= {"$ORIGIN", "$ORIGIN/../torch/lib"}, library.name
+
+
+def test_shares_no_symbol_with_pythons_openssl(site: Path) -> None:
+    symbols = run("nm", "--dynamic", site / "byzccl" / "libbyzccl.so.0")
+    assert not re.findall(r" (?:SHA|OPENSSL_|CRYPTO_)\w+", symbols)
 
 
 def test_works_without_the_sources(site: Path, tmp_path: Path) -> None:

@@ -51,7 +51,6 @@ PROGRAMS = {
     "csrc": (
         "arguments_test",
         "message_digest_test",
-        "sha256_test",
         "projector_test",
         "beacon_test",
         "path_table_test",
