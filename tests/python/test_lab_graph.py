@@ -35,6 +35,8 @@ def test_degrees() -> None:
     assert degrees("ring", 9) == {2}
     assert degrees("torus", 12) == {4}
     assert degrees("random(degree=5,seed=7)", 12) == {5}
+    assert degrees("random(degree=198,seed=0)", 200) == {198}  # drawn as the edges that it lacks
+    assert degrees("random(degree=11,seed=0)", 12) == {11}
     assert degrees("two_cliques", 12) == {6}
     assert degrees("dumbbell", 12) == {5, 6}
 

@@ -65,14 +65,16 @@ class Graph:
 
 def parse(text: str, n: int) -> Graph:
     """The graph of n nodes that `text` names. Raises ValueError."""
-    if text.startswith("file:"):
-        edges = _from_file(Path(text[5:]), n)
-    else:
-        name, numbers = form(text, "graph", FORMS)
-        if name == "random":
+    name, numbers = ("file", {}) if text.startswith("file:") else form(text, "graph", FORMS)
+    try:
+        if name == "file":
+            edges = _from_file(Path(text[5:]), n)
+        elif name == "random":
             edges = _random_regular(n, int(numbers["degree"]), int(numbers["seed"]))
         else:
             edges = _MAKERS[name](n)
+    except (OSError, ValueError) as error:
+        raise ValueError(f'graph "{text}": {error}') from None
     graph = Graph(text, _neighbours(edges, n))
     if not graph.is_connected():
         raise ValueError(f'graph "{text}" of {n} nodes is not connected')
@@ -143,6 +145,15 @@ def _random_regular(n: int, degree: int, seed: int) -> Edges:
     if seed < 0:
         raise ValueError(f"random needs seed >= 0, got {seed}")
     random = np.random.default_rng(seed)
+    if 3 * degree > 2 * n:  # few pairings fit, so draw the missing edges; it is always connected
+        return sorted(set(_complete(n)) - _pairing(n, n - 1 - degree, random))
+    while True:
+        found = sorted(_pairing(n, degree, random))
+        if Graph("", _neighbours(found, n)).is_connected():
+            return found
+
+
+def _pairing(n: int, degree: int, random: np.random.Generator) -> set[tuple[int, int]]:
     while True:
         edges: set[tuple[int, int]] = set()
         stubs = [node for node in range(n) for _ in range(degree)]
@@ -158,9 +169,8 @@ def _random_regular(n: int, degree: int, seed: int) -> Edges:
             if len(left) == len(stubs):
                 break  # nothing fits any more
             stubs = left
-        found = sorted(edges)
-        if not stubs and Graph("", _neighbours(found, n)).is_connected():
-            return found
+        if not stubs:
+            return edges
 
 
 def _neighbours(edges: Edges, n: int) -> tuple[tuple[int, ...], ...]:
@@ -175,15 +185,11 @@ def _neighbours(edges: Edges, n: int) -> tuple[tuple[int, ...], ...]:
 def _from_file(path: Path, n: int) -> Edges:
     """Two numbers a line; what follows a # is a comment."""
     edges = []
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"graph file:{path}: {error}") from None
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
         words = line.partition("#")[0].split()
         if not words:
             continue
         if len(words) != 2 or not all(word.isdecimal() and int(word) < n for word in words):
-            raise ValueError(f"{path}, line {number}: two nodes below {n} are wanted, got {line!r}")
+            raise ValueError(f"line {number}: two nodes below {n} are wanted, got {line!r}")
         edges.append((int(words[0]), int(words[1])))
     return edges

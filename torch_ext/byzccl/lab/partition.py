@@ -25,10 +25,11 @@ def parse(text: str) -> tuple[str, dict[str, float]]:
     """The partition's name and its numbers. Raises ValueError with the bound and the number."""
     name, numbers = form(text, "partition", PARTITIONS)
     if name == "dirichlet" and not numbers["alpha"] > 0:
-        raise ValueError(f"dirichlet needs alpha > 0, got alpha = {numbers['alpha']:g}")
+        raise ValueError(f"partition dirichlet needs alpha > 0, got alpha = {numbers['alpha']:g}")
     if name == "gamma" and not 0 <= numbers["similarity"] <= 1:
         raise ValueError(
-            f"gamma needs 0 <= similarity <= 1, got similarity = {numbers['similarity']:g}"
+            "partition gamma needs 0 <= similarity <= 1, "
+            f"got similarity = {numbers['similarity']:g}"
         )
     return name, numbers
 

@@ -27,7 +27,7 @@ class RobustAllReduce:
         if e.quorum is not None:
             raise ValueError(f"{self.name} waits for all nodes: leave out quorum")
         if e.byzantine and e.attack == "silent":
-            raise ValueError(f"{self.name} cannot go on without a node that is silent")
+            raise ValueError(f"attack silent: {self.name} cannot go on without a node")
         if adversary.on_messages(e.attack) and e.engine == "simulated" and self.name != "ring":
             raise ValueError(
                 f"{e.attack} acts on the messages of {self.name}: it needs engine = processes"

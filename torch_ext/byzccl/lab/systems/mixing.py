@@ -77,7 +77,7 @@ def tau_of(rule: str) -> float | None:
         return None
     tau = form(rule, "rule of gossip", {CLIP: ("tau",)})[1]["tau"]
     if tau < 0:
-        raise ValueError(f"self_clip needs tau >= 0, got tau = {tau:g}")
+        raise ValueError(f"rule self_clip needs tau >= 0, got tau = {tau:g}")
     return tau
 
 
