@@ -34,19 +34,19 @@ QUICK_TESTS := $(addprefix tests/python/test_,ops.py vectors.py stubs.py all_red
 
 # Seeds FIRST:LAST of simulated groups with bad ranks; a minute of them where none are given.
 SEEDS :=
-# For each of the four programs that are fuzzed, and for experiment files.
-FUZZ_SECONDS := 15
+# For each of the five targets that are fuzzed.
+FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
          simulate-losses battery soak fuzz mutants tidy
 
 .PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest install-test \
-        simulate simulate-losses battery soak fuzz test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy wheel bench \
+        simulate simulate-losses battery soak fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy wheel bench \
         mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
-	@echo 'make test       build, all tests, style, sanitizers'
+	@echo 'make test       build, all tests, style, a minute of fuzzing, sanitizers'
 	@echo 'make test-torch VERSION=$(VERSION)'
 	@echo '                installs and tests beside that torch, in an environment of its own'
 	@echo 'make test-integrations'
@@ -60,7 +60,7 @@ help:
 	@echo '                the same for groups that go on without lost ranks'
 	@echo 'make battery    every fault in every message, real processes that crash amid a collective, and make models'
 	@echo 'make soak       half an hour of small steps with faults, in which nothing may grow'
-	@echo 'make fuzz       hostile bytes and text for a minute, FUZZ_SECONDS=3600 for longer; best with clang'
+	@echo 'make fuzz       hostile bytes and text by libFuzzer, FUZZ_SECONDS=$(FUZZ_SECONDS) for each of five targets; needs clang'
 	@echo 'make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, mutants, models, sanitizers, schedules, clang-tidy'
 	@echo 'make build      the library and the PyTorch extension, into build/ and torch_ext/byzccl/'
 	@echo 'make docs       the documentation as a site, build/site/index.html; its links are checked'
@@ -82,7 +82,7 @@ demo: package
 	$(call stage,Demo)
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
-test: setup build ctest pytest install-test lint docs sanitize
+test: setup build ctest pytest install-test lint docs fuzz-quick sanitize
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
@@ -240,21 +240,18 @@ soak: package
 	$(call stage,Small steps with faults)
 	@$(BIN)/python tests/python/soak.py $(ARGS)
 
-# libFuzzer looks for inputs that reach new code. Without clang they are changed blindly.
 fuzz: package
-	$(call stage,Hostile bytes and text)
+	$(call stage,Build with libFuzzer)
 	@.ci/setup clang libclang-rt-dev
-	@$(CONFIGURE) -G Ninja -S tests/fuzz -B build-fuzz \
-	  -DCMAKE_CXX_COMPILER=$$(command -v clang++ || echo c++) >/dev/null
+	@command -v clang++ >/dev/null || { echo 'libFuzzer needs clang and libclang-rt-dev'; exit 1; }
+	@$(BIN)/python -m pip install -q --disable-pip-version-check 'atheris>=2.3'
+	@$(CONFIGURE) -G Ninja -S tests/fuzz -B build-fuzz -DCMAKE_CXX_COMPILER=clang++ >/dev/null
 	@$(BIN)/cmake --build build-fuzz
-	@for target in headers words rules attacks; do \
-	  mkdir -p build-fuzz/found/$$target; \
-	  build-fuzz/fuzz_$$target -verbosity=0 -print_final_stats=1 -max_total_time=$(FUZZ_SECONDS) \
-	    -artifact_prefix=build-fuzz/$$target- build-fuzz/found/$$target tests/fuzz/corpus/$$target \
-	    >build-fuzz/$$target.log 2>&1 || { tail -n 60 build-fuzz/$$target.log; exit 1; }; \
-	  echo "$$target: $$(grep -E 'executed_units|^[0-9]* inputs' build-fuzz/$$target.log)"; \
-	done
-	@BYZCCL_FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python -m pytest -q tests/python/test_lab_files.py
+	$(call stage,Hostile bytes and text)
+	@ls tests/fuzz/corpus | xargs -P $(CORES) -n 1 .ci/fuzz $(FUZZ_SECONDS)
+
+fuzz-quick: FUZZ_SECONDS := 12
+fuzz-quick: fuzz
 
 bench: package
 	$(call stage,Benchmarks)

@@ -153,23 +153,6 @@ foreach(source ${simulator_tests})
 endforeach()
 add_test_program(simulator/losses/losses_test.cpp LIBRARIES losses)
 
-# Random changes of hostile bytes and text, a minute of them; `make fuzz` takes longer.
-add_library(fuzz_driver OBJECT fuzz/driver.cpp)
-target_link_libraries(fuzz_driver PRIVATE byzccl_flags)
-set(inputs 800000)
-if(BYZCCL_SANITIZE)
-  set(inputs 20000)
-endif()
-foreach(target headers words rules attacks)
-  add_executable(fuzz_${target} fuzz/${target}.cpp)
-  target_include_directories(fuzz_${target} PRIVATE ${PROJECT_SOURCE_DIR})
-  target_link_libraries(fuzz_${target} PRIVATE fuzz_driver byzccl::byzccl byzccl::attack byzccl_flags)
-  add_test(NAME fuzz_${target}
-    COMMAND fuzz_${target} -runs=${inputs} ${CMAKE_CURRENT_SOURCE_DIR}/fuzz/corpus/${target})
-  set_tests_properties(fuzz_${target} PROPERTIES TIMEOUT ${test_seconds})
-  label_if_quick(fuzz_${target} fuzz_${target})
-endforeach()
-
 # Tests of the CUDA code, on the device double. Its lanes are fibers, which ASan is told of, or threads
 # under TSan. support/sanitizers.hpp lets tests run fewer cases under both.
 add_subdirectory(cuda_on_cpu)

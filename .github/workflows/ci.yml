@@ -28,7 +28,7 @@ jobs:
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }
           - { name: newest-torch, targets: test-torch-quick }
-          - { name: fuzz, targets: fuzz }
+          - { name: fuzz, targets: fuzz-quick }
           - { name: docs, targets: docs }
     steps:
       - uses: actions/checkout@v4

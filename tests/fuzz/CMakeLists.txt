@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
-# The readers of bytes and text from others, fuzzed for long: `make fuzz`. A project of its own: with
-# clang it uses libFuzzer, and it needs only a small part of the library.
+# The readers of bytes and text from others, under libFuzzer: `make fuzz`. A project of its own: it
+# takes clang, and only a small part of the library.
 cmake_minimum_required(VERSION 3.28)
 project(byzccl_fuzz LANGUAGES CXX)
 set(CMAKE_CXX_STANDARD 20)
@@ -17,16 +17,10 @@ file(GLOB sources CONFIGURE_DEPENDS ${root}/csrc/*.cpp ${root}/csrc/rule/*.cpp
 add_library(readers STATIC ${sources})
 target_include_directories(readers PUBLIC ${root} ${root}/include)
 set(sanitizers -fsanitize=address,undefined -fno-sanitize-recover=all)
-target_compile_options(readers PUBLIC -O1 -g1 ${sanitizers})
-target_link_options(readers PUBLIC ${sanitizers})
-if(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
-  target_compile_options(readers PUBLIC -fsanitize=fuzzer-no-link)
-  target_link_options(readers PUBLIC -fsanitize=fuzzer)
-else()
-  set(driver driver.cpp)
-endif()
+target_compile_options(readers PUBLIC -O1 -g1 ${sanitizers} -fsanitize=fuzzer-no-link)
+target_link_options(readers PUBLIC ${sanitizers} -fsanitize=fuzzer)
 
 foreach(target headers words rules attacks)
-  add_executable(fuzz_${target} ${target}.cpp ${driver})
+  add_executable(fuzz_${target} ${target}.cpp)
   target_link_libraries(fuzz_${target} PRIVATE readers)
 endforeach()

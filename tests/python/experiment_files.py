@@ -1,0 +1,27 @@
+# SPDX-License-Identifier: MIT
+"""What must hold for any bytes in an experiment file of the lab: for the tests and the fuzzer."""
+
+import json
+import re
+from dataclasses import asdict
+from pathlib import Path
+
+from byzccl.lab import fields
+from byzccl.lab.checks import checked
+from byzccl.lab.experiment import Experiment
+
+
+def experiments(path: Path) -> list[Experiment]:
+    """The first ones of each table: all of them differ in the same values."""
+    tables = fields.tables(fields.read_toml(path), {})
+    return [checked(one) for table in tables for one in fields.combinations(table)[:10]]
+
+
+def expect_experiments_or_a_clear_error(path: Path) -> None:
+    """Its experiments can be run and kept by the store, or an error names the file or a field."""
+    try:
+        json.dumps([asdict(one) for one in experiments(path)], allow_nan=False)
+    except ValueError as error:
+        names = "|".join([re.escape(str(path)), "runs", *fields.HELP])
+        if not re.search(rf"(?<!\w)({names})(?!\w)", str(error)):
+            raise AssertionError(f"names neither the file nor a field: {error}") from error
