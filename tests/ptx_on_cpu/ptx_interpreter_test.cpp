@@ -156,6 +156,14 @@ TEST_CASE("a grid knows of blocks that ended while one beside it ran, which does
   CHECK(next.left().at(block) == 5);
 }
 
+TEST_CASE("a grid knows of blocks that ended before it began, beside the rest of theirs") {
+  const GridNumbers first(2);
+  GridNumbers::leave(first.first(), 5, {});
+  const GridNumbers second(1);
+  CHECK(second.is_over(first.first(), 5));
+  CHECK_FALSE(second.is_over(first.first() + 1, 1));
+}
+
 TEST_CASE("lanes at different shuffles do not meet") {
   CHECK(says(Output().fault_of(R"(
 setp.lt.u32 %p1, %r1, 16;

@@ -74,8 +74,8 @@ std::uint32_t GridNumbers::oldest() {
 
 void GridNumbers::leave(std::uint32_t block, std::uint32_t time, Clock seen) {
   const std::lock_guard lock(running().mutex);
-  // A grid that runs beside this one hears of its end by a flag of a later one.
-  if (running().grids.size() > 1) seen[block] = time;
+  // Also if the grid runs alone: another may yet begin before the rest of it has ended.
+  seen[block] = time;
   join(running().left, seen);
 }
 
