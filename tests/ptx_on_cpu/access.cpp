@@ -26,17 +26,17 @@ template <class T>
 void load_values(const Instruction& in, Warp& warp, Lanes lanes) {
   const Register address = warp[in.operand[0]];
   for_each(lanes, [&](int lane) {
-    const auto* const at = warp.check<const T>(in, address[lane], in.count, Access::kRead);
+    const auto* const at = warp.check<const T>(in, lane, address[lane], in.count, Access::kRead);
     for (int i = 0; i < in.count; ++i) warp[in.operand[i + 1]][lane] = from(load<T>(at + i));
-    warp.acquire(in, at);
+    warp.acquire(in, lane, at);
   });
 }
 
 template <class T>
 void store_values(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
-    auto* const at = warp.check<T>(in, warp[in.operand[0]][lane], in.count, Access::kWrite);
-    warp.release(in, at);
+    auto* const at = warp.check<T>(in, lane, warp[in.operand[0]][lane], in.count, Access::kWrite);
+    warp.release(in, lane, at);
     for (int i = 0; i < in.count; ++i) store(at + i, to<T>(warp[in.operand[i + 1]][lane]));
   });
 }
@@ -44,23 +44,23 @@ void store_values(const Instruction& in, Warp& warp, Lanes lanes) {
 template <class T>
 void add_atomically(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
-    auto* const at = warp.check<T>(in, warp[in.operand[0]][lane], 1, Access::kUpdate);
+    auto* const at = warp.check<T>(in, lane, warp[in.operand[0]][lane], 1, Access::kUpdate);
     const T added = to<T>(warp[in.operand[2]][lane]);
-    warp.release(in, at);
+    warp.release(in, lane, at);
     warp[in.operand[1]][lane] = __atomic_fetch_add(at, added, __ATOMIC_SEQ_CST);
-    warp.acquire(in, at);
+    warp.acquire(in, lane, at);
   });
 }
 
 template <class T>
 void swap_atomically(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
-    auto* const at = warp.check<T>(in, warp[in.operand[0]][lane], 1, Access::kUpdate);
+    auto* const at = warp.check<T>(in, lane, warp[in.operand[0]][lane], 1, Access::kUpdate);
     T there = to<T>(warp[in.operand[2]][lane]);
     const T wanted = to<T>(warp[in.operand[3]][lane]);
-    warp.release(in, at);
+    warp.release(in, lane, at);
     __atomic_compare_exchange_n(at, &there, wanted, false, __ATOMIC_SEQ_CST, __ATOMIC_SEQ_CST);
-    warp.acquire(in, at);
+    warp.acquire(in, lane, at);
     warp[in.operand[1]][lane] = there;
   });
 }
@@ -88,10 +88,10 @@ void land_copies(const Instruction& in, Warp& warp, Lanes lanes) {
         write.space = Space::kShared;
         Instruction read = copy.instruction;
         read.space = Space::kGlobal;
-        auto* const to = warp.check<unsigned __int128>(write, copy.to, 1, Access::kWrite);
+        auto* const to = warp.check<unsigned __int128>(write, lane, copy.to, 1, Access::kWrite);
         std::memset(to, 0, 16);
         if (copy.bytes == 0) continue;
-        warp.check<const unsigned __int128>(read, copy.from, 1, Access::kRead, copy.bytes);
+        warp.check<const unsigned __int128>(read, lane, copy.from, 1, Access::kRead, copy.bytes);
         std::memcpy(to, reinterpret_cast<const void*>(copy.from), copy.bytes);
       }
       batches.pop_front();

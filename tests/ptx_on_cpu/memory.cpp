@@ -108,7 +108,7 @@ SharedMemory::SharedMemory(std::size_t bytes) : bytes_(bytes) {
   }
   arena_ = std::move(spare().back());
   spare().pop_back();
-  ++arena_->round;
+  meet();
   std::memset(begin(), 0xff, bytes);  // NaN: who uses what nobody has written has wrong results
 }
 
@@ -119,19 +119,29 @@ bool SharedMemory::has(const void* address, std::size_t bytes) const {
   return at >= begin() && at + bytes <= begin() + bytes_;
 }
 
-const char* SharedMemory::note(int warp, const void* address, std::size_t bytes, bool writes) {
-  const std::uint32_t round = arena_->round;
+const char* SharedMemory::note(int thread, const void* address, std::size_t bytes, Access access) {
+  const Use own{arena_->round, static_cast<std::int16_t>(thread / kLanes),
+                static_cast<std::int16_t>(thread)};
+  const std::uint32_t warp_met = warp_met_[static_cast<std::size_t>(own.warp)];
+  const auto disturbs = [&](Use use) {
+    return use.round >= met_ && use.thread != thread &&
+           (use.warp != own.warp || use.round >= warp_met);
+  };
+  const auto add_to = [&](Use& use) {
+    const auto warp = use.warp == own.warp ? own.warp : kSeveral;
+    use = disturbs(use) ? Use{own.round, warp, kSeveral} : own;
+  };
   const auto first = static_cast<const std::byte*>(address) - begin();
   for (Byte* byte = &arena_->bytes[static_cast<std::size_t>(first)]; bytes > 0; --bytes, ++byte) {
-    if (byte->written == round && byte->writer != warp) return "races with a write of another warp";
-    if (writes) {
-      if (byte->read == round && byte->reader != warp) return "races with a read of another warp";
-      byte->written = round;
-      byte->writer = warp;
-    } else {
-      byte->reader = byte->read == round && byte->reader != warp ? kSeveral : warp;
-      byte->read = round;
+    if (disturbs(byte->write) || (access != Access::kUpdate && disturbs(byte->update))) {
+      return "races with a write of another thread";
     }
+    if (access != Access::kRead && disturbs(byte->read)) {
+      return "races with a read of another thread";
+    }
+    add_to(access == Access::kRead    ? byte->read
+           : access == Access::kWrite ? byte->write
+                                      : byte->update);
   }
   return nullptr;
 }

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -33,6 +34,8 @@ struct Allocation {
 /// The one in which all of this lies; null: there is none. Valid until the thread asks again.
 const Allocation* find_allocation(const void* address, std::size_t bytes);
 
+enum class Access : std::uint8_t { kRead, kWrite, kUpdate };  ///< an update is atomic
+
 /// The shared memory of a block. Its addresses fit 32 bits, as kernels expect.
 class SharedMemory {
  public:
@@ -46,17 +49,21 @@ class SharedMemory {
   std::byte* begin() const { return arena_->memory; }
   bool has(const void* address, std::size_t bytes) const;
   /// All threads have met: what they did before is no race with what they do from now on.
-  void meet() { ++arena_->round; }
-  /// Notes an access of a warp. Returns what is wrong with it; null: nothing.
-  const char* note(int warp, const void* address, std::size_t bytes, bool writes);
+  void meet() { met_ = ++arena_->round; }
+  void meet_in_warp(int warp) { warp_met_[static_cast<std::size_t>(warp)] = ++arena_->round; }
+  /// Notes an access of a thread. Returns what is wrong with it; null: nothing.
+  const char* note(int thread, const void* address, std::size_t bytes, Access access);
 
  private:
-  static constexpr int kSeveral = -1;
+  static constexpr std::int16_t kSeveral = -1;
+  /// The last accesses of one kind that are in no order with each other.
+  struct Use {
+    std::uint32_t round = 0;
+    std::int16_t warp = 0;  // or kSeveral, and so is the thread
+    std::int16_t thread = 0;
+  };
   struct Byte {
-    std::uint32_t written = 0;  // in which round
-    std::uint32_t read = 0;
-    int writer = 0;
-    int reader = 0;
+    Use write, read, update;
   };
   /// One block after the other has it.
   struct Arena {
@@ -68,6 +75,8 @@ class SharedMemory {
 
   std::unique_ptr<Arena> arena_;
   std::size_t bytes_;
+  std::uint32_t met_;  // the round that began with the last barrier
+  std::array<std::uint32_t, kMostThreads / kLanes> warp_met_{};
 };
 
 }  // namespace ptx_on_cpu

@@ -14,7 +14,6 @@
 
 namespace ptx_on_cpu {
 
-inline constexpr int kLanes = 32;
 using Lanes = std::uint32_t;  ///< a bit for each
 
 /// A value lies in the lowest bits, whatever its type; what is above them means nothing.

@@ -104,7 +104,53 @@ ld.shared.u32 %r9, [%r5];
   Output output;
   const auto values = output.run(exchange("bar.sync 0;\n"));
   for (std::uint32_t i = 0; i < kThreads; ++i) CHECK(values[i] == (i ^ 32));
-  CHECK(says(output.fault_of(exchange("")), "races with a read of another warp"));
+  CHECK(says(output.fault_of(exchange("")), "races with a read of another thread"));
+}
+
+TEST_CASE("lanes of one warp are in no order without a barrier") {
+  // Each thread takes what the lane beside it has stored.
+  const auto in_shared = [](const std::string& between) {
+    return Output().fault_of(
+        "st.shared.u32 [%r4], %r1;\n" + between +
+        "xor.b32 %r5, %r3, 4;\nadd.s32 %r5, %r2, %r5;\nld.shared.u32 %r9, [%r5];\n");
+  };
+  const auto in_global = [](const std::string& between) {
+    return Output().fault_of("st.global.u32 [%rd1], %r1;\n" + between +
+                             "xor.b64 %rd3, %rd1, 4;\nld.global.u32 %r9, [%rd3];\n");
+  };
+  for (const char* between : {"", "shfl.sync.bfly.b32 %r8, %r1, 1, 31, -1;\n"}) {
+    CHECK(says(in_shared(between), "races with a write"));
+    CHECK(says(in_global(between), "races with a write"));
+  }
+  CHECK(in_shared("bar.warp.sync -1;\n") == "none");
+  CHECK(in_global("bar.warp.sync -1;\n") == "none");
+}
+
+TEST_CASE("a flag speaks for other threads only across barriers") {
+  // Thread 1 of block 0 writes, and thread 1 of block 1 reads. The flag is that of their threads 0.
+  const auto fault_of = [](const std::string& before, const std::string& behind) {
+    return Output().fault_of(R"(
+setp.eq.s32 %p0, %r1, 0;
+setp.eq.s32 %p1, %r1, 1;
+mov.u32 %r5, %ctaid.x;
+setp.ne.s32 %p2, %r5, 0;
+@%p2 bra $WAIT;
+@%p1 st.global.u32 [%rd1], %r1;
+)" + before + R"(
+@%p0 st.release.sys.b32 [%rd0], 1;
+ret;
+$WAIT:
+@%p0 ld.acquire.sys.b32 %r5, [%rd0];
+setp.ne.s32 %p3, %r5, 1;
+@%p3 bra $WAIT;
+)" + behind + "@%p1 ld.global.u32 %r9, [%rd1];\n",
+                             2);
+  };
+  for (const char* barrier : {"bar.sync 0;\n", "bar.warp.sync -1;\n"}) {
+    CHECK(fault_of(barrier, barrier) == "none");
+    CHECK(says(fault_of("", barrier), "races with a write"));
+    CHECK(says(fault_of(barrier, ""), "races with a write"));
+  }
 }
 
 TEST_CASE("blocks that meet in memory need a flag") {

@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -18,16 +19,22 @@ namespace ptx_on_cpu {
 /// How an access to memory is ordered with others. All but plain ones are atomic.
 enum class Order : std::uint8_t { kPlain, kRelaxed, kAcquire, kRelease, kBoth };
 
-/// The last access to four bytes: 0 for none, or the number of a block, its time, a warp and a bit
-/// for each byte.
+inline constexpr int kLanes = 32;
+inline constexpr int kMostThreads = 1024;  ///< of a block
+
+/// The last access to four bytes: 0 for none, or the number of a block, its time, a thread and a
+/// bit for each byte.
 using Touch = std::uint64_t;
 struct Touches {
   std::atomic<Touch> write{0};
   std::atomic<Touch> read{0};
+  /// One that still counts: a write of other bytes, or a read in no order with a later one.
+  std::atomic<Touch> other{0};
 };
 
-/// By the number of a block, the time until which its accesses are over.
-using Clock = std::unordered_map<std::uint32_t, std::uint32_t>;
+/// By the number of a block, the time until which its accesses are over. The upper half of a key
+/// may narrow that to one warp or one thread.
+using Clock = std::unordered_map<std::uint64_t, std::uint32_t>;
 
 /// Numbers for the blocks of one grid, while it runs.
 class GridNumbers {
@@ -67,34 +74,46 @@ class GridNumbers {
   Clock left_;                 // as Running::left then
 };
 
-/// One block's view of what others have done. It errs on the side of order: all warps of a block
-/// know what one of them has acquired, and of several readers only the last is remembered.
+/// What the threads of one block know of each other, and of other blocks. What a thread has done or
+/// acquired reaches the others of its block by a barrier alone, also those of its own warp.
+/// It errs on the side of order: of four bytes only three accesses are remembered,
+/// a barrier of some lanes counts for their whole warp, and atomic accesses race with nothing.
 class BlockHistory {
  public:
   BlockHistory(const GridNumbers& grid, unsigned index)
       : grid_(grid), block_(grid.first() + index), seen_(grid.left()) {}
-  ~BlockHistory() { GridNumbers::leave(block_, time_, std::move(seen_)); }
+  ~BlockHistory();
   BlockHistory(const BlockHistory&) = delete;
   BlockHistory& operator=(const BlockHistory&) = delete;
 
   /// All threads have met.
-  void meet() { ++time_; }
+  void meet();
+  void meet_in_warp(int warp);
   /// Notes a plain access to memory that `touches` belong to, from `offset` on. Returns what is
   /// wrong with it; null: nothing.
-  const char* note(Touches* touches, std::size_t offset, std::size_t bytes, int warp, bool writes);
+  const char* note(Touches* touches, std::size_t offset, std::size_t bytes, int thread,
+                   bool writes);
   /// Before a store to `flag` that others may acquire.
-  void release(const void* flag);
+  void release(const void* flag, int thread);
   /// After a load from it.
-  void acquire(const void* flag);
+  void acquire(const void* flag, int thread);
 
  private:
-  bool is_ordered(Touch touch, int warp) const;
+  /// What a thread has acquired since the block last met.
+  struct Acquired {
+    Clock seen;
+    std::shared_ptr<const Clock> last;  // a wait acquires the same again and again
+  };
+
+  bool is_ordered(Touch touch, int thread) const;
 
   const GridNumbers& grid_;
   const std::uint32_t block_;
   std::uint32_t time_ = 1;
-  Clock seen_;
-  std::unordered_map<const void*, std::shared_ptr<const Clock>> acquired_;  // last, by flag
+  std::uint32_t met_ = 1;  // the time that began with the last barrier
+  std::array<std::uint32_t, kMostThreads / kLanes> warp_met_{};
+  Clock seen_;                                  // by all threads
+  std::unordered_map<int, Acquired> acquired_;  // by thread
 };
 
 }  // namespace ptx_on_cpu

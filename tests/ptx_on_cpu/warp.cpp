@@ -133,7 +133,12 @@ bool Warp::meet() {
       waiting |= Lanes{same} << lane;
     });
     if ((wanted & ~waiting) != 0) continue;
-    if (state == State::kInShuffle) in.run(in, *this, wanted);
+    if (state == State::kInShuffle) {
+      in.run(in, *this, wanted);  // which puts no memory in order
+    } else {
+      shared_.meet_in_warp(index_);
+      history_.meet_in_warp(index_);
+    }
     go_on(wanted);
     return true;
   }
@@ -171,11 +176,12 @@ void Warp::stop(Lanes lanes, State state, int at) {
   });
 }
 
-void Warp::check(const Instruction& in, Word address, std::size_t bytes, Access access) const {
+void Warp::check(const Instruction& in, int thread, Word address, std::size_t bytes,
+                 Access access) const {
   const auto* const at = reinterpret_cast<const std::byte*>(address);
   const bool writes = access != Access::kRead;
   if (in.space != Space::kGlobal && shared_.has(at, bytes)) {
-    if (const char* fault = shared_.note(index_, at, bytes, writes)) fail(in, fault);
+    if (const char* fault = shared_.note(thread, at, bytes, access)) fail(in, fault);
     return;
   }
   const std::byte* const parameters = grid_.parameters.data();
@@ -196,7 +202,7 @@ void Warp::check(const Instruction& in, Word address, std::size_t bytes, Access 
   }
   if (writes) memory->written->add(offset, bytes);
   if (in.order != Order::kPlain) return;
-  if (const char* fault = history_.note(memory->touches, offset, bytes, index_, writes)) {
+  if (const char* fault = history_.note(memory->touches, offset, bytes, thread, writes)) {
     fail(in, fault);
   }
 }

@@ -24,8 +24,6 @@ struct Launch {
   std::size_t shared_bytes;
 };
 
-enum class Access : std::uint8_t { kRead, kWrite, kUpdate };
-
 /// A kernel has broken a rule of CUDA.
 struct Fault : std::runtime_error {
   using std::runtime_error::runtime_error;
@@ -55,26 +53,31 @@ class Warp {
   const Instruction* barrier() const;
   void leave_barrier() { go_on(lanes_that(State::kAtBlockBarrier)); }
 
-  /// The values that an instruction reads or writes, from `address` + its offset on.
+  /// The values that a lane reads or writes, from `address` + its offset on.
   /// @param used  the first bytes that it needs; 0: all
   /// @throws Fault if it may not
   template <class T>
-  T* check(const Instruction& in, Word address, int count, Access access, std::size_t used = 0) {
+  T* check(const Instruction& in, int lane, Word address, int count, Access access,
+           std::size_t used = 0) {
     address += static_cast<Word>(static_cast<std::int64_t>(in.offset));
     const std::size_t bytes = sizeof(T) * static_cast<std::size_t>(count);
     if (address % bytes != 0) fail(in, "is not aligned");
-    check(in, address, used > 0 ? used : bytes, access);
+    check(in, thread(lane), address, used > 0 ? used : bytes, access);
     return reinterpret_cast<T*>(address);
   }
   /// @throws Fault
   [[noreturn]] void fail(const Instruction& in, const std::string& what) const;
 
   /// Around an access that may put others in order.
-  void release(const Instruction& in, const void* flag) {
-    if (in.order == Order::kRelease || in.order == Order::kBoth) history_.release(flag);
+  void release(const Instruction& in, int lane, const void* flag) {
+    if (in.order == Order::kRelease || in.order == Order::kBoth) {
+      history_.release(flag, thread(lane));
+    }
   }
-  void acquire(const Instruction& in, const void* flag) {
-    if (in.order == Order::kAcquire || in.order == Order::kBoth) history_.acquire(flag);
+  void acquire(const Instruction& in, int lane, const void* flag) {
+    if (in.order == Order::kAcquire || in.order == Order::kBoth) {
+      history_.acquire(flag, thread(lane));
+    }
   }
 
   /// Of a lane, in batches; the last one is still open.
@@ -85,12 +88,14 @@ class Warp {
  private:
   enum class State : std::uint8_t { kRuns, kAtWarpBarrier, kInShuffle, kAtBlockBarrier, kEnded };
 
+  int thread(int lane) const { return index_ * kLanes + lane; }
   Lanes lanes_that(State state) const;
   void go_on(Lanes lanes);
   void stop(Lanes lanes, State state, int at);
   bool meet();
   int run_together(Lanes lanes, int at, int limit, int steps);
-  void check(const Instruction& in, Word address, std::size_t bytes, Access access) const;
+  void check(const Instruction& in, int thread, Word address, std::size_t bytes,
+             Access access) const;
 
   const Launch& grid_;
   SharedMemory& shared_;
