@@ -213,6 +213,7 @@ schedules: build
 	@ls build/tests/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
 	export LD_LIBRARY_PATH=build/tests/ptx_on_cpu; \
 	build/tests/fused_all_reduce_gpu '[slow-on-ptx]'; \
+	$(BIN)/cmake --build build --target fused_lines; \
 	build/tests/ptx_on_cpu/weakened_kernels_test '[slow-on-ptx]'; \
 	for seed in $$(seq 20); do for test in fused_all_reduce fused_mixes; do PTX_SEED=$$seed \
 	  build/tests/$${test}_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done; done

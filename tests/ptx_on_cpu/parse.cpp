@@ -102,7 +102,7 @@ class Parser {
       } else if (text.front() == '}') {
         scopes_.pop_back();
         text.remove_prefix(1);
-      } else if (text.starts_with("//")) {
+      } else if (text.starts_with("//") || text.starts_with(".loc\t")) {
         text.remove_prefix(text.find('\n'));
       } else if (const std::size_t end = text.find_first_of(":;"); text[end] == ':') {
         labels_[strip(text.substr(0, end))] = static_cast<int>(kernel_.code.size());
@@ -120,7 +120,7 @@ class Parser {
       if (name.find('<') == name.npos) scopes_.back()[std::string(name)] = registers_++;
       return;
     }
-    if (statement.starts_with(".pragma") || statement.starts_with(".loc")) return;
+    if (statement.starts_with(".pragma") || statement.starts_with(".local")) return;
     Instruction made;
     made.text = statement;
     if (statement.front() == '@') {

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "ptx_on_cpu/streams.hpp"
 
+#include <cstdlib>
 #include <mutex>
 #include <random>
 #include <utility>
@@ -22,6 +23,16 @@ Turns& turns() {
   return all;
 }
 
+/// PTX_LAG in the environment is the number of a stream, in the order in which they were made. It
+/// misses most of the turns that another stream can take.
+void leave_out_lagging(Turns& all, std::vector<Stream*>& busy) {
+  constexpr unsigned kOneIn = 32;
+  static const char* const lag = std::getenv("PTX_LAG");
+  if (lag == nullptr || busy.size() < 2 || all.random() % kOneIn == 0) return;
+  const auto number = static_cast<std::size_t>(std::atoi(lag));
+  if (number < all.streams.size()) std::erase(busy, all.streams[number]);
+}
+
 }  // namespace
 
 bool ask(const std::function<bool()>& holds) {
@@ -31,6 +42,7 @@ bool ask(const std::function<bool()>& holds) {
   std::vector<Stream*> busy = all.streams;
   std::erase_if(busy, [](const Stream* stream) { return stream->work_.empty(); });
   if (busy.empty()) return false;
+  leave_out_lagging(all, busy);
   auto& work = busy[all.random() % busy.size()]->work_;
   if (work.front()()) work.pop_front();
   return holds();
