@@ -9,10 +9,11 @@ endfunction()
 
 add_example(nodes byzccl::byzccl)
 if(TARGET byzccl_torch)
-  foreach(example cpp_train cpp_servers)
+  foreach(example cpp_train cpp_servers cpp_recover)
     add_example(${example} byzccl_torch)
   endforeach()
-  # Reading torch's headers takes longer than compiling both.
+  # Reading torch's headers takes longer than compiling all of them.
   target_precompile_headers(cpp_train PRIVATE <torch/torch.h>)
   target_precompile_headers(cpp_servers REUSE_FROM cpp_train)
+  target_precompile_headers(cpp_recover REUSE_FROM cpp_train)
 endif()

@@ -14,18 +14,8 @@ from byzccl.rule import RuleLike, core_rule
 
 
 def check_rule(rule: RuleLike) -> None:
-    """Raises InvalidArgument if nothing says how many ranks the rule needs.
-
-    Two liars can have an honest rank called lost. With a bound on n that ends before they are too
-    many for the rule.
-    """
-    core = core_rule(rule)
-    *_, (_, given) = core.terms
-    if "f" not in given:
-        raise InvalidArgument(
-            f"survive=True needs a rule with f, such as trimmed_mean(f=1), and not {core.text}: "
-            "the rule's bound on n says how many ranks must be left"
-        )
+    """Raises InvalidArgument if nothing says how many ranks the rule needs."""
+    core_rule(rule).check_surviving()
 
 
 def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | None) -> None:

@@ -20,6 +20,12 @@ struct DataParallelOptions {
   bool find_unused_parameters = false;
   /// As in ReducerHookOptions.
   std::function<void(const at::Tensor&)> tamper = nullptr;
+  /// If ranks are lost, the others connect anew and repeat the step from the same gradients:
+  /// backward() takes longer, and throws nothing. It needs a rule with f, a store that outlives the
+  /// lost ranks, and goes without `find_unused_parameters`.
+  bool survive = false;
+  /// Whether the constructor gives every replica the parameters and buffers of rank 0.
+  bool init_sync = true;
 };
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
@@ -46,8 +52,14 @@ class RobustDataParallel {
 
   /// Computes the gradients of `loss`. When it returns, each is what the ranks agree on. To add up
   /// gradients over several passes first, call loss.backward() for all but the last of them.
-  /// @throws std::runtime_error if the reduction failed: hook().error() has the library's own
+  /// @throws TransportError   ranks are lost; with `survive`, only if the others cannot go on with
+  ///                          this one
+  /// @throws QuorumLostError  with `survive`: too few ranks are left
+  /// @throws what else hook().error() has
   void backward(const at::Tensor& loss);
+
+  /// The ranks that the others train on without, ascending. Those keep their numbers.
+  std::vector<int> lost() const { return communicator_->lost(); }
 
   /// Reports, counts, and what else can be asked of the steps.
   ReducerHook& hook() { return *hook_; }

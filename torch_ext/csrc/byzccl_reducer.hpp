@@ -151,4 +151,14 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
                                                 CommunicatorOptions options = {},
                                                 at::Device device = at::kCPU);
 
+/// survive() for a communicator of a group's ranks, which meet anew in the group's store. Over the
+/// group of a Rendezvous they also see who wants to come back. In the same order on all ranks.
+///
+///     const std::shared_ptr communicator = make_communicator(group);
+///     survive(communicator, group);
+///
+/// @throws InvalidArgument if the group has no store
+void survive(const std::shared_ptr<Communicator>& communicator,
+             const c10::intrusive_ptr<c10d::ProcessGroup>& group);
+
 }  // namespace byzccl::torch

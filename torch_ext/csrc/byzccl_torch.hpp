@@ -120,8 +120,16 @@ class Communicator {
   at::Device device() const { return device_; }
 
   /// `previous` as in Exchange::add.
+  ///
+  /// After survive() it returns when all ranks have the result. If some are lost, the others make
+  /// the reduction again without them. It then takes a rule with f, and no `previous`.
+  /// @throws QuorumLostError  after survive(): too few ranks are left
   Pending all_reduce(at::Tensor tensor, const Rule& rule,
                      std::optional<at::Tensor> previous = std::nullopt, const Ballot& ballot = {});
+  /// all_reduce() as it is without survive(): a lost rank is a TransportError.
+  Pending all_reduce_once(at::Tensor tensor, const Rule& rule,
+                          std::optional<at::Tensor> previous = std::nullopt,
+                          const Ballot& ballot = {});
   Pending reduce(at::Tensor tensor, const Rule& rule, int root);
   /// `out` has 1/n of the elements of `in`.
   Pending reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule);
@@ -135,6 +143,9 @@ class Communicator {
   std::int64_t bytes_sent() const { return core()->bytes_sent(); }
   void abort(std::string_view reason) noexcept { core()->abort(reason); }
 
+  /// The ranks that are left, ascending, and those that are lost: none without survive().
+  std::vector<int> left() const;
+  std::vector<int> lost() const;
   /// The ranks that are left, after go_on().
   std::shared_ptr<const Members> members() const;
   /// Goes on among `left`, over a transport that reaches them alone. Ranks keep their numbers, and
@@ -187,10 +198,10 @@ struct Job {
       : store(std::move(place)), size(n), ranks(std::move(numbers)) {}
 };
 
-/// From now on training hooks over `communicator` go on without ranks that are lost: the others
-/// meet anew in `store`, which the communicator's ranks alone share, and make the lost exchange
-/// again (survival.hpp). On all ranks, before the first call. On a CUDA device each exchange then
-/// waits for the device.
+/// From now on all_reduce() and training hooks over `communicator` go on without ranks that are
+/// lost: the others meet anew in `store`, which the communicator's ranks alone share, and make the
+/// lost exchange again (survival.hpp). On all ranks, before the first call. On a CUDA device each
+/// exchange then waits for the device.
 /// @param job  if the group is one of a job: then its ranks agree on who wants to join them
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::Store>& store, std::optional<Job> job = std::nullopt);

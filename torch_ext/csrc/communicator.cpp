@@ -15,6 +15,8 @@
 #include "on_cuda.hpp"
 #include "rows.hpp"
 #include "survival.hpp"
+#include "surviving_rule.hpp"
+#include "whole_exchange.hpp"
 
 namespace byzccl::torch {
 
@@ -93,6 +95,9 @@ std::shared_ptr<const Members> Communicator::members() const {
   return members_;
 }
 
+std::vector<int> Communicator::left() const { return members()->ranks; }
+std::vector<int> Communicator::lost() const { return members()->lost(); }
+
 void Communicator::go_on(Members left, std::shared_ptr<Transport> transport,
                          std::int64_t first_step) {
   const c10::DeviceGuard guard(device_);
@@ -163,6 +168,19 @@ void Communicator::refuse(std::string_view mistake) noexcept {
 
 Pending Communicator::all_reduce(at::Tensor tensor, const Rule& rule,
                                  std::optional<at::Tensor> previous, const Ballot& ballot) {
+  if (!survival_) return all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
+  {
+    const std::lock_guard lock(*turn_);
+    check([&] {
+      check_surviving_rule(rule);
+      BYZCCL_CHECK(!previous, "after survive(), all_reduce goes without previous");
+    });
+  }
+  return reduce_whole(*this, rule, {std::move(tensor)}, ballot);
+}
+
+Pending Communicator::all_reduce_once(at::Tensor tensor, const Rule& rule,
+                                      std::optional<at::Tensor> previous, const Ballot& ballot) {
   const std::lock_guard lock(*turn_);
   check([&] { check_with_previous(tensor, previous, device_); });
   mark_written(tensor);

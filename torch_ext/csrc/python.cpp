@@ -18,7 +18,6 @@
 #include "digests.hpp"
 #include "gloo_backend.hpp"
 #include "meeting.hpp"
-#include "members.hpp"
 #include "on_cuda.hpp"
 #include "python_attack.hpp"
 #include "python_backend.hpp"
@@ -190,7 +189,7 @@ void bind_communicator(py::module_& m) {
           [](Communicator& c, at::Tensor tensor, const byzccl::Rule& rule,
              std::optional<at::Tensor> previous, const byzccl::Ballot& ballot) {
             return told(c, [&] {
-              return c.all_reduce(std::move(tensor), rule, std::move(previous), ballot);
+              return c.all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
             });
           },
           py::arg("tensor"), py::arg("rule"), py::arg("previous") = std::nullopt,
@@ -225,9 +224,7 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly(
           "waiting",
           py::cpp_function([](const Communicator& c) { return c.survival()->waiting(); }, NoGil()))
-      .def_property_readonly(
-          "left",
-          py::cpp_function([](const Communicator& c) { return c.members()->ranks; }, NoGil()));
+      .def_property_readonly("left", py::cpp_function(&Communicator::left, NoGil()));
 
   py::class_<WholeExchange, Holder<WholeExchange>>(m, "WholeExchange")
       .def(py::init([](std::shared_ptr<Communicator> communicator, const byzccl::Rule& rule,

@@ -6,6 +6,8 @@
 #include <span>
 #include <utility>
 
+#include "surviving_rule.hpp"
+
 namespace byzccl::torch {
 namespace {
 
@@ -73,6 +75,7 @@ void bind_rule(py::module_& m) {
       .def_property_readonly("text", [](const Rule& rule) { return to_text(rule); })
       .def_property_readonly("terms", &terms_of)
       .def("check_ranks", &check_ranks, py::arg("n"))
+      .def("check_surviving", &check_surviving_rule)
       .def("plan", &plan_of, py::arg("n"))
       .def(
           "needs_previous",

@@ -18,7 +18,7 @@ struct Made {
   int count = 0;
 };
 
-/// How many communicators this process has made for the group before. Equal numbers meet.
+/// How many parts of the group's store this process has used before. Equal numbers meet.
 int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   static std::mutex mutex;
   static auto& all = *new std::unordered_map<const c10d::ProcessGroup*, Made>;
@@ -26,6 +26,13 @@ int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   std::erase_if(all, [](const auto& entry) { return entry.second.group.expired(); });
   const Made first{c10::weak_intrusive_ptr<c10d::ProcessGroup>(group)};
   return all.try_emplace(group.get(), first).first->second.count++;
+}
+
+/// A part of the group's store that nobody has used; the same one on all ranks.
+c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  const c10::intrusive_ptr<c10d::Store> store = group->getStore();
+  BYZCCL_CHECK(store, "the process group has no store, in which its ranks could meet");
+  return c10::make_intrusive<c10d::PrefixStore>(concat("byzccl/group/", next_number(group)), store);
 }
 
 }  // namespace
@@ -43,11 +50,12 @@ c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                 CommunicatorOptions options, at::Device device) {
-  const c10::intrusive_ptr<c10d::Store> store = group->getStore();
-  BYZCCL_CHECK(store, "the process group has no store, in which its ranks could meet");
-  const std::string prefix = concat("byzccl/group/", next_number(group));
-  return make_communicator(c10::make_intrusive<c10d::PrefixStore>(prefix, store), group->getRank(),
-                           group->getSize(), options, device);
+  return make_communicator(next_store(group), group->getRank(), group->getSize(), options, device);
+}
+
+void survive(const std::shared_ptr<Communicator>& communicator,
+             const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  survive(communicator, next_store(group));
 }
 
 }  // namespace byzccl::torch

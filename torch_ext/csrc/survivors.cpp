@@ -38,7 +38,7 @@ class MetSurvivors final : public Survivors {
 
   std::vector<int> confirm(const std::vector<int>& left) override {
     const at::Tensor votes = (newcomers_ ? newcomers_->look(left) : at::zeros({1})).to(device_);
-    open()->all_reduce(votes, Rule::parse("median")).await_result();
+    open()->all_reduce_once(votes, Rule::parse("median")).await_result();
     return Newcomers::agreed(votes.cpu());
   }
 

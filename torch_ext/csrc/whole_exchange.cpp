@@ -1,43 +1,56 @@
 // SPDX-License-Identifier: MIT
 #include "whole_exchange.hpp"
 
+#include <optional>
+
 #include "message_of.hpp"
 #include "survival.hpp"
 
 namespace byzccl::torch {
+namespace {
 
-std::vector<at::Tensor> WholeExchange::copies() {
+std::vector<at::Tensor> copies_of(const std::vector<at::Tensor>& tensors,
+                                  Communicator& communicator) {
   try {
     std::vector<at::Tensor> all;
-    for (const at::Tensor& tensor : tensors_) all.push_back(tensor.clone());
+    for (const at::Tensor& tensor : tensors) all.push_back(tensor.detach().clone());
     return all;
   } catch (const std::exception& error) {  // such as a lack of memory, on this rank alone
-    communicator_->refuse(message_of(error));
+    communicator.refuse(message_of(error));
     throw;
   }
 }
 
-void WholeExchange::restore(const std::vector<at::Tensor>& given) {
+void restore(const std::vector<at::Tensor>& tensors, const std::vector<at::Tensor>& given) {
   const c10::InferenceMode anywhere;  // the tensors may have been made in it
-  for (std::size_t i = 0; i < given.size(); ++i) tensors_[i].copy_(given[i]);
+  for (std::size_t i = 0; i < given.size(); ++i) tensors[i].copy_(given[i]);
 }
 
-void WholeExchange::run() {
-  if (done_) return;
-  const auto begin = [this] {
-    Exchange exchange = communicator_->begin(rule_, ballot_);
-    for (const at::Tensor& tensor : tensors_) exchange.add(tensor);
-    return exchange.finish();
+}  // namespace
+
+Pending reduce_whole(Communicator& communicator, const Rule& rule,
+                     const std::vector<at::Tensor>& tensors, const Ballot& ballot) {
+  std::optional<Pending> pending;
+  const auto begin = [&]() -> Pending& {
+    Exchange exchange = communicator.begin(rule, ballot);
+    for (const at::Tensor& tensor : tensors) exchange.add(tensor);
+    return pending.emplace(exchange.finish());
   };
-  if (const std::shared_ptr<Survival> survival = communicator_->survival()) {
-    const std::vector<at::Tensor> given = copies();
-    survival->settle(rule_, [&](bool again) {
-      if (again) restore(given);
+  if (const std::shared_ptr<Survival> survival = communicator.survival()) {
+    const std::vector<at::Tensor> given = copies_of(tensors, communicator);
+    survival->settle(rule, [&](bool again) {
+      if (again) restore(tensors, given);
       begin().await_result();
     });
   } else {
     begin().wait();
   }
+  return *pending;
+}
+
+void WholeExchange::run() {
+  if (done_) return;
+  reduce_whole(*communicator_, rule_, tensors_, ballot_);
   done_ = true;
 }
 

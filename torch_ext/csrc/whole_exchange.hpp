@@ -14,7 +14,12 @@
 
 namespace byzccl::torch {
 
-/// One reduction of several tensors in one call. An exception out of a signal's handler comes
+/// Each tensor becomes its aggregate, in one exchange; after survive(), if need be, without ranks
+/// that are lost in it. Returns when that is done. @throws as Communicator's calls
+Pending reduce_whole(Communicator& communicator, const Rule& rule,
+                     const std::vector<at::Tensor>& tensors, const Ballot& ballot = {});
+
+/// One reduce_whole() for Python. An exception out of a signal's handler comes
 /// between two lines of Python: before run(), when nothing has been sent, or after it, when all is
 /// there. is_done() tells which.
 class WholeExchange {
@@ -31,9 +36,6 @@ class WholeExchange {
   bool is_done() const { return done_; }
 
  private:
-  std::vector<at::Tensor> copies();
-  void restore(const std::vector<at::Tensor>& given);
-
   const std::shared_ptr<Communicator> communicator_;
   const Rule rule_;
   const std::vector<at::Tensor> tensors_;
