@@ -30,8 +30,9 @@ if(TARGET byzccl_torch)
   if(BYZCCL_TORCH_WITH_CUDA)
     install(TARGETS byzccl_torch_cuda LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
   endif()
-  install(FILES torch_ext/csrc/byzccl_data_parallel.hpp torch_ext/csrc/byzccl_quorum.hpp
-    torch_ext/csrc/byzccl_reducer.hpp torch_ext/csrc/byzccl_torch.hpp TYPE INCLUDE)
+  install(FILES torch_ext/csrc/byzccl_data_parallel.hpp torch_ext/csrc/byzccl_drift.hpp
+    torch_ext/csrc/byzccl_quorum.hpp torch_ext/csrc/byzccl_reducer.hpp
+    torch_ext/csrc/byzccl_rendezvous.hpp torch_ext/csrc/byzccl_torch.hpp TYPE INCLUDE)
   install(EXPORT byzcclTorchTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
   install(FILES cmake/TorchWheel.cmake DESTINATION ${package_dir})
 

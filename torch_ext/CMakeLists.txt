@@ -41,6 +41,9 @@ add_library(byzccl_torch SHARED
 # The c10d backend.
 target_sources(byzccl_torch PRIVATE csrc/joined_work.cpp csrc/reduction.cpp csrc/reduction_queue.cpp
   csrc/reduction_work.cpp csrc/robust_backend.cpp)
+# Replicas that are compared, and processes that come back.
+target_sources(byzccl_torch PRIVATE csrc/assembly.cpp csrc/callers.cpp csrc/drift.cpp
+  csrc/exchanges.cpp csrc/rendezvous.cpp csrc/replica_parts.cpp)
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch
   PUBLIC $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/csrc> $<INSTALL_INTERFACE:include>
@@ -86,7 +89,8 @@ set(BYZCCL_TORCH_WITH_CUDA ${BYZCCL_TORCH_WITH_CUDA} PARENT_SCOPE)
 
 Python_add_library(byzccl_python MODULE csrc/python.cpp csrc/python_attack.cpp
   csrc/python_backend.cpp csrc/python_errors.cpp csrc/python_node.cpp csrc/python_reducer.cpp
-  csrc/python_report.cpp csrc/python_rule.cpp csrc/python_waiting.cpp csrc/python_wire.cpp)
+  csrc/python_replicas.cpp csrc/python_report.cpp csrc/python_rule.cpp csrc/python_waiting.cpp
+  csrc/python_wire.cpp)
 set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
 # Nine tenths of the time that a file here takes to compile go into torch's headers, so several are
 # compiled as one.

@@ -1,16 +1,21 @@
 // SPDX-License-Identifier: MIT
-// Processes of a C++ program are killed amid training. The others go on without them.
+// Processes of a C++ program are killed amid training. The others go on without them, and let
+// them in again when they are started anew. Each part checks what it shows.
 
 #include <torch/torch.h>
 
 #include <byzccl_data_parallel.hpp>
+#include <byzccl_rendezvous.hpp>
 #include <chrono>
 #include <csignal>
 #include <cstdint>
 #include <cstdio>
+#include <cstdlib>
 #include <memory>
 #include <stdexcept>
 #include <string>
+#include <thread>
+#include <typeinfo>
 #include <vector>
 
 #include "points.hpp"
@@ -19,6 +24,7 @@
 namespace {
 
 using byzccl::Rule;
+using byzccl::torch::Rendezvous;
 using byzccl::torch::RobustDataParallel;
 using example::Store;
 using Ranks = std::vector<int>;
@@ -27,6 +33,10 @@ constexpr std::chrono::seconds kTimeout{30};
 
 void expect(bool is_so, const std::string& what) {
   if (!is_so) throw std::runtime_error("it is not so that " + what);
+}
+
+std::string bits_of(const torch::Tensor& tensor) {
+  return {static_cast<const char*>(tensor.const_data_ptr()), tensor.nbytes()};
 }
 
 /// A model, its optimizer, and the data of one process.
@@ -53,11 +63,20 @@ struct Learner {
     for (const torch::Tensor& parameter : model->parameters()) {
       const auto& state = state_of(parameter);
       all += std::to_string(state.step());
-      for (const torch::Tensor& tensor : {parameter, state.exp_avg(), state.exp_avg_sq()}) {
-        all.append(static_cast<const char*>(tensor.const_data_ptr()), tensor.nbytes());
-      }
+      all += bits_of(parameter) + bits_of(state.exp_avg()) + bits_of(state.exp_avg_sq());
     }
     return all;
+  }
+
+  void set_lr(double lr) { optimizer.param_groups().front().options().set_lr(lr); }
+
+  void falsify() {
+    set_lr(1);
+    for (const torch::Tensor& parameter : model->parameters()) {
+      parameter.detach().neg_();
+      state_of(parameter).exp_avg().add_(1);
+      state_of(parameter).step(1);
+    }
   }
 
   example::Model model = example::make_model();
@@ -66,8 +85,9 @@ struct Learner {
 };
 
 /// Compares with the first process that gets here; over the store, and so without byzccl.
-bool is_as_on_the_others(const Store& store, const std::string& bits) {
-  return store->compareSet("bits", "", bits) == bits;
+bool is_as_on_the_others(const Store& store, const std::string& bits,
+                         const std::string& key = "bits") {
+  return store->compareSet(key, "", bits) == bits;
 }
 
 /// Six ranks, of which krum(f=1) needs five. One is lost in the first step, one in the last.
@@ -117,11 +137,92 @@ bool reduce_on(int rank, const Store& store) {
   return communicator->lost() == Ranks{4};
 }
 
+/// Five processes. One is killed and started anew, and another one offers it a false state.
+bool come_back(int rank, const Store& store) {
+  constexpr int kSteps = 200, kKilledAt = 5, kKilled = 2, kLiar = 0;
+  const bool is_restarted = store->add("starts of " + std::to_string(rank), 1) > 1;
+  Learner learner(rank);
+  Rendezvous rendezvous(store, rank, 5, {.timeout = kTimeout});
+  for (std::int64_t step = 0; step < kSteps;) {
+    const std::string held = step > 0 ? learner.bits() : "";
+    if (rank == kLiar && step > 0) {
+      learner.falsify();
+      step += 50;
+    }
+    step = rendezvous.join(*learner.model, learner.optimizer, step);
+    expect(held.empty() || learner.bits() == held, "the state is that of the honest ranks");
+    if (is_restarted) std::printf("process %d is back at step %d\n", rank, static_cast<int>(step));
+
+    RobustDataParallel replica(*learner.model, rendezvous.group(),
+                               {.rule = Rule::parse("trimmed_mean(f=1)"),
+                                .communicator = {.timeout = kTimeout},
+                                .survive = true,
+                                .init_sync = false});
+    for (; step < kSteps && rendezvous.waiting().empty(); ++step) {
+      if (step == kKilledAt) learner.set_lr(0.005);  // as a scheduler would
+      if (step == kKilledAt && rank == kKilled && !is_restarted) std::raise(SIGKILL);
+      learner.take_step(replica);
+      // This small model would be trained before the lost process is back.
+      if (!replica.lost().empty()) std::this_thread::sleep_for(std::chrono::milliseconds(200));
+    }
+    if (step == kSteps) expect(replica.lost().empty(), "all processes are there at the end");
+  }
+  expect(is_restarted == (rank == kKilled), "one process was started anew");
+  expect(learner.steps() == kSteps, "each step counts once");
+  return is_as_on_the_others(store, learner.bits());
+}
+
+/// Ranks 0 and 1 have taken steps, and rank 2 joins them. Then all take the same further step.
+template <class Optimizer, class Options>
+bool takes_over(Rendezvous& rendezvous, int rank, const Store& store, const Options& options) {
+  example::Model model = example::make_model();
+  Optimizer optimizer(model->parameters(), options);
+  const auto take_step = [&](int step) {
+    auto data = example::data_of(step);
+    optimizer.zero_grad();
+    example::loss_of(model, example::draw(16, data)).backward();
+    optimizer.step();
+  };
+  const int own = rank == 2 ? 0 : 3;
+  for (int step = 0; step < own; ++step) take_step(step);
+  expect(rendezvous.join(*model, optimizer, own) == 3, "the step is that of most ranks");
+  take_step(3);
+  const auto all = torch::nn::utils::parameters_to_vector(model->parameters());
+  return is_as_on_the_others(store, bits_of(all), typeid(Optimizer).name());
+}
+
+/// The other optimizers of torch, and what join() refuses.
+bool join_with_others(int rank, const Store& store) {
+  using namespace torch::optim;
+  Rendezvous rendezvous(store, rank, 3, {.timeout = kTimeout});
+  try {
+    const example::Model model = example::make_model();
+    LBFGS unknown(model->parameters());
+    rendezvous.join(*model, unknown);
+    return false;
+  } catch (const byzccl::InvalidArgument&) {  // join() cannot read its state
+  }
+  try {
+    rendezvous.join({{"own", torch::full({3}, rank)}}, {}, nullptr);
+    return false;
+  } catch (const byzccl::torch::DriftError& error) {
+    expect(error.camps().size() == 3, "no two ranks hold the same");
+  }
+  return takes_over<SGD>(rendezvous, rank, store, SGDOptions(0.1).momentum(0.9)) &&
+         takes_over<AdamW>(rendezvous, rank, store, AdamWOptions().amsgrad(true)) &&
+         takes_over<Adagrad>(rendezvous, rank, store, AdagradOptions().lr_decay(0.1)) &&
+         takes_over<RMSprop>(rendezvous, rank, store,
+                             RMSpropOptions().momentum(0.9).centered(true));
+}
+
 }  // namespace
 
 int main() {
   torch::set_num_threads(1);
   using example::Killed;
-  return example::run_processes(6, go_on, Killed::kStaysDead) |
-         example::run_processes(5, reduce_on, Killed::kStaysDead);
+  const bool good = example::run_processes(6, go_on, Killed::kStaysDead) == EXIT_SUCCESS &&
+                    example::run_processes(5, reduce_on, Killed::kStaysDead) == EXIT_SUCCESS &&
+                    example::run_processes(5, come_back, Killed::kStartsAnew) == EXIT_SUCCESS &&
+                    example::run_processes(3, join_with_others) == EXIT_SUCCESS;
+  return good ? EXIT_SUCCESS : EXIT_FAILURE;
 }

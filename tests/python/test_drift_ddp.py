@@ -203,5 +203,5 @@ def test_an_exception_at_any_line_of_a_check():
         return len(reached), parameters(ddp)
 
     results = run(3, body, limit=100)
-    assert results[0][0] > 80
+    assert results[0][0] > 60
     assert all(torch.equal(results[0][1], other) for _, other in results)

@@ -5,7 +5,12 @@ from typing import Any
 from torch import Tensor, device, dtype
 from torch._C._distributed_c10d import Backend, Reducer, Store
 
+from byzccl.errors import Drift
+from byzccl.exchanges import Exchanges
+from byzccl.replica_parts import Part
+
 version: str
+healed_piece: int
 
 # Name, meaning, bound, default, and whether it may be a fraction.
 _Parameter = tuple[str, str, str, str, bool]
@@ -161,8 +166,35 @@ class Node:
     def bytes_received(self) -> int: ...
     def close(self) -> None: ...
 
-class Job:
-    def __init__(self, store: Store, size: int, ranks: list[int]) -> None: ...
+class Job: ...
+
+class Assembly:
+    def __init__(
+        self, store: Store, rank: int, size: int, least: int, timeout_ms: int, /
+    ) -> None: ...
+    @property
+    def ranks(self) -> list[int]: ...
+    def join(
+        self,
+        left: Sequence[int],
+        waiting: Sequence[int],
+        leave: Callable[[], None],
+        enter: Callable[[Store, int, int, Job], int],
+        /,
+    ) -> int: ...
+
+class Differences:
+    @property
+    def drifts(self) -> list[Drift]: ...
+    @property
+    def places(self) -> list[int]: ...
+
+def gather(exchanges: Exchanges, own: Tensor, /) -> tuple[Tensor, list[int]]: ...
+def majority(exchanges: Exchanges, own: Tensor, /) -> tuple[Tensor, Tensor]: ...
+def agree_on_step(exchanges: Exchanges, step: int, has_state: bool, /) -> tuple[int, bool]: ...
+def compare_replicas(exchanges: Exchanges, parts: Sequence[Part], heal: bool, /) -> Differences: ...
+def outvote(exchanges: Exchanges, part: Part, piece: int, /) -> None: ...
+def confirm_healed(exchanges: Exchanges, parts: Sequence[Part], found: Differences, /) -> None: ...
 
 class Communicator:
     def __init__(

@@ -40,20 +40,13 @@ def reduce_without_lost(
         target.copy_(flat)
 
 
-def _marks(words: torch.Tensor) -> torch.Tensor:
-    """[k, 64, 2] bool: for each bit of `words` [k] int64, whether it is 0, and whether it is 1."""
-    bits = words.cpu()[:, None] >> torch.arange(64, device="cpu") & 1
-    return torch.stack([bits == 0, bits == 1], -1)
-
-
 class Exchanges:
     """Reductions that the ranks make one after the other, each once.
 
     After an interruption, rewind() and make the same calls again: they give what was agreed on by
     then, and go on from there. The other ranks notice nothing.
 
-    What the methods promise holds whatever a rank puts in. A rank that alters what it combines or
-    relays is the communicator's concern.
+    Flags, tables and votes are made of them in C++: exchanges.hpp says what a liar can do to each.
     """
 
     def __init__(self, communicator: Communicator) -> None:
@@ -77,57 +70,25 @@ class Exchanges:
         self._next += 1
         return value
 
-    def anybody(self, flags: torch.Tensor) -> torch.Tensor:
-        """Returns where any rank has set its `flags`, as bool on the CPU.
-
-        A liar can set one, but cannot clear another rank's: a flag is a NaN in a mean, which no
-        number cancels.
-        """
-        sent = torch.zeros(flags.shape, dtype=torch.float32, device=self.communicator.device)
-        sent.masked_fill_(flags.to(sent.device), torch.nan)
-        found: torch.Tensor = self.reduce(sent, "mean", lambda mean: mean.isnan().cpu())
-        return found
-
-    def differ(self, own: torch.Tensor) -> list[bool]:
-        """For each of the words `own` [k] int64, whether ranks differ. No liar can hide that."""
-        return self.anybody(_marks(own)).all(2).any(1).tolist()
+    def forget_last_but_one(self) -> None:
+        """Frees what the last reduction but one gave: after a rewind it gives a zero."""
+        _, value = self._made[self._next - 2]
+        self._made[self._next - 2] = (None, value.new_zeros(()))
 
     def gather(self, own: torch.Tensor) -> tuple[torch.Tensor, tuple[int, ...]]:
         """Returns the vectors `own` [k] of all ranks, as [n, k], int64 on the CPU, and the ranks.
 
-        Those are the ranks whose rows are whole; the others have zeros. No rule knows which rank
-        wrote what. So a liar can spoil the row of another one, and fill that of a lost one. But it
-        cannot change a row: each bit sets one of two flags, and a row with both set is left out.
-        Do not count votes by this: use majority().
+        Those are the ranks whose rows are whole; the others have zeros.
         """
-        marks = torch.zeros(self.communicator.size, len(own), 64, 2, dtype=torch.bool, device="cpu")
-        marks[self.communicator.rank] = _marks(own)
-        zeros, ones = self.anybody(marks).unbind(3)
-        is_whole = (zeros != ones).flatten(1).all(1)
-        table = (ones.long() << torch.arange(64, device="cpu")).sum(2) * is_whole[:, None]
-        return table, tuple(is_whole.nonzero().view(-1).tolist())
+        table, ranks = _C.gather(self, own)
+        return table, tuple(ranks)
 
     def majority(
         self, own: torch.Tensor, land: Callable[[torch.Tensor, list[bool]], _Landed]
     ) -> _Landed:
-        """Finds the rows of `own` [k, m] that most ranks hold, bit for bit. Each rank has one vote.
+        """Finds the rows of `own` [k, m] int64 that most ranks hold. Each rank has one vote.
 
         Returns what `land` makes of the rows, and of whether more than half of the ranks hold each.
-        Where they do not, the row means nothing. As in reduce(), `land` may be called twice.
-
-        The rows are the median of all ranks' bits, 16 at a time, which are exact in float32. Where
-        no majority agrees a liar can steer the median, so the ranks then vote on it.
         """
-        bits = own.view(torch.uint8 if own.element_size() == 1 else torch.int16)
-        device, first = self.communicator.device, self._next
-        median = self.reduce(bits.to(device, torch.float32), "median", lambda median: median)
-        votes = (median == bits.to(device)).all(1).float()
-
-        def counted(signs: torch.Tensor) -> _Landed:
-            return land(median.to(bits).view(own.dtype), (signs == 1).tolist())
-
-        # Not the median of the votes: of two ranks, one could win that with a large number.
-        landed: _Landed = self.reduce(votes, "sign_majority", counted)
-        # The medians of a whole model are too much to keep, and a rewind needs only `landed`.
-        self._made[first] = (None, median.new_zeros(()))
-        return landed
+        rows, held = _C.majority(self, own)
+        return land(rows, held.tolist())

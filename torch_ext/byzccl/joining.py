@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import torch
 
-from byzccl import drift
+from byzccl import _C, drift
 from byzccl.communicator import Communicator
-from byzccl.errors import DriftError
 from byzccl.exchanges import Exchanges
 from byzccl.replica_parts import parts_of
 
@@ -33,16 +32,9 @@ def catch_up(
     Returns the step that most ranks are at. Raises DriftError on all of them if no majority agrees.
     """
     has_state = optimizer is not None and len(optimizer.state) > 0
-    own = torch.tensor([step, has_state], dtype=torch.int64, device="cpu")
-    exchanges = Exchanges(communicator)
-    most, is_held = exchanges.majority(own[None], lambda most, held: (most[0], held[0]))
-    if not is_held:
-        table, ranks = exchanges.gather(own)
-        steps = ", ".join(f"rank {rank} at {int(table[rank, 0])}" for rank in ranks)
-        raise DriftError(f"no majority of the ranks is at the same step: {steps}")
-    agreed, most_have_state = most.tolist()
-    if optimizer is not None and most_have_state and not has_state:
+    agreed, lacks_state = _C.agree_on_step(Exchanges(communicator), step, has_state)
+    if optimizer is not None and lacks_state:
         _begin_state(optimizer)
     with torch.no_grad():
         drift.check(Exchanges(communicator), parts_of(module, optimizer), heal=True)
-    return int(agreed)
+    return agreed

@@ -3,25 +3,21 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import weakref
 from datetime import timedelta
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store
+from torch._C._distributed_c10d import Store
 
 from byzccl import _C, jobs
 from byzccl.arguments import group_of, integer_of, type_name
-from byzccl.assembly import Assembly, Formation
 from byzccl.collectives import forget
 from byzccl.communicator import Communicator
-from byzccl.errors import DriftError, InvalidArgument
+from byzccl.errors import InvalidArgument
 from byzccl.joining import catch_up
 from byzccl.timeouts import in_milliseconds
-
-_logger = logging.getLogger("byzccl")
 
 
 class Rendezvous:
@@ -65,22 +61,19 @@ class Rendezvous:
             raise InvalidArgument(f"store must be one of torch.distributed, got {type_name(store)}")
         self.rank = integer_of(rank, "rank", 32)
         self.size = integer_of(size, "size", 32)
-        if not 0 <= self.rank < self.size:
-            raise InvalidArgument(f"rank must be in 0 .. size-1, got {self.rank} of {self.size}")
         self._timeout = in_milliseconds(timeout)
-        self._store = PrefixStore("byzccl/rendezvous", store)
-        least = max(integer_of(least, "least", 32), self.size // 2 + 1)
-        if least > self.size:
-            raise InvalidArgument(f"least must be at most size, got {least} of {self.size}")
-        self._assembly = Assembly(self._store, self.rank, self.size, least, self._timeout)
-        self._ranks: tuple[int, ...] = ()
+        least, timeout_ms = (
+            integer_of(least, "least", 32),
+            self._timeout // timedelta(milliseconds=1),
+        )
+        self._assembly = _C.Assembly(store, self.rank, self.size, least, timeout_ms)
         self._excepthook = sys.excepthook
         self._communicators: weakref.WeakSet[Communicator] = weakref.WeakSet()
 
     @property
     def ranks(self) -> tuple[int, ...]:
         """The processes in the present group: `ranks[k]` is rank k of torch.distributed."""
-        return self._ranks
+        return tuple(self._assembly.ranks)
 
     @property
     def waiting(self) -> tuple[int, ...]:
@@ -112,25 +105,17 @@ class Rendezvous:
         - DriftError if no majority holds the same, and the other errors of check_replicas
         """
         step = integer_of(step, "step")
-        left = {self._ranks[rank] for each in self._communicators for rank in each.left}
-        waiting = self.waiting
-        wanted = left.union(waiting) if waiting else set(range(self.size))
-        self._leave()
-        losses = 0
-        while True:
-            formation = self._assembly.gather(wanted)
-            try:
-                self._form(formation)
-                return self._catch_up(module, optimizer, step)
-            except DriftError:
-                raise
-            except RuntimeError as error:  # another one was lost meanwhile; Gloo raises no other
-                losses += 1
-                if losses == self.size:
-                    raise
-                _logger.warning("the ranks of the job meet again: %s", error)
-                self._leave()
-                wanted = set(range(self.size))
+
+        def enter(store: Store, rank: int, size: int, job: _C.Job) -> int:
+            self._excepthook = sys.excepthook  # torch wraps it each time
+            dist.init_process_group(
+                "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
+            )
+            jobs.form(group_of(None), job, self._communicators)
+            return self._catch_up(module, optimizer, step)
+
+        left = [rank for each in self._communicators for rank in each.left]
+        return self._assembly.join(left, self.waiting, self._leave, enter)
 
     def _catch_up(
         self, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None, step: int
@@ -151,24 +136,3 @@ class Rendezvous:
             forget()
             dist.destroy_process_group()
             sys.excepthook = self._excepthook
-
-    def _form(self, formation: Formation) -> None:
-        ranks = tuple(sorted(formation.names))
-        place, size = ranks.index(self.rank), len(ranks)
-        store = PrefixStore(formation.id, self._store)
-        timeout_ms = self._timeout // timedelta(milliseconds=1)
-        _C.meet(
-            PrefixStore("meeting", store), place, size, timeout_ms, torch.device("cpu"), "group"
-        )
-        self._assembly.formed(formation, cleans=place == 0)
-        self._excepthook = sys.excepthook  # torch wraps it each time
-        dist.init_process_group(
-            "gloo",
-            store=PrefixStore("group", store),
-            rank=place,
-            world_size=size,
-            timeout=self._timeout,
-        )
-        job = _C.Job(self._store, self.size, list(ranks))
-        jobs.form(group_of(None), job, self._communicators)
-        self._ranks = ranks

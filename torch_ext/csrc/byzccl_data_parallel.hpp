@@ -24,7 +24,8 @@ struct DataParallelOptions {
   /// backward() takes longer, and throws nothing. It needs a rule with f, a store that outlives the
   /// lost ranks, and goes without `find_unused_parameters`.
   bool survive = false;
-  /// Whether the constructor gives every replica the parameters and buffers of rank 0.
+  /// Whether the constructor gives every replica the parameters and buffers of rank 0. Turn it off
+  /// after Rendezvous::join(): the replicas are equal then, and rank 0 may lie.
   bool init_sync = true;
 };
 
@@ -44,7 +45,7 @@ class RobustDataParallel {
   template <class Module>
   RobustDataParallel(const Module& module, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {})
-      : RobustDataParallel(named(module.named_parameters()), module.buffers(), group,
+      : RobustDataParallel(named_tensors(module.named_parameters()), module.buffers(), group,
                            std::move(options)) {}
   RobustDataParallel(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
@@ -67,13 +68,6 @@ class RobustDataParallel {
   Communicator& communicator() { return *communicator_; }
 
  private:
-  template <class Dict>
-  static NamedTensors named(const Dict& dict) {
-    NamedTensors tensors;
-    for (const auto& item : dict) tensors.emplace_back(item.key(), item.value());
-    return tensors;
-  }
-
   const bool find_unused_parameters_;
   const std::shared_ptr<Communicator> communicator_;
   const std::unique_ptr<c10d::Reducer> reducer_;

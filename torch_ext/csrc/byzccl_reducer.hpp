@@ -23,6 +23,14 @@ namespace byzccl::torch {
 
 using NamedTensors = std::vector<std::pair<std::string, at::Tensor>>;
 
+/// Of a module's named_parameters() or named_buffers().
+template <class Dict>
+NamedTensors named_tensors(const Dict& dict) {
+  NamedTensors tensors;
+  for (const auto& item : dict) tensors.emplace_back(item.key(), item.value());
+  return tensors;
+}
+
 struct ReducerHookOptions {
   Rule rule;
   double weight_cap = kWeightCap;  ///< as Ballot::weight_cap

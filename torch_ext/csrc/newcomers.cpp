@@ -8,12 +8,12 @@
 #include <chrono>
 #include <set>
 
+#include "callers.hpp"
+
 namespace byzccl::torch {
 namespace {
 
 constexpr std::chrono::seconds kNewcomerPause{1};
-/// A word that has not changed for longer is that of a process which has gone.
-constexpr std::chrono::seconds kFresh{5};
 
 }  // namespace
 
@@ -28,14 +28,14 @@ at::Tensor Newcomers::look(const std::vector<int>& left) {
   for (int rank = 0; rank < job_.size; ++rank) {
     if (there.contains(rank)) continue;
     if (looks) read(rank, now);
-    if (now - words_[rank].changed < kFresh) votes[rank] = 1;
+    if (now - words_[rank].changed < kFreshWord) votes[rank] = 1;
   }
   return votes;
 }
 
 void Newcomers::read(int rank, Deadline now) {
   try {
-    const std::string text = store_.get(concat("waiting/", rank)).value_or("");
+    const std::string text = store_.get(calling_key(rank)).value_or("");
     const auto [word, is_first] = words_.try_emplace(rank, Word{text});
     if (is_first || word->second.text == text) return;
     word->second = {text, text.empty() ? Deadline{} : now};

@@ -25,6 +25,7 @@
 #include "python_holder.hpp"
 #include "python_node.hpp"
 #include "python_reducer.hpp"
+#include "python_replicas.hpp"
 #include "python_report.hpp"
 #include "python_rule.hpp"
 #include "python_waiting.hpp"
@@ -44,6 +45,7 @@ using byzccl::torch::Job;
 using byzccl::torch::MetParts;
 using byzccl::torch::NoGil;
 using byzccl::torch::Pending;
+using byzccl::torch::see_signals;
 using byzccl::torch::TimedStore;
 using byzccl::torch::told;
 using byzccl::torch::WholeExchange;
@@ -86,12 +88,6 @@ std::optional<std::array<std::size_t, 3>> descriptors(int size) {
   const std::size_t devices = byzccl::torch::gloo_interfaces().size();
   return std::array{byzccl::torch::descriptors_needed(size, std::max<std::size_t>(1, devices)),
                     room->free, room->limit};
-}
-
-/// Raises the exception of a signal's handler, if there is one.
-void see_signals() {
-  const py::gil_scoped_acquire gil;
-  if (PyErr_CheckSignals() != 0) throw py::error_already_set();
 }
 
 MetParts meet(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
@@ -156,8 +152,7 @@ void bind_communicator(py::module_& m) {
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
            py::arg("weight_cap") = byzccl::kWeightCap);
 
-  py::class_<Job>(m, "Job").def(py::init<c10::intrusive_ptr<c10d::Store>, int, std::vector<int>>(),
-                                py::arg("store"), py::arg("size"), py::arg("ranks"));
+  const py::class_<Job> job(m, "Job");  // from an Assembly, for survive()
 
   // Shared: a Reducer's hook uses it for as long as it is there.
   py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")
@@ -269,6 +264,7 @@ PYBIND11_MODULE(_C, m) {
             return value ? std::optional(py::bytes(*value)) : std::nullopt;
           },
           py::arg("key"));
+  byzccl::torch::bind_replicas(m);
   byzccl::torch::bind_node(m);
   byzccl::torch::bind_reducer(m);
   byzccl::torch::bind_backend(m);

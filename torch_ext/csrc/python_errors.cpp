@@ -27,7 +27,21 @@ void raise_with_suspects(const char* name, const TransportError& error) {
   py::set_error(type, type(words_of(error), error.suspects()));
 }
 
+void raise_with_drifts(const DriftError& error) {
+  py::list camps;
+  for (const std::vector<int>& camp : error.camps()) camps.append(py::tuple(py::cast(camp)));
+  const py::object type = py::module_::import("byzccl.errors").attr("DriftError");
+  py::set_error(type, type(words_of(error), to_python(error.drifts()), camps));
+}
+
 }  // namespace
+
+py::list to_python(const std::vector<Drift>& drifts) {
+  const py::object type = py::module_::import("byzccl.errors").attr("Drift");
+  py::list all;
+  for (const Drift& drift : drifts) all.append(type(drift.rank, drift.first, drift.tensors));
+  return all;
+}
 
 void translate(std::exception_ptr error) {
   try {
@@ -36,6 +50,8 @@ void translate(std::exception_ptr error) {
     raise("InvalidArgument", thrown);
   } catch (const MismatchError& thrown) {
     raise("MismatchError", thrown);
+  } catch (const DriftError& thrown) {
+    raise_with_drifts(thrown);
   } catch (const QuorumLostError& thrown) {
     raise_with_suspects("QuorumLostError", thrown);
   } catch (const TransportError& thrown) {

@@ -19,6 +19,11 @@ void await(const Pending& pending) {
   }
 }
 
+void see_signals() {
+  const py::gil_scoped_acquire gil;
+  if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+}
+
 void log_warning(const std::string& text) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;

@@ -18,6 +18,9 @@ inline constexpr std::chrono::milliseconds kSlice{50};
 /// @throws what a handler raised, KeyboardInterrupt for one; the reduction goes on
 void await(const Pending& pending);
 
+/// Throws the exception of a signal's handler, if there is one. With or without the GIL.
+void see_signals();
+
 /// Logs a warning of the logger "byzccl". From any thread, without the GIL; nothing once the
 /// interpreter ends.
 void log_warning(const std::string& text);

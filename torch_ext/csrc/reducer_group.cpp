@@ -8,6 +8,7 @@
 #include <unordered_map>
 
 #include "byzccl_reducer.hpp"
+#include "job_group.hpp"
 #include "meeting.hpp"
 
 namespace byzccl::torch {
@@ -37,14 +38,18 @@ c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::Proces
 
 }  // namespace
 
+void connect_over_gloo(c10d::ProcessGroup& group, std::chrono::milliseconds timeout) {
+  constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
+  const Party party{group.getStore(), group.getRank(), group.getSize(), timeout, "cpu", nullptr};
+  group.setBackend(c10::DeviceType::CPU, kGloo, meet(party).backend);
+  group.setDefaultBackend(kGloo);
+}
+
 c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
     const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
     std::chrono::milliseconds timeout) {
-  constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
   auto group = c10::make_intrusive<c10d::ProcessGroup>(store, rank, size);
-  group->setBackend(c10::DeviceType::CPU, kGloo,
-                    meet({store, rank, size, timeout, "cpu", nullptr}).backend);
-  group->setDefaultBackend(kGloo);
+  connect_over_gloo(*group, timeout);
   return group;
 }
 
@@ -55,7 +60,9 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-  survive(communicator, next_store(group));
+  auto* const of_job = dynamic_cast<JobGroup*>(group.get());
+  survive(communicator, next_store(group), of_job ? std::optional(of_job->job) : std::nullopt);
+  if (of_job) of_job->communicators.push_back(communicator);
 }
 
 }  // namespace byzccl::torch

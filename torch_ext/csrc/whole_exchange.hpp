@@ -19,9 +19,9 @@ namespace byzccl::torch {
 Pending reduce_whole(Communicator& communicator, const Rule& rule,
                      const std::vector<at::Tensor>& tensors, const Ballot& ballot = {});
 
-/// One reduce_whole() for Python. An exception out of a signal's handler comes
-/// between two lines of Python: before run(), when nothing has been sent, or after it, when all is
-/// there. is_done() tells which.
+/// One reduce_whole() for Python. An exception out of a signal's handler comes between two lines of
+/// Python: before run(), when nothing has been sent, or after it, when all is there. is_done()
+/// tells which.
 class WholeExchange {
  public:
   WholeExchange(std::shared_ptr<Communicator> communicator, Rule rule,

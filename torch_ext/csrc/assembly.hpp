@@ -1,0 +1,85 @@
+// SPDX-License-Identifier: MIT
+// How processes of a job agree, over their store alone, on who forms the next group.
+
+#pragma once
+
+#include <chrono>
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <set>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "byzccl_torch.hpp"
+#include "callers.hpp"
+#include "timed_store.hpp"
+
+namespace byzccl::torch {
+
+/// Processes that are in no group call, and see who else does.
+///
+/// Each group has one successor at most, which whoever first sees all that it waits for writes on
+/// the store. At least `least` must call, more than half of the job's processes. So no group can be
+/// formed beside one that still trains: that has more than half as well.
+class Assembly {
+ public:
+  /// Processes that have just met.
+  struct Group {
+    c10::intrusive_ptr<c10d::Store> store;  ///< empty, and theirs alone
+    int rank;
+    int size;
+    Job job;
+  };
+
+  /// What C++ programs and Python programs do each in their way.
+  struct Process {
+    /// Ends what this process has in its group.
+    std::function<void()> leave;
+    /// Connects, and takes over what most ranks hold. Returns their step.
+    /// @throws TransportError if a rank is lost meanwhile
+    std::function<std::int64_t(const Group&)> enter;
+    std::function<void(const std::string&)> warn;  ///< may be null
+    std::function<void()> interrupt;               ///< as Party::interrupt
+  };
+
+  /// As Rendezvous. @throws InvalidArgument
+  Assembly(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
+           std::chrono::milliseconds timeout);
+
+  /// The processes in the present group, ascending.
+  const std::vector<int>& ranks() const { return ranks_; }
+
+  /// Leaves the present group and enters the next one; a further one if a rank is lost meanwhile.
+  /// @param left     the ranks of the present group that are not lost
+  /// @param waiting  the processes that these have seen calling
+  /// @throws TransportError if nobody comes for twice the timeout; what else `process` throws
+  std::int64_t join(const std::vector<int>& left, const std::vector<int>& waiting,
+                    const Process& process);
+
+ private:
+  /// A group that is to be formed.
+  struct Formation {
+    std::string id;
+    CallerNames names;
+  };
+
+  Formation gather(const std::set<int>& wanted, const Process& process);
+  std::pair<std::string, std::optional<Formation>> newest();
+  Formation read(const std::string& text) const;
+  Group form(const Formation& formation, const Process& process);
+  void clean(const std::string& present);
+
+  const c10::intrusive_ptr<c10d::Store> store_;
+  const int rank_;
+  const int size_;
+  const int least_;
+  const std::chrono::milliseconds timeout_;
+  const std::string name_;
+  TimedStore words_;
+  std::set<std::string> tried_;  ///< formations
+  std::vector<int> ranks_;
+};
+
+}  // namespace byzccl::torch

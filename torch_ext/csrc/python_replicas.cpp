@@ -1,0 +1,141 @@
+// SPDX-License-Identifier: MIT
+#include "python_replicas.hpp"
+
+#include <pybind11/functional.h>
+
+#include <memory>
+#include <tuple>
+
+#include "assembly.hpp"
+#include "drift.hpp"
+#include "python_errors.hpp"
+#include "python_holder.hpp"
+#include "python_waiting.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// Reduces by a byzccl.exchanges.Exchanges. Made and destroyed with the GIL, and used without.
+class PythonExchanges final : public Exchanges {
+ public:
+  explicit PythonExchanges(const py::object& exchanges)
+      : PythonExchanges(exchanges, exchanges.attr("communicator").attr("_open")()) {}
+
+ private:
+  PythonExchanges(py::object exchanges, py::object core)
+      : Exchanges(core.cast<Communicator&>()),
+        exchanges_(std::move(exchanges)),
+        core_(std::move(core)) {}
+
+  at::Tensor reduce(const at::Tensor& tensor, const std::string& rule, const Land& land) override {
+    const py::gil_scoped_acquire gil;
+    return exchanges_.attr("reduce")(tensor, rule, py::cpp_function(land, NoGil()))
+        .cast<at::Tensor>();
+  }
+
+  void forget_last_but_one() override {
+    const py::gil_scoped_acquire gil;
+    exchanges_.attr("forget_last_but_one")();
+  }
+
+  const py::object exchanges_;
+  const py::object core_;  // lives on if another thread closes the communicator
+};
+
+/// Returns what `call` makes of the exchanges, without the GIL.
+template <class Call>
+auto over_exchanges(const py::object& given, const Call& call) {
+  PythonExchanges exchanges(given);
+  const py::gil_scoped_release release;
+  return call(exchanges);
+}
+
+/// Of a byzccl.replica_parts.Part.
+ReplicaPart read_part(py::handle part) {
+  return {part.attr("name").cast<std::string>(), part.attr("tensor").cast<at::Tensor>(),
+          part.attr("take").cast<std::function<void(const at::Tensor&)>>(),
+          part.attr("is_buffer").cast<bool>()};
+}
+
+std::vector<ReplicaPart> read_parts(const py::iterable& given) {
+  std::vector<ReplicaPart> parts;
+  for (const py::handle part : given) parts.push_back(read_part(part));
+  return parts;
+}
+
+void bind_drift(py::module_& m) {
+  m.def("gather", [](const py::object& exchanges, const at::Tensor& own) {
+    const auto table = over_exchanges(exchanges, [&](Exchanges& e) { return e.gather(own); });
+    return std::tuple(table.rows, table.ranks);
+  });
+  m.def("majority", [](const py::object& exchanges, const at::Tensor& own) {
+    const auto most = over_exchanges(exchanges, [&](Exchanges& e) { return e.majority(own); });
+    return std::tuple(most.rows, most.held);
+  });
+  m.def("agree_on_step", [](const py::object& exchanges, std::int64_t step, bool has_state) {
+    const CommonStep common =
+        over_exchanges(exchanges, [&](Exchanges& e) { return agree_on_step(e, step, has_state); });
+    return std::tuple(common.step, common.lacks_state);
+  });
+
+  py::class_<Differences>(m, "Differences")
+      .def_readonly("places", &Differences::places)
+      .def_property_readonly("drifts", [](const Differences& d) { return to_python(d.drifts); });
+  m.def("compare_replicas", [](const py::object& exchanges, const py::iterable& given, bool heal) {
+    const std::vector<ReplicaPart> parts = read_parts(given);
+    return over_exchanges(exchanges,
+                          [&](Exchanges& e) { return compare_replicas(e, parts, heal); });
+  });
+  m.attr("healed_piece") = kHealedPiece;
+  m.def("outvote", [](const py::object& exchanges, const py::object& given, std::int64_t piece) {
+    const ReplicaPart part = read_part(given);
+    over_exchanges(exchanges, [&](Exchanges& e) { outvote(e, part, piece); });
+  });
+  m.def("confirm_healed",
+        [](const py::object& exchanges, const py::iterable& given, const Differences& found) {
+          const std::vector<ReplicaPart> parts = read_parts(given);
+          over_exchanges(exchanges, [&](Exchanges& e) { confirm_healed(e, parts, found); });
+        });
+}
+
+/// Calls enter(store, rank, size, job). Gloo tells of a lost rank by a plain RuntimeError.
+std::int64_t enter_group(const py::function& enter, const Assembly::Group& group) {
+  const py::gil_scoped_acquire gil;
+  try {
+    return enter(group.store, group.rank, group.size, group.job).cast<std::int64_t>();
+  } catch (const py::error_already_set& error) {
+    const py::module_ errors = py::module_::import("byzccl.errors");
+    if (!error.matches(PyExc_RuntimeError) || error.matches(errors.attr("DriftError"))) throw;
+    throw TransportError(
+        py::str(error.value()).cast<std::string>(),
+        py::getattr(error.value(), "suspects", py::tuple()).cast<std::vector<int>>());
+  }
+}
+
+void bind_assembly(py::module_& m) {
+  py::class_<Assembly, Holder<Assembly>>(m, "Assembly")
+      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
+                       std::int64_t timeout_ms) {
+        return Holder<Assembly>(
+            new Assembly(store, rank, size, least, std::chrono::milliseconds(timeout_ms)));
+      }))
+      .def_property_readonly("ranks", &Assembly::ranks)
+      .def("join",
+           [](Assembly& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
+              const std::function<void()>& leave, const py::function& enter) {
+             const Assembly::Process process{
+                 leave, [&](const Assembly::Group& group) { return enter_group(enter, group); },
+                 log_warning, see_signals};
+             const py::gil_scoped_release release;
+             return assembly.join(left, waiting, process);
+           });
+}
+
+}  // namespace
+
+void bind_replicas(py::module_& m) {
+  bind_drift(m);
+  bind_assembly(m);
+}
+
+}  // namespace byzccl::torch
