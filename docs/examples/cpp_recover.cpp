@@ -138,11 +138,13 @@ bool reduce_on(int rank, const Store& store) {
 }
 
 /// Five processes. One is killed and started anew, and another one offers it a false state.
-bool come_back(int rank, const Store& store) {
-  constexpr int kSteps = 200, kKilledAt = 5, kKilled = 2, kLiar = 0;
+/// Meanwhile the others train on; or they wait, if the rule needs at `least` all five.
+bool come_back(int rank, const Store& store, const Rule& rule, int least) {
+  constexpr int kSteps = 100, kKilledAt = 5, kKilled = 2, kLiar = 0;
   const bool is_restarted = store->add("starts of " + std::to_string(rank), 1) > 1;
   Learner learner(rank);
-  Rendezvous rendezvous(store, rank, 5, {.timeout = kTimeout});
+  Rendezvous rendezvous(store, rank, 5, {.timeout = kTimeout, .least = least});
+  int failures = 0;
   for (std::int64_t step = 0; step < kSteps;) {
     const std::string held = step > 0 ? learner.bits() : "";
     if (rank == kLiar && step > 0) {
@@ -153,23 +155,36 @@ bool come_back(int rank, const Store& store) {
     expect(held.empty() || learner.bits() == held, "the state is that of the honest ranks");
     if (is_restarted) std::printf("process %d is back at step %d\n", rank, static_cast<int>(step));
 
-    RobustDataParallel replica(*learner.model, rendezvous.group(),
-                               {.rule = Rule::parse("trimmed_mean(f=1)"),
-                                .communicator = {.timeout = kTimeout},
-                                .survive = true,
-                                .init_sync = false});
-    for (; step < kSteps && rendezvous.waiting().empty(); ++step) {
-      if (step == kKilledAt) learner.set_lr(0.005);  // as a scheduler would
-      if (step == kKilledAt && rank == kKilled && !is_restarted) std::raise(SIGKILL);
-      learner.take_step(replica);
-      // This small model would be trained before the lost process is back.
-      if (!replica.lost().empty()) std::this_thread::sleep_for(std::chrono::milliseconds(200));
+    try {
+      RobustDataParallel replica(*learner.model, rendezvous.group(),
+                                 {.rule = rule,
+                                  .communicator = {.timeout = kTimeout},
+                                  .survive = true,
+                                  .init_sync = false});
+      for (; step < kSteps && rendezvous.waiting().empty(); ++step) {
+        if (step == kKilledAt) learner.set_lr(0.005);  // as a scheduler would
+        if (step == kKilledAt && rank == kKilled && !is_restarted) std::raise(SIGKILL);
+        learner.take_step(replica);
+        // This small model would be trained before the lost process is back.
+        if (!replica.lost().empty()) std::this_thread::sleep_for(std::chrono::milliseconds(200));
+      }
+      if (step == kSteps) expect(replica.lost().empty(), "all processes are there at the end");
+    } catch (const byzccl::TransportError&) {  // such as too few ranks: meet again
+      ++failures;
     }
-    if (step == kSteps) expect(replica.lost().empty(), "all processes are there at the end");
   }
+  expect(failures == (least == 5 && !is_restarted), "a step fails only if too few ranks are left");
   expect(is_restarted == (rank == kKilled), "one process was started anew");
   expect(learner.steps() == kSteps, "each step counts once");
   return is_as_on_the_others(store, learner.bits());
+}
+
+bool train_meanwhile(int rank, const Store& store) {
+  return come_back(rank, store, Rule::parse("trimmed_mean(f=1)"), 3);
+}
+
+bool wait_meanwhile(int rank, const Store& store) {
+  return come_back(rank, store, Rule::parse("krum(f=1)"), 5);
 }
 
 /// Ranks 0 and 1 have taken steps, and rank 2 joins them. Then all take the same further step.
@@ -220,9 +235,11 @@ bool join_with_others(int rank, const Store& store) {
 int main() {
   torch::set_num_threads(1);
   using example::Killed;
-  const bool good = example::run_processes(6, go_on, Killed::kStaysDead) == EXIT_SUCCESS &&
-                    example::run_processes(5, reduce_on, Killed::kStaysDead) == EXIT_SUCCESS &&
-                    example::run_processes(5, come_back, Killed::kStartsAnew) == EXIT_SUCCESS &&
-                    example::run_processes(3, join_with_others) == EXIT_SUCCESS;
+  const bool good =
+      example::run_processes(6, go_on, Killed::kStaysDead) == EXIT_SUCCESS &&
+      example::run_processes(5, reduce_on, Killed::kStaysDead) == EXIT_SUCCESS &&
+      example::run_processes(5, train_meanwhile, Killed::kStartsAnew) == EXIT_SUCCESS &&
+      example::run_processes(5, wait_meanwhile, Killed::kStartsAnew) == EXIT_SUCCESS &&
+      example::run_processes(3, join_with_others) == EXIT_SUCCESS;
   return good ? EXIT_SUCCESS : EXIT_FAILURE;
 }
