@@ -64,38 +64,55 @@ std::vector<ReplicaPart> read_parts(const py::iterable& given) {
 }
 
 void bind_drift(py::module_& m) {
-  m.def("gather", [](const py::object& exchanges, const at::Tensor& own) {
-    const auto table = over_exchanges(exchanges, [&](Exchanges& e) { return e.gather(own); });
-    return std::tuple(table.rows, table.ranks);
-  });
-  m.def("majority", [](const py::object& exchanges, const at::Tensor& own) {
-    const auto most = over_exchanges(exchanges, [&](Exchanges& e) { return e.majority(own); });
-    return std::tuple(most.rows, most.held);
-  });
-  m.def("agree_on_step", [](const py::object& exchanges, std::int64_t step, bool has_state) {
-    const CommonStep common =
-        over_exchanges(exchanges, [&](Exchanges& e) { return agree_on_step(e, step, has_state); });
-    return std::tuple(common.step, common.lacks_state);
-  });
+  m.def(
+      "gather",
+      [](const py::object& exchanges, const at::Tensor& own) {
+        const auto table = over_exchanges(exchanges, [&](Exchanges& e) { return e.gather(own); });
+        return std::tuple(table.rows, table.ranks);
+      },
+      py::arg("exchanges"), py::arg("own"));
+  m.def(
+      "majority",
+      [](const py::object& exchanges, const at::Tensor& own) {
+        const auto most = over_exchanges(exchanges, [&](Exchanges& e) { return e.majority(own); });
+        return std::tuple(most.rows, most.held);
+      },
+      py::arg("exchanges"), py::arg("own"));
+  m.def(
+      "agree_on_step",
+      [](const py::object& exchanges, std::int64_t step, bool has_state) {
+        const CommonStep common = over_exchanges(
+            exchanges, [&](Exchanges& e) { return agree_on_step(e, step, has_state); });
+        return std::tuple(common.step, common.lacks_state);
+      },
+      py::arg("exchanges"), py::arg("step"), py::arg("has_state"));
 
   py::class_<Differences>(m, "Differences")
       .def_readonly("places", &Differences::places)
       .def_property_readonly("drifts", [](const Differences& d) { return to_python(d.drifts); });
-  m.def("compare_replicas", [](const py::object& exchanges, const py::iterable& given, bool heal) {
-    const std::vector<ReplicaPart> parts = read_parts(given);
-    return over_exchanges(exchanges,
-                          [&](Exchanges& e) { return compare_replicas(e, parts, heal); });
-  });
+  m.def(
+      "compare_replicas",
+      [](const py::object& exchanges, const py::iterable& given, bool heal) {
+        const std::vector<ReplicaPart> parts = read_parts(given);
+        return over_exchanges(exchanges,
+                              [&](Exchanges& e) { return compare_replicas(e, parts, heal); });
+      },
+      py::arg("exchanges"), py::arg("parts"), py::arg("heal"));
   m.attr("healed_piece") = kHealedPiece;
-  m.def("outvote", [](const py::object& exchanges, const py::object& given, std::int64_t piece) {
-    const ReplicaPart part = read_part(given);
-    over_exchanges(exchanges, [&](Exchanges& e) { outvote(e, part, piece); });
-  });
-  m.def("confirm_healed",
-        [](const py::object& exchanges, const py::iterable& given, const Differences& found) {
-          const std::vector<ReplicaPart> parts = read_parts(given);
-          over_exchanges(exchanges, [&](Exchanges& e) { confirm_healed(e, parts, found); });
-        });
+  m.def(
+      "outvote",
+      [](const py::object& exchanges, const py::object& given, std::int64_t piece) {
+        const ReplicaPart part = read_part(given);
+        over_exchanges(exchanges, [&](Exchanges& e) { outvote(e, part, piece); });
+      },
+      py::arg("exchanges"), py::arg("part"), py::arg("piece"));
+  m.def(
+      "confirm_healed",
+      [](const py::object& exchanges, const py::iterable& given, const Differences& found) {
+        const std::vector<ReplicaPart> parts = read_parts(given);
+        over_exchanges(exchanges, [&](Exchanges& e) { confirm_healed(e, parts, found); });
+      },
+      py::arg("exchanges"), py::arg("parts"), py::arg("found"));
 }
 
 /// Calls enter(store, rank, size, job). Gloo tells of a lost rank by a plain RuntimeError.
@@ -116,19 +133,23 @@ void bind_assembly(py::module_& m) {
   py::class_<Assembly, Holder<Assembly>>(m, "Assembly")
       .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
                        std::int64_t timeout_ms) {
-        return Holder<Assembly>(
-            new Assembly(store, rank, size, least, std::chrono::milliseconds(timeout_ms)));
-      }))
+             return Holder<Assembly>(
+                 new Assembly(store, rank, size, least, std::chrono::milliseconds(timeout_ms)));
+           }),
+           py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("least"),
+           py::arg("timeout_ms"))
       .def_property_readonly("ranks", &Assembly::ranks)
-      .def("join",
-           [](Assembly& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
-              const std::function<void()>& leave, const py::function& enter) {
-             const Assembly::Process process{
-                 leave, [&](const Assembly::Group& group) { return enter_group(enter, group); },
-                 log_warning, see_signals};
-             const py::gil_scoped_release release;
-             return assembly.join(left, waiting, process);
-           });
+      .def(
+          "join",
+          [](Assembly& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
+             const std::function<void()>& leave, const py::function& enter) {
+            const Assembly::Process process{
+                leave, [&](const Assembly::Group& group) { return enter_group(enter, group); },
+                log_warning, see_signals};
+            const py::gil_scoped_release release;
+            return assembly.join(left, waiting, process);
+          },
+          py::arg("left"), py::arg("waiting"), py::arg("leave"), py::arg("enter"));
 }
 
 }  // namespace
