@@ -215,6 +215,18 @@ def test_replicas_without_a_majority_are_refused():
         run(3, body, init=False)
 
 
+def test_an_error_of_its_own_comes_out_of_join_as_it_is():
+    class Full(torch.nn.Linear):
+        def named_parameters(self, *arguments, **options):
+            raise torch.OutOfMemoryError("no room")
+
+    def body(rank):
+        with pytest.raises(torch.OutOfMemoryError, match="no room"):
+            byzccl.Rendezvous(dist.HashStore(), rank, 1, TIMEOUT).join(Full(2, 2))
+
+    run(1, body, init=False)
+
+
 @pytest.mark.parametrize(
     ("arguments", "options", "why"),
     [

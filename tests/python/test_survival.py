@@ -201,6 +201,8 @@ def test_too_few_for_the_rule_may_go_on_with_another():
                     assert robust.error.suspects == (1,)
                     says = r"krum needs n >= 2 f \+ 3, got n = 4, f = 1: rank 1 is lost"
                     assert re.fullmatch(says, str(robust.error))
+                with pytest.raises(byzccl.InvalidArgument, match="needs a rule with f"):
+                    robust.rule = "median"
                 robust.rule = "mda(f=1)"
             loss_of(ddp, rank, step).backward()
         return robust.report().participating

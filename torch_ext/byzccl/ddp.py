@@ -85,10 +85,9 @@ class Robust:
 
     @rule.setter
     def rule(self, rule: RuleLike) -> None:
-        if self.communicator.survives:
-            check_rule(rule)
-        self._rule = core_rule(rule)
-        self._hook.use_rule(self._rule)
+        core = core_rule(rule)
+        self._hook.use_rule(core)
+        self._rule = core
 
     @property
     def weights(self) -> float | None:

@@ -20,6 +20,10 @@ namespace {
 const std::string kBeforeFirst = "first";
 /// Twice as much must fit the clock.
 constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
+/// Between two looks, for each four ranks. So all together ask the store 40 times a second and
+/// rank.
+constexpr std::chrono::milliseconds kPause{100};
+constexpr int kRanksPerPause = 4;
 
 std::string fresh_name() {
   std::random_device random;
@@ -61,6 +65,11 @@ Assembly::Assembly(const c10::intrusive_ptr<c10d::Store>& store, int rank, int s
   BYZCCL_CHECK(timeout.count() >= 1, "timeout must be at least 1 ms, got ", timeout.count());
 }
 
+std::vector<int> Assembly::ranks() const {
+  const std::lock_guard lock(mutex_);
+  return ranks_;
+}
+
 std::int64_t Assembly::join(const std::vector<int>& left, const std::vector<int>& waiting,
                             const Process& process) {
   const std::vector<int> all = Members::all(size_).ranks;
@@ -83,8 +92,6 @@ std::int64_t Assembly::join(const std::vector<int>& left, const std::vector<int>
 /// The next group with this process. It is formed when all that are `wanted` are there, or a tenth
 /// of the timeout after the last one came. The first group needs all.
 Assembly::Formation Assembly::gather(const std::set<int>& wanted, const Process& process) {
-  // All together ask the store 40 times a second and rank.
-  const std::chrono::milliseconds pause(std::max(100, 25 * size_));
   const Calling calling(words_, rank_, name_);
   Callers callers(words_, size_);
   CallerNames here;
@@ -102,8 +109,11 @@ Assembly::Formation Assembly::gather(const std::set<int>& wanted, const Process&
     const bool may_lack_some = last != kBeforeFirst && callers.quiet() > timeout_ / 10;
     if (std::ssize(here) >= least_ && (is_complete || may_lack_some)) {
       words_.put_first(last + "/next", new_formation(here));
-    } else {
-      pause_for(pause);
+      continue;
+    }
+    for (int ranks = 0; ranks < size_; ranks += kRanksPerPause) {
+      pause_for(kPause);
+      if (process.interrupt) process.interrupt();
     }
   }
   std::vector<int> missing = Members::all(size_).ranks;
@@ -154,6 +164,7 @@ Assembly::Group Assembly::form(const Formation& formation, const Process& proces
   words_.put("formed", formation.id);
   tried_ = {formation.id};
   if (place == 0) clean(formation.id);
+  const std::lock_guard lock(mutex_);
   ranks_ = ranks;
   return {part("group"), place, size, Job(store_, size_, ranks)};
 }

@@ -6,6 +6,7 @@
 #include <chrono>
 #include <cstdint>
 #include <functional>
+#include <mutex>
 #include <optional>
 #include <set>
 #include <string>
@@ -48,8 +49,8 @@ class Assembly {
   Assembly(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
            std::chrono::milliseconds timeout);
 
-  /// The processes in the present group, ascending.
-  const std::vector<int>& ranks() const { return ranks_; }
+  /// The processes in the present group, ascending. Any thread.
+  std::vector<int> ranks() const;
 
   /// Leaves the present group and enters the next one; a further one if a rank is lost meanwhile.
   /// @param left     the ranks of the present group that are not lost
@@ -79,6 +80,7 @@ class Assembly {
   const std::string name_;
   TimedStore words_;
   std::set<std::string> tried_;  ///< formations
+  mutable std::mutex mutex_;     // for threads that read ranks_ while join() sets it
   std::vector<int> ranks_;
 };
 

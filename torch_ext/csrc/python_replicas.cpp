@@ -115,6 +115,14 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("parts"), py::arg("found"));
 }
 
+/// An error of Python that may mean that a rank is lost. If ranks give up, the caller gets that
+/// one.
+struct PythonLoss : TransportError {
+  explicit PythonLoss(const py::error_already_set& error)
+      : TransportError(py::str(error.value()).cast<std::string>()), original(error) {}
+  py::error_already_set original;
+};
+
 /// Calls enter(store, rank, size, job). Gloo tells of a lost rank by a plain RuntimeError.
 std::int64_t enter_group(const py::function& enter, const Assembly::Group& group) {
   const py::gil_scoped_acquire gil;
@@ -123,9 +131,7 @@ std::int64_t enter_group(const py::function& enter, const Assembly::Group& group
   } catch (const py::error_already_set& error) {
     const py::module_ errors = py::module_::import("byzccl.errors");
     if (!error.matches(PyExc_RuntimeError) || error.matches(errors.attr("DriftError"))) throw;
-    throw TransportError(
-        py::str(error.value()).cast<std::string>(),
-        py::getattr(error.value(), "suspects", py::tuple()).cast<std::vector<int>>());
+    throw PythonLoss(error);
   }
 }
 
@@ -146,8 +152,12 @@ void bind_assembly(py::module_& m) {
             const Assembly::Process process{
                 leave, [&](const Assembly::Group& group) { return enter_group(enter, group); },
                 log_warning, see_signals};
-            const py::gil_scoped_release release;
-            return assembly.join(left, waiting, process);
+            try {
+              const py::gil_scoped_release release;
+              return assembly.join(left, waiting, process);
+            } catch (const PythonLoss& loss) {
+              throw loss.original;
+            }
           },
           py::arg("left"), py::arg("waiting"), py::arg("leave"), py::arg("enter"));
 }

@@ -27,7 +27,9 @@ void see_signals() {
 void log_warning(const std::string& text) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;
-  py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", text);
+  // The system's own words may have any encoding.
+  const py::object words = py::bytes(text).attr("decode")("utf-8", "replace");
+  py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", words);
 }
 
 }  // namespace byzccl::torch

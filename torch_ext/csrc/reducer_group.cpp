@@ -41,7 +41,11 @@ c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::Proces
 void connect_over_gloo(c10d::ProcessGroup& group, std::chrono::milliseconds timeout) {
   constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
   const Party party{group.getStore(), group.getRank(), group.getSize(), timeout, "cpu", nullptr};
-  group.setBackend(c10::DeviceType::CPU, kGloo, meet(party).backend);
+  const auto backend = meet(party).backend;
+  // As init_process_group("gloo") does: Gloo copies CUDA tensors to the host and back.
+  for (const auto device : {c10::DeviceType::CPU, c10::DeviceType::CUDA}) {
+    group.setBackend(device, kGloo, backend);
+  }
   group.setDefaultBackend(kGloo);
 }
 

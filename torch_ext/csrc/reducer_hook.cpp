@@ -38,7 +38,7 @@ class ReducerHook::Impl {
         compression_(options.compress),
         outputs_(options.parameters),
         momentum_(options.momentum, options.parameters),
-        choices_(std::move(options.rule), options.weight_cap),
+        choices_(std::move(options.rule), options.weight_cap, open()->survival() != nullptr),
         survival_(open()->survival()),
         device_(open()->device()),
         rank_(open()->rank()),

@@ -9,15 +9,22 @@
 #include <utility>
 #include <vector>
 
+#include "surviving_rule.hpp"
+
 namespace byzccl::torch {
 
 /// Threads may share one.
 class StepChoices {
  public:
-  StepChoices(Rule rule, double weight_cap)
-      : rule_(std::move(rule)), ballot_{.weight_cap = weight_cap} {}
+  /// @param survives  steps go on without lost ranks; then this and use_rule() throw as
+  ///                  check_surviving_rule()
+  StepChoices(Rule rule, double weight_cap, bool survives)
+      : survives_(survives), rule_(std::move(rule)), ballot_{.weight_cap = weight_cap} {
+    if (survives_) check_surviving_rule(rule_);
+  }
 
   void use_rule(Rule rule) {
+    if (survives_) check_surviving_rule(rule);
     const std::lock_guard lock(mutex_);
     rule_ = std::move(rule);
   }
@@ -37,6 +44,7 @@ class StepChoices {
   }
 
  private:
+  const bool survives_;
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;
