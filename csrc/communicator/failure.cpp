@@ -113,8 +113,11 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
     if (const auto verdict = watch_.verdict_while_stopped())
       return std::make_exception_ptr(*verdict);
   }
-  // A device comes to a call later than the call is made.
-  if (is_on_host(*transport_)) seen.since = messenger_.waits().state().begun_before;
+  // A device comes to a call later than the call is made, and may take long to let go.
+  if (is_on_host(*transport_)) {
+    seen.since = messenger_.waits().state().begun_before;
+    seen.close = [this] { transport_->abort(); };
+  }
   return std::make_exception_ptr(
       collective::judge(*transport_, seen, messenger_.options().timeout, context));
 }

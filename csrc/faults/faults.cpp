@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <exception>
 #include <optional>
+#include <utility>
 
 #include "csrc/faults/accusations.hpp"
 #include "csrc/faults/hearing.hpp"
@@ -124,8 +125,10 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   const Deadline start = Clock::now();
   const Deadline end = start + grace(timeout);
   Hearing others(transport, witness.since, timeout);
+  std::function<void()> close = witness.close;
   while (true) {
     if (!standing) standing = standing_verdict(transport);
+    if (standing && close) std::exchange(close, nullptr)();
     if (!standing) others.read(words);
     if (standing && !others.read_again(words)) break;
     words.early = Clock::now() < start + time_to_answer(timeout);

@@ -26,6 +26,9 @@ struct Witness {
   /// No other rank can have waited in vain since before this: one that has called others late too
   /// soon after it is the one to blame.
   Deadline since = Deadline::min();
+  /// Closes its connections. It is called as soon as a verdict stands, and before that is checked:
+  /// in a ring the next rank learns of the failure only so, and all checks would add up.
+  std::function<void()> close = nullptr;
 };
 
 /// Turns what this rank saw into the error that all ranks of the group throw alike: writes it on

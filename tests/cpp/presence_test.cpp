@@ -8,6 +8,7 @@
 #include <optional>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "csrc/faults/failure_watch.hpp"
 #include "csrc/faults/faults.hpp"
@@ -123,6 +124,21 @@ TEST_CASE("a rank that could not answer accepts a verdict only if another failed
     pause_for(kLooks);
     CHECK(failure_watch.verdict_while_stopped().has_value() == has_failed);
     CHECK(rank.answer().has_value() == !has_failed);
+  }
+}
+
+TEST_CASE("a rank closes its connections when a verdict stands, and before it has checked that") {
+  for (const bool stands : {false, true}) {
+    const test::Simulation simulation(1);
+    Rank rank(kTimeout, false);
+    if (stands) rank.ends[0]->store().put("byzccl/verdict", "2 \nrank 2 did not answer");
+    std::vector<Deadline> closed;
+    const Witness witness{.seen = {.kind = FaultReport::Kind::kTimedOut, .peers = {2}},
+                          .close = [&] { closed.push_back(Clock::now()); }};
+    const Deadline start = Clock::now();
+    CHECK(judge(rank.transport, witness, kTimeout, "step 0").suspects() == std::vector{2});
+    CHECK(Clock::now() >= start + time_to_answer(kTimeout));
+    CHECK(closed == (stands ? std::vector{start} : std::vector<Deadline>{}));
   }
 }
 

@@ -117,6 +117,7 @@ proctype Rank(byte me) {
      }
   od;
   do /* It judges. */
+  :: atomic { STANDS(verdict) && !(closed & BIT(me)) -> closed = closed | BIT(me) }
   :: atomic { MINE.after_verdict && !MINE.answer -> MINE.answer = HERE }
   :: atomic {
        c_expr { (ends_of(PRank->me)) } ->

@@ -87,6 +87,9 @@ TEST_CASE("two ranks stop at about the same time, and all others go on") {
   for (const std::uint64_t seed : {3012742, 3025359, 3027195}) check(loss_scenario_of(seed));
 }
 
+// Each learns of it from the one before, and must not come too late to meet the first.
+TEST_CASE("a rank of a long ring dies, and all others go on") { check(loss_scenario_of(3052791)); }
+
 // Some have given up to meet then, and others not yet.
 TEST_CASE("a rank that comes as the time is up, or right after, does not stop the others") {
   for (const Lie& lie : all_lies()) {
