@@ -132,8 +132,8 @@ endforeach()
 # ranks meet and agree, runs here without torch.
 file(GLOB losses_sources CONFIGURE_DEPENDS simulator/losses/*.cpp c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp rendezvous_store.cpp
-  survival.cpp)
+set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp progress.cpp
+  rendezvous_store.cpp survival.cpp)
 list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})
 target_link_libraries(losses PUBLIC simulator)
@@ -170,6 +170,7 @@ endforeach()
 # Exchanges that outlive lost ranks: of the extension the part that knows no torch.
 if(TARGET nccl_survival_test)
   target_sources(nccl_survival_test PRIVATE ${PROJECT_SOURCE_DIR}/torch_ext/csrc/members.cpp
+    ${PROJECT_SOURCE_DIR}/torch_ext/csrc/progress.cpp
     ${PROJECT_SOURCE_DIR}/torch_ext/csrc/survival.cpp)
 endif()
 

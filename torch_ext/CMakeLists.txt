@@ -32,12 +32,12 @@ add_library(byzccl_torch SHARED
   csrc/connecting.cpp csrc/cuda_part.cpp csrc/data_parallel.cpp csrc/delayed_transport.cpp
   csrc/descriptors.cpp csrc/digests.cpp csrc/gloo_backend.cpp csrc/local_call.cpp
   csrc/make_communicator.cpp csrc/meeting.cpp csrc/members.cpp csrc/newcomers.cpp csrc/ops.cpp
-  csrc/own_gradient.cpp csrc/pending.cpp csrc/previous_outputs.cpp csrc/reducer_errors.cpp
-  csrc/reducer_group.cpp csrc/reducer_hook.cpp csrc/reducer_step.cpp csrc/rendezvous_store.cpp
-  csrc/reporting_transport.cpp csrc/rows.cpp csrc/slots.cpp csrc/store_address.cpp
-  csrc/store_host.cpp csrc/survival.cpp csrc/survivors.cpp csrc/tally.cpp csrc/timed_store.cpp
-  csrc/watched_step.cpp
-  csrc/whole_exchange.cpp csrc/wire.cpp csrc/worker_momentum.cpp)
+  csrc/own_gradient.cpp csrc/pending.cpp csrc/previous_outputs.cpp csrc/progress.cpp
+  csrc/reducer_errors.cpp csrc/reducer_group.cpp csrc/reducer_hook.cpp csrc/reducer_step.cpp
+  csrc/rendezvous_store.cpp csrc/reporting_transport.cpp csrc/rows.cpp csrc/slots.cpp
+  csrc/store_address.cpp csrc/store_host.cpp csrc/survival.cpp csrc/survivors.cpp csrc/tally.cpp
+  csrc/timed_store.cpp csrc/watched_step.cpp csrc/whole_exchange.cpp csrc/wire.cpp
+  csrc/worker_momentum.cpp)
 # The c10d backend.
 target_sources(byzccl_torch PRIVATE csrc/joined_work.cpp csrc/reduction.cpp csrc/reduction_queue.cpp
   csrc/reduction_work.cpp csrc/robust_backend.cpp)

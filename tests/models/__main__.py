@@ -61,6 +61,7 @@ class Case:
     calls: int = 2
     adds: int = 2
     newcomers: int = 0
+    liar: int = 0
 
     def __str__(self) -> str:
         parts = [f"{self.model}, {self.ranks} ranks"]
@@ -70,6 +71,7 @@ class Case:
         parts += ["1 call"] * (self.calls == 1)
         parts += [f"{self.adds} add{'s' * (self.adds > 1)}"] * (self.model == "adds")
         parts += ["newcomers"] * self.newcomers
+        parts += ["a liar"] * self.liar
         return ", ".join([*parts, FATES[self.model][self.fate]])
 
 
@@ -88,6 +90,7 @@ QUICK = [
     Case("adds", 3, 1, calls=1, adds=1),
     *(Case("survival", ranks, 1) for ranks in (3, 4)),
     Case("survival", 3, 1, calls=3, newcomers=1),
+    Case("survival", 3, 1, calls=1, liar=1),
     *(Case("checked", 3, fate) for fate in range(3)),
     *(Case("verdict", 3, fate) for fate in range(4)),
 ]
@@ -104,6 +107,7 @@ WHOLE = [
     Case("survival", 5, 1),
     Case("survival", 4, 1, calls=3, newcomers=1),
     Case("survival", 5, 2, calls=1),
+    Case("survival", 4, 1, liar=1),
     *(Case("checked", 4, fate) for fate in range(3)),
     *(Case("verdict", 4, fate) for fate in range(4)),
 ]

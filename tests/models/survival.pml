@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: MIT
  * Exchanges that go on without lost ranks: torch_ext/csrc/survival.cpp. Ranks die at any moment. A
  * message that a rank had sent before arrives at some others, or at all, or at none. With every
- * exchange ranks may agree that a newcomer waits. Then all must leave after the same exchange. */
+ * exchange ranks may agree that a newcomer waits. Then all must leave after the same exchange.
+ * A liar, which is none of these ranks, may tell any of them that it lacks the result. */
 
 #define MOST 5
 #define DEATHS 2
@@ -15,6 +16,7 @@
 #define SEES_ENDS 4   /* mutant: a rank that has ended is waited for */
 #define WAITS 5       /* mutant: a newcomer counts at once */
 #define FORGETS 6     /* mutant: a newcomer counts although a rank was lost meanwhile */
+#define COMPARES 7    /* mutant: ranks that have met again do not compare their steps */
 
 #define KEPT(what) (mutant != what)
 
@@ -26,20 +28,21 @@ c_code {
 };
 
 /* Set by the driver; these are no part of the search. */
-byte ranks, calls, fate, newcomers, mutant;
+byte ranks, calls, fate, newcomers, liar, mutant;
 #define deaths fate  /* how many ranks may die */
 
 #define BIT(r) (1 << (r))
 
 byte dead;   /* a set of ranks, as are the next ones */
 byte ended;  /* they have made all calls */
-byte given;  /* they have given up, as half of the ranks are lost */
+byte given;  /* they have given up, as half of the ranks are lost or their steps differ */
 
 /* Of each communicator, and the meeting before it. */
 byte members[COMMUNICATORS + 1];
 byte lost[COMMUNICATORS];                 /* the verdict: the first one stands */
 byte begun[COMMUNICATORS * MOST];         /* the exchanges and confirmations of each rank */
 byte progress[COMMUNICATORS * MOST];      /* its word on the store; 0: none */
+byte next[COMMUNICATORS * MOST];          /* the exchange that it goes on with, if there is a liar */
 byte right[CALLS];                        /* which ranks' vectors are in the result; 0: none yet */
 #define OF(c, r) ((c) * MOST + (r))
 
@@ -55,6 +58,7 @@ byte joined;                              /* how many exchanges they had who lef
 #define OUTSIDE(c, r) (!(members[c] & BIT(r)))
 #define HAS_BEGUN(c, r) (OUTSIDE(c, r) || begun[OF(c, r)] >= mine)
 #define HAS_SPOKEN(c, r) (OUTSIDE(c, r) || progress[OF(c, r)])
+#define IS_IN_STEP(c, r) (OUTSIDE(c, r) || next[OF(c, r)] == next[OF(c, me)])
 
 /* Somebody has noticed that a rank is gone, or this one may. */
 #define LOSS(c) (lost[c] || (dead & members[c]))
@@ -82,11 +86,14 @@ inline hear() {
   heard = NEWCOMER == 2
 }
 
-/* All ranks that have settled an exchange must have the same result. */
+/* All ranks that have settled an exchange must have the same result. A liar can have the others
+ * repeat one that only a lost rank has settled, so the ranks that may die do not count then. */
 inline settle() {
   atomic {
-    assert(!right[settled] || right[settled] == vectors);
-    right[settled] = vectors;
+    if
+    :: liar && me < deaths
+    :: else -> assert(!right[settled] || right[settled] == vectors); right[settled] = vectors
+    fi;
     settled++;
     assert(!joined || settled <= joined);
     has = false;
@@ -113,8 +120,13 @@ inline read_progress() {
     }
     assert(most_ <= least_ + 1);
     assert(settled == most_ || has);  /* who is behind has what the others had */
+    if
+    :: liar -> all_have_ = false
+    :: true
+    fi;
     stands = (most_ > least_ && KEPT(LOOKS_AHEAD) -> settled < most_ : all_have_);
     stands = (KEPT(ASKS_ALL) -> stands : has);
+    next[OF(c, me)] = (liar -> settled + stands : 0);
     agreed = agreed && !KEPT(FORGETS);
     waits = waits && !KEPT(FORGETS);
     r_ = 0; most_ = 0; least_ = 0; all_have_ = false
@@ -173,6 +185,14 @@ loses:
   fi;
   read_progress();
   if
+  :: KEPT(COMPARES) -> atomic { exchange_with_all(); mine = 0 }
+  :: else
+  fi;
+  if
+  :: KEPT(COMPARES) && !ALL(c, IS_IN_STEP) -> given = given | BIT(me); goto leaves
+  :: else
+  fi;
+  if
   :: stands -> stands = false; settle()
   :: else -> has = false; vectors = 0
   fi;
@@ -197,7 +217,7 @@ proctype Death() {
   od
 }
 
-/* Nothing moves any more: all others have ended, or half of the ranks are lost. */
+/* Nothing moves any more: all others have ended, or have given up. */
 proctype Clock() {
   timeout -> assert((dead | ended | given) == BIT(ranks) - 1)
 }
@@ -211,6 +231,7 @@ init {
       now.mutant = setting("MUTANT");
       now.fate = setting("FATE");
       now.newcomers = setting("NEWCOMERS");
+      now.liar = setting("LIAR");
     };
     members[0] = BIT(ranks) - 1;
     for (r : 0 .. ranks - 1) { run Rank(r) }

@@ -24,6 +24,7 @@ MUTATED = {
             f"csrc/{room}/*.cpp"
             for room in ("collective", "communicator", "faults", "integrity", "transport")
         ),
+        "torch_ext/csrc/progress.cpp",
         "torch_ext/csrc/survival.cpp",
     ),
 }

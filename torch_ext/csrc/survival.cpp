@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <byzccl/pause.hpp>
-#include <charconv>
 #include <chrono>
 #include <cstddef>
 #include <exception>
@@ -12,6 +11,7 @@
 #include <utility>
 
 #include "byzccl_quorum.hpp"
+#include "progress.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -25,23 +25,17 @@ std::string are_lost(const std::vector<int>& ranks) {
   return concat(named(ranks), ranks.size() == 1 ? " is" : " are", " lost");
 }
 
-/// @throws QuorumLostError if the rule needs more ranks than are left
-void check_quorum(const Rule& rule, const Members& members) {
+/// What to throw if the rule needs more ranks than there are; else null.
+std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
   try {
     plan(rule, static_cast<int>(members.ranks.size()));
+    return nullptr;
   } catch (const InvalidArgument& bound) {
+    if (members.are_all()) return std::current_exception();
     const std::vector<int> lost = members.lost();
-    throw QuorumLostError(concat(bound.what(), ": ", are_lost(lost)), lost);
+    return std::make_exception_ptr(
+        QuorumLostError(concat(bound.what(), ": ", are_lost(lost)), lost));
   }
-}
-
-std::string ended_key(int rank) { return concat("ended/", rank); }
-
-/// At the start of `text`; 0 if there is none.
-std::int64_t number_in(const std::string& text) {
-  std::int64_t number = 0;
-  std::from_chars(text.data(), text.data() + text.size(), number);
-  return number;
 }
 
 constexpr std::chrono::milliseconds kLookPause{100};
@@ -121,16 +115,21 @@ void Survival::settle(const std::function<void(bool again)>& exchange) {
   ++settled_;
 }
 
-/// All ranks agree on the rule before they find that they are too few for it.
+/// All ranks agree on the rule before they find that they are too few for it. That is settled as a
+/// result is. Otherwise a loss could leave some in this call while others make the next.
 void Survival::settle(const Rule& rule, const std::function<void(bool again)>& exchange) {
   const std::size_t before = left().size();
-  try {
-    settle(exchange);
-  } catch (const InvalidArgument&) {
-    const Members members{size_, left()};
-    if (!members.are_all()) check_quorum(rule, members);
-    throw;
-  }
+  std::exception_ptr too_few;
+  settle([&](bool again) {
+    too_few = nullptr;
+    try {
+      exchange(again);
+    } catch (const InvalidArgument&) {
+      too_few = too_few_for(rule, {size_, left()});
+      if (!too_few) throw;
+    }
+  });
+  if (too_few) std::rethrow_exception(too_few);
   const std::vector<int> left = this->left();
   const std::vector<int> lost = Members{size_, left}.lost();
   if (left.size() == before || !rule.f || std::ssize(lost) <= *rule.f) return;
@@ -142,13 +141,12 @@ void Survival::settle(const Rule& rule, const std::function<void(bool again)>& e
 /// Connects the ranks that are left.
 /// @return  whether the result of this rank stands; otherwise all make the exchange again
 bool Survival::go_on_without(TransportError loss, bool has_result) {
-  const Members before{size_, this->left()};
-  std::vector<int> left = before.ranks;
+  std::vector<int> left = this->left();
+  std::vector<int> dropped;
   while (true) {
     const std::vector<int>& lost = loss.suspects();
     std::erase_if(
         left, [&](int rank) { return std::find(lost.begin(), lost.end(), rank) != lost.end(); });
-    const auto place = std::find(left.begin(), left.end(), rank_);
     const bool is_contested = std::string_view(loss.what()).starts_with("contested:");
     if (lost.empty() || is_contested) throw loss;
     // Of two halves that cannot reach each other only one may go on.
@@ -157,53 +155,83 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
                                    left.size(), ": ", loss.what()),
                             Members{size_, left}.lost());
     }
-    if (place == left.end()) {
+    if (std::find(left.begin(), left.end(), rank_) == left.end()) {
       throw TransportError(concat("the others go on without this rank: ", loss.what()), lost);
     }
     try {
-      const bool result_stands =
-          meet(left, static_cast<std::size_t>(place - left.begin()), has_result);
+      const bool result_stands = meet(left, dropped, has_result);
+      compare_steps(left);
       tell(left, result_stands, loss);
       return result_stands;
     } catch (const TransportError& error) {  // somebody was lost before all had met
-      loss = Members{before.size, left}.for_callers(error);
+      loss = error;
+      dropped.insert(dropped.end(), loss.suspects().begin(), loss.suspects().end());
     } catch (const OthersEnded&) {
-      take_in({});
+      keep_result();
       return true;
+    } catch (const CudaError&) {
+      throw;
     } catch (const Error& error) {  // the store, as a rule
       throw TransportError(concat(loss.what(), "; ", error.what()), loss.suspects());
     }
   }
 }
 
-bool Survival::meet(const std::vector<int>& left, std::size_t me, bool has_result) {
-  const std::string prefix = concat("left/", listed(left));
-  const auto progress_key = [&](int rank) { return concat(prefix, "/progress/", rank); };
+/// @param dropped  ranks that were lost in earlier tries to meet
+/// @throws TransportError  with the first numbers of ranks
+/// @throws OthersEnded     if the result stands for that reason
+bool Survival::meet(const std::vector<int>& left, const std::vector<int>& dropped,
+                    bool has_result) {
+  const Progress mine{settled_, has_result};
   const auto store = survivors_->store(options_.timeout);
-  store->put(progress_key(left[me]), concat(settled_, has_result ? "+" : ""));
+  write_progress(*store, left, rank_, mine);
   Deadline next_look{};
-  // A rank that has made more exchanges knows that this one has the result, and may end.
-  const auto look_for_ended = [&] {
+  Ends ends = Ends::kNone;
+  const auto look = [&] {
     if (!has_result || Clock::now() < next_look) return;
     next_look = Clock::now() + kLookPause;
-    for (const int peer : left) {
-      if (number_in(store->get(ended_key(peer)).value_or("")) > settled_) throw OthersEnded();
-    }
+    ends = look_for_ends(*store, left, mine);
+    if (ends == Ends::kAllHeard) throw OthersEnded();
   };
-  std::shared_ptr<Transport> transport = survivors_->connect(
-      {prefix, static_cast<int>(me), static_cast<int>(left.size()), look_for_ended});
-  std::vector<Progress> of_all;
-  for (const int peer : left) {
-    const std::string text = store->get(progress_key(peer)).value_or("");
-    of_all.push_back({number_in(text), text.ends_with('+')});
+  try {
+    const auto me = static_cast<int>(std::find(left.begin(), left.end(), rank_) - left.begin());
+    std::shared_ptr<Transport> transport =
+        survivors_->connect({meeting_of(left), me, static_cast<int>(left.size()), look});
+    std::vector<Progress> of_all = ends_after(*store, dropped, mine);
+    for (const int peer : left) {
+      of_all.push_back(progress_of(*store, left, peer).value_or(Progress{}));
+    }
+    const bool result_stands = stands(of_all, mine);
+    survivors_->go_on({size_, left}, std::move(transport), settled_ + (result_stands ? 1 : 0));
+    const std::lock_guard lock(mutex_);
+    left_ = left;
+    agreed_.clear();
+    waiting_.clear();
+    return result_stands;
+  } catch (const TransportError& error) {
+    if (ends == Ends::kSomeSilent) throw OthersEnded();
+    throw Members{size_, left}.for_callers(error);
   }
-  const bool result_stands = stands(of_all, me);
-  survivors_->go_on({size_, left}, std::move(transport), settled_ + (result_stands ? 1 : 0));
-  const std::lock_guard lock(mutex_);
-  left_ = left;
-  agreed_.clear();
-  waiting_.clear();
-  return result_stands;
+}
+
+/// A liar may have shown its progress to some ranks, and another one to the rest. The header of a
+/// short exchange shows that, before any of them uses a result that others make again.
+void Survival::compare_steps(const std::vector<int>& left) {
+  try {
+    survivors_->confirm(left);
+  } catch (const MismatchError& error) {
+    throw Error(concat("the ranks that are left disagree whether to repeat the step, so one of ",
+                       "them has lied about its progress: ", error.what()));
+  }
+}
+
+/// This rank meets the others no more. Its word keeps them from making the exchange again.
+void Survival::keep_result() {
+  take_in({});
+  try {
+    survivors_->store(kLastWord)->put(ended_key(rank_), std::to_string(settled_ + 1));
+  } catch (const Error&) {  // then they cannot meet either
+  }
 }
 
 void Survival::tell(const std::vector<int>& left, bool result_stands,
@@ -220,23 +248,6 @@ void Survival::warn(const std::string& text) const {
     options_.warn(text);
   } catch (const std::exception&) {  // nobody hears it
   }
-}
-
-/// @throws Error  on all ranks: some have gone on, and others do not have what those had
-bool Survival::stands(const std::vector<Progress>& of_all, std::size_t me) const {
-  const auto is_behind = [](const Progress& a, const Progress& b) { return a.settled < b.settled; };
-  const std::int64_t most = std::max_element(of_all.begin(), of_all.end(), is_behind)->settled;
-  const std::int64_t least = std::min_element(of_all.begin(), of_all.end(), is_behind)->settled;
-  const auto has = [&](const Progress& progress) {
-    return progress.settled == most || (progress.settled + 1 == most && progress.has_result);
-  };
-  if (!std::all_of(of_all.begin(), of_all.end(), has)) {
-    throw Error(concat("a rank was lost, and the others contradict each other: some have made ",
-                       most, " exchanges, one has made ", least, " and lacks the next result"));
-  }
-  if (most > least) return of_all[me].settled < most;
-  return std::all_of(of_all.begin(), of_all.end(),
-                     [](const Progress& progress) { return progress.has_result; });
 }
 
 }  // namespace byzccl::torch

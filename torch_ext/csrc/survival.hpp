@@ -8,7 +8,6 @@
 #include <byzccl/error.hpp>
 #include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
-#include <cstddef>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -32,10 +31,9 @@ namespace byzccl::torch {
 ///    of the next one;
 /// 3. they connect anew, and read that of each other;
 /// 4. if all have the result, it stands. Otherwise nobody can have gone on, and all make the
-///    exchange again.
-///
-/// The next header says which exchange it is for. So if a liar has told some ranks something else
-/// in 2, all ranks get a MismatchError.
+///    exchange again;
+/// 5. first they make a short exchange, whose header says which one comes next. If a liar has told
+///    some ranks something else in 2, all stop there.
 class Survival {
  public:
   /// @param rank      of `all`, the ranks that there are at first
@@ -50,8 +48,8 @@ class Survival {
   /// await_result() does; after a loss, if need be, `exchange(true)`, which makes it anew from the
   /// same vectors.
   /// @throws QuorumLostError  no more than half of the first ranks are left
-  /// @throws TransportError   this rank is among the lost, nobody knows who is lost, or the store
-  ///                          is out of reach
+  /// @throws TransportError   this rank is among the lost, nobody knows who is lost, the others
+  ///                          contradict each other, or the store is out of reach
   /// @throws what `exchange` throws otherwise: all ranks then have it
   void settle(const std::function<void(bool again)>& exchange);
 
@@ -70,16 +68,11 @@ class Survival {
   std::vector<int> waiting() const;
 
  private:
-  /// How far a rank is.
-  struct Progress {
-    std::int64_t settled = 0;
-    bool has_result = false;  ///< of the exchange after those
-  };
-
   void take_in(std::vector<int> newcomers);
   bool go_on_without(TransportError loss, bool has_result);
-  bool meet(const std::vector<int>& left, std::size_t me, bool has_result);
-  bool stands(const std::vector<Progress>& of_all, std::size_t me) const;
+  bool meet(const std::vector<int>& left, const std::vector<int>& dropped, bool has_result);
+  void compare_steps(const std::vector<int>& left);
+  void keep_result();
   void tell(const std::vector<int>& left, bool result_stands, const TransportError& loss) const;
   void warn(const std::string& text) const;
   std::vector<int> left() const;

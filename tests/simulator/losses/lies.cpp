@@ -60,8 +60,9 @@ void take_back(Liar& liar, const std::string& key, const std::string& value) {
   liar.words()[key] = value;
 }
 
+/// With the exchange that they are in, as an honest rank may have.
 void claim_end(Liar& liar, const std::string& key, const std::string& value) {
-  liar.words()[concat("ended/", liar.rank())] = "1000000";
+  liar.words()[concat("ended/", liar.rank())] = concat(exchanges_in(value) + 1);
   liar.words()[key] = value;
 }
 

@@ -19,7 +19,7 @@ class Liar;
 
 struct Lie {
   std::string_view name;
-  /// It strikes when the rank writes this word: "progress" as torch_ext/csrc/survival.cpp has it,
+  /// It strikes when the rank writes this word: "progress" as torch_ext/csrc/progress.cpp has it,
   /// or a step of a meeting (torch_ext/csrc/meeting.cpp). Empty: never.
   std::string_view word;
   void (*tell)(Liar& liar, const std::string& key, const std::string& value);

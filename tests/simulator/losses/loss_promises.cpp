@@ -151,18 +151,11 @@ class LossJudge {
         std::all_of(villains.begin(), villains.end(),
                     [&](const Villain& villain) { return scenario_.only_stops(villain.rank); });
     if (!nobody_lies || 2 * std::ssize(honest_) <= scenario_.job_size()) return;
-    // No exchange follows a refused call. So if it is the last, ranks end without knowing of a
-    // loss.
-    const bool some_have_ended = std::any_of(honest_.begin(), honest_.end(), [&](int rank) {
-      return endings(rank).back().kind == Kind::kRefused;
-    });
     for (const int rank : honest_) {
       const Ending& last = endings(rank).back();
       if (last.kind == Kind::kLost || last.kind == Kind::kMismatch) {
-        const bool misses_them =
-            some_have_ended && endings(rank).size() == scenario_.group.calls.size();
         found("where nobody lies all others go on", concat("rank ", rank, " got: ", last.message),
-              misses_them ? "others end after a call that is refused" : reason_to_stop(last));
+              reason_to_stop(last));
       }
     }
   }

@@ -63,6 +63,45 @@ TEST_CASE("a rank dies when some have a message of it, and all others go on alik
   }
 }
 
+// No later header shows a rank then that it has kept a result which the others have made again.
+TEST_CASE("a rank dies in the last call, and a liar cannot part the results of the others") {
+  for (const Lie& lie : all_lies()) {
+    if (lie.word != "progress" && lie.word != "left") continue;
+    for (std::uint64_t seed = 0; seed < 40; ++seed) {
+      LossScenario scenario;
+      Scenario& group = scenario.group;
+      group.seed = seed;
+      group.n = 7;
+      group.options.algorithm = Algorithm::kSharded;
+      group.options.fused = Fused::kNever;
+      group.options.timeout = std::chrono::seconds(1);
+      group.calls.assign(1, {.rule = "trimmed_mean(f=1)", .adds = {1}});
+      const Aim aim{
+          .step = static_cast<int>(seed % 2), .part = Part::kCount, .peers = 1u << seed / 2 % 6};
+      group.villains = {{.rank = 6, .fault = &fault("dies"), .aim = aim}, {.rank = 3}};
+      scenario.lies = {{3, {&lie}}};
+      check(scenario);
+    }
+  }
+  for (const std::uint64_t seed : {3070712, 3100441, 3114704}) check(loss_scenario_of(seed));
+}
+
+// Some know by then that they are too few for the rule, and would go on to the next call.
+TEST_CASE("a rank is lost in a call that is refused, and all others stay in step") {
+  for (int turns = 0; turns < 60; ++turns) {
+    LossScenario scenario;
+    Scenario& group = scenario.group;
+    group.seed = static_cast<std::uint64_t>(turns);
+    group.n = 5;
+    group.options.fused = Fused::kNever;
+    group.options.timeout = std::chrono::seconds(1);
+    group.calls.assign(1 + group.seed % 2, {.rule = "krum(f=2)", .adds = {1}});
+    const Aim aim{.part = turns % 3 == 0 ? Part::kHeader : Part::kEcho, .peers = 1u << turns % 4};
+    group.villains = {{.rank = 4, .fault = &fault(turns % 5 < 3 ? "dies" : "stops"), .aim = aim}};
+    check(scenario);
+  }
+}
+
 // The second may pause while the first is judged, wake up named, or be missed by only some.
 TEST_CASE("two ranks stop at about the same time, and all others go on") {
   using Then = Halt::Then;

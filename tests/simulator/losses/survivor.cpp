@@ -4,10 +4,12 @@
 #include <algorithm>
 #include <optional>
 #include <random>
+#include <string_view>
 #include <utility>
 
 #include "c10d_on_threads/c10d.hpp"
 #include "support/passing_transport.hpp"
+#include "torch_ext/csrc/byzccl_quorum.hpp"
 #include "torch_ext/csrc/meeting.hpp"
 #include "torch_ext/csrc/survival.hpp"
 #include "torch_ext/csrc/timed_store.hpp"
@@ -181,13 +183,19 @@ void Survivor::reduce(torch::Survival& survival, std::size_t step) {
   Ending& ending = endings_.emplace_back();
   ending.given = {vector_of(scenario_, rank_, step)};
   ending.got = ending.given;
+  const auto exchange = [&](bool again) {
+    if (again) ending.got = ending.given;
+    ending.among = others_->members();
+    ending.report = others_->all_reduce(reinterpret_cast<float*>(ending.got.front().data()),
+                                        call.adds.front(), rule);
+  };
   note_end(ending, [&] {
-    survival.settle([&](bool again) {
-      if (again) ending.got = ending.given;
-      ending.among = others_->members();
-      ending.report = others_->all_reduce(reinterpret_cast<float*>(ending.got.front().data()),
-                                          call.adds.front(), rule);
-    });
+    try {
+      survival.settle(rule, exchange);
+    } catch (const torch::QuorumLostError& error) {
+      if (std::string_view(error.what()).starts_with("more than half")) throw;
+      throw InvalidArgument(error.what());  // they go on with another rule
+    }
   });
 }
 
