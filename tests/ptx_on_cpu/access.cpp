@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Loads, stores, atomics and asynchronous copies.
 
-#include <cstring>
-
 #include "ptx_on_cpu/lanes.hpp"
 #include "ptx_on_cpu/operations.hpp"
 
@@ -69,7 +67,7 @@ void swap_atomically(const Instruction& in, Warp& warp, Lanes lanes) {
 void copy_later(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
     const Word bytes = warp[in.operand[3]][lane];
-    warp.copies(lane).back().push_back({in, warp[in.operand[0]][lane], warp[in.operand[1]][lane],
+    warp.copies(lane).back().push_back({&in, warp[in.operand[0]][lane], warp[in.operand[1]][lane],
                                         static_cast<std::size_t>(bytes)});
   });
 }
@@ -83,17 +81,7 @@ void land_copies(const Instruction& in, Warp& warp, Lanes lanes) {
     auto& batches = warp.copies(lane);
     const Word behind = warp[in.operand[0]][lane];
     while (batches.size() > behind + 1) {  // the last one is still open
-      for (const Copy& copy : batches.front()) {
-        Instruction write = copy.instruction;
-        write.space = Space::kShared;
-        Instruction read = copy.instruction;
-        read.space = Space::kGlobal;
-        auto* const to = warp.check<unsigned __int128>(write, lane, copy.to, 1, Access::kWrite);
-        std::memset(to, 0, 16);
-        if (copy.bytes == 0) continue;
-        warp.check<const unsigned __int128>(read, lane, copy.from, 1, Access::kRead, copy.bytes);
-        std::memcpy(to, reinterpret_cast<const void*>(copy.from), copy.bytes);
-      }
+      for (const Copy& copy : batches.front()) warp.land(copy, lane);
       batches.pop_front();
     }
   });

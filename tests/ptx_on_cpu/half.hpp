@@ -3,11 +3,17 @@
 
 #pragma once
 
+#include <bit>
 #include <cmath>
 #include <cstdint>
 #include <limits>
 
 namespace ptx_on_cpu {
+
+/// Of an exponent that a normal double has; many times as fast as std::ldexp().
+inline double power_of_two(int exponent) {
+  return std::bit_cast<double>(static_cast<std::uint64_t>(1023 + exponent) << 52);
+}
 
 template <int kExponentBits>
 struct Small {
@@ -39,8 +45,8 @@ struct Small {
   explicit operator double() const {
     const int exponent = bits >> kFraction & kTop;
     const int fraction = bits & ((1 << kFraction) - 1);
-    double size = std::ldexp(fraction + (exponent > 0 ? 1 << kFraction : 0),
-                             std::max(exponent, 1) - kBias - kFraction);
+    double size = (fraction + (exponent > 0 ? 1 << kFraction : 0)) *
+                  power_of_two(std::max(exponent, 1) - kBias - kFraction);
     if (exponent == kTop) {
       size = fraction > 0 ? std::numeric_limits<double>::quiet_NaN()
                           : std::numeric_limits<double>::infinity();

@@ -127,21 +127,25 @@ const char* SharedMemory::note(int thread, const void* address, std::size_t byte
     return use.round >= met_ && use.thread != thread &&
            (use.warp != own.warp || use.round >= warp_met);
   };
-  const auto add_to = [&](Use& use) {
-    const auto warp = use.warp == own.warp ? own.warp : kSeveral;
-    use = disturbs(use) ? Use{own.round, warp, kSeveral} : own;
-  };
-  const auto first = static_cast<const std::byte*>(address) - begin();
-  for (Byte* byte = &arena_->bytes[static_cast<std::size_t>(first)]; bytes > 0; --bytes, ++byte) {
-    if (disturbs(byte->write) || (access != Access::kUpdate && disturbs(byte->update))) {
+  Use Byte::*const kind = access == Access::kRead    ? &Byte::read
+                          : access == Access::kWrite ? &Byte::write
+                                                     : &Byte::update;
+  Byte* byte =
+      &arena_->bytes[static_cast<std::size_t>(static_cast<const std::byte*>(address) - begin())];
+  for (Byte* const end = byte + bytes; byte < end;) {
+    const Byte past = *byte;
+    if (disturbs(past.write) || (access != Access::kUpdate && disturbs(past.update))) {
       return "races with a write of another thread";
     }
-    if (access != Access::kRead && disturbs(byte->read)) {
+    if (access != Access::kRead && disturbs(past.read)) {
       return "races with a read of another thread";
     }
-    add_to(access == Access::kRead    ? byte->read
-           : access == Access::kWrite ? byte->write
-                                      : byte->update);
+    const Use use = byte->*kind;
+    const auto warp = use.warp == own.warp ? own.warp : kSeveral;
+    const Use now = disturbs(use) ? Use{own.round, warp, kSeveral} : own;
+    do {  // the bytes of a value mostly have the same past
+      (byte++)->*kind = now;
+    } while (byte < end && std::memcmp(byte, &past, sizeof past) == 0);
   }
   return nullptr;
 }

@@ -1,13 +1,35 @@
 // SPDX-License-Identifier: MIT
 #include "ptx_on_cpu/warp.hpp"
 
+#include <cstring>
 #include <limits>
 #include <sstream>
 #include <string>
+#include <utility>
 
 #include "ptx_on_cpu/lanes.hpp"
 
 namespace ptx_on_cpu {
+namespace {
+
+/// The registers of warps that have ended. A kernel has megabytes of them and a warp uses few, so
+/// they are not cleared: PTX says nothing about a register that was never written.
+std::vector<std::vector<Register>>& spare_registers() {
+  thread_local std::vector<std::vector<Register>> spare;
+  return spare;
+}
+
+std::vector<Register> take_registers(std::size_t count) {
+  std::vector<Register> registers;
+  if (!spare_registers().empty()) {
+    registers = std::move(spare_registers().back());
+    spare_registers().pop_back();
+  }
+  if (registers.size() < count) registers.resize(count);
+  return registers;
+}
+
+}  // namespace
 
 Warp::Warp(const Launch& grid, SharedMemory& shared, BlockHistory& history, unsigned block,
            int index)
@@ -16,7 +38,7 @@ Warp::Warp(const Launch& grid, SharedMemory& shared, BlockHistory& history, unsi
       history_(history),
       block_(block),
       index_(index),
-      registers_(static_cast<std::size_t>(grid.kernel.registers)) {
+      registers_(take_registers(static_cast<std::size_t>(grid.kernel.registers))) {
   const unsigned first = static_cast<unsigned>(index) * kLanes;
   const unsigned lanes = std::min<unsigned>(kLanes, grid.threads - first);
   all_ = lanes == kLanes ? ~Lanes{0} : (Lanes{1} << lanes) - 1;
@@ -29,6 +51,7 @@ Warp::Warp(const Launch& grid, SharedMemory& shared, BlockHistory& history, unsi
   }
   for (const auto& [name, place] : grid.kernel.special) {
     Register& special = registers_[place];
+    special.fill(0);
     if (name == "shared") special.fill(reinterpret_cast<Word>(shared.begin()));
     if (name == "%ctaid.x") special.fill(block);
     if (name == "%nctaid.x") special.fill(grid.blocks);
@@ -39,6 +62,8 @@ Warp::Warp(const Launch& grid, SharedMemory& shared, BlockHistory& history, unsi
     }
   }
 }
+
+Warp::~Warp() { spare_registers().push_back(std::move(registers_)); }
 
 int Warp::run(int steps) {
   int done = 0;
@@ -176,20 +201,31 @@ void Warp::stop(Lanes lanes, State state, int at) {
   });
 }
 
-void Warp::check(const Instruction& in, int thread, Word address, std::size_t bytes,
+void Warp::land(const Copy& copy, int lane) {
+  constexpr std::size_t kBytes = 16;
+  const Instruction& in = *copy.instruction;
+  const Word to = aligned(in, copy.to, kBytes);
+  check(in, Space::kShared, thread(lane), to, kBytes, Access::kWrite);
+  std::memset(reinterpret_cast<void*>(to), 0, kBytes);
+  if (copy.bytes == 0) return;
+  check(in, Space::kGlobal, thread(lane), aligned(in, copy.from, kBytes), copy.bytes,
+        Access::kRead);
+  std::memcpy(reinterpret_cast<void*>(to), reinterpret_cast<const void*>(copy.from), copy.bytes);
+}
+
+void Warp::check(const Instruction& in, Space space, int thread, Word address, std::size_t bytes,
                  Access access) const {
   const auto* const at = reinterpret_cast<const std::byte*>(address);
   const bool writes = access != Access::kRead;
-  if (in.space != Space::kGlobal && shared_.has(at, bytes)) {
+  if (space != Space::kGlobal && shared_.has(at, bytes)) {
     if (const char* fault = shared_.note(thread, at, bytes, access)) fail(in, fault);
     return;
   }
   const std::byte* const parameters = grid_.parameters.data();
   const bool is_parameter = at >= parameters && at + bytes <= parameters + grid_.parameters.size();
-  if (!writes && is_parameter && in.space != Space::kGlobal) return;
-  const Allocation* const memory = in.space == Space::kShared || in.space == Space::kParameter
-                                       ? nullptr
-                                       : find_allocation(at, bytes);
+  if (!writes && is_parameter && space != Space::kGlobal) return;
+  const Allocation* const memory =
+      space == Space::kShared || space == Space::kParameter ? nullptr : find_allocation(at, bytes);
   if (memory == nullptr) {
     fail(in, writes ? "writes outside of its memory" : "reads outside of its memory");
   }

@@ -31,7 +31,7 @@ struct Fault : std::runtime_error {
 
 /// An asynchronous copy that has not landed.
 struct Copy {
-  Instruction instruction;
+  const Instruction* instruction;
   Word to;
   Word from;
   std::size_t bytes;
@@ -40,6 +40,9 @@ struct Copy {
 class Warp {
  public:
   Warp(const Launch& grid, SharedMemory& shared, BlockHistory& history, unsigned block, int index);
+  ~Warp();
+  Warp(const Warp&) = delete;
+  Warp& operator=(const Warp&) = delete;
 
   Register& operator[](int index) { return registers_[static_cast<std::size_t>(index)]; }
 
@@ -54,17 +57,16 @@ class Warp {
   void leave_barrier() { go_on(lanes_that(State::kAtBlockBarrier)); }
 
   /// The values that a lane reads or writes, from `address` + its offset on.
-  /// @param used  the first bytes that it needs; 0: all
   /// @throws Fault if it may not
   template <class T>
-  T* check(const Instruction& in, int lane, Word address, int count, Access access,
-           std::size_t used = 0) {
-    address += static_cast<Word>(static_cast<std::int64_t>(in.offset));
+  T* check(const Instruction& in, int lane, Word address, int count, Access access) {
     const std::size_t bytes = sizeof(T) * static_cast<std::size_t>(count);
-    if (address % bytes != 0) fail(in, "is not aligned");
-    check(in, thread(lane), address, used > 0 ? used : bytes, access);
+    address = aligned(in, address, bytes);
+    check(in, in.space, thread(lane), address, bytes, access);
     return reinterpret_cast<T*>(address);
   }
+  /// Carries out a copy of this lane. @throws Fault
+  void land(const Copy& copy, int lane);
   /// @throws Fault
   [[noreturn]] void fail(const Instruction& in, const std::string& what) const;
 
@@ -94,7 +96,13 @@ class Warp {
   void stop(Lanes lanes, State state, int at);
   bool meet();
   int run_together(Lanes lanes, int at, int limit, int steps);
-  void check(const Instruction& in, int thread, Word address, std::size_t bytes,
+  /// With the instruction's offset. @param bytes  a power of two
+  Word aligned(const Instruction& in, Word address, std::size_t bytes) const {
+    address += static_cast<Word>(static_cast<std::int64_t>(in.offset));
+    if ((address & (bytes - 1)) != 0) fail(in, "is not aligned");
+    return address;
+  }
+  void check(const Instruction& in, Space space, int thread, Word address, std::size_t bytes,
              Access access) const;
 
   const Launch& grid_;
