@@ -152,6 +152,7 @@ foreach(source ${simulator_tests})
   add_test_program(${source} LIBRARIES simulator)
 endforeach()
 add_test_program(simulator/losses/losses_test.cpp LIBRARIES losses)
+add_test_program(simulator/losses/progress_test.cpp LIBRARIES losses)
 
 # Tests of the CUDA code, on the device double. Its lanes are fibers, which ASan is told of, or threads
 # under TSan. support/sanitizers.hpp lets tests run fewer cases under both.

@@ -94,6 +94,8 @@ PROGRAMS = {
         "equivocation_test",
         "fault_test",
         "fault_matrix_test",
+        "progress_test",
+        "losses_test",
         "collective_test",
         "fused_collective_test",
         "fused_adds_test",
