@@ -21,6 +21,10 @@ import byzccl.__main__
 
 # Ranks are forked: the parent must not have started threads that a child would wait for.
 torch.set_num_threads(1)
+# The first backward pass starts a thread for each device, and a fork can make none after that. Once
+# a test has used FakeTensorMode, torch counts a device that is not there. So the first one is here.
+if torch.cuda.device_count() == 0:
+    torch.ones(1, requires_grad=True).sum().backward()
 
 TAKEN: set[Path] = set()
 """Test files that this process runs."""
