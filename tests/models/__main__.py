@@ -44,7 +44,7 @@ FATES = {
     "checked": ("links alter 3 messages", "one lies", "one sends wrong bytes"),
     "verdict": ("one dies", "one stops", "one gives up", "one lies"),
 }
-MOST_MEMORY = 3000
+MOST_MEMORY = 5000
 """MiB of one search."""
 
 
