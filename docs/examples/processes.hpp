@@ -21,7 +21,7 @@ namespace example {
 using Store = c10::intrusive_ptr<c10d::Store>;
 using Body = std::function<bool(int rank, const Store& store)>;
 
-/// What becomes of a process that SIGKILL ends.
+/// How to treat a process that SIGKILL ends.
 enum class Killed { kIsAFailure, kStaysDead, kStartsAnew };
 
 inline pid_t start_process(const Body& body, int rank, int n, const std::string& file) {

@@ -10,7 +10,7 @@
 
 namespace ptx_on_cpu {
 
-/// Of an exponent that a normal double has; many times as fast as std::ldexp().
+/// Saves a call to std::ldexp(). The exponent must be that of a normal double.
 inline double power_of_two(int exponent) {
   return std::bit_cast<double>(static_cast<std::uint64_t>(1023 + exponent) << 52);
 }

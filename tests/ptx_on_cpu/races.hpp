@@ -74,8 +74,8 @@ class GridNumbers {
   Clock left_;                 // as Running::left then
 };
 
-/// What the threads of one block know of each other, and of other blocks. What a thread has done or
-/// acquired reaches the others of its block by a barrier alone, also those of its own warp.
+/// Tracks which accesses each thread of a block has seen. Only a barrier passes a thread's accesses
+/// and acquires on to the rest of its block. That holds within a warp, too.
 /// It errs on the side of order: of four bytes only three accesses are remembered,
 /// a barrier of some lanes counts for their whole warp, and atomic accesses race with nothing.
 class BlockHistory {
@@ -99,7 +99,7 @@ class BlockHistory {
   void acquire(const void* flag, int thread);
 
  private:
-  /// What a thread has acquired since the block last met.
+  /// The clocks that a thread has acquired since the block's last barrier.
   struct Acquired {
     Clock seen;
     std::shared_ptr<const Clock> last;  // a wait acquires the same again and again

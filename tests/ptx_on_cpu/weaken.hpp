@@ -22,7 +22,7 @@ inline constexpr std::array kChanges{"barrier", "release", "acquire", "wait"};
 /// wait into a first look and a loop; the first look stands for both.
 std::vector<std::size_t> places_of(const Kernel& kernel, const std::string& change);
 
-/// What stderr says once the instruction at `place` runs, if it was weakened.
+/// The line that is printed on stderr when the weakened instruction at `place` runs.
 std::string notice_of(const Kernel& kernel, std::size_t place);
 
 /// @param change  such as "barrier 3": the fourth of its places

@@ -86,7 +86,8 @@ std::filesystem::path ptx_with_lines(const std::string& kernel) {
   return {};
 }
 
-/// What came of the first call that notices. Else kRight, and whether any call reached the change.
+/// Returns the outcome of the first call that notices the change. If none does, it returns kRight,
+/// and says whether any call reached the change.
 /// Each call has a schedule of its own, and a new one in each round.
 CallOutcome first_to_notice(const SweptKernel& kernel, const std::string& change, int rounds) {
   CallOutcome unnoticed;

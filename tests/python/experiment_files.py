@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""What must hold for any bytes in an experiment file of the lab: for the tests and the fuzzer."""
+"""Checks how the lab handles any bytes in an experiment file. Tests and the fuzzer use it."""
 
 import json
 import re

@@ -34,7 +34,7 @@ class Assembly {
     Job job;
   };
 
-  /// What C++ programs and Python programs do each in their way.
+  /// The steps that differ between C++ and Python programs.
   struct Process {
     /// Ends what this process has in its group.
     std::function<void()> leave;

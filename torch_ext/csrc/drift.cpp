@@ -98,7 +98,7 @@ DriftError no_majority(Exchanges& exchanges, const ReplicaPart& part) {
                     {}, camps);
 }
 
-/// What each rank says of itself: which of its parts are `wrong` [k].
+/// Gathers each rank's own report of which parts are `wrong` [k].
 std::vector<Drift> drifts_of(Exchanges& exchanges, const ReplicaParts& parts,
                              const at::Tensor& wrong) {
   const Exchanges::Table table =

@@ -24,7 +24,7 @@ struct ReplicaPart {
   bool is_buffer = false;
 };
 
-/// What a comparison has found; the same on all ranks.
+/// The result of a comparison; the same on all ranks.
 struct Differences {
   std::vector<Drift> drifts;  ///< what ranks say of themselves: only for the report
   std::vector<int> places;    ///< of the parts that some rank must outvote()

@@ -15,7 +15,7 @@ namespace byzccl::torch {
 
 /// Reductions that the ranks make one after the other.
 ///
-/// What the methods promise holds whatever a rank puts in. A rank that alters what it combines or
+/// The methods keep their promises for any input of a rank. A rank that alters what it combines or
 /// relays is the communicator's concern.
 class Exchanges {
  public:
@@ -67,7 +67,7 @@ class Exchanges {
  protected:
   // Python keeps what each reduction gave, to go on after a signal's handler has interrupted it.
 
-  /// What `land` makes of the aggregate. `tensor` may be overwritten.
+  /// Passes the aggregate to `land`, and returns its result. `tensor` may be overwritten.
   virtual at::Tensor reduce(const at::Tensor& tensor, const std::string& rule, const Land& land);
   /// Any number will do from now on for what the last reduction but one gave.
   virtual void forget_last_but_one() {}

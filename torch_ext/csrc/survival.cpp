@@ -25,7 +25,7 @@ std::string are_lost(const std::vector<int>& ranks) {
   return concat(named(ranks), ranks.size() == 1 ? " is" : " are", " lost");
 }
 
-/// What to throw if the rule needs more ranks than there are; else null.
+/// The error to throw if the rule needs more ranks than there are; otherwise null.
 std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
   try {
     plan(rule, static_cast<int>(members.ranks.size()));

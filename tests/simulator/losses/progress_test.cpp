@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// What a rank makes of the words of others when they meet after a loss.
+// How a rank reads the others' progress when they meet after a loss.
 
 #include "torch_ext/csrc/progress.hpp"
 
@@ -21,7 +21,7 @@ constexpr Progress kLacks{4, false};
 constexpr Progress kHas{4, true};
 constexpr Progress kAhead{5, false};
 
-/// What rank 0 sees, which has the result.
+/// Looks for ranks that have ended, as rank 0. That rank has the result.
 Ends seen(int settled_by_1, std::optional<Progress> of_2, bool has_2_ended = false) {
   JobStore job(0);
   RankStore store(job, "",
