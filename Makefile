@@ -265,6 +265,7 @@ fuzz-quick: fuzz
 
 bench: package
 	$(call stage,Benchmarks)
+	@.ci/setup iproute2
 	@$(BIN)/cmake --build build --target byzccl_kernels_bench byzccl_selection_cost
 	@benchmarks/run $(ARGS)
 

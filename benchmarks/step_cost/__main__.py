@@ -4,18 +4,14 @@
 from __future__ import annotations
 
 import argparse
-import json
 import time
-from pathlib import Path
-from typing import Any
 
-from benchmarks.step_cost import all_reduce, ddp, machine
+from benchmarks.step_cost import all_reduce, ddp
+from benchmarks.step_cost.record import Record, command_line
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.step_cost", description=__doc__)
-    parser.add_argument("--json", type=Path, required=True, help="rewritten after every setting")
-    parser.add_argument("--commit", default="unknown", help="a fact for the JSON")
+    parser = command_line("step_cost", __doc__)
     parser.add_argument("--ranks", type=int, nargs="+", default=[4, 8], metavar="N")
     parser.add_argument("--megabytes", type=float, nargs="+", default=[1, 25, 100], metavar="MB")
     parser.add_argument("--rules", nargs="+", metavar="RULE", help="of all-reduces")
@@ -29,25 +25,7 @@ def _arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-class _Record:
-    """The JSON, in the form of the kernels' benchmark: facts, and one figure a line."""
-
-    def __init__(self, path: Path, commit: str) -> None:
-        self.path = path
-        self.facts: dict[str, Any] = {"machine": {**machine.facts(), "commit": commit}}
-        self.figures: list[dict[str, Any]] = []
-
-    def save(self) -> None:
-        """Whole or not at all."""
-        facts = [f"{json.dumps(name)}: {json.dumps(fact)}" for name, fact in self.facts.items()]
-        figures = ",\n".join(json.dumps(figure) for figure in self.figures)
-        unfinished = self.path.with_suffix(".part")
-        unfinished.parent.mkdir(parents=True, exist_ok=True)
-        unfinished.write_text("{\n" + ",\n".join([*facts, f'"figures": [\n{figures}\n]']) + "\n}\n")
-        unfinished.rename(self.path)
-
-
-def _reduces(args: argparse.Namespace, record: _Record) -> None:
+def _reduces(args: argparse.Namespace, record: Record) -> None:
     for n in args.ranks:
         for megabytes in args.megabytes:
             print(f"all-reduce, {n} ranks, {megabytes:g} MB", flush=True)
@@ -55,7 +33,7 @@ def _reduces(args: argparse.Namespace, record: _Record) -> None:
             record.save()
 
 
-def _steps(args: argparse.Namespace, record: _Record) -> None:
+def _steps(args: argparse.Namespace, record: Record) -> None:
     drawn = (args.ranks[0], min(args.megabytes, key=lambda megabytes: abs(megabytes - 25)))
     for accelerator in (True, False):
         for n in args.ranks:
@@ -74,7 +52,7 @@ def _steps(args: argparse.Namespace, record: _Record) -> None:
 def main() -> None:
     args = _arguments()
     start = time.monotonic()
-    record = _Record(args.json, args.commit)
+    record = Record(args.json, args.commit)
     if args.only != "ddp":
         _reduces(args, record)
     if args.only != "all_reduce":

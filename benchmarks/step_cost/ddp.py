@@ -43,7 +43,7 @@ class Setting:
     accelerator: bool
 
 
-def _pace(setting: Setting) -> Pace:
+def pace_of(setting: Setting) -> Pace:
     """The same on every rank, from a plain all-reduce of the gradient."""
     pace = Pace()
     if not setting.accelerator:
@@ -62,7 +62,7 @@ class _Rank:
     """One rank's models and what their steps said."""
 
     def __init__(self, rank: int, setting: Setting, rules: list[str]) -> None:
-        self.pace = _pace(setting)
+        self.pace = pace_of(setting)
         self.x = torch.randn(setting.batch, WIDTH, generator=torch.Generator().manual_seed(rank))
         self.cap = max(1.0, setting.megabytes / _BUCKETS)
         self.passes: dict[str, list[tuple[str, int, float, float]]] = {}

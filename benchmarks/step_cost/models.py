@@ -41,6 +41,8 @@ class _Layer(nn.Module):
         super().__init__()
         self.pace = pace
         self.linear = nn.Linear(WIDTH, WIDTH, bias=False)
+        # With the default initialization, the gradients of a deep model underflow.
+        nn.init.kaiming_uniform_(self.linear.weight, nonlinearity="relu")
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return torch.relu(_Wait.apply(self.linear(x), self.pace))

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import statistics
 import tempfile
 import time
@@ -20,11 +19,12 @@ import torch.multiprocessing
 Body = Callable[[int], Any]
 
 
-def _child(rank: int, n: int, port: int, folder: str, body: Body) -> None:
+def _child(rank: int, n: int, folder: str, body: Body, prepare: Body) -> None:
+    prepare(rank)
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo",
-        init_method=f"tcp://127.0.0.1:{port}",
+        init_method=f"file://{folder}/store",
         rank=rank,
         world_size=n,
         timeout=timedelta(minutes=5),
@@ -35,17 +35,15 @@ def _child(rank: int, n: int, port: int, folder: str, body: Body) -> None:
     dist.destroy_process_group()
 
 
-def run(n: int, body: Body) -> list[Any]:
+def run(n: int, body: Body, prepare: Body = lambda rank: None) -> list[Any]:
     """Returns the results of body(rank) on n ranks, each a process with one thread for torch.
 
-    Call it before torch has run anything in parallel: the ranks are forked.
+    Each rank calls prepare(rank) before the rendezvous. Call this function before torch has run
+    anything in parallel: the ranks are forked.
     """
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = int(probe.getsockname()[1])
     with tempfile.TemporaryDirectory() as folder:
         torch.multiprocessing.start_processes(
-            _child, args=(n, port, folder, body), nprocs=n, start_method="fork"
+            _child, args=(n, folder, body, prepare), nprocs=n, start_method="fork"
         )
         return [json.loads((Path(folder) / f"{rank}.json").read_text()) for rank in range(n)]
 
