@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 # The site that `make docs` builds into build/site. Nothing is loaded from other hosts.
 site_name: byzccl
-site_description: The gradient all-reduce that survives bad ranks
+site_description: A gradient all-reduce for PyTorch that tolerates faulty or malicious ranks
 site_dir: build/site
 use_directory_urls: false # opens from a folder; the search needs `python -m http.server -d build/site`
 
@@ -63,82 +63,52 @@ validation:
 
 nav:
   - Home: index.md
-  - Guide:
+  - Get started:
       - guide/quickstart.md
       - guide/install.md
+      - guide/concepts.md
+      - status.md
       - guide/choosing.md
+  - Guides:
       - guide/ddp.md
       - guide/fsdp.md
       - guide/backend.md
       - guide/frameworks.md
+      - guide/cuda.md
+      - guide/clusters.md
       - guide/suspects.md
+      - guide/recovering.md
+      - guide/integrity.md
+      - guide/drift.md
       - guide/python.md
       - guide/cpp.md
-      - guide/cuda.md
       - guide/node.md
       - guide/lab.md
-      - guide/integrity.md
-      - guide/recovering.md
-      - guide/drift.md
       - guide/troubleshooting.md
+  - Results:
+      - results/performance.md
+      - results/accuracy.md
+      - internals/scaling.md
+      - resilience.md
   - Reference:
-      - Rules:
-          - reference/rules/index.md
-          - reference/rules/krum.md
-          - reference/rules/multi_krum.md
-          - reference/rules/mda.md
-          - reference/rules/bulyan.md
-          - reference/rules/multi_bulyan.md
-          - reference/rules/geometric_median.md
-          - reference/rules/medoid.md
-          - reference/rules/aksel.md
-          - reference/rules/cge.md
-          - reference/rules/monna.md
-          - reference/rules/smea.md
-          - reference/rules/caf.md
-          - reference/rules/faba.md
-          - reference/rules/centered_clipping.md
-          - reference/rules/guarded_mean.md
-          - reference/rules/mean.md
-          - reference/rules/median.md
-          - reference/rules/trimmed_mean.md
-          - reference/rules/meamed.md
-          - reference/rules/phocas.md
-          - reference/rules/sign_majority.md
-          - reference/rules/bucketing.md
-          - reference/rules/clip.md
-          - reference/rules/arc.md
-          - reference/rules/nnm.md
-          - Exact definitions: rules.md
-      - reference/attacks.md
+      - reference/options.md
+      - reference/rules.md
+      - rules.md
+      - internals/threat_model.md
       - reference/errors.md
       - reference/command_line.md
       - reference/python_api.md
       - reference/cpp_api.md
-      - Systems:
-          - reference/systems/index.md
-          - reference/systems/parameter_server.md
-          - reference/systems/byzsgd.md
-          - reference/systems/gossip.md
-          - reference/systems/all_reduce.md
-  - Results:
-      - results/index.md
-      - resilience.md
+      - reference/attacks.md
+      - reference/systems.md
   - Internals:
       - internals/architecture.md
-      - internals/collectives.md
-      - internals/scaling.md
       - internals/numerics.md
-      - internals/threat_model.md
+      - internals/collectives.md
+      - internals/integrity_protocol.md
+      - internals/failure_protocol.md
+      - internals/gpu_protocol.md
+      - internals/kernels.md
       - internals/testing.md
-      - internals/device_double.md
+      - internals/emulator.md
       - internals/add_a_rule.md
-      - internals/roadmap.md
-      - status.md
-      - track-record.md
-  - Notebook:
-      - notebook/index.md
-      - notebook/cpu_speed.md
-      - notebook/gpu_expectations.md
-      - notebook/recipes.md
-      - notebook/test_runs.md

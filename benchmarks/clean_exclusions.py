@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """How often healthy ranks are left out, far out or suspected: counted while nobody is bad.
 
-    python -m benchmarks.clean_exclusions            # the table of docs/guide/suspects.md
+    python -m benchmarks.clean_exclusions            # see docs/results/accuracy.md
     python -m benchmarks.clean_exclusions --json
 
 Eight workers train on Fashion-MNIST by the mean of their gradients. In each step each rule is asked

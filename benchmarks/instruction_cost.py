@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Registers and instructions of the fused kernels, counted without a GPU.
 
-The GPU's benchmark runs on the interpreter of PTX (docs/internals/device_double.md), with vectors
+The GPU's benchmark runs on the interpreter of PTX (docs/internals/emulator.md), with vectors
 whose lengths differ by known columns and strips. Registers are those that the assembler has given
 the kernel. The distances of vectors on one GPU are there for comparison.
 

@@ -9,7 +9,7 @@
 All take turns. Of each turn the slowest rank counts, of all turns the median of the ratios.
 
 Bytes are those that the TCP connections of all ranks carry in one call, divided by the ranks. From
-25 MB on they must be within 1 % of the formulas of docs/internals/collectives.md, or the run fails.
+25 MB on they must be within 1 % of the formulas in docs/internals/, or the run fails.
 """
 
 from __future__ import annotations

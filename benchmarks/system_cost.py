@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Counts what a step of each system sends, and how many messages it takes one after another.
 
-    python -m benchmarks.system_cost            # the table of docs/reference/systems/index.md
+    python -m benchmarks.system_cost            # the table of docs/reference/systems.md
     python -m benchmarks.system_cost --json
 
 Both engines count the bytes. Rounds are read off a clock on which a message takes one second and

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from byzccl import _C
 
-PAGE = Path(__file__).parents[1] / "docs" / "internals" / "collectives.md"
+PAGES = Path(__file__).parents[1] / "docs" / "internals"
 _TCP_INFO = struct.Struct("128xQ")
 """Linux's struct tcp_info, up to tcpi_bytes_received."""
 _SEGMENT = 4 << 20
@@ -36,9 +36,9 @@ def received() -> int:
     return total
 
 
-def _row(heading: str, words: str) -> list[str]:
+def _row(page: str, heading: str, words: str) -> list[str]:
     """The cells of the page's first row behind `heading` that has these words."""
-    lines = PAGE.read_text(encoding="utf-8").split(heading, 1)[1].splitlines()
+    lines = (PAGES / page).read_text(encoding="utf-8").split(heading, 1)[1].splitlines()
     row = next(line for line in lines if line.startswith("|") and words in line)
     return [cell.strip() for cell in row.strip("|").split("|")]
 
@@ -52,14 +52,16 @@ def promised(n: int, d: int, rule: str, algorithm: str, integrity: str) -> float
     distances, columns = core.plan(n)
     sharded = algorithm == "sharded"
     steps = [1, 2, 3, 9, *[6] * distances] if sharded else [1, 2, 3, 5]
-    terms = [_row(f"**`{algorithm}`**:", f"| {step}. ")[-1].split(" for ")[0] for step in steps]
+    rows = [_row("collectives.md", f"**`{algorithm}`**:", f"| {step}. ") for step in steps]
+    terms = [row[-1].split(" for ")[0] for row in rows]
     if sharded and columns:
         terms.append("8 (n-1)")  # the count of NaN columns, which no table has
 
     checks = ["`checked`"] * (integrity != "none")
     if sharded and integrity == "audited":
         checks += ["the draw", *["witnesses"] * (not columns and not core.needs_previous(n))]
-    terms += [_row("### Bytes that checks add", words)[2 if sharded else 3] for words in checks]
+    rows = [_row("integrity_protocol.md", "## Bytes that checks add", words) for words in checks]
+    terms += [row[2 if sharded else 3] for row in rows]
 
     segments = math.ceil(n / max(1, _SEGMENT * n // (4 * d)))
     m = 1 + distances + columns if sharded else segments

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
-"""Prints the tables of a benchmark run; --write puts them and the picture between the markers of
-docs/notebook/cpu_speed.md."""
+"""Prints the tables of a benchmark run. --write instead puts a summary between the markers of
+docs/results/performance.md, and draws its picture."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ import argparse
 import textwrap
 from pathlib import Path
 
-import picture
 import step_picture
 import step_tables
+import summary
 import tables
 from results import Results, read, values
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "notebook" / "cpu_speed.md"
-PICTURE = ROOT / "docs" / "images" / "performance.png"
+PAGE = ROOT / "docs" / "results" / "performance.md"
 TRACE = ROOT / "docs" / "images" / "step_trace.png"
 BEGIN = "<!-- begin: benchmarks/report -->"
 END = "<!-- end: benchmarks/report -->"
@@ -71,24 +70,16 @@ def main() -> None:
     parser.add_argument(
         "folder", nargs="?", type=Path, default=ROOT / "benchmarks" / "results" / "cpu"
     )
-    parser.add_argument("--write", action="store_true", help="into docs/notebook/cpu_speed.md")
+    parser.add_argument("--write", action="store_true", help="into docs/results/performance.md")
     options = parser.parse_args()
     results = read(options.folder)
-    text = text_of(results)
     if not options.write:
-        print(text)
+        print(text_of(results))
         return
-    links = ""
-    if results.kernels:
-        picture.draw(results, shown_d(results), PICTURE)
-        links += (
-            f"![Steps as shares of their floors, and peers as multiples](../images/{PICTURE.name})"
-        )
     if results.steps:
         step_picture.draw(results, TRACE)
-        links += f"\n\n![What each rank does during a step](../images/{TRACE.name})"
-    put(PAGE, f"{links.strip()}\n\n{text}")
-    print(f"Wrote {PAGE.relative_to(ROOT)} and its pictures")
+    put(PAGE, summary.text(results))
+    print(f"Wrote {PAGE.relative_to(ROOT)}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Measures every rule under every adversary: draws docs/images/resilience.svg, and writes the
-tables of docs/resilience.md.
+table of docs/resilience.md.
 
     python docs/pictures/resilience.py
 """
@@ -23,13 +23,13 @@ def main() -> None:
     shown = [cell for cell in cells if (cell.n, cell.f) == PICTURED]
     picture.draw(shown, DOCS / "images" / "resilience.svg")
     page = DOCS / "resilience.md"
-    text = page.read_text()
-    for name, table in (("sizes", tables.by_size(cells)), ("kinds", tables.by_kind(shown))):
-        begin, end = f"<!-- begin: {name} -->", f"<!-- end: {name} -->"
-        _, _, rows = markdown_table(asdict(table)).partition("\n\n")  # without the title
-        new = f"{begin}\n\n{rows}\n{end}"
-        text, count = re.subn(f"{begin}.*?{end}", lambda _, new=new: new, text, flags=re.DOTALL)
-        assert count == 1, name
+    begin, end = "<!-- begin: sizes -->", "<!-- end: sizes -->"
+    _, _, rows = markdown_table(asdict(tables.by_size(cells))).partition(
+        "\n\n"
+    )  # without the title
+    new = f"{begin}\n\n{rows}\n{end}"
+    text, count = re.subn(f"{begin}.*?{end}", lambda _: new, page.read_text(), flags=re.DOTALL)
+    assert count == 1
     page.write_text(text)
 
 

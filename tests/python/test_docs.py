@@ -6,6 +6,7 @@ Text in backticks and fenced blocks counts. Examples with >>> are run.
 
 import contextlib
 import doctest
+import inspect
 import io
 import re
 import shlex
@@ -112,11 +113,17 @@ def test_examples_give_what_is_written(page):
     assert not told.getvalue(), told.getvalue()
 
 
-def test_every_rule_and_step_has_a_page_and_a_picture():
-    folder = ROOT / "docs" / "reference" / "rules"
-    listed = (folder / "index.md").read_text()
+def test_the_catalogue_has_every_rule_and_step_with_its_picture():
+    page = (ROOT / "docs" / "reference" / "rules.md").read_text()
     for info in [*byzccl.rules(), *byzccl.steps()]:
-        assert f"]({info.name}.md)" in listed, info.name
-        page = (folder / f"{info.name}.md").read_text()
-        picture = ROOT / "docs" / "images" / "rules" / f"{info.name}.svg"
-        assert picture.name in page and picture.is_file(), info.name
+        assert re.search(rf"\[`{info.name}\b.*`\]\(../images/rules/{info.name}.svg\)", page), (
+            info.name
+        )
+
+
+def test_the_table_of_options_has_every_option():
+    page = (ROOT / "docs" / "reference" / "options.md").read_text()
+    listed = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
+    entry_points = byzccl.ddp.robustify, byzccl.robustify, byzccl.all_reduce, byzccl.Communicator
+    taken = {name for entry in entry_points for name in inspect.signature(entry).parameters}
+    assert taken - listed == {"model", "tensor", "group", "async_op"}

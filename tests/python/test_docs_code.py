@@ -74,4 +74,4 @@ def test_quotes_are_found_and_judged() -> None:
     assert find_fault(quote.code, "{\n  int a;\n    int b;\n  int c;\n  int d;\n}\n") == ""
     assert find_fault(quote.code, "int a;\n\n  int b;\nint d;\n") == "int a;\n  int b;\n"
     assert find_fault(quote.code, "int d;\nint a;\n  int b;\n") == "int d;\n"
-    assert QUOTES, "docs/guide/node.md quotes an example at least"
+    assert QUOTES, "the guides quote examples"

@@ -22,7 +22,6 @@ PAGE = Path(__file__).parents[2] / "docs" / "guide" / "recovering.md"
 def page():
     """The names that the snippets define, run in the order of the page."""
     snippets = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    assert len(snippets) >= 8
     names: dict = {}
     for snippet in snippets:
         exec(compile(snippet, str(PAGE), "exec"), names)

@@ -23,7 +23,7 @@ from benchmarks.system_cost import (
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "systems" / "index.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "systems.md"
 
 
 def rows_of_page() -> dict[str, list[str]]:

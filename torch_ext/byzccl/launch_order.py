@@ -12,7 +12,7 @@ NCCL order its communicators by the time of their launches."""
 
 REMEDY = (
     "wait() for each byzccl call before the next collective of another NCCL group "
-    "(docs/internals/collectives.md), or unset it"
+    "(docs/guide/cuda.md), or unset it"
 )
 
 

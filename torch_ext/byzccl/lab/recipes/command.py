@@ -55,7 +55,7 @@ def _answer(one: Recipe, store: Store, quick: bool, seconds: float) -> dict[str,
 
 
 def markdown(found: dict[str, Any]) -> str:
-    """The answers as a part of docs/notebook/recipes.md."""
+    """The answers as Markdown; docs/results/accuracy.md summarizes them."""
     parts = []
     for one in found["recipes"]:
         quick = " --quick" if found["quick"] else ""
