@@ -31,6 +31,11 @@ add_executable(byzccl_digest_rate digest_rate.cpp rates.cpp)
 target_include_directories(byzccl_digest_rate SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(byzccl_digest_rate PRIVATE bench_figures byzccl_flags ${HWY_LIBRARY})
 
+# The summary of algorithm="sketched".
+add_executable(byzccl_sketch_rate sketch_rate.cpp rates.cpp)
+target_include_directories(byzccl_sketch_rate SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
+target_link_libraries(byzccl_sketch_rate PRIVATE bench_figures byzccl_flags ${HWY_LIBRARY})
+
 # How selection grows with n.
 add_executable(byzccl_selection_cost selection_cost.cpp vectors.cpp)
 target_link_libraries(byzccl_selection_cost PRIVATE bench_figures byzccl_flags)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Registers and instructions of the fused kernels, counted without a GPU.
+"""Registers and instructions of the fused kernels and the sketch, counted without a GPU.
 
 The GPU's benchmark runs on the interpreter of PTX (docs/internals/emulator.md), with vectors
 whose lengths differ by known columns and strips. Registers are those that the assembler has given
@@ -31,6 +31,7 @@ KERNELS = {
     "distances": "pairwise_registers",
     "fused": "fused_",
     "fused_ring": "fused_",
+    "sketch": "sketch_kernel",
 }
 """By step: a part of the names of its kernels."""
 
@@ -82,11 +83,25 @@ def count(step: str, n: int, dtype: str, length: int) -> dict[str, int]:
     return most
 
 
+def print_sketch(known: dict[str, str]) -> None:
+    """A thread's instructions for each element: the difference that eight more rows make."""
+    row = 2048
+    print("| kernel | dtype | registers | instructions an element |")
+    print("|---|---|---:|---:|")
+    for dtype in ("float32", "bfloat16"):
+        short, long = (count("sketch", 4, dtype, rows * row) for rows in (8, 16))
+        for name in long:
+            each = (long[name] - short[name]) * LANES / (8 * row)
+            print(f"| sketch | {dtype} | {known[name]} | {each:.1f} |", flush=True)
+
+
 def main() -> None:
     known = registers()
+    print_sketch(known)
+    print()
     print("| kernel | n | dtype | registers | a column | a strip |")
     print("|---|---:|---|---:|---:|---:|")
-    for step in KERNELS:
+    for step in ("distances", "fused", "fused_ring"):
         for n in (4, 8, 16):
             for dtype in ("float32", "bfloat16"):
                 # Half a strip, a whole one; one for each rank, and one more for the last.

@@ -42,6 +42,6 @@ set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${PR
 if(CMAKE_CROSSCOMPILING OR BYZCCL_SANITIZE)
   set_target_properties(byzccl byzccl_attack PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 20)
   set_source_files_properties(device/cpu/combine_columns.cpp device/cpu/pairwise_distances.cpp
-    device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp
+    device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp
     PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 endif()

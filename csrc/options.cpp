@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The names of options.
+// The names of options, and their bounds.
 
 #include <byzccl/error.hpp>
 #include <byzccl/options.hpp>
@@ -9,15 +9,24 @@
 namespace byzccl {
 
 std::string_view to_text(Algorithm algorithm) {
-  return algorithm == Algorithm::kRing ? "ring" : "sharded";
+  switch (algorithm) {
+    case Algorithm::kRing:
+      return "ring";
+    case Algorithm::kSketched:
+      return "sketched";
+    case Algorithm::kSharded:
+      break;
+  }
+  return "sharded";
 }
 
 Algorithm parse_algorithm(std::string_view text) {
   check_length(text, "an algorithm");
-  for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
+  for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched}) {
     if (text == to_text(algorithm)) return algorithm;
   }
-  throw InvalidArgument(concat("unknown algorithm \"", text, "\"; there are sharded and ring"));
+  throw InvalidArgument(
+      concat("unknown algorithm \"", text, "\"; there are sharded, ring and sketched"));
 }
 
 std::string_view to_text(Fused fused) {
@@ -58,6 +67,12 @@ Integrity parse_integrity(std::string_view text) {
     if (text == to_text(integrity)) return integrity;
   }
   throw InvalidArgument(concat("integrity must be none, checked or audited, got \"", text, "\""));
+}
+
+void check_ranks_per_voter(int ranks_per_voter, int ranks) {
+  BYZCCL_CHECK(ranks_per_voter >= 1 && ranks_per_voter <= 256 && ranks % ranks_per_voter == 0,
+               "ranks_per_voter must be between 1 and 256 and divide the number of ranks, got ",
+               ranks_per_voter, " with ", ranks, " ranks");
 }
 
 }  // namespace byzccl

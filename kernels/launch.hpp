@@ -12,6 +12,8 @@
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/digest.hpp>
 #include <byzccl/rules/grid.hpp>
+#include <byzccl/rules/share.hpp>
+#include <byzccl/rules/sketch.hpp>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -70,6 +72,16 @@ void spread(const double* pairs, int shards, int lines, int n, double* distances
             cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
+// sketches
+
+/// Bytes of scratch that summarize() needs, 16-byte aligned.
+std::size_t sketch_scratch_bytes(const rules::SketchedView& vector);
+
+/// Writes summary [rules::kSummaryValues] of the vector's compute type, in one read of the vector.
+void summarize(const rules::SketchedView& vector, void* summary, void* scratch,
+               cudaStream_t stream);
+
+// -------------------------------------------------------------------------------------------------
 // selection
 
 /// Decides by the plan's rule, in one block: rules::select() on the device.
@@ -83,6 +95,10 @@ void select(const Plan& plan, const rules::Distances& distances, const rules::De
 
 /// The one row of W becomes that of the weighted mean. `weights` [ranks] are on the host, above 0.
 void weigh(std::span<const double> weights, const rules::Decision& decision, cudaStream_t stream);
+
+/// *share = rules::take_share(), on the device.
+void take_share(int ranks, const rules::Decision& decision, const rules::ShareOf& whose,
+                rules::Share* share, cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
 // rows of W

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Weights of the vectors, applied to the selection.
+// Weights of the vectors, applied to the selection, and one vector's share of the result.
 
 #include <byzccl/rules/weigh.hpp>
 #include <cstddef>
@@ -23,6 +23,11 @@ __global__ void __launch_bounds__(kThreads)
   rules::weigh(BlockTeam{}, ranks, weights.of, decision);
 }
 
+__global__ void __launch_bounds__(1)
+    share_kernel(int ranks, rules::Decision decision, rules::ShareOf whose, rules::Share* share) {
+  *share = rules::take_share(ranks, decision, whose);
+}
+
 }  // namespace
 
 void weigh(std::span<const double> weights, const rules::Decision& decision, cudaStream_t stream) {
@@ -30,6 +35,11 @@ void weigh(std::span<const double> weights, const rules::Decision& decision, cud
   for (std::size_t i = 0; i < weights.size(); ++i) by_value.of[i] = weights[i];
   launch("weigh", weigh_kernel, {.blocks = 1, .threads = kThreads}, stream,
          static_cast<int>(weights.size()), by_value, decision);
+}
+
+void take_share(int ranks, const rules::Decision& decision, const rules::ShareOf& whose,
+                rules::Share* share, cudaStream_t stream) {
+  launch("take_share", share_kernel, {}, stream, ranks, decision, whose, share);
 }
 
 }  // namespace byzccl::kernels

@@ -64,7 +64,7 @@ if(CMAKE_CROSSCOMPILING)
   set(on_emulator aggregate centered_clipping collective columns combine_columns conformance dtype
     exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
     pairwise_distances pre_aggregate previous_output rule_properties rules scale select
-    select_reference sha256 shared_mixes weighted_sum)
+    select_reference sha256 shared_mixes sketch weighted_sum)
   list(TRANSFORM on_emulator REPLACE "(.+)" "cpp/\\1_test.cpp" OUTPUT_VARIABLE test_sources)
 endif()
 
@@ -132,7 +132,7 @@ endforeach()
 # ranks meet and agree, runs here without torch.
 file(GLOB losses_sources CONFIGURE_DEPENDS simulator/losses/*.cpp c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp progress.cpp
+set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp nodes.cpp progress.cpp
   rendezvous_store.cpp survival.cpp)
 list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})
@@ -190,7 +190,7 @@ if(TARGET byzccl_cuda)
     cuda/gpu/main.cpp cuda/gpu/rank_streams.cpp cuda/support/processes.cpp)
   target_link_libraries(gpu_test_main PRIVATE test_support byzccl_cuda CUDA::cudart)
   set(gpu_tests aggregate_cuda digest golden_bits integrity_kernels pairwise_kernels cuda_device
-    graph_capture fused_all_reduce fused_measure fused_mixes fused_processes)
+    graph_capture fused_all_reduce fused_measure fused_mixes fused_processes sketch_kernels)
   foreach(test ${gpu_tests})
     cmake_path(GET test FILENAME name)
     add_test_program(cuda/${test}_test.cpp NAME ${name}_gpu

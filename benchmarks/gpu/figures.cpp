@@ -109,6 +109,17 @@ class Measuring {
     add("digests", "", times, {{.bytes = static_cast<double>(bytes) * group_.n}});
   }
 
+  /// The summary of one vector, whose floor is one read.
+  void sketch() {
+    const rules::SketchedView vector{x_.front(), group_.d, group_.dtype, 1};
+    const auto summary = cuda::allocate(rules::kSummaryValues * sizeof(double), stream());
+    const auto scratch = cuda::allocate(kernels::sketch_scratch_bytes(vector), stream());
+    const Times times = setup_.timer.time_of(
+        [&] { kernels::summarize(vector, summary.get(), scratch.get(), stream()); });
+    const double bytes = static_cast<double>(group_.d) * static_cast<double>(size_of(group_.dtype));
+    add("sketch", "", times, {{.bytes = bytes}});
+  }
+
   /// Every vector is read at least, and every output written.
   void fused(const std::string& step, kernels::FusedShape shape, const std::string& text) {
     const Plan plan = byzccl::plan(Rule::parse(text), group_.n);
@@ -255,6 +266,7 @@ void measure_on_device(const Group& group, const DeviceSetup& setup,
     for (const std::string& text : column_rule_texts(group.n)) measuring.columns(text);
   }
   if (wanted("digests")) measuring.digests();
+  if (wanted("sketch")) measuring.sketch();
   for (const char* const text : {"median", "krum(f=0)", "nnm+trimmed_mean(f=1)"}) {
     if (group.n == 1 || (group.n == 2 && text != std::string("median"))) continue;
     if (wanted("fused")) measuring.fused("fused", kernels::FusedShape::kSharded, text);

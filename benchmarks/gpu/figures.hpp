@@ -22,9 +22,9 @@ struct DeviceSetup {
 };
 
 /// The steps there are, in order.
-inline const std::vector<std::string> kDeviceSteps{"distances",  "peer",    "weighted_sum",
-                                                   "columns",    "digests", "fused",
-                                                   "fused_ring", "select",  "aggregate"};
+inline const std::vector<std::string> kDeviceSteps{
+    "distances", "peer",  "weighted_sum", "columns", "digests",
+    "sketch",    "fused", "fused_ring",   "select",  "aggregate"};
 
 /// Calls found(figure) for each: the step, what figure.hpp says (seconds: the median; bytes by the
 /// copy rate), best_seconds, repetitions, and

@@ -45,6 +45,7 @@ std::optional<Goal> goal_of(const Json& figure) {
   const std::string dtype = figure["dtype"];
   if (figure["d"].get<std::int64_t>() < kColumns || dtype == "float64") return std::nullopt;
   if (step == "distances" && n <= 64) return Goal{"share", n <= 16 ? 0.85 : 0.60};
+  if (step == "sketch") return Goal{"share", 0.8};
   if (step == "columns" && n <= 16 && dtype == "float32") return Goal{"copy_share", 0.85};
   if (step == "columns" && n == 32) return Goal{"copy_share", 0.60};
   if (step == "aggregate" && rule_name(figure) == "krum" && n == 16 && dtype == "float32") {

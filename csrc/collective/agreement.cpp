@@ -12,7 +12,8 @@ namespace byzccl::collective {
 namespace {
 
 /// The outcome of headers that all ranks received alike. @param differ  some differ in any byte
-Agreement outcome_of(const std::vector<Header>& headers, bool differ, std::exception_ptr refusal) {
+Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, bool differ,
+                     std::exception_ptr refusal) {
   std::int64_t step = 0;
   bool any_refused = false;
   bool all_refused = true;
@@ -25,12 +26,13 @@ Agreement outcome_of(const std::vector<Header>& headers, bool differ, std::excep
     all_refused = all_refused && header.refused != 0;
     all_last = all_last && header.last != 0;
     if (header.refused != 0) {
-      refusals += concat("rank ", &header - headers.data(), " refused: ", header.reason, "\n");
+      refusals += concat("rank ", header.rank, " refused: ", header.reason, "\n");
     }
   }
   Agreement agreement{
       .next_step = std::min(step + 1, kMaxStep), .error = nullptr, .last = all_last};
-  std::string differences = differ ? find_differences(headers) : "";
+  std::string differences =
+      differ ? find_differences(headers, among.rank_of(0), among.stride()) : "";
   if (differences.empty() && all_refused) {
     agreement.error = std::move(refusal);
   } else if (!differences.empty() || any_refused) {
@@ -43,7 +45,7 @@ Agreement outcome_of(const std::vector<Header>& headers, bool differ, std::excep
 
 }  // namespace
 
-Agreement agree(Messenger& messenger, Echoes& echoes, std::vector<Header>& headers,
+Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& headers,
                 std::exception_ptr refusal) {
   const int n = messenger.size();
   const bool on_device = &messenger.transport().control() != &messenger.transport();
@@ -59,12 +61,12 @@ Agreement agree(Messenger& messenger, Echoes& echoes, std::vector<Header>& heade
   const Parcels parcels = messenger.post_uncut(Channel::kHeaders, out, in);
   messenger.wait_received(parcels, deadline);
   for (int r = 0; r < n; ++r) {
-    const std::string fault = find_fault(headers[r], r);
-    if (!fault.empty()) throw ProtocolError(r, fault);
+    const std::string fault = find_fault(headers[r], messenger.rank_of(r));
+    if (!fault.empty()) throw ProtocolError(messenger.rank_of(r), fault);
   }
   messenger.wait_sent(parcels, deadline);
   echoes.post(headers);
-  Agreement agreement = outcome_of(headers, echoes.differ(), std::move(refusal));
+  Agreement agreement = outcome_of(messenger, headers, echoes.differ(), std::move(refusal));
   // Where payload follows, the echoes travel with it; but what a device has been given cannot be
   // taken back.
   if (agreement.error || on_device) echoes.settle();

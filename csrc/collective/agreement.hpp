@@ -9,7 +9,7 @@
 
 #include "csrc/collective/echoes.hpp"
 #include "csrc/collective/header.hpp"
-#include "csrc/collective/messenger.hpp"
+#include "csrc/collective/subgroup.hpp"
 
 namespace byzccl::collective {
 
@@ -28,7 +28,7 @@ struct Agreement {
 /// @param headers  [n]; must outlive the messages if this throws, and stay as it is until settle()
 /// @throws PeerError  a peer is late, gone, or sent something that is no header; with an `error`
 /// also what settle() throws
-Agreement agree(Messenger& messenger, Echoes& echoes, std::vector<Header>& headers,
+Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& headers,
                 std::exception_ptr refusal);
 
 }  // namespace byzccl::collective

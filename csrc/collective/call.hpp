@@ -4,6 +4,7 @@
 #pragma once
 
 #include <algorithm>
+#include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <cstdint>
@@ -18,6 +19,8 @@ struct Call {
   std::string rule_text;  ///< canonical
   Operation operation = Operation::kAllReduce;
   int root = 0;  ///< of a reduce
+  Algorithm algorithm = Algorithm::kSharded;
+  bool enforces = true;  ///< as Ballot::enforce
 };
 
 /// "all_reduce", "reduce(root=1)" or "reduce_scatter".

@@ -92,6 +92,7 @@ const Field kCallFields[] = {
     {"rule", [](const Header& h) { return std::string(h.rule); }},
     {"collective", [](const Header& h) { return to_text(h.operation, h.root); }},
     {"algorithm", [](const Header& h) { return std::string(to_text(h.algorithm)); }},
+    {"enforce", [](const Header& h) { return std::string(h.observes != 0 ? "false" : "true"); }},
     {"step", [](const Header& h) { return std::to_string(h.step); }},
     {"call", describe_call}};
 const Field kAddFields[] = {
@@ -103,11 +104,13 @@ const Field kGroupFields[] = {
     {"fused", [](const Header& h) { return std::string(to_text(h.fused)); }},
     {"integrity", [](const Header& h) { return std::string(to_text(h.integrity)); }},
     {"audit_rate", [](const Header& h) { return concat(std::bit_cast<double>(h.audit_rate)); }},
-    {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }}};
+    {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }},
+    {"ranks_per_voter", [](const Header& h) { return std::to_string(h.more_ranks + 1); }}};
 /// In which ranks may differ, but what one rank says must be the same to all.
 const Field kOwnFields[] = {
     {"vote", describe_vote},
     {"refusal", describe_refusal},
+    {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); }},
     {"nonce", [](const Header& h) { return std::to_string(h.nonce); }},
     {"finish", [](const Header& h) { return std::string(h.last != 0 ? "with it" : "apart"); }}};
 /// Which say nothing in this call, but to some they said something else.
@@ -138,10 +141,10 @@ std::string list_ranks(const std::vector<int>& ranks) {
   return text;
 }
 
-std::string find_differences(const std::vector<Header>& headers) {
+std::string find_differences(const std::vector<Header>& headers, int first_rank, int stride) {
   Said said;
   for (std::size_t r = 0; r < headers.size(); ++r) {
-    said.emplace_back(static_cast<int>(r), &headers[r]);
+    said.emplace_back(first_rank + stride * static_cast<int>(r), &headers[r]);
   }
   std::string lines;
   const auto compare = [&](const Field& field) {
@@ -157,10 +160,10 @@ std::string find_differences(const std::vector<Header>& headers) {
     for (const Field& field : kAddFields) compare(field);
   }
   for (const Field& field : kGroupFields) compare(field);
-  // In a ring every rank adds up all of D by itself, in an audit what another one did. Only one
-  // kind gives one D.
+  // Outside `sharded` every rank adds up all of D by itself, in an audit what another one did. Only
+  // one kind gives one D.
   const Header& first = headers.front();
-  if (first.algorithm == Algorithm::kRing || first.integrity == Integrity::kAudited) {
+  if (first.algorithm != Algorithm::kSharded || first.integrity == Integrity::kAudited) {
     compare(kKindField);
   }
   // A rank that calls otherwise, or refuses, need not have one.

@@ -11,21 +11,21 @@
 namespace byzccl::collective {
 namespace {
 
-/// `header` as `rank` sends it, whose own is in `headers`, if both call alike.
-Header from_rank(Header header, int rank, const std::vector<Header>& headers) {
-  header.rank = rank;
-  header.nonce = headers[static_cast<std::size_t>(rank)].nonce;
-  return header;
-}
-
 bool same(const Header& a, const Header& b) { return std::memcmp(&a, &b, sizeof(Header)) == 0; }
 
 }  // namespace
 
-Echoes::Echoes(Messenger& messenger)
+Echoes::Echoes(Subgroup& messenger)
     : messenger_(messenger),
       own_(static_cast<std::size_t>(messenger.size())),
       echoes_(own_.size() * own_.size()) {}
+
+/// `header` as `rank` sends it, if both call alike.
+Header Echoes::from_rank(Header header, int rank) const {
+  header.rank = messenger_.rank_of(rank);
+  header.nonce = (*headers_)[static_cast<std::size_t>(rank)].nonce;
+  return header;
+}
 
 std::vector<Incoming> Echoes::incoming() {
   const std::size_t bytes = own_.size();
@@ -47,7 +47,7 @@ void Echoes::post(const std::vector<Header>& headers) {
   deadline_ = messenger_.deadline();
   const int n = messenger_.size();
   for (int rank = 0; rank < n; ++rank) {
-    own_[rank] = same(headers[rank], from_rank(headers[messenger_.rank()], rank, headers)) ? 0 : 1;
+    own_[rank] = same(headers[rank], from_rank(headers[messenger_.rank()], rank)) ? 0 : 1;
   }
   differ_ = std::find(own_.begin(), own_.end(), 1) != own_.end();
   std::vector<Outgoing> out;
@@ -99,17 +99,18 @@ Parcels Echoes::post_accounts() {
 /// The header that rank `by`, another one, says it received from rank `about`.
 Header Echoes::claim(int by, int about) const {
   if (has_account(by)) return accounts_[static_cast<std::size_t>(by) * own_.size() + about];
-  return from_rank((*headers_)[by], about, *headers_);
+  return from_rank((*headers_)[by], about);
 }
 
 /// An honest rank passes on what it has checked, and its own header as it sent it.
 void Echoes::check_account(int rank) const {
+  const int sender = messenger_.rank_of(rank);
   if (!same(claim(rank, rank), (*headers_)[rank])) {
-    throw ProtocolError(rank, "an account with another header than its own");
+    throw ProtocolError(sender, "an account with another header than its own");
   }
   for (int about = 0; about < messenger_.size(); ++about) {
-    const std::string fault = find_fault(claim(rank, about), about);
-    if (!fault.empty()) throw ProtocolError(rank, concat("an account with ", fault));
+    const std::string fault = find_fault(claim(rank, about), messenger_.rank_of(about));
+    if (!fault.empty()) throw ProtocolError(sender, concat("an account with ", fault));
   }
 }
 
@@ -121,18 +122,20 @@ void Echoes::check() const {
   std::vector<int> suspects;
   std::string what;
   for (int about = 0; about < n; ++about) {
-    std::map<int, Header> claims{{messenger_.rank(), (*headers_)[about]}};
-    std::vector<int> involved{about};
+    std::map<int, Header> claims{{messenger_.rank_of(messenger_.rank()), (*headers_)[about]}};
+    std::vector<int> involved{messenger_.rank_of(about)};
     for (int by = 0; by < n; ++by) {
       if (by == about || by == messenger_.rank()) continue;
-      claims.emplace(by, claim(by, about));
-      if (!same(claims.at(by), (*headers_)[about])) involved.push_back(by);
+      const int witness = messenger_.rank_of(by);
+      claims.emplace(witness, claim(by, about));
+      if (!same(claims.at(witness), (*headers_)[about])) involved.push_back(witness);
     }
     if (involved.size() == 1) continue;
     if (!suspects.empty() && suspects.size() <= involved.size()) continue;
     std::sort(involved.begin(), involved.end());
     suspects = std::move(involved);
-    what = concat("rank ", about, " told others something else, or ", list_ranks(suspects),
+    what = concat("rank ", messenger_.rank_of(about), " told others something else, or ",
+                  list_ranks(suspects),
                   " do not all say what it told them: ", describe_claims(claims));
   }
   if (!suspects.empty()) throw ContradictionError(std::move(suspects), what);

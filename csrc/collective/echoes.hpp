@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "csrc/collective/header.hpp"
-#include "csrc/collective/messenger.hpp"
+#include "csrc/collective/subgroup.hpp"
 
 namespace byzccl::collective {
 
@@ -31,10 +31,11 @@ class ContradictionError : public PeerError {
 /// rank's own in more than rank and nonce. After an echo with a 1 in it come all headers that the
 /// rank got, its account. So an echo of zeros says as much as n headers do.
 ///
-/// One for each communicator. After a PeerError it must stay until the transport has been aborted.
+/// One for each group of ranks that exchange headers. After a PeerError it must stay until the
+/// transport has been aborted.
 class Echoes {
  public:
-  explicit Echoes(Messenger& messenger);
+  explicit Echoes(Subgroup& messenger);
 
   /// Posts the receives of the next echoes, before the headers: that saves each echo a round trip.
   /// Where messages are waited for in their order it is not called, and post() does it.
@@ -59,8 +60,9 @@ class Echoes {
   void check_account(int rank) const;
   bool has_account(int rank) const;
   Header claim(int by, int about) const;
+  Header from_rank(Header header, int rank) const;
 
-  Messenger& messenger_;
+  Subgroup& messenger_;
   const std::vector<Header>* headers_ = nullptr;  // null: settled
   bool differ_ = false;
   bool expects_ = false;

@@ -19,6 +19,7 @@ Exchange::Exchange(const Tools& tools, const Call& call, const Plan& plan, Votes
       checks_of_parts_(tools.parts, plan.step, tools.headers, reader_),
       comparison_(tools.messenger, checks_, tools.parts, checks_of_parts_, reader_) {
   if (!keeps_vectors()) decide(nullptr);
+  if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
 }
 
 void Exchange::count(const Bucket& bucket) {
@@ -92,7 +93,7 @@ void Exchange::combine(const BucketState& state, Range columns, void* out) {
   const Timed timed(tools_.phases.combine, state.index);
   std::vector<const void*> x;
   const Rows rows = rows_of(state, columns, x);
-  tools_.device.combine(plan_, selection_.decision(), rows, out);
+  tools_.device.combine(applied().plan, applied().decision(), rows, out);
 }
 
 void Exchange::await_other_parts() {
@@ -126,7 +127,7 @@ void Exchange::audit(Audits& audits) {
                   [&] {
                     reader_.await_vectors();
                     Report report;
-                    pending_report().read(tools_.device, report);
+                    applied().describe(call_.rule, tools_.device, report);
                     return report.failed ? std::vector<double>() : report.weights;
                   }});
 }
@@ -166,8 +167,15 @@ void keep_for_good(std::unique_ptr<Exchange> exchange) {
 
 std::unique_ptr<Exchange> make_exchange(const Tools& tools, const Call& call, const Plan& plan,
                                         Votes votes) {
-  const bool ring = tools.messenger.options().algorithm == Algorithm::kRing;
-  return (ring ? make_ring : make_sharded)(tools, call, plan, std::move(votes));
+  switch (call.algorithm) {
+    case Algorithm::kRing:
+      return make_ring(tools, call, plan, std::move(votes));
+    case Algorithm::kSketched:
+      return make_sketched(tools, call, plan, std::move(votes));
+    case Algorithm::kSharded:
+      break;
+  }
+  return make_sharded(tools, call, plan, std::move(votes));
 }
 
 }  // namespace byzccl::collective

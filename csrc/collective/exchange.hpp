@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// One exchange as one rank carries it out. sharded.cpp and ring.cpp each tell how, from the first
-// add to the last result; here is what both of them call.
+// One exchange as one rank carries it out. sharded.cpp, ring.cpp and sketched.cpp each tell how,
+// from the first add to the last result; here is what all of them call.
 
 #pragma once
 
@@ -34,7 +34,7 @@ struct Tools {
   Subgroup& messenger;  ///< among the ranks that have the same columns, each of its own vector
   Subgroup& parts;  ///< among the ranks that have the parts of one vector; mostly it is one rank
   Subgroup& everybody;                 ///< among all ranks of the communicator
-  const std::vector<Header>& headers;  ///< the last ones of all ranks
+  const std::vector<Header>& headers;  ///< the last ones of all ranks, or of all voters
   Echoes& echoes;
   Device& device;
   Phases& phases;
@@ -44,8 +44,8 @@ struct Tools {
 };
 
 /// Before each add() and finish() this rank has got the same header from all, and has echoed them:
-/// both settle the echoes before they write a result. A rule with norms or distances keeps the
-/// vectors until finish(), decides over all adds, and then writes the results; any other rule
+/// both settle the echoes before they write a result. An exchange that defers_results() keeps the
+/// vectors until finish(), decides over all adds, and then writes the results; any other one
 /// writes the result of each add before add() returns. Where a device enqueues its work, so does an
 /// exchange: it neither waits for the device nor reads what was decided there.
 ///
@@ -59,12 +59,13 @@ class Exchange {
 
   virtual void add(const Bucket& bucket) = 0;
   /// The previous output of some add is not finite: zeros stand for all of it. Before finish().
-  void forget_previous() { forgets_previous_ = true; }
+  virtual void forget_previous() { forgets_previous_ = true; }
   virtual void finish() = 0;
   /// After finish().
-  PendingReport pending_report() const {
+  virtual PendingReport pending_report() const {
     return {call_.rule, selection_, columns_, nan_columns_, comparison_.healed()};
   }
+  virtual bool defers_results() const { return keeps_vectors(); }
 
  protected:
   /// @param plan  for the voters
@@ -89,7 +90,14 @@ class Exchange {
   }
   /// Decides over all adds. @param sums  totals over the columns that `messenger` moves
   void decide(const SourceOfSums& sums);
+  const Selection& selection() const { return selection_; }
   rules::Decision decision() const { return selection_.decision(); }
+  /// The decision that makes the result: the rule's, or the plain mean if that is not enforced.
+  const Selection& applied() const { return call_.enforces ? selection_ : mean_; }
+  /// The totals over every part of the vectors, of which `total` is this rank's.
+  Sums gather_parts(const Sums& total, std::size_t count);
+  /// The dtype of the adds so far; float64 only if all of them are.
+  DType narrowest() const { return narrowest_; }
   /// Takes what was decided elsewhere.
   void take_decision(Selection selection) { selection_ = std::move(selection); }
   /// Whether zeros stand for the previous output.
@@ -119,12 +127,11 @@ class Exchange {
  private:
   void exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
                 std::span<const Outgoing> out, std::span<const Incoming> in, bool shared);
-  /// The totals over every part of the vectors, of which `total` is this rank's.
-  Sums gather_parts(const Sums& total, std::size_t count);
   /// `columns` of the voters' vectors, which this rank holds. `x` is what the result points into.
   Rows rows_of(const BucketState& state, Range columns, std::vector<const void*>& x) const;
 
   Selection selection_;
+  Selection mean_;                             // only if the rule is not enforced
   std::atomic<bool> forgets_previous_{false};  // set while an add may be measured
   std::int64_t columns_ = 0;                   // over all adds
   DType narrowest_ = DType::kFloat64;          // of all adds
@@ -140,8 +147,14 @@ std::unique_ptr<Exchange> make_sharded(const Tools& tools, const Call& call, con
                                        Votes votes);
 std::unique_ptr<Exchange> make_ring(const Tools& tools, const Call& call, const Plan& plan,
                                     Votes votes);
-/// By the algorithm of the communicator.
+std::unique_ptr<Exchange> make_sketched(const Tools& tools, const Call& call, const Plan& plan,
+                                        Votes votes);
+/// By the algorithm of the call.
 std::unique_ptr<Exchange> make_exchange(const Tools& tools, const Call& call, const Plan& plan,
                                         Votes votes);
+/// Runs that exchange on the means of the voters (CommunicatorOptions::ranks_per_voter).
+/// @param members  the votes of the ranks of this rank's voter
+std::unique_ptr<Exchange> make_voters(const Tools& tools, const Call& call, const Plan& plan,
+                                      const Votes& votes, std::span<const Vote> members);
 
 }  // namespace byzccl::collective

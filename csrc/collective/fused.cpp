@@ -14,7 +14,7 @@ std::string FusedExchange::prepare(const Bucket& bucket, Path path,
                                    std::vector<std::uint64_t> places, const Gather& gather) {
   const bool all = std::count(places.begin(), places.end(), 0) == 0;
   next_ = {.plan = plan_,
-           .algorithm = tools_.messenger.options().algorithm,
+           .algorithm = call_.algorithm,
            .path = path,
            .x = bucket.out,  // of an all_reduce that is the vector
            .d = bucket.d,

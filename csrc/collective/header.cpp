@@ -35,12 +35,17 @@ void write_ballot(const Ballot& ballot, Header& header) {
   }
 }
 
-std::vector<Vote> votes_of(const std::vector<Header>& headers) {
+std::vector<Vote> own_votes_of(const std::vector<Header>& headers) {
   std::vector<Vote> votes;
   for (const Header& header : headers) {
     Vote& vote = votes.emplace_back(Vote{.participates = header.abstains == 0});
     if (header.weighs != 0) vote.weight = std::bit_cast<double>(header.weight);
   }
+  return votes;
+}
+
+std::vector<Vote> votes_of(const std::vector<Header>& headers) {
+  std::vector<Vote> votes = own_votes_of(headers);
   for (const int rank : ignored_by(headers.front())) votes.at(rank).participates = false;
   return votes;
 }
@@ -59,11 +64,12 @@ std::string find_fault(const Header& header, int peer) {
   if (header.magic != kMagic) return "a header without the magic number";
   if (header.version != kVersion) return "";
   if (header.rank != peer) return concat("a header that claims to be from rank ", header.rank);
-  if (header.message > MessageKind::kFinish || header.algorithm > Algorithm::kRing ||
+  if (header.message > MessageKind::kFinish || header.algorithm > Algorithm::kSketched ||
       header.operation > Operation::kReduceScatter || header.dtype > DType::kFloat64 ||
       header.refused > 1 || header.last > 1 || header.fused > Fused::kRequire ||
       header.integrity > Integrity::kAudited || header.abstains > 1 || header.weighs > 1 ||
-      header.path > Path::kKernel || (header.integrity == Integrity::kNone && header.nonce != 0)) {
+      header.path > Path::kKernel || header.observes > 1 || header.zero > 1 ||
+      (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }
   if (header.step < 0 || header.step > kMaxStep || header.index < 0) {

@@ -19,7 +19,7 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 10;
+inline constexpr std::uint32_t kVersion = 11;
 
 /// Far from where adding one to a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
@@ -55,11 +55,19 @@ struct Header {
   std::uint8_t ignored[32] = {};  ///< as Ballot::ignored: a bit for each rank, the lowest first
   char kind[32] = {};             ///< Device::kind
   char rule[192] = {};            ///< canonical text
-  char reason[144] = {};          ///< cut where it is longer
-  std::uint64_t nonce = 0;        ///< of the sender's communicator, if ranks check each other
+  char reason[140] = {};          ///< cut where it is longer
+  std::uint16_t more_ranks = 0;   ///< of each voter, besides the first
+  std::uint8_t observes = 0;      ///< 1: the rule is not enforced
+  std::uint8_t zero = 0;          ///< 1: the sender's vector is zero in all adds so far
+  std::uint64_t nonce = 0;        ///< of the sender's communicator, for checks and sketches
   std::uint64_t place = 0;        ///< of an add: as Device::place_for_peers()
 };
 static_assert(sizeof(Header) == 512 && std::has_unique_object_representations_v<Header>);
+
+/// Whether the headers of such a call carry the nonce of their sender.
+inline bool has_nonce(Algorithm algorithm, Integrity integrity) {
+  return algorithm == Algorithm::kSketched || integrity != Integrity::kNone;
+}
 
 /// Copies as much of `text` as fits and can be sent; the rest of `to` becomes zero.
 template <std::size_t size>
@@ -72,7 +80,9 @@ void write_text(char (&to)[size], std::string_view text) {
 
 /// Only the first message of an exchange has a ballot; later ones have zeros in its place.
 void write_ballot(const Ballot& ballot, Header& header);
-/// The ranks' votes on their vectors. Those that all ignore do not participate.
+/// The ranks' votes on their vectors.
+std::vector<Vote> own_votes_of(const std::vector<Header>& headers);
+/// The same, but those that all ignore do not participate.
 std::vector<Vote> votes_of(const std::vector<Header>& headers);
 double weight_cap_of(const Header& header);
 std::vector<int> ignored_by(const Header& header);

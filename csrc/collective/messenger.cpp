@@ -105,6 +105,16 @@ void Messenger::wait_sent(Parcels parcels, Deadline deadline) {
   for (std::size_t i = parcels.sends; i < parcels.end; ++i) wait(i, deadline);
 }
 
+void Messenger::sum(const PlainSum& sum) {
+  const Waits::Scope scope(waits_);
+  transport_.sum(sum);
+  const std::int64_t to_all =
+      sum.count * static_cast<std::int64_t>(size_of(sum.dtype)) * (size() - 1);
+  const std::int64_t bytes = sum.scatters ? to_all : 2 * to_all / size();
+  traffic_.sent += bytes;
+  traffic_.received += bytes;
+}
+
 std::vector<int> Messenger::missing() {
   std::set<int> peers;
   for (const Posted& posted : posted_) {

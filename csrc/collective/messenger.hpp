@@ -101,6 +101,9 @@ class Messenger {
   /// Waits for what post_* returned, unless that was done. @throws PeerError
   void wait(std::size_t posted) { wait(posted, deadline()); }
 
+  /// Enqueues the transport's own sum. Its traffic is counted as that of a ring. @throws PeerError
+  void sum(const PlainSum& sum);
+
   /// Once a wait has failed: the peers of messages that are not done, ascending. Messages under way
   /// may end.
   std::vector<int> missing();

@@ -1,16 +1,80 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/collective/pending_report.hpp"
 
+#include <algorithm>
 #include <byzccl/transport.hpp>
 #include <cstddef>
+#include <iterator>
+#include <utility>
 #include <vector>
 
+#include "csrc/pipeline/report.hpp"
+
 namespace byzccl::collective {
+namespace {
+
+void unite(std::vector<int>& rows, const std::vector<int>& more) {
+  std::vector<int> all;
+  std::set_union(rows.begin(), rows.end(), more.begin(), more.end(), std::back_inserter(all));
+  rows = std::move(all);
+}
+
+/// Adds the decision for one more add to those in `all`, whose `d` counts their columns. Reaches
+/// add up as squared distances do, and a weight is the mean over the columns.
+void merge(const Report& add, Report& all) {
+  all.d += add.d;
+  const double part = all.d > 0 ? static_cast<double>(add.d) / static_cast<double>(all.d) : 0;
+  for (const int row : all.participating) {
+    const auto i = static_cast<std::size_t>(row);
+    all.weights[i] += (add.weights[i] - all.weights[i]) * part;
+    all.reach[i] += add.reach[i];
+    all.scores[i] += add.scores[i];
+  }
+  all.typical_reach += add.typical_reach;
+  unite(all.broken, add.broken);
+  unite(all.flagged, add.flagged);
+  if (add.failed) all.failure = add.failure;
+  all.failed = all.failed || add.failed;
+  if (all.failed) std::fill(all.weights.begin(), all.weights.end(), 0.0);
+}
+
+/// `report` describes the first add, with the distances of all.
+void merge_adds(const PendingReport& pending, Device& device, Report& report) {
+  report.d = pending.adds.front().columns;
+  for (std::size_t i = 1; i < pending.adds.size(); ++i) {
+    Report add;
+    add.d = pending.adds[i].columns;
+    pending.adds[i].selection.describe(pending.rule, device, add);
+    merge(add, report);
+  }
+}
+
+void read_norms_of_ranks(const PendingReport& pending, Device& device, Report& report) {
+  const int ranks = report.n * pending.ranks_per_voter;
+  std::vector<double> squares(static_cast<std::size_t>(ranks));
+  device.read(squares.data(), pending.norms_of_ranks.get(), squares.size() * sizeof(double));
+  // A rank that does not participate has sent a negative number.
+  Votes measured{.ranks = ranks};
+  for (int rank = 0; rank < ranks; ++rank) {
+    if (!(squares[static_cast<std::size_t>(rank)] < 0)) measured.voters.push_back(rank);
+  }
+  std::erase_if(squares, [](double square) { return square < 0; });
+  describe_norms(measured, squares.data(), report);
+  for (int& zero : report.zeros) zero /= pending.ranks_per_voter;
+  report.zeros.erase(std::unique(report.zeros.begin(), report.zeros.end()), report.zeros.end());
+}
+
+}  // namespace
 
 void PendingReport::read(Device& device, Report& report) const {
   report.d = columns;
   report.healed = healed;
+  report.ranks_per_voter = ranks_per_voter;
+  const std::vector<int> declared_zeros = report.zeros;
   selection.describe(rule, device, report);
+  if (!adds.empty()) merge_adds(*this, device, report);
+  if (norms_of_ranks) read_norms_of_ranks(*this, device, report);
+  unite(report.zeros, declared_zeros);
   if (!nan_columns) return;
   try {
     report.nan_columns = count_nan_columns(device);
@@ -20,7 +84,8 @@ void PendingReport::read(Device& device, Report& report) const {
 }
 
 std::int64_t PendingReport::count_nan_columns(Device& device) const {
-  std::vector<std::int64_t> counts(static_cast<std::size_t>(selection.votes.ranks));
+  std::vector<std::int64_t> counts(
+      nan_counts > 0 ? nan_counts : static_cast<std::size_t>(selection.votes.ranks));
   device.read(counts.data(), nan_columns.get(), counts.size() * sizeof(std::int64_t));
   std::int64_t sum = 0;
   for (std::size_t r = 0; r < counts.size(); ++r) {

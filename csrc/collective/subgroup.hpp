@@ -35,6 +35,7 @@ class Subgroup {
 
   /// In the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }
+  int stride() const { return stride_; }
   /// @param table  [size()] rows of so many bytes, of which this rank's own is there
   Gathering gathering(void* table, std::size_t row_bytes) const;
 
@@ -45,6 +46,16 @@ class Subgroup {
                    std::span<const Incoming> in);
   void wait_through(std::size_t end) { messenger_.wait_through(end); }
   Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  Parcels post_early(Channel channel, std::span<const Incoming> in);
+  void are_due(Parcels parcels) { messenger_.are_due(parcels); }
+  void wait_received(Parcels parcels, Deadline deadline) {
+    messenger_.wait_received(parcels, deadline);
+  }
+  void wait_sent(Parcels parcels, Deadline deadline) { messenger_.wait_sent(parcels, deadline); }
+  Deadline deadline() const { return messenger_.deadline(); }
+  /// Whether sum() can be called: the transport has one, and these are all its ranks.
+  bool has_sum() { return size_ == messenger_.size() && transport().has_sum(); }
+  void sum(const PlainSum& sum) { messenger_.sum(sum); }
   /// For what post_uncut() returned: receives, then sends.
   void wait_for(Parcels parcels) { wait_for(parcels, messenger_.deadline()); }
   /// The same for peers that may have messages of their own to wait for.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/arguments.hpp"
 
+#include <byzccl/communicator.hpp>
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <cstddef>
@@ -36,7 +37,29 @@ std::function<void(const std::string&)> in_turn(std::function<void(const std::st
   };
 }
 
+void check_voters(const CommunicatorOptions& options, int ranks) {
+  const int size = options.ranks_per_voter;
+  BYZCCL_CHECK(size != kRanksOfNode,
+               "a transport does not know its nodes: give ranks_per_voter as a number");
+  check_ranks_per_voter(size, ranks);
+  BYZCCL_CHECK(size == 1 || options.parts == 1,
+               "ranks_per_voter cannot be combined with parts: the ranks that hold the parts of a "
+               "vector vote as one already");
+  BYZCCL_CHECK(size == 1 || options.integrity == Integrity::kNone,
+               "ranks_per_voter cannot be combined with integrity \"", to_text(options.integrity),
+               "\": the sums inside a voter would stay unchecked");
+}
+
 }  // namespace
+
+void check_algorithm(const Rule& rule, int n, Algorithm algorithm) {
+  const Plan planned = plan(rule, n);
+  BYZCCL_CHECK(
+      algorithm != Algorithm::kSketched ||
+          (planned.combiner == Combiner::kWeightedSum && !planned.needs_centre),
+      "the algorithm sketched cannot run ", to_text(rule),
+      ", which compares each coordinate: use sharded, and ranks_per_voter to save traffic");
+}
 
 CommunicatorOptions check_options(CommunicatorOptions options, int ranks) {
   using std::chrono::hours;
@@ -44,12 +67,17 @@ CommunicatorOptions check_options(CommunicatorOptions options, int ranks) {
                "timeout must be between 1 ms and 366 days, got ", options.timeout.count(), " ms");
   BYZCCL_CHECK(options.chunk_bytes <= std::size_t{1} << 30,
                "chunk_bytes must be at most 2^30, got ", options.chunk_bytes);
-  BYZCCL_CHECK(options.algorithm <= Algorithm::kRing, "unknown algorithm");
+  BYZCCL_CHECK(options.algorithm <= Algorithm::kSketched, "unknown algorithm");
   BYZCCL_CHECK(options.parts >= 1 && options.parts <= 256 && ranks % options.parts == 0,
                "parts must be between 1 and 256 and divide the number of ranks, got ",
                options.parts, " parts, ", ranks, " ranks");
   BYZCCL_CHECK(options.fused <= Fused::kRequire, "unknown value of fused");
   BYZCCL_CHECK(options.integrity <= Integrity::kAudited, "unknown value of integrity");
+  BYZCCL_CHECK(
+      options.algorithm != Algorithm::kSketched || options.integrity != Integrity::kAudited,
+      "the algorithm sketched cannot be audited, because no rank holds the vectors of "
+      "others: use integrity \"checked\", or the algorithm sharded");
+  check_voters(options, ranks);
   BYZCCL_CHECK(options.audit_rate >= 0 && options.audit_rate <= 1,
                "audit_rate must be between 0 and 1, got ", options.audit_rate);
   BYZCCL_CHECK(options.first_step >= 0 && options.first_step < std::int64_t{1} << 53,

@@ -217,8 +217,12 @@ class Communicator::Impl {
                                          const Ballot& ballot = {}) const {
     BYZCCL_CHECK(operation == Operation::kAllReduce || worker->options().parts == 1,
                  "of vectors in parts there is only all_reduce, got ", to_text(operation, root));
-    return std::make_shared<Exchange::State>(worker, Call{rule, to_text(rule), operation, root},
-                                             ballot);
+    BYZCCL_CHECK(operation == Operation::kAllReduce || worker->options().ranks_per_voter == 1,
+                 "with ranks_per_voter there is only all_reduce, got ", to_text(operation, root));
+    Algorithm algorithm = worker->options().algorithm;
+    if (ballot.exact && algorithm == Algorithm::kSketched) algorithm = Algorithm::kSharded;
+    return std::make_shared<Exchange::State>(
+        worker, Call{rule, to_text(rule), operation, root, algorithm, ballot.enforce}, ballot);
   }
 
   const std::shared_ptr<Worker> worker;
@@ -250,8 +254,8 @@ Pending Communicator::reduce(void* x, std::int64_t d, DType dtype, const Rule& r
 }
 
 Pending Communicator::reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype,
-                                     const Rule& rule) {
-  const auto state = impl_->begin(rule, Operation::kReduceScatter, 0);
+                                     const Rule& rule, const Ballot& ballot) {
+  const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
   const Bucket bucket{x, out, d, dtype};
   return state->add_and_finish(bucket, find_scatter_mistake(bucket, rank(), size()));
 }

@@ -77,6 +77,9 @@ void Fusing::refuse_messages(const collective::Call& call, const std::string& ob
 
 std::string Fusing::find_obstacle(const collective::Tools& tools, const Asked& asked) {
   if (asked.call.operation != Operation::kAllReduce) return "only all_reduce can";
+  if (asked.call.algorithm == Algorithm::kSketched) return "the algorithm is sketched";
+  if (!asked.call.enforces) return "the rule is not enforced";
+  if (messenger_.options().ranks_per_voter > 1) return "several ranks vote as one";
   if (tools.parts.size() > 1) return "vectors lie in parts";
   if (!asked.votes.are_plain()) return "not all vectors count alike";
   if (messenger_.options().integrity != Integrity::kNone) {

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/request.hpp"
 
+#include <bit>
+#include <cmath>
+
 namespace byzccl {
 
 using collective::MessageKind;
@@ -20,13 +23,15 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
                  sizeof(header.rule) - 1, " characters, this one has ",
                  request.call.rule_text.size());
     if (!request.exchange) {
-      const Plan plan = byzccl::plan(request.call.rule, n / options.parts);
+      const int voters = n / options.parts / options.ranks_per_voter;
+      check_algorithm(request.call.rule, voters, request.call.algorithm);
+      const Plan plan = byzccl::plan(request.call.rule, voters);
       BYZCCL_CHECK(!plan.needs_own, request.call.rule_text,
                    " gives every rank another result: it is for aggregate() alone");
       BYZCCL_CHECK(!plan.needs_previous || options.parts == 1, request.call.rule_text,
                    " needs its previous output, which vectors in parts do not have");
       const Ballot& ballot = request.ballot;
-      check_ballot(ballot, request.call.rule, n);
+      check_ballot(ballot, request.call.rule, n / options.ranks_per_voter);
       BYZCCL_CHECK(options.parts == 1 ||
                        (ballot.vote.participates && !ballot.vote.weight && ballot.ignored.empty()),
                    "vectors in parts have no weights, and all participate");
@@ -44,7 +49,8 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
   header.size = n;
   header.root = request.call.root;
   header.message = message;
-  header.algorithm = options.algorithm;
+  header.algorithm = request.call.algorithm;
+  header.observes = request.call.enforces ? 0 : 1;
   header.operation = request.call.operation;
   header.dtype = task.bucket.dtype;
   header.fused = options.fused;
@@ -53,8 +59,33 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
     header.audit_rate = std::bit_cast<std::uint64_t>(options.audit_rate);
   }
   header.more_parts = static_cast<std::uint8_t>(options.parts - 1);
+  header.more_ranks = static_cast<std::uint16_t>(options.ranks_per_voter - 1);
   header.last = task.finishes && message == MessageKind::kAdd ? 1 : 0;
   collective::write_text(header.rule, request.call.rule_text);
+  return mine;
+}
+
+Declaration declare_for_voter(Declaration mine, const std::vector<collective::Header>& members,
+                              const collective::Agreement& inside) {
+  collective::Header& header = mine.header;
+  header.step = inside.next_step - 1;
+  header.last = inside.last ? 1 : 0;
+  try {
+    if (inside.error) std::rethrow_exception(inside.error);
+    const std::vector<Vote> votes = collective::own_votes_of(members);
+    const Votes counted = count_votes(votes, kWeightCap);  // It throws if only some have a weight.
+    double weight = 0;
+    for (const int member : counted.voters) weight += votes[member].weight.value_or(0);
+    BYZCCL_CHECK(std::isfinite(weight), "the weights of a voter's ranks must have a finite sum");
+    header.abstains = counted.voters.empty() ? 1 : 0;
+    header.weighs = counted.weights.empty() ? 0 : 1;
+    header.weight = std::bit_cast<std::uint64_t>(weight);
+    for (const collective::Header& member : members) header.zero |= member.zero;
+  } catch (const Error& error) {
+    mine.refusal = std::current_exception();
+    header.refused = 1;
+    collective::write_text(header.reason, error.what());
+  }
   return mine;
 }
 

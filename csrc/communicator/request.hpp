@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/collective/agreement.hpp"
 #include "csrc/collective/fused.hpp"
 #include "csrc/collective/header.hpp"
 #include "csrc/communicator/promised_result.hpp"
@@ -37,6 +38,8 @@ struct Request {
   collective::FusedExchange* fused = nullptr;  ///< the exchange, while the device reduces
   std::shared_ptr<const DeviceEvent> ready;    ///< as the newest task's
   std::int64_t bytes_sent_before = 0;
+  bool is_zero = true;     ///< this rank has found only zeros in its adds so far
+  std::vector<int> zeros;  ///< the vectors of which the headers of the newest add say so
 
   Result result;  ///< if there is no error, once the last task is done
 
@@ -64,5 +67,11 @@ struct Declaration {
 };
 Declaration declare(const Task& task, collective::MessageKind message,
                     const CommunicatorOptions& options, int n);
+
+/// The announcement of a whole voter to the others, which each of its ranks makes: it has the vote
+/// of all of them, and refuses if they do not agree.
+/// @param members  the headers that its ranks have exchanged, with the outcome `inside`
+Declaration declare_for_voter(Declaration mine, const std::vector<collective::Header>& members,
+                              const collective::Agreement& inside);
 
 }  // namespace byzccl

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/worker.hpp"
 
+#include <algorithm>
 #include <chrono>
 #include <optional>
 #include <utility>
@@ -20,6 +21,17 @@ constexpr std::chrono::milliseconds kWatchPause{5};
 /// Work still under way may take this long once the communicator is to end.
 constexpr std::chrono::seconds kPatience{10};
 
+/// The number of consecutive ranks that hold one vector of the rule between them.
+int ranks_per_vector(const CommunicatorOptions& options) {
+  return options.parts * options.ranks_per_voter;
+}
+
+std::uint64_t draw_nonce(const CommunicatorOptions& options) {
+  if (!collective::has_nonce(options.algorithm, options.integrity)) return 0;
+  if (options.algorithm == Algorithm::kSketched && options.sketch_seed) return *options.sketch_seed;
+  return Scheduler::current().draw_secret();
+}
+
 }  // namespace
 
 Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& options)
@@ -27,13 +39,17 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       device_(device_of(*transport_)),
       options_(with_chunks(options, *device_)),
       messenger_(*transport_, options_, traffic_),
-      vectors_(messenger_, transport_->rank() % options_.parts, options_.parts,
-               transport_->size() / options_.parts),
-      parts_(messenger_, transport_->rank() / options_.parts * options_.parts, 1, options_.parts),
+      vectors_(messenger_, transport_->rank() % ranks_per_vector(options),
+               ranks_per_vector(options), transport_->size() / ranks_per_vector(options)),
+      parts_(messenger_, transport_->rank() - vectors_.rank_of(0), 1, ranks_per_vector(options)),
       everybody_(messenger_, 0, 1, transport_->size()),
-      headers_(static_cast<std::size_t>(transport_->size())),
-      echoes_(messenger_),
+      agreeing_(has_voters() ? vectors_ : everybody_),
+      headers_(static_cast<std::size_t>(agreeing_.size())),
+      echoes_(agreeing_),
+      member_headers_(static_cast<std::size_t>(options.ranks_per_voter)),
+      member_echoes_(parts_),
       fusing_(messenger_, headers_),
+      nonce_(draw_nonce(options)),
       in_flights_(options.timeout),
       failure_watch_(*transport_, messenger_.waits(), options_),
       failure_(transport_, messenger_, in_flights_, failure_watch_),
@@ -209,25 +225,64 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
   Request& request = *task.request;
   const bool adds = message == MessageKind::kAdd;
   const Timed timed(request.phases.headers, adds ? static_cast<int>(request.adds) : -1);
-  Declaration mine = declare(task, message, options_, messenger_.size());
-  mine.header.rank = messenger_.rank();
-  mine.header.previous = previous;
-  mine.header.nonce = nonce_;
-  if (adds) fusing_.declare(task.bucket, *device_, mine.header);
-  collective::write_text(mine.header.kind, device_->kind());
-  headers_[messenger_.rank()] = mine.header;
-  const collective::Agreement agreement =
-      collective::agree(messenger_, echoes_, headers_, mine.refusal);
+  const collective::Agreement agreement = exchange_headers(declare_own(task, message, previous));
   step_ = agreement.next_step;
   if (agreement.error) {
     if (request.exchange) drain_device(request);  // adds before this one may still be under way
     fail(request, agreement.error);
     return false;
   }
+  if (adds) request.zeros = declared_zeros();
   if (adds || !request.exchange) make_exchange(task, agreement.last);
   // In a ring of messages the headers of the finish are what keeps a rank that has everything from
   // finishing alone when another dies.
-  return agreement.last && (request.fused != nullptr || options_.algorithm == Algorithm::kSharded);
+  return agreement.last && (request.fused != nullptr || options_.algorithm != Algorithm::kRing);
+}
+
+Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint64_t previous) {
+  Request& request = *task.request;
+  Declaration mine = declare(task, message, options_, messenger_.size());
+  collective::Header& header = mine.header;
+  header.rank = messenger_.rank();
+  header.previous = previous;
+  if (collective::has_nonce(header.algorithm, header.integrity)) header.nonce = nonce_;
+  collective::write_text(header.kind, device_->kind());
+  if (message != MessageKind::kAdd) return mine;
+  fusing_.declare(task.bucket, *device_, header);
+  request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
+                    !mine.refusal && !device_->enqueues() &&
+                    is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);
+  header.zero = request.is_zero ? 1 : 0;
+  return mine;
+}
+
+/// Every group of counterparts has a rank of each voter, and so hears of any voter whose ranks do
+/// not agree: all ranks come to the same outcome, although most pairs of them exchange nothing.
+collective::Agreement Worker::exchange_headers(Declaration mine) {
+  std::exception_ptr inner_mismatch;
+  if (has_voters()) {
+    member_headers_[parts_.rank()] = mine.header;
+    const collective::Agreement inside =
+        collective::agree(parts_, member_echoes_, member_headers_, mine.refusal);
+    member_echoes_.settle();
+    if (inside.error != mine.refusal) inner_mismatch = inside.error;
+    mine = declare_for_voter(std::move(mine), member_headers_, inside);
+  }
+  headers_[agreeing_.rank()] = mine.header;
+  collective::Agreement agreement = collective::agree(agreeing_, echoes_, headers_, mine.refusal);
+  if (inner_mismatch) agreement.error = inner_mismatch;  // A header has only its beginning.
+  return agreement;
+}
+
+/// The vectors of which the newest headers say that every part is zero.
+std::vector<int> Worker::declared_zeros() const {
+  std::vector<int> zeros;
+  auto part = headers_.begin();
+  for (int vector = 0; vector < vectors_.size(); ++vector, part += options_.parts) {
+    const auto says_zero = [](const collective::Header& header) { return header.zero != 0; };
+    if (std::all_of(part, part + options_.parts, says_zero)) zeros.push_back(vector);
+  }
+  return zeros;
 }
 
 /// Readies the exchange for the task. If that cannot be, on all ranks alike, the request fails.
@@ -262,6 +317,10 @@ std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, b
     request.fused = fused.get();
     if (fused) return fused;
   }
+  if (has_voters()) {
+    return collective::make_voters(tools, request.call, plan, votes,
+                                   collective::own_votes_of(member_headers_));
+  }
   return collective::make_exchange(tools, request.call, plan, std::move(votes));
 }
 
@@ -287,7 +346,9 @@ void Worker::abandon(Request& request) noexcept {
 
 Report Worker::report_of(const Request& request) {
   Report report;
-  report.algorithm = to_text(options_.algorithm);
+  report.algorithm = to_text(request.call.algorithm);
+  report.enforced = request.call.enforces;
+  report.zeros = request.zeros;
   report.fused = request.fused != nullptr;
   report.step = request.step;
   report.bytes_sent = traffic_.sent - request.bytes_sent_before;

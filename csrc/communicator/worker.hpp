@@ -59,6 +59,11 @@ class Worker {
   void carry_out(const Task& task);
   Digest digest_previous(const Task& task);
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
+  bool has_voters() const { return options_.ranks_per_voter > 1; }
+  Declaration declare_own(const Task& task, collective::MessageKind message,
+                          std::uint64_t previous);
+  collective::Agreement exchange_headers(Declaration mine);
+  std::vector<int> declared_zeros() const;
   void make_exchange(const Task& task, bool whole);
   std::unique_ptr<collective::Exchange> begin_exchange(const Task& task, bool whole);
   void finish(Request& request);
@@ -79,14 +84,18 @@ class Worker {
 
   // The thread's alone.
   collective::Subgroup vectors_;  // this rank's part of each
-  collective::Subgroup parts_;    // of this rank's vector
+  collective::Subgroup parts_;    // of this rank's vector, or of its voter's
   collective::Subgroup everybody_;
+  // Headers go to all ranks. With `ranks_per_voter` they go to the ranks of this voter, and then
+  // from each of these to its counterpart in the other voters.
+  collective::Subgroup& agreeing_;
   std::vector<collective::Header> headers_;
   collective::Echoes echoes_;
+  std::vector<collective::Header> member_headers_;
+  collective::Echoes member_echoes_;
   Fusing fusing_;
   std::int64_t step_ = options_.first_step;
-  const std::uint64_t nonce_ =  // 0: nothing is checked
-      options_.integrity == Integrity::kNone ? 0 : Scheduler::current().draw_secret();
+  const std::uint64_t nonce_;
   InFlights in_flights_;
   collective::FailureWatch failure_watch_;
   CommunicatorFailure failure_;

@@ -9,6 +9,8 @@
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/message_digest.hpp>
 #include <byzccl/rules/projection.hpp>
+#include <byzccl/rules/share.hpp>
+#include <byzccl/rules/sketch.hpp>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -66,8 +68,9 @@ class Device {
   virtual std::shared_ptr<void> allocate(std::size_t bytes) = 0;
   /// Between two places on the device.
   virtual void copy(void* to, const void* from, std::size_t bytes) = 0;
-  /// memory = 0
-  virtual void clear(void* memory, std::size_t bytes) = 0;
+  /// Sets every byte of the memory to `value`.
+  virtual void fill(void* memory, std::uint8_t value, std::size_t bytes) = 0;
+  void clear(void* memory, std::size_t bytes) { fill(memory, 0, bytes); }
   /// From the device to the host; waits until it is there, and so for all work before it. Any
   /// thread.
   virtual void read(void* to, const void* from, std::size_t bytes) = 0;
@@ -110,6 +113,14 @@ class Device {
   /// overlaps none.
   virtual void combine(const Plan& plan, const rules::Decision& decision, const Rows& rows,
                        void* out) = 0;
+
+  /// Writes the summary of a vector: rules::kSummaryValues of its compute type, as
+  /// rules/sketch.hpp defines them. It reads the vector once.
+  virtual void summarize(const rules::SketchedView& vector, void* summary) = 0;
+
+  /// Writes what one vector adds to a weighted sum, as rules::take_share().
+  virtual void take_share(const Plan& plan, const rules::Decision& decision,
+                          const rules::ShareOf& whose, rules::Share* share) = 0;
 
   /// The calling thread gives the device work from now on, beside any capture of a CUDA graph.
   virtual void use_device() {}

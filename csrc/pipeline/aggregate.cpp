@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include <byzccl/aggregate.hpp>
+#include <utility>
 #include <vector>
 
 #include "csrc/device/cpu/digest.hpp"
@@ -21,6 +22,10 @@ void reduce(const Rows& sent, const Rule& rule, void* out, const Caller& caller,
     vectors.push_back(caller.previous);
   }
   const Rows rows{vectors, d, dtype};
+  std::vector<int> zeros;  // They are found first, because `out` may be one of the vectors.
+  for (const int voter : votes.voters) {
+    if (report != nullptr && is_zero(x[voter], d, dtype)) zeros.push_back(voter);
+  }
   const auto device = make_cpu_device();
   Phases phases;
   const Selection selection = decide_locally(plan, votes, rows, *device, phases);
@@ -31,6 +36,7 @@ void reduce(const Rows& sent, const Rule& rule, void* out, const Caller& caller,
   if (report == nullptr) return;
   phases.describe_local(*report);
   selection.describe(rule, *device, *report);
+  report->zeros = std::move(zeros);
 }
 
 }  // namespace

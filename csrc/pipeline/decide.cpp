@@ -49,6 +49,7 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
     device.assemble(static_cast<const double*>(parts.memory.get()), parts.shards, plan.lines,
                     plan.n, D);
     // The norm of a scaled row is known by definition.
+    if (!norms) norms = parts.norms;
     if (plan.has_norm_line() && norms) device.copy(D + n * n, norms.get(), norm_bytes);
   }
 
@@ -56,6 +57,11 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
   device.select(plan, {D, dtype}, decision);
   if (votes.differ()) device.weigh(votes.weights, decision);
   return selection;
+}
+
+Selection decide_mean(const Votes& votes, Device& device) {
+  Phases unreported;
+  return decide(plan(Rule(), votes), votes, DType::kFloat32, device, nullptr, unreported);
 }
 
 void Selection::describe(const Rule& rule, Device& device, Report& report) const {
@@ -66,7 +72,16 @@ void Selection::describe(const Rule& rule, Device& device, Report& report) const
     D.resize(static_cast<std::size_t>(plan.lines) * static_cast<std::size_t>(plan.n));
     device.read(D.data(), distances.get(), D.size() * sizeof(double));
   }
-  byzccl::describe(rule, plan, votes, D.data(), rules::decision_at(plan, on_host.data()), report);
+  byzccl::describe(rule, plan, votes, distances ? D.data() : nullptr,
+                   rules::decision_at(plan, on_host.data()), report);
+  const auto n = static_cast<std::size_t>(plan.ranks);
+  if (norms) {
+    std::vector<double> squares(n);
+    device.read(squares.data(), norms.get(), n * sizeof(double));
+    describe_norms(votes, squares.data(), report);
+  } else if (distances && plan.has_norm_line() && !plan.has_pre_aggregations()) {
+    describe_norms(votes, D.data() + n * n, report);
+  }
 }
 
 }  // namespace byzccl

@@ -36,6 +36,8 @@ std::size_t sums_count(const Plan& plan, Squares squares);
 struct Sums {
   std::shared_ptr<void> memory;  ///< [shards, sums_count()] float64 on the device
   int shards = 1;
+  /// [n] squared norms over all columns, if they are known better than line n of D would have them.
+  std::shared_ptr<void> norms = nullptr;
 };
 
 /// Norms are asked for first, if the plan needs them; decision.scales is set before distances are.
@@ -47,6 +49,7 @@ struct Selection {
   Votes votes = {};
   std::shared_ptr<void> memory = nullptr;     ///< rules::decision_bytes(plan)
   std::shared_ptr<void> distances = nullptr;  ///< D [lines, n] float64; null: none
+  std::shared_ptr<void> norms = nullptr;      ///< [voters] float64, squared; null: at most in D
 
   rules::Decision decision() const { return rules::decision_at(plan, memory.get()); }
   /// Fills what describe() of report.hpp does; waits for the device.
@@ -58,6 +61,9 @@ struct Selection {
 /// @param dtype  of the vectors; float64 only if all of them are
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
                  const SourceOfSums& sums, Phases& phases);
+
+/// The decision of the plain mean of the voters, with their weights.
+Selection decide_mean(const Votes& votes, Device& device);
 
 /// Memory of the device that is 0.
 std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes);

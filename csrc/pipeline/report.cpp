@@ -2,6 +2,8 @@
 #include "csrc/pipeline/report.hpp"
 
 #include <algorithm>
+#include <byzccl/rules/grid.hpp>
+#include <cmath>
 #include <cstddef>
 #include <limits>
 #include <numeric>
@@ -84,9 +86,19 @@ void describe(const Rule& rule, const Plan& plan, const Votes& votes, const doub
   const Votes rows = plan.bucket == 0 ? votes : plain_votes(plan.n);
   report.scores = spread(rows, decision.scores, kNotMeasured);
   report.reach = spread(rows, decision.reach, kNotMeasured);
-  report.distances = spread_distances(rows, distances);
+  if (distances != nullptr) report.distances = spread_distances(rows, distances);
   report.broken = marked(rows, decision.broken);
   report.flagged = marked(rows, decision.flagged);
+}
+
+void describe_norms(const Votes& votes, const double* squares, Report& report) {
+  report.norms = spread(votes, squares, kNotMeasured);
+  report.zeros.clear();
+  for (const int voter : votes.voters) {
+    double& norm = report.norms[static_cast<std::size_t>(voter)];
+    norm = std::sqrt(rules::finite_sum_or_infinity(norm));
+    if (norm == 0) report.zeros.push_back(voter);
+  }
 }
 
 }  // namespace byzccl

@@ -22,9 +22,12 @@ namespace byzccl {
 /// A voter's numbers stand at its place among all vectors; the others have NaN there, and share 0.
 /// Buckets have no such place: they come one after the other.
 ///
-/// @param distances  D [n, n]; not read unless the plan needs distances
+/// @param distances  D [n, n]; not read unless the plan needs distances; may be null
 /// @param decision   only its outcome is read if the plan has no selector (plan.rows = 0)
 void describe(const Rule& rule, const Plan& plan, const Votes& votes, const double* distances,
               const rules::Decision& decision, Report& report);
+
+/// Fills norms and zeros from the voters' squared norms [voters].
+void describe_norms(const Votes& votes, const double* squares, Report& report);
 
 }  // namespace byzccl

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <limits>
 #include <numeric>
 #include <string>
@@ -32,6 +33,8 @@ void check_takes_weights(const Plan& plan, const Rule& rule) {
           plan.bucket == 0,
       to_text(rule),
       " takes no weights: column rules, centered_clipping, bucketing, clip and arc do not");
+  BYZCCL_CHECK(!plan.scales_outliers || plan.nnm_f < 0, to_text(rule),
+               " takes no weights: behind nnm the rows that it scales down are not the vectors");
 }
 
 Rule less_tolerant(const Rule& rule, std::int64_t ignored) {
@@ -53,6 +56,11 @@ Rule less_tolerant(const Rule& rule, std::int64_t ignored) {
 bool Votes::differ() const {
   return std::any_of(weights.begin(), weights.end(),
                      [this](double weight) { return weight != weights.front(); });
+}
+
+int Votes::place_of(int vector) const {
+  const auto found = std::lower_bound(voters.begin(), voters.end(), vector);
+  return found != voters.end() && *found == vector ? static_cast<int>(found - voters.begin()) : -1;
 }
 
 std::vector<const void*> Votes::pick(std::span<const void* const> x) const {
@@ -91,6 +99,17 @@ Votes count_votes(std::span<const Vote> votes, double weight_cap) {
   constexpr double kLeast = std::numeric_limits<double>::min();
   for (double& weight : weights) weight = std::clamp(weight / typical, kLeast, weight_cap);
   return counted;
+}
+
+bool is_zero(const void* x, std::int64_t d, DType dtype) {
+  const std::size_t size = size_of(dtype);
+  const auto* element = static_cast<const unsigned char*>(x);
+  for (std::int64_t column = 0; column < d; ++column, element += size) {
+    std::uint64_t bits = 0;
+    std::memcpy(&bits, element, size);
+    if (bits << (65 - 8 * size) != 0) return false;  // The shift drops the sign.
+  }
+  return true;
 }
 
 void check_ballot(const Ballot& ballot, const Rule& rule, int ranks) {

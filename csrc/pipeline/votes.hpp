@@ -5,6 +5,7 @@
 
 #include <byzccl/rule.hpp>
 #include <byzccl/vote.hpp>
+#include <cstdint>
 #include <span>
 #include <vector>
 
@@ -21,6 +22,8 @@ struct Votes {
   bool differ() const;
   /// Whether all vectors count, and count alike.
   bool are_plain() const { return static_cast<int>(voters.size()) == ranks && !differ(); }
+  /// The place of a vector among the voters; -1 if it is none of them.
+  int place_of(int vector) const;
   /// The voters' entries of x [ranks], and all that stands behind those.
   std::vector<const void*> pick(std::span<const void* const> x) const;
 };
@@ -31,6 +34,10 @@ Votes plain_votes(int ranks);
 /// Weights become multiples of their lower median, at most weight_cap.
 /// @throws InvalidArgument  a weight or the cap is out of range, or only some voters have a weight
 Votes count_votes(std::span<const Vote> votes, double weight_cap);
+
+/// Whether every element of x [d], in host memory, is zero of either sign. It stops at the first
+/// that is not.
+bool is_zero(const void* x, std::int64_t d, DType dtype);
 
 /// Checks as much of a rank's own ballot as it can judge alone, among `ranks`.
 /// @throws InvalidArgument

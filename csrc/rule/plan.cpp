@@ -76,7 +76,8 @@ Plan plan(const Rule& rule, int n) {
   check_parameters(rule);
   const RuleInfo& row = row_of(rule.kind);
   BYZCCL_CHECK(n >= 1 && n <= kMaxVectors, row.name, " needs 1 <= n <= ", kMaxVectors,
-               ", got n = ", n);
+               ", got n = ", n,
+               n > kMaxVectors ? "; with ranks_per_voter several ranks vote as one" : "");
   Plan plan;
   plan.kind = rule.kind;
   plan.ranks = n;
@@ -94,6 +95,7 @@ Plan plan(const Rule& rule, int n) {
   if (plan.has_pre_aggregations()) {
     plan.needs_distances = plan.needs_distances || plan.nnm_f >= 0;
     if (plan.rows == 0) plan.rows = plan.n;
+    plan.separable = false;
   }
   return plan;
 }

@@ -6,6 +6,7 @@
 #include <mutex>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "csrc/transport/endpoint.hpp"
 #include "csrc/transport/mailbox.hpp"
@@ -40,14 +41,35 @@ class LocalStore final : public Store {
 };
 
 /// The state that the ends of a group share.
-struct Group {
-  explicit Group(int ranks)
-      : size(ranks), boxes(std::make_unique<Mailbox[]>(static_cast<std::size_t>(ranks) * ranks)) {}
-  Mailbox& box(int from, int to) { return boxes[static_cast<std::size_t>(from) * size + to]; }
+/// A mailbox is made when it is first used, since with `ranks_per_voter` most pairs need none.
+class Group {
+ public:
+  explicit Group(int ranks) : size(ranks), boxes_(ranks), closed_(ranks) {}
 
-  int size;
-  std::unique_ptr<Mailbox[]> boxes;  // [from, to]
+  Mailbox& box(int from, int to) {
+    const std::lock_guard lock(mutex_);
+    const auto [box, is_new] = boxes_[from].try_emplace(to);
+    if (is_new && closed_[from]) box->second.close_sender();
+    if (is_new && closed_[to]) box->second.close_receiver();
+    return box->second;
+  }
+
+  void close(int rank) {
+    const std::lock_guard lock(mutex_);
+    closed_[rank] = true;
+    for (int peer = 0; peer < size; ++peer) {
+      if (boxes_[rank].contains(peer)) boxes_[rank][peer].close_sender();
+      if (boxes_[peer].contains(rank)) boxes_[peer][rank].close_receiver();
+    }
+  }
+
+  const int size;
   LocalStore store;
+
+ private:
+  std::mutex mutex_;
+  std::vector<std::map<int, Mailbox>> boxes_;  // [from][to]
+  std::vector<bool> closed_;
 };
 
 /// Messages are copied when they are sent, so a send is done at once, or never.
@@ -108,12 +130,7 @@ class LocalTransport final : public Transport {
 
   Store& store() override { return group_->store; }
 
-  void abort() noexcept override {
-    for (int peer = 0; peer < group_->size; ++peer) {
-      group_->box(rank_, peer).close_sender();
-      group_->box(peer, rank_).close_receiver();
-    }
-  }
+  void abort() noexcept override { group_->close(rank_); }
 
  private:
   std::shared_ptr<Group> group_;
@@ -123,7 +140,7 @@ class LocalTransport final : public Transport {
 }  // namespace
 
 std::vector<std::shared_ptr<Transport>> local_transports(int n) {
-  BYZCCL_CHECK(n >= 1 && n <= 256, "a group has 1 to 256 ranks, got ", n);
+  BYZCCL_CHECK(n >= 1 && n <= 65536, "a group has 1 to 65536 ranks, got ", n);
   const auto group = std::make_shared<Group>(n);
   std::vector<std::shared_ptr<Transport>> ends;
   ends.reserve(static_cast<std::size_t>(n));

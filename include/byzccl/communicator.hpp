@@ -48,7 +48,8 @@ class Pending {
 };
 
 /// One reduction in pieces: add() each bucket as it becomes ready, then finish(). The rule selects
-/// once, over everything that was added.
+/// once, over everything that was added. Only with `Algorithm::kSketched` do guarded_mean and
+/// clipped_mean decide for each add, so that its sum can start at once.
 class Exchange {
  public:
   class State;
@@ -70,6 +71,10 @@ class Exchange {
  private:
   std::shared_ptr<State> state_;
 };
+
+/// Checks before any call that `algorithm` can run `rule` among n voters.
+/// @throws InvalidArgument with the reason
+void check_algorithm(const Rule& rule, int n, Algorithm algorithm);
 
 /// One rank of a group that reduces by robust rules. A thread of its own does the work, in the
 /// order of the calls.
@@ -100,7 +105,8 @@ class Communicator {
   /// out [d / n] becomes columns [rank d / n, (rank + 1) d / n) of the aggregate. d must be a
   /// multiple of n. out lies outside x, or exactly at this rank's columns of x; the rest of x does
   /// not change.
-  Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule);
+  Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule,
+                         const Ballot& ballot = {});
 
   /// Opens an exchange. Finish it before you begin the next one. The ballot is for all its adds.
   Exchange begin(const Rule& rule, const Ballot& ballot = {});

@@ -10,7 +10,7 @@
 namespace byzccl {
 
 /// The n ends of a new group, one for each rank. They keep their shared state alive.
-/// @throws InvalidArgument if n is not in [1, 256]
+/// @throws InvalidArgument if n is not in [1, 65536]
 std::vector<std::shared_ptr<Transport>> local_transports(int n);
 
 }  // namespace byzccl

@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -15,9 +16,13 @@ namespace byzccl {
 enum class Algorithm : std::uint8_t {
   kSharded,  ///< sends 2 (n-1)/n d; each rank combines the columns that it owns
   kRing,     ///< sends (n-1) d; every rank sees every vector, so no aggregator can lie
+  /// Selects on count sketches of the vectors, and then runs an ordinary sum, so it sends what a
+  /// plain all-reduce sends on every link. It trusts each rank to send a true sketch, and takes
+  /// only rules whose result is one weighted sum. Its bits are not those of the other two.
+  kSketched,
 };
 
-/// Converts to and from "sharded" and "ring". @throws InvalidArgument
+/// Converts to and from "sharded", "ring" and "sketched". @throws InvalidArgument
 std::string_view to_text(Algorithm algorithm);
 Algorithm parse_algorithm(std::string_view text);
 
@@ -54,6 +59,13 @@ enum class Integrity : std::uint8_t {
 std::string_view to_text(Integrity integrity);
 Integrity parse_integrity(std::string_view text);
 
+/// As `ranks_per_voter`: the ranks of each node form one voter. byzccl::torch::make_communicator()
+/// resolves it; a Communicator over a bare Transport knows no nodes and needs the number.
+inline constexpr int kRanksOfNode = -1;
+
+/// @throws InvalidArgument unless so many ranks can form voters of `ranks_per_voter` each
+void check_ranks_per_voter(int ranks_per_voter, int ranks);
+
 struct CommunicatorOptions {
   Algorithm algorithm = Algorithm::kSharded;
   Fused fused = Fused::kAuto;  ///< the same on all ranks
@@ -86,6 +98,14 @@ struct CommunicatorOptions {
   /// has altered a message. It runs on a thread of the communicator, which waits for it to return;
   /// exceptions are swallowed. May be null.
   std::function<void(const std::string&)> warn = {};
+  /// So many consecutive ranks average their vectors and vote as one, so that one vector of each
+  /// voter crosses the network. The rule's n and f then count voters, and a rank talks only to the
+  /// ranks of its voter and to one rank of each other voter. It is the same on all ranks, 1 to 256,
+  /// and divides their number. Above 1 there is only all_reduce, without `parts` and `integrity`.
+  int ranks_per_voter = 1;
+  /// Makes the sketches of `Algorithm::kSketched` repeatable. Without it the ranks draw a seed, so
+  /// that no input can be fitted to the sketches. They differ in every step and add either way.
+  std::optional<std::uint64_t> sketch_seed = std::nullopt;
 };
 
 }  // namespace byzccl

@@ -34,7 +34,7 @@ struct Healed {
 
 struct Report {
   std::string rule;       ///< canonical text
-  std::string algorithm;  ///< "local", "sharded" or "ring"
+  std::string algorithm;  ///< "local", "sharded", "ring" or "sketched"
   bool fused = false;     ///< as one kernel on each rank, without messages
   int n = 0;
   /// Vectors that the rule was given, ascending. The others have weight 0, NaN for any other
@@ -52,7 +52,7 @@ struct Report {
   std::vector<double> reach;      ///< [n]; empty for rules without distances
   std::vector<double> distances;  ///< D [n, n] squared; empty for rules without distances
   std::vector<int> broken;        ///< broken rows, ascending
-  std::vector<int> flagged;       ///< rows left out by guarded_mean, broken ones included
+  std::vector<int> flagged;       ///< outliers of guarded_mean and clipped_mean, and broken rows
   std::int64_t nan_columns = 0;  ///< columns that are NaN although the rule did not fail: more than
                                  ///< f values are not finite, or no row is left. -1: a rank sent an
                                  ///< impossible count (on a device only)
@@ -63,6 +63,15 @@ struct Report {
                               ///< devices. Empty for a local aggregate
   std::vector<Phase> phases;
   std::vector<Span> spans;  ///< of a collective: by phase, then by time
+  bool enforced = true;     ///< if false, the result is the plain mean, whatever the weights say
+  /// Above 1, the n vectors are those of voters, and only `waits` and `norms` are by rank.
+  int ranks_per_voter = 1;
+  /// [n ranks_per_voter] the Euclidean norm of each rank's vector, +inf if it is not finite. It is
+  /// empty unless the algorithm, the rule or `ranks_per_voter` measures norms anyway.
+  std::vector<double> norms;
+  /// The vectors that are known to be exactly zero, ascending: from `norms`, from
+  /// Ballot::finds_zeros, or from explain() on the CPU. A voter is listed if one of its ranks is.
+  std::vector<int> zeros;
 };
 
 }  // namespace byzccl

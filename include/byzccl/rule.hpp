@@ -55,7 +55,7 @@ struct Rule {
   std::optional<std::int64_t> m = std::nullopt;           ///< vectors averaged
   std::optional<std::int64_t> neighbors = std::nullopt;   ///< q of Krum's scores
   std::optional<std::int64_t> iterations = std::nullopt;  ///< of an iterative rule
-  std::optional<double> threshold = std::nullopt;         ///< of guarded_mean, in units of M
+  std::optional<double> threshold = std::nullopt;         ///< of an outlier's reach, in units of M
   std::optional<double> tau = std::nullopt;               ///< longest pull of centered_clipping
   PreAggregations before = {};
 
@@ -201,6 +201,10 @@ struct Plan {
 
   Combiner combiner = Combiner::kWeightedSum;
   Window window;  ///< only for kColumns and the centre
+
+  /// The rule's error bound holds for any range of columns, so it may decide for each add.
+  bool separable = false;
+  bool scales_outliers = false;  ///< W need not add up to 1, because outliers are scaled down
 };
 
 /// Describes `rule` for n vectors.

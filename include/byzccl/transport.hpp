@@ -54,12 +54,22 @@ enum class Content : std::uint8_t {
   kCombined,  ///< columns of the result
   kCount,     ///< the number of NaN columns
   kHeld,      ///< digests of what the sender holds
+  kSketch,    ///< the sketch and the norm of a vector
 };
 
 /// A tag that does not travel.
 struct ContentTag {
   Content content = Content::kOwn;
   DType dtype = DType::kFloat32;  ///< of the elements, where they are columns
+};
+
+/// The sum of one vector from every rank.
+struct PlainSum {
+  const void* x = nullptr;  ///< [count], or [ranks, count] if it scatters
+  void* out = nullptr;      ///< [count]; it may be x, or this rank's row of x
+  std::int64_t count = 0;
+  DType dtype = DType::kFloat32;
+  bool scatters = false;  ///< rank k gets the sum of the rows k
 };
 
 /// A send or receive on its way. Destroying it before it is done is allowed only after abort().
@@ -116,6 +126,9 @@ class Transport {
                                             const ContentTag& /*tag*/) {
     return send(peer, data, bytes);
   }
+  /// Whether messages can travel between this rank and `peer`. A communicator needs all peers,
+  /// unless it has `ranks_per_voter`.
+  virtual bool reaches(int /*peer*/) const { return true; }
   virtual Store& store() = 0;
   /// Gives up: every pending and later Work fails, here and, once they notice, at the peers. Waits
   /// until no buffer is touched any more, where a device is to let go only so long: let_go() says
@@ -132,6 +145,11 @@ class Transport {
   virtual void end_batch() {}
   /// Orders messages from now on after all work that the device has been given so far.
   virtual void await_device() {}
+  /// Whether the transport has a sum of its own, such as ncclAllReduce. All ranks say the same.
+  virtual bool has_sum() const { return false; }
+  /// Enqueues that sum like a batch of messages, and orders the device's later work after it.
+  /// @throws PeerError
+  virtual void sum(const PlainSum& /*sum*/) { throw Error("this transport has no sum of its own"); }
   /// Where messages from host memory travel, which are waited for one by one.
   virtual Transport& control() { return *this; }
   /// @throws PeerError if messages that were waited for have gone wrong

@@ -29,8 +29,18 @@ struct Ballot {
   Vote vote = {};                  ///< for its own vector
   double weight_cap = kWeightCap;  ///< at least 1; the same on all ranks
   /// Ranks that are known to be Byzantine; the same on all ranks. Their vectors do not participate,
-  /// and each of them is one of the f that the rule tolerates.
+  /// and each of them is one of the f that the rule tolerates. With `ranks_per_voter` they are
+  /// voters.
   std::vector<int> ignored = {};
+  /// If false, the result is the plain mean, and the report says what the rule would have done. It
+  /// is the same on all ranks.
+  bool enforce = true;
+  /// If true, a communicator with `Algorithm::kSketched` runs this reduction as `kSharded`, which
+  /// takes every rule and rounds as aggregate() does. It is the same on all ranks.
+  bool exact = false;
+  /// If true, this rank tells the others when its vector is exactly zero (Report::zeros). The
+  /// search ends at the first other value. Vectors on a CUDA device are not searched.
+  bool finds_zeros = false;
 };
 
 }  // namespace byzccl

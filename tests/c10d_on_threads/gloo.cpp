@@ -84,8 +84,8 @@ std::shared_ptr<Transport> take_end(c10d::Backend& backend) {
 namespace torch {
 
 Connecting::Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-                       std::chrono::milliseconds timeout)
-    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed))),
+                       std::chrono::milliseconds timeout, std::string prefix)
+    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed), std::move(prefix))),
       rank_(rank),
       size_(size),
       timeout_(timeout) {}
@@ -111,6 +111,12 @@ bool Connecting::done_by(Deadline moment) {
 }
 
 std::vector<std::string> gloo_interfaces() { return {}; }
+
+c10::intrusive_ptr<c10d::Backend> join_for_voters(
+    c10::intrusive_ptr<c10d::Backend> /*members*/,
+    c10::intrusive_ptr<c10d::Backend> /*counterparts*/) {
+  throw Error("groups that survive losses have one rank in each voter");
+}
 
 // The store has a process of its own.
 bool hosts(c10d::Store&) { return false; }

@@ -207,7 +207,7 @@ TEST_CASE("no messages to oneself or to nobody") {
   CHECK_THROWS_AS(ends[0]->recv(2, &got, 4), InvalidArgument);
   CHECK_THROWS_AS(ends[0]->recv(-1, &got, 4), InvalidArgument);
   CHECK_THROWS_AS(local_transports(0), InvalidArgument);
-  CHECK_THROWS_AS(local_transports(257), InvalidArgument);
+  CHECK_THROWS_AS(local_transports(65537), InvalidArgument);
   CHECK(local_transports(256).size() == 256);
 }
 

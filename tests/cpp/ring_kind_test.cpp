@@ -25,7 +25,9 @@ class RenamedDevice final : public Device {
   void copy(void* to, const void* from, std::size_t bytes) override {
     inner_->copy(to, from, bytes);
   }
-  void clear(void* memory, std::size_t bytes) override { inner_->clear(memory, bytes); }
+  void fill(void* memory, std::uint8_t value, std::size_t bytes) override {
+    inner_->fill(memory, value, bytes);
+  }
   void read(void* to, const void* from, std::size_t bytes) override {
     inner_->read(to, from, bytes);
   }
@@ -58,6 +60,13 @@ class RenamedDevice final : public Device {
   void combine(const Plan& plan, const rules::Decision& decision, const Rows& rows,
                void* out) override {
     inner_->combine(plan, decision, rows, out);
+  }
+  void summarize(const rules::SketchedView& vector, void* summary) override {
+    inner_->summarize(vector, summary);
+  }
+  void take_share(const Plan& plan, const rules::Decision& decision, const rules::ShareOf& whose,
+                  rules::Share* share) override {
+    inner_->take_share(plan, decision, whose, share);
   }
 
  private:

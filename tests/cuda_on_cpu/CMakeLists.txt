@@ -5,6 +5,7 @@ file(GLOB double_sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER double_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
 add_library(cuda_on_cpu STATIC ${double_sources})
 target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests)
+target_include_directories(cuda_on_cpu PRIVATE ${PROJECT_SOURCE_DIR}/include)
 target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)
 # TSan does not know fences: what os_threads.cpp makes of that is meant.
 target_compile_options(cuda_on_cpu PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-tsan>)

@@ -1,11 +1,15 @@
 // SPDX-License-Identifier: MIT
-// The sum that the robust all-reduce is measured beside: everybody sends everybody all of it.
+// NCCL's sums: every rank sends each peer all that the peer adds up. As in NCCL, each partial sum
+// is rounded to the type of the elements.
 
 #include <nccl.h>
 
+#include <byzccl/dtype.hpp>
 #include <cstddef>
 #include <cstring>
 #include <memory>
+#include <optional>
+#include <utility>
 #include <vector>
 
 #include "cuda_on_cpu/nccl_comm.hpp"
@@ -13,43 +17,75 @@
 
 namespace {
 
-using Vectors = std::vector<std::vector<std::byte>>;
+using byzccl::DType;
 
-template <class T>
-void add_up(const Vectors& x, void* to) {
-  T* const sum = static_cast<T*>(to);
-  for (std::size_t i = 0; i < x[0].size() / sizeof(T); ++i) {
-    T total = 0;
-    for (const auto& vector : x) {
-      T value;
-      std::memcpy(&value, vector.data() + i * sizeof(T), sizeof(T));
-      total += value;
-    }
-    std::memcpy(sum + i, &total, sizeof(T));
+std::optional<DType> dtype_of(ncclDataType_t type) {
+  switch (type) {
+    case ncclFloat16:
+      return DType::kFloat16;
+    case ncclBfloat16:
+      return DType::kBFloat16;
+    case ncclFloat32:
+      return DType::kFloat32;
+    case ncclFloat64:
+      return DType::kFloat64;
+    default:
+      return std::nullopt;
   }
+}
+
+/// to [count] = the sum of x [ranks, count].
+template <class T>
+void add_up(const std::vector<std::byte>& x, std::size_t count, void* to) {
+  for (std::size_t i = 0; i < count; ++i) {
+    T total{};
+    for (std::size_t at = i * sizeof(T); at < x.size(); at += count * sizeof(T)) {
+      T value;
+      std::memcpy(&value, x.data() + at, sizeof(T));
+      total = byzccl::narrow<T>(byzccl::widen(total) + byzccl::widen(value));
+    }
+    std::memcpy(static_cast<T*>(to) + i, &total, sizeof(T));
+  }
+}
+
+/// @param scatters  `from` has a row of `count` elements for each rank, and not one for all
+ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, ncclDataType_t type,
+                 ncclComm_t comm, cudaStream_t stream) {
+  const std::optional<DType> dtype = dtype_of(type);
+  if (comm == nullptr || !dtype) {
+    return cuda_on_cpu::refuse(ncclInvalidArgument, "the emulator sums floating-point types alone");
+  }
+  if (const ncclResult_t state = comm->ready("a sum"); state != ncclSuccess) return state;
+  const std::size_t bytes = count * byzccl::size_of(*dtype);
+  const auto size = static_cast<std::size_t>(comm->clique->size());
+  const auto sent = std::make_shared<std::vector<std::byte>>(scatters ? size * bytes : bytes);
+  const auto received = std::make_shared<std::vector<std::byte>>(size * bytes);
+  const auto row_for = [=](int rank) { return sent->data() + (scatters ? rank * bytes : 0); };
+  cuda_on_cpu::Group group{stream, {}};
+  for (int peer = 0; peer < comm->clique->size(); ++peer) {
+    if (peer == comm->rank) continue;
+    group.messages.push_back({true, peer, row_for(peer), bytes});
+    group.messages.push_back({false, peer, received->data() + peer * bytes, bytes});
+  }
+  group.before = [=, rank = comm->rank] {
+    if (bytes == 0) return;
+    std::memcpy(sent->data(), from, sent->size());
+    std::memcpy(received->data() + rank * bytes, row_for(rank), bytes);
+  };
+  group.after = [=] {
+    byzccl::with_dtype(*dtype, [&]<class T>(byzccl::Type<T>) { add_up<T>(*received, count, to); });
+  };
+  return comm->launch(std::move(group));
 }
 
 }  // namespace
 
 ncclResult_t ncclAllReduce(const void* from, void* to, std::size_t count, ncclDataType_t type,
-                           ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
-  if (op != ncclSum || (type != ncclFloat32 && type != ncclFloat64)) {
-    return cuda_on_cpu::refuse(ncclInvalidArgument, "the double sums float32 and float64 alone");
-  }
-  const std::size_t bytes = count * (type == ncclFloat64 ? 8 : 4);
-  const int size = comm->clique->size();
-  const auto x = std::make_shared<Vectors>(size, std::vector<std::byte>(bytes));
-  std::byte* const own = (*x)[comm->rank].data();
-  cuda_on_cpu::enqueue(stream, [x, own, from, bytes] { std::memcpy(own, from, bytes); });
-  ncclGroupStart();
-  for (int peer = 0; peer < size; ++peer) {
-    if (peer == comm->rank) continue;
-    ncclSend(own, bytes, ncclUint8, peer, comm, stream);
-    ncclRecv((*x)[peer].data(), bytes, ncclUint8, peer, comm, stream);
-  }
-  const ncclResult_t moved = ncclGroupEnd();
-  cuda_on_cpu::enqueue(stream, [x, to, type] {
-    type == ncclFloat64 ? add_up<double>(*x, to) : add_up<float>(*x, to);
-  });
-  return moved;
+                           ncclRedOp_t /*op*/, ncclComm_t comm, cudaStream_t stream) {
+  return sum(false, from, to, count, type, comm, stream);
+}
+
+ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, ncclDataType_t type,
+                               ncclRedOp_t /*op*/, ncclComm_t comm, cudaStream_t stream) {
+  return sum(true, from, to, count, type, comm, stream);
 }

@@ -97,8 +97,11 @@ ncclResult_t ncclComm::enqueue(const cuda_on_cpu::Group& group) {
   // Counted down even if the stream has failed and skips it.
   const std::shared_ptr<void> counted(nullptr, [on = outstanding](void*) { on->remove(); });
   const cudaError_t error =
-      cuda_on_cpu::enqueue(group.stream, [ranks = clique, own = rank, messages = group.messages,
-                                          counted] { ranks->move(own, messages); });
+      cuda_on_cpu::enqueue(group.stream, [ranks = clique, own = rank, group, counted] {
+        if (group.before) group.before();
+        ranks->move(own, group.messages);
+        if (group.after) group.after();
+      });
   if (error == cudaSuccess) return ncclSuccess;
   clique->fail(rank, ncclUnhandledCudaError);
   return ncclUnhandledCudaError;

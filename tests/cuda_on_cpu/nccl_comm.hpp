@@ -50,6 +50,9 @@ class Outstanding {
 struct Group {
   cudaStream_t stream = nullptr;
   std::vector<Message> messages;
+  // A collective copies its input before the messages, and adds them up afterwards.
+  std::function<void()> before = nullptr;
+  std::function<void()> after = nullptr;
 };
 
 /// Says on stderr why a call is refused.

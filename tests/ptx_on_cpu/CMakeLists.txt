@@ -57,7 +57,7 @@ file(GENERATE OUTPUT fused_lines.txt CONTENT "$<JOIN:$<TARGET_OBJECTS:fused_line
 
 # All but those of graphs and of processes: nothing is captured here, nor shared between processes.
 foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes
-    golden_bits integrity_kernels pairwise_kernels)
+    golden_bits integrity_kernels pairwise_kernels sketch_kernels)
   add_test(NAME ${program}_ptx COMMAND ${program}_gpu ${cases})
   set_tests_properties(${program}_ptx PROPERTIES TIMEOUT ${test_seconds}
     ENVIRONMENT "${interpreted}")

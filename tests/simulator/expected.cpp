@@ -9,9 +9,11 @@ namespace byzccl::test {
 
 std::vector<Reduction> reductions_of(const Call& call,
                                      const std::vector<std::vector<Bytes>>& vectors,
-                                     std::int64_t step, int parts) {
+                                     std::int64_t step, const CommunicatorOptions& options) {
+  const int parts = options.parts;
+  const bool sketched = options.algorithm == Algorithm::kSketched;
   const Rule rule = Rule::parse(call.rule);
-  if (call.adds.size() == 1 && parts == 1) {
+  if (call.adds.size() == 1 && parts == 1 && options.ranks_per_voter == 1 && !sketched) {
     std::vector<Bytes> x;
     for (const std::vector<Bytes>& adds : vectors) x.push_back(adds.front());
     Expected expected = expected_of(x, call.adds.front(), call.dtype, rule, {.step = step});
@@ -24,7 +26,12 @@ std::vector<Reduction> reductions_of(const Call& call,
   run(static_cast<int>(x.size()), [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);
     Communicator communicator(std::move(ends[index]),
-                              {.fused = Fused::kNever, .parts = parts, .first_step = step});
+                              {.algorithm = sketched ? options.algorithm : Algorithm::kSharded,
+                               .fused = Fused::kNever,
+                               .parts = parts,
+                               .first_step = step,
+                               .ranks_per_voter = options.ranks_per_voter,
+                               .sketch_seed = options.sketch_seed});
     Exchange exchange = communicator.begin(rule);
     for (std::size_t add = 0; add < call.adds.size(); ++add) {
       exchange.add(x[index][add].data(), call.adds[add], call.dtype);

@@ -18,10 +18,11 @@ struct Reduction {
 };
 
 /// The reductions [parts] of what each rank has [ranks, adds], in the communicator's step `step`:
-/// by aggregate(), or for several adds or parts by an exchange among honest ranks.
+/// by aggregate(), or for several adds, parts, voters or sketches by an exchange among honest
+/// ranks.
 std::vector<Reduction> reductions_of(const Call& call,
                                      const std::vector<std::vector<Bytes>>& vectors,
-                                     std::int64_t step, int parts);
+                                     std::int64_t step, const CommunicatorOptions& options);
 
 /// The vectors that `rank` must hold in the end if it brought `given`.
 std::vector<Bytes> expected_at(int rank, int n, const Call& call, const Reduction& result,

@@ -107,7 +107,7 @@ class Judge {
     }
     const int parts = scenario_.options.parts;
     const std::vector<Reduction> results =
-        reductions_of(call, vectors, ending(done.front(), step)->report.step, parts);
+        reductions_of(call, vectors, ending(done.front(), step)->report.step, scenario_.options);
     std::vector<int> first(static_cast<std::size_t>(parts), -1);  // with a result of each part
     const auto has_voted = [](const auto& culprit) { return culprit && culprit->has_voted(); };
     const bool as_sent = std::none_of(play_.culprits.begin(), play_.culprits.end(), has_voted);

@@ -134,6 +134,43 @@ void divide(Scenario& scenario, int parts, Draw& draw) {
   }
 }
 
+/// Sketches and voters trust a rank's messages. So their bad ranks stop, die or call wrongly
+/// instead.
+void trust_messages(Scenario& scenario, Draw& draw) {
+  for (Villain& villain : scenario.villains) {
+    villain.fault = nullptr;
+    if (villain.whim != nullptr) continue;
+    villain.halt =
+        Halt{draw.below(draw.of({10, 40, 150, 400})), static_cast<Halt::Then>(draw.below(4))};
+  }
+}
+
+void sketch(Scenario& scenario, Draw& draw) {
+  scenario.options.algorithm = Algorithm::kSketched;
+  scenario.options.sketch_seed =
+      scenario.seed;  // The right result is found with the same sketches.
+  if (scenario.options.integrity == Integrity::kAudited) {
+    scenario.options.integrity = Integrity::kChecked;
+  }
+  for (Call& call : scenario.calls) {
+    const Plan planned = plan(Rule::parse(call.rule), scenario.n / scenario.options.parts);
+    if (planned.combiner == Combiner::kColumns)
+      call.rule = concat("clipped_mean(f=", planned.f, ")");
+  }
+  trust_messages(scenario, draw);
+}
+
+/// Each rank becomes a voter of so many, and each bad one a bad rank among them.
+void form_voters(Scenario& scenario, int ranks, Draw& draw) {
+  scenario.n *= ranks;
+  scenario.options.ranks_per_voter = ranks;
+  scenario.options.integrity = Integrity::kNone;
+  for (Call& call : scenario.calls) call.of = Call::Of::kAllReduce;
+  for (Villain& villain : scenario.villains)
+    villain.rank = villain.rank * ranks + draw.below(ranks);
+  trust_messages(scenario, draw);
+}
+
 }  // namespace
 
 std::span<const Whim> all_whims() { return kWhims; }
@@ -168,15 +205,20 @@ Scenario scenario_of(std::uint64_t seed) {
     }
   }
   if (scenario.n <= 7 && draw.one_in(3)) divide(scenario, draw.of({2, 2, 3}), draw);
+  if (draw.one_in(8)) sketch(scenario, draw);
+  if (scenario.n <= 7 && scenario.options.parts == 1 && draw.one_in(4)) {
+    form_voters(scenario, draw.of({2, 2, 3}), draw);
+  }
   return scenario;
 }
 
 std::string to_text(const Scenario& scenario) {
   std::string text = concat(
       scenario.n, " ranks, vectors in ", scenario.options.parts, " parts, ",
-      to_text(scenario.options.algorithm), ", integrity ", to_text(scenario.options.integrity),
-      ", chunks of ", scenario.options.chunk_bytes, " bytes, timeout ",
-      scenario.options.timeout.count(), " ms, up to ", scenario.latest.count(), " ms late\n");
+      scenario.options.ranks_per_voter, " ranks a voter, ", to_text(scenario.options.algorithm),
+      ", integrity ", to_text(scenario.options.integrity), ", chunks of ",
+      scenario.options.chunk_bytes, " bytes, timeout ", scenario.options.timeout.count(),
+      " ms, up to ", scenario.latest.count(), " ms late\n");
   for (std::size_t step = 0; step < scenario.calls.size(); ++step) {
     const Call& call = scenario.calls[step];
     constexpr const char* kOf[] = {"all_reduce", "reduce", "reduce_scatter"};

@@ -83,7 +83,7 @@ struct Scenario {
 };
 
 /// 3 to 13 vectors with up to (n - 1) / 2 bad ranks, none in some. A few lie in 2 or 3 parts, where
-/// ranks check each other.
+/// ranks check each other, a few are sketched, and a few are those of voters of 2 or 3 ranks.
 Scenario scenario_of(std::uint64_t seed);
 
 /// In words, to find out what went wrong.

@@ -14,6 +14,7 @@ __all__ = [
     "Caf",
     "CenteredClipping",
     "Cge",
+    "ClippedMean",
     "Faba",
     "GeometricMedian",
     "GuardedMean",
@@ -262,6 +263,22 @@ class GuardedMean(Rule):
 
     Args:
         f: Byzantine vectors tolerated; no more than f are ever left out.
+        threshold: at least 1; 9 if left out.
+    """
+
+    f: int
+    threshold: float | None = None
+
+
+@dataclass(frozen=True, repr=False)
+class ClippedMean(Rule):
+    """The mean of the vectors, with each outlier scaled down to the median norm of the others; without outliers bit for bit the plain mean.
+
+    Needs n >= 2 f + 1. It finds outliers as guarded_mean does. A vector whose squared norm is not
+    finite is left out. The rule is this library's own.
+
+    Args:
+        f: Byzantine vectors tolerated; no more than f are ever scaled down or left out.
         threshold: at least 1; 9 if left out.
     """
 

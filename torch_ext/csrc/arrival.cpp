@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How a rank introduces itself in a meeting: "cuda node-17 GPU-ab12".
+// How a rank introduces itself in a meeting: "cuda node-17 GPU-ab12", or with several ranks in a
+// voter "cuda/8 node-17 GPU-ab12".
 
 #include "arrival.hpp"
 
@@ -18,16 +19,21 @@ bool is_device_name(const std::string& text) {
 
 }  // namespace
 
-std::string to_text(const Arrival& arrival) { return arrival.device + ' ' + arrival.machine; }
+std::string to_text(const Arrival& arrival) {
+  return arrival.device + (arrival.voter.empty() ? "" : "/") + arrival.voter + ' ' +
+         arrival.machine;
+}
 
 std::optional<Arrival> read_arrival(const std::string& text) {
   const std::size_t space = std::min(text.find(' '), text.size());
-  Arrival arrival{text.substr(0, space), text.substr(std::min(space + 1, text.size()))};
+  const std::size_t slash = std::min(text.find('/'), space);
+  Arrival arrival{text.substr(0, slash), text.substr(std::min(space + 1, text.size()))};
+  if (slash < space) arrival.voter = text.substr(slash + 1, space - slash - 1);
   if (!is_device_name(arrival.device)) return std::nullopt;
-  arrival.machine.resize(std::min(arrival.machine.size(), kLongestMachine));
-  std::replace_if(
-      arrival.machine.begin(), arrival.machine.end(), [](char c) { return c < ' ' || c > '~'; },
-      '?');
+  for (std::string* const words : {&arrival.machine, &arrival.voter}) {
+    words->resize(std::min(words->size(), kLongestMachine));
+    std::replace_if(words->begin(), words->end(), [](char c) { return c < ' ' || c > '~'; }, '?');
+  }
   return arrival;
 }
 

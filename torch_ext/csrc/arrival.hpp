@@ -11,6 +11,8 @@ namespace byzccl::torch {
 struct Arrival {
   std::string device;   ///< "cpu" or "cuda": where its tensors are
   std::string machine;  ///< in words, for people; may be empty
+  /// Its option `ranks_per_voter`: empty for 1, a number, or for "node" the word of node_of().
+  std::string voter = {};
 };
 
 std::string to_text(const Arrival& arrival);

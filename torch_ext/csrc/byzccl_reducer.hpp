@@ -69,6 +69,8 @@ struct StepReport {
   Report report;
   /// Of this rank, where its row was broken; nothing if that cannot be told.
   std::optional<NotFinite> own;
+  /// If this rank was an outlier, the parameter in which its gradient deviated most; else empty.
+  std::string deviating_parameter = {};
 };
 
 /// The communication hook of one Reducer: one selection a step, over the whole gradient.

@@ -132,7 +132,8 @@ class Communicator {
                           const Ballot& ballot = {});
   Pending reduce(at::Tensor tensor, const Rule& rule, int root);
   /// `out` has 1/n of the elements of `in`.
-  Pending reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule);
+  Pending reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule,
+                         const Ballot& ballot = {});
   Exchange begin(const Rule& rule, const Ballot& ballot = {});
   /// Contiguous and uninitialised, in memory as of byzccl::Communicator::allocate().
   at::Tensor empty_like(const at::Tensor& tensor) const;
@@ -204,6 +205,7 @@ struct Job {
 /// lost: the others meet anew in `store`, which the communicator's ranks alone share, and make the
 /// lost exchange again (survival.hpp). On all ranks, before the first call. On a CUDA device each
 /// exchange then waits for the device.
+/// @throws InvalidArgument if the communicator has several ranks in each voter
 /// @param job  if the group is one of a job: then its ranks agree on who wants to join them
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::Store>& store, std::optional<Job> job = std::nullopt);

@@ -96,6 +96,7 @@ class C10dTransport : public Transport {
 
   int rank() const override { return backend_->getRank(); }
   int size() const override { return backend_->getSize(); }
+  bool reaches(int peer) const override { return torch::reaches(*backend_, peer); }
   Store& store() override { return timed_; }
 
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
@@ -215,6 +216,7 @@ class C10dTransport : public Transport {
     if (closed_.exchange(true) || size() < 2) return;
     for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
       for (int offset = 1; offset < size(); ++offset) {
+        if (!reaches((rank() + offset) % size())) continue;
         quietly([&] {
           char byte = 0;
           std::vector<at::Tensor> tensors{at::from_blob(&byte, {1}, at::kByte)};

@@ -207,7 +207,8 @@ Pending Communicator::reduce(at::Tensor tensor, const Rule& rule, int root) {
   return Pending(std::move(flight));
 }
 
-Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule) {
+Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule,
+                                     const Ballot& ballot) {
   const std::lock_guard lock(*turn_);
   check([&] {
     check_complete();
@@ -223,7 +224,7 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
   auto flight = launch();
   const void* from = flight->keep(std::move(in));
   void* to = flight->keep(std::move(out));
-  flight->pending = core_->reduce_scatter(from, to, d, dtype, rule);
+  flight->pending = core_->reduce_scatter(from, to, d, dtype, rule, ballot);
   return Pending(std::move(flight));
 }
 

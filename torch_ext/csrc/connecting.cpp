@@ -13,8 +13,8 @@
 namespace byzccl::torch {
 
 Connecting::Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-                       std::chrono::milliseconds timeout)
-    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed))),
+                       std::chrono::milliseconds timeout, std::string prefix)
+    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed), std::move(prefix))),
       rank_(rank),
       size_(size),
       timeout_(timeout) {}

@@ -24,8 +24,9 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
  public:
   enum class ConnectResult { kConnected, kNoDevice, kNotConnected };
 
+  /// @param prefix  as in RendezvousStore
   Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-             std::chrono::milliseconds timeout);
+             std::chrono::milliseconds timeout, std::string prefix = "");
 
   void start();
   /// Whether it is done, at `moment` at the latest.

@@ -3,6 +3,7 @@
 
 #include <ATen/ATen.h>
 
+#include <byzccl/error.hpp>
 #include <cstdint>
 #include <limits>
 
@@ -32,8 +33,14 @@ at::Tensor bits_of(const at::Tensor& tensor) {
   return tensor.view(tensor.element_size() == 1 ? at::kByte : at::kShort);
 }
 
+Exchanges::Exchanges(Communicator& communicator) : communicator_(communicator) {
+  BYZCCL_CHECK(
+      communicator.options().ranks_per_voter == 1,
+      "replicas are compared rank by rank, which needs a communicator without ranks_per_voter");
+}
+
 at::Tensor Exchanges::reduce(const at::Tensor& tensor, const std::string& rule, const Land& land) {
-  reduce_whole(communicator_, Rule::parse(rule), {tensor});
+  reduce_whole(communicator_, Rule::parse(rule), {tensor}, {.exact = true});
   return land(tensor);
 }
 

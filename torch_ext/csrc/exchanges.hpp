@@ -33,7 +33,8 @@ class Exchanges {
     at::Tensor held;  ///< [k] bool, on the CPU: whether more than half of the ranks hold each
   };
 
-  explicit Exchanges(Communicator& communicator) : communicator_(communicator) {}
+  /// @throws InvalidArgument if the communicator has several ranks in each voter
+  explicit Exchanges(Communicator& communicator);
   virtual ~Exchanges() = default;
   Exchanges(const Exchanges&) = delete;
   Exchanges& operator=(const Exchanges&) = delete;

@@ -5,6 +5,7 @@
 
 #include <sched.h>
 #include <algorithm>
+#include <byzccl/error.hpp>
 #include <csignal>
 #include <cstdlib>
 #include <sstream>
@@ -59,6 +60,44 @@ class PoliteThreads {
   const bool polite_;
 };
 
+class VoterBackend final : public c10d::Backend {
+ public:
+  VoterBackend(c10::intrusive_ptr<Backend> members, c10::intrusive_ptr<Backend> counterparts)
+      : Backend(counterparts->getRank() * members->getSize() + members->getRank(),
+                counterparts->getSize() * members->getSize()),
+        members_(std::move(members)),
+        counterparts_(std::move(counterparts)) {}
+
+  c10::intrusive_ptr<c10d::Work> send(std::vector<at::Tensor>& tensors, int peer,
+                                      int tag) override {
+    const auto [backend, rank] = way_to(peer);
+    return backend->send(tensors, rank, tag);
+  }
+  c10::intrusive_ptr<c10d::Work> recv(std::vector<at::Tensor>& tensors, int peer,
+                                      int tag) override {
+    const auto [backend, rank] = way_to(peer);
+    return backend->recv(tensors, rank, tag);
+  }
+
+  bool reaches(int peer) const {
+    return is_member(peer) || peer % members_->getSize() == members_->getRank();
+  }
+  Backend& members() { return *members_; }
+
+ private:
+  bool is_member(int peer) const { return peer / members_->getSize() == counterparts_->getRank(); }
+
+  std::pair<Backend*, int> way_to(int peer) {
+    BYZCCL_CHECK(reaches(peer), "with ranks_per_voter, rank ", getRank(),
+                 " has no connection to rank ", peer);
+    if (is_member(peer)) return {members_.get(), peer % members_->getSize()};
+    return {counterparts_.get(), peer / members_->getSize()};
+  }
+
+  const c10::intrusive_ptr<Backend> members_;
+  const c10::intrusive_ptr<Backend> counterparts_;
+};
+
 }  // namespace
 
 c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Store>& store, int rank,
@@ -77,7 +116,20 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
   return c10::make_intrusive<Gloo>(store, rank, size, std::move(options));
 }
 
+c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backend> members,
+                                                  c10::intrusive_ptr<c10d::Backend> counterparts) {
+  return c10::make_intrusive<VoterBackend>(std::move(members), std::move(counterparts));
+}
+
+bool reaches(const c10d::Backend& backend, int peer) {
+  const auto* const joined = dynamic_cast<const VoterBackend*>(&backend);
+  return joined == nullptr || joined->reaches(peer);
+}
+
 std::size_t connection_sets(c10d::Backend& backend) {
+  if (auto* const joined = dynamic_cast<VoterBackend*>(&backend)) {
+    return connection_sets(joined->members());
+  }
   auto* const gloo = dynamic_cast<Gloo*>(&backend);
   return gloo == nullptr ? 1 : std::max<std::size_t>(1, gloo->getOptions()->devices.size());
 }

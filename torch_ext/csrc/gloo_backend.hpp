@@ -29,6 +29,14 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
                                              int size, std::chrono::milliseconds timeout,
                                              const std::function<void()>& on_devices);
 
+/// The sends and receives of all ranks, made of two smaller backends: one among the ranks of this
+/// rank's voter, and one among its counterparts in all voters. It has no other operation.
+c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backend> members,
+                                                  c10::intrusive_ptr<c10d::Backend> counterparts);
+
+/// Whether `backend` has a connection to `peer`. Only join_for_voters() leaves some out.
+bool reaches(const c10d::Backend& backend, int peer);
+
 /// Over several interfaces Gloo has as many sets of connections, and a message's tag, modulo their
 /// number, says over which it travels. 1 for a backend that is not Gloo.
 std::size_t connection_sets(c10d::Backend& backend);

@@ -9,16 +9,28 @@
 
 namespace byzccl::torch {
 
-std::shared_ptr<Transport> connect(const Party& party, at::Device device) {
-  Met met = meet(party);
+namespace {
+
+std::shared_ptr<Transport> transport_of(Met met, const Party& party, at::Device device) {
   auto transport = c10d_transport(std::move(met.backend), party.store, met.store_host);
   if (device.is_cpu()) return transport;
   return cuda_transport(std::move(transport), device, party.timeout);
 }
 
+}  // namespace
+
+std::shared_ptr<Transport> connect(const Party& party, at::Device device) {
+  return transport_of(meet(party), party, device);
+}
+
 std::unique_ptr<Communicator> make_communicator(const Party& party, CommunicatorOptions options,
                                                 at::Device device) {
-  return std::make_unique<Communicator>(connect(party, device), std::move(options), device);
+  Party of_voters = party;
+  of_voters.ranks_per_voter = options.ranks_per_voter;
+  Met met = meet(of_voters);
+  options.ranks_per_voter = met.ranks_per_voter;
+  return std::make_unique<Communicator>(transport_of(std::move(met), party, device),
+                                        std::move(options), device);
 }
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::Store>& store,

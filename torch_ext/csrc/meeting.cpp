@@ -23,6 +23,7 @@
 #include "gloo_backend.hpp"
 #include "members.hpp"
 #include "message_of.hpp"
+#include "nodes.hpp"
 #include "seat.hpp"
 #include "store_host.hpp"
 #include "timed_store.hpp"
@@ -58,22 +59,23 @@ class Meeting {
         host_(party.store_host) {}
 
   Met hold() {
-    check_descriptors();
+    if (party_.ranks_per_voter == 1) check_descriptors(party_.size);
     tell_host();
-    timed_->put(key(kCome, party_.rank), to_text({party_.device, party_.machine}));
+    timed_->put(key(kCome, party_.rank), to_text({party_.device, party_.machine, own_voter()}));
     await(kCome, "each must create the " + party_.what);
     if (host_ < 0) host_ = store_host();
     check_devices();
-    auto backend = connect();
+    const int ranks_per_voter = agree_on_voters();
+    auto backend = connect_all(ranks_per_voter);
     timed_->put(key(kMet, party_.rank), "");
     await(kMet, "the others have connected");
     if (!is_outcome("all have met")) did_not_meet();
     leave_nothing();
-    return {std::move(backend), host_, std::move(machines_)};
+    return {std::move(backend), host_, std::move(machines_), ranks_per_voter};
   }
 
   ~Meeting() {
-    if (connecting_) connecting_->give_up();
+    for (const auto& connecting : connecting_) connecting->give_up();
   }
   Meeting(const Meeting&) = delete;
   Meeting& operator=(const Meeting&) = delete;
@@ -110,9 +112,9 @@ class Meeting {
     return ranks;
   }
 
-  void check_descriptors() const {
+  void check_descriptors(int connected) const {
     const std::string lack = lack_of_descriptors(
-        party_.what, party_.size, std::max<std::size_t>(1, gloo_interfaces().size()));
+        party_.what, connected, std::max<std::size_t>(1, gloo_interfaces().size()));
     if (!lack.empty()) throw LocalError(lack);
   }
 
@@ -175,6 +177,7 @@ class Meeting {
       }
       ranks_by_device[arrival->device].push_back(rank);
       machines_.push_back(std::move(arrival->machine));
+      voters_.push_back(std::move(arrival->voter));
     }
     if (ranks_by_device.size() == 1) return;
     std::string said;
@@ -186,26 +189,75 @@ class Meeting {
     throw MismatchError("ranks reduce tensors of different devices: " + said);
   }
 
-  c10::intrusive_ptr<c10d::Backend> connect() {
+  /// As Arrival::voter.
+  std::string own_voter() const {
+    if (party_.ranks_per_voter == 1) return "";
+    if (party_.ranks_per_voter != kRanksOfNode) return std::to_string(party_.ranks_per_voter);
+    try {
+      return node_of(party_.global_rank < 0 ? party_.rank : party_.global_rank);
+    } catch (const InvalidArgument& error) {
+      throw LocalError(error.what());
+    }
+  }
+
+  /// All ranks have read the same arrivals, so all return the same number or throw the same error.
+  int agree_on_voters() {
+    const auto option_in = [](const std::string& voter) {
+      return voter.empty() ? "1" : voter.find(':') == std::string::npos ? voter : "node";
+    };
+    try {
+      for (std::size_t rank = 1; rank < voters_.size(); ++rank) {
+        if (option_in(voters_[rank]) == option_in(voters_.front())) continue;
+        throw MismatchError(
+            concat("ranks disagree on ranks_per_voter: ", option_in(voters_.front()),
+                   " from rank 0; ", option_in(voters_[rank]), " from rank ", rank));
+      }
+      const int size = party_.ranks_per_voter == kRanksOfNode ? ranks_of_each_node(voters_)
+                                                              : party_.ranks_per_voter;
+      check_ranks_per_voter(size, party_.size);
+      return size;
+    } catch (const Error&) {
+      leave_nothing();
+      stay({});
+      throw;
+    }
+  }
+
+  c10::intrusive_ptr<c10d::Backend> connect_all(int ranks_per_voter) {
+    const int voters = party_.size / ranks_per_voter;
+    if (ranks_per_voter == 1 || voters == 1) {
+      if (party_.ranks_per_voter != 1) check_descriptors(party_.size);
+      return connect(party_.rank, party_.size, "");
+    }
+    check_descriptors(ranks_per_voter + voters);
+    const int voter = party_.rank / ranks_per_voter;
+    const int member = party_.rank % ranks_per_voter;
+    auto members = connect(member, ranks_per_voter, concat("voter/", voter, "/"));
+    return join_for_voters(std::move(members),
+                           connect(voter, voters, concat("member/", member, "/")));
+  }
+
+  c10::intrusive_ptr<c10d::Backend> connect(int rank, int size, std::string prefix) {
     const Deadline end = deadline_after(party_.timeout);
-    connecting_ = std::make_shared<Connecting>(timed_, party_.rank, party_.size,
-                                               std::min(party_.timeout, kLongestOfGloo));
-    connecting_->start();
+    const auto connecting = std::make_shared<Connecting>(
+        timed_, rank, size, std::min(party_.timeout, kLongestOfGloo), std::move(prefix));
+    connecting_.push_back(connecting);
+    connecting->start();
     Backoff pause;
     milliseconds spent{0};
-    while (!connecting_->done_by(pause_end(end, pause, spent))) {
+    while (!connecting->done_by(pause_end(end, pause, spent))) {
       if (spent < kQuick) continue;
       if (has_failed()) did_not_meet();
       if (Clock::now() < end) continue;
-      if (connecting_->has_device()) did_not_meet({}, "Gloo still connects");
+      if (connecting->has_device()) did_not_meet({}, "Gloo still connects");
       give_up(
           "Gloo still looks up the address of its machine's name; GLOO_SOCKET_IFNAME names an "
           "interface that needs no such look-up");
     }
     using Result = Connecting::ConnectResult;
-    if (connecting_->outcome() == Result::kNoDevice) give_up(connecting_->message());
-    if (connecting_->outcome() == Result::kNotConnected) did_not_meet({}, connecting_->message());
-    return connecting_->take();
+    if (connecting->outcome() == Result::kNoDevice) give_up(connecting->message());
+    if (connecting->outcome() == Result::kNotConnected) did_not_meet({}, connecting->message());
+    return connecting->take();
   }
 
   static Deadline pause_end(Deadline end, Backoff& pause, milliseconds& spent) {
@@ -225,7 +277,7 @@ class Meeting {
 
   /// All have met, or have seen that they cannot: who is the last to say so removes all keys.
   void leave_nothing() {
-    if (connecting_) timed_->remove(connecting_->written());
+    for (const auto& connecting : connecting_) timed_->remove(connecting->written());
     timed_->put(key(kLeft, party_.rank), "");
     if (!timed_->has(keys(kLeft))) return;
     for (const std::string_view stage : {kCome, kMet, kLeft}) timed_->remove(keys(stage));
@@ -267,10 +319,11 @@ class Meeting {
   const Party& party_;
   std::shared_ptr<TimedStore> timed_;
   Seat seat_;
-  std::shared_ptr<Connecting> connecting_;
+  std::vector<std::shared_ptr<Connecting>> connecting_;
   int host_;                  ///< the rank that hosts the store; -1: none that is known
   std::vector<int> awaited_;  ///< the last that kept this rank waiting for half of its time
   std::vector<std::string> machines_;  ///< by rank
+  std::vector<std::string> voters_;    ///< by rank, as Arrival::voter
 };
 
 }  // namespace
@@ -288,6 +341,8 @@ Met meet(const Party& party) {
   } catch (const TransportError&) {
     throw;
   } catch (const MismatchError&) {
+    throw;
+  } catch (const InvalidArgument&) {
     throw;
   } catch (const Error& error) {  // of the store
     meeting.lose_store(error.what());

@@ -29,13 +29,18 @@ struct Party {
   /// it from the host itself.
   int store_host = -1;
   std::string machine = "";  ///< where this rank runs, for people
+  /// As in CommunicatorOptions, kRanksOfNode included. Above 1 a rank connects only to the ranks of
+  /// its voter and to its counterpart in each other voter.
+  int ranks_per_voter = 1;
+  int global_rank = -1;  ///< in the whole job, to find its node; -1: `rank`
 };
 
 struct Met {
-  /// Connected to all other ranks; it serves what they met for alone.
+  /// Connected to all ranks that this one talks to; it serves what they met for alone.
   c10::intrusive_ptr<c10d::Backend> backend;
   int store_host;  ///< the rank with whose process the store ends; -1: none that is known
   std::vector<std::string> machines;  ///< by rank, as each has said; printable
+  int ranks_per_voter = 1;            ///< a number, also for kRanksOfNode
 };
 
 /// Meets the others.
@@ -44,7 +49,8 @@ struct Met {
 /// ranks do, and all ranks that it fails on name the same ones: those that did not come, did not
 /// complete, or said what keeps them from it. When all have met, no key of theirs is left.
 ///
-/// @throws TransportError, MismatchError if the devices differ
+/// @throws TransportError, MismatchError if the devices or `ranks_per_voter` differ,
+///         InvalidArgument if the ranks cannot form such voters
 Met meet(const Party& party);
 
 /// The messages of the ranks that meet, for tensors on `device`. @throws as meet()

@@ -60,6 +60,8 @@ Report Members::for_callers(Report report) const {
   constexpr double kNotMeasured = std::numeric_limits<double>::quiet_NaN();
   spread(report.weights, 0);
   spread(report.waits, 0);
+  spread(report.norms, kNotMeasured);
+  report.zeros = named(std::move(report.zeros));
   report.n = size;
   report.participating = named(std::move(report.participating));
   for (Healed& healed : report.healed) {

@@ -103,7 +103,8 @@ void bind_reducer(py::module_& m) {
   py::class_<StepReport, std::shared_ptr<StepReport>>(m, "StepReport")
       .def_readonly("step", &StepReport::step)
       .def_readonly("report", &StepReport::report)
-      .def_readonly("own", &StepReport::own);
+      .def_readonly("own", &StepReport::own)
+      .def_readonly("deviating_parameter", &StepReport::deviating_parameter);
 
   py::class_<ReducerHook, std::shared_ptr<ReducerHook>>(m, "ReducerHook")
       .def(py::init(&attach_to), py::arg("reducer"), py::arg("communicator"), py::arg("rule"),

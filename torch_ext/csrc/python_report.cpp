@@ -65,6 +65,10 @@ void bind_report(py::module_& m) {
                                return all;
                              })
       .def_readonly("bytes_sent", &Report::bytes_sent)
+      .def_readonly("enforced", &Report::enforced)
+      .def_readonly("ranks_per_voter", &Report::ranks_per_voter)
+      .def_readonly("norms", &Report::norms)
+      .def_readonly("zeros", &Report::zeros)
       .def_readonly("waits", &Report::waits)
       .def_property_readonly("phases",
                              [](const Report& report) {

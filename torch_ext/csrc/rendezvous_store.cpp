@@ -10,8 +10,6 @@
 namespace byzccl::torch {
 namespace {
 
-std::string in_store(const std::string& key) { return "gloo/" + key; }
-
 [[noreturn]] void refuse(const char* call) {
   throw Error(
       concat("Gloo's rendezvous asked the store for ", call, ", which it has never needed"));

@@ -20,7 +20,9 @@ namespace byzccl::torch {
 /// give_up() is called, and what was written is known, so that it can be removed.
 class RendezvousStore : public c10d::Store {
  public:
-  explicit RendezvousStore(std::shared_ptr<TimedStore> timed) : timed_(std::move(timed)) {}
+  /// @param prefix  keeps apart the backends that connect over one store
+  explicit RendezvousStore(std::shared_ptr<TimedStore> timed, std::string prefix = "")
+      : timed_(std::move(timed)), prefix_(std::move(prefix)) {}
 
   c10::intrusive_ptr<c10d::Store> clone() override;
   using c10d::Store::set;
@@ -41,8 +43,10 @@ class RendezvousStore : public c10d::Store {
 
  private:
   std::optional<std::string> read(const std::string& key);
+  std::string in_store(const std::string& key) const { return "gloo/" + prefix_ + key; }
 
   std::shared_ptr<TimedStore> timed_;
+  const std::string prefix_;
   std::atomic<bool> given_up_ = false;
   std::mutex mutex_;
   std::vector<std::string> written_;

@@ -38,7 +38,9 @@ class MetSurvivors final : public Survivors {
 
   std::vector<int> confirm(const std::vector<int>& left) override {
     const at::Tensor votes = (newcomers_ ? newcomers_->look(left) : at::zeros({1})).to(device_);
-    open()->all_reduce_once(votes, Rule::parse("median")).await_result();
+    open()
+        ->all_reduce_once(votes, Rule::parse("median"), std::nullopt, {.exact = true})
+        .await_result();
     return Newcomers::agreed(votes.cpu());
   }
 
@@ -78,6 +80,9 @@ class MetSurvivors final : public Survivors {
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::Store>& store, std::optional<Job> job) {
+  BYZCCL_CHECK(communicator->options().ranks_per_voter == 1,
+               "survive cannot be combined with ranks_per_voter: a voter that has lost a rank has "
+               "nobody to carry that rank's part");
   const int job_size = job ? job->size : communicator->size();
   communicator->set_survival(std::make_shared<Survival>(
       std::make_unique<MetSurvivors>(communicator, store, std::move(job)), *communicator->members(),

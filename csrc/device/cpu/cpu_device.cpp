@@ -16,6 +16,7 @@
 #include "csrc/device/cpu/formed_rows.hpp"
 #include "csrc/device/cpu/memory_pool.hpp"
 #include "csrc/device/cpu/pairwise_distances.hpp"
+#include "csrc/device/cpu/sketch.hpp"
 #include "csrc/device/cpu/weighted_sum.hpp"
 #include "csrc/device/device.hpp"
 
@@ -41,7 +42,9 @@ class CpuDevice final : public Device {
     if (bytes > 0) std::memmove(to, from, bytes);
   }
 
-  void clear(void* memory, std::size_t bytes) override { std::memset(memory, 0, bytes); }
+  void fill(void* memory, std::uint8_t value, std::size_t bytes) override {
+    std::memset(memory, value, bytes);
+  }
 
   void read(void* to, const void* from, std::size_t bytes) override { copy(to, from, bytes); }
 
@@ -123,6 +126,16 @@ class CpuDevice final : public Device {
     } else {
       cpu::weighted_sum(mixes[0], rows.columns, rows.dtype, out);
     }
+  }
+
+  void summarize(const rules::SketchedView& vector, void* summary) override {
+    cpu::summarize(vector, summary);
+  }
+
+  void take_share(const Plan& plan, const rules::Decision& decision, const rules::ShareOf& whose,
+                  rules::Share* share) override {
+    const cpu::FloatMode mode;
+    *share = rules::take_share(plan.ranks, decision, whose);
   }
 
  private:

@@ -78,8 +78,8 @@ class CudaDevice final : public Device {
     return streams_ ? streams_->allocate_receive_buffer(bytes) : allocate(bytes);
   }
 
-  void clear(void* memory, std::size_t bytes) override {
-    if (bytes > 0) check(cudaMemsetAsync(memory, 0, bytes, stream_), "cudaMemsetAsync");
+  void fill(void* memory, std::uint8_t value, std::size_t bytes) override {
+    if (bytes > 0) check(cudaMemsetAsync(memory, value, bytes, stream_), "cudaMemsetAsync");
   }
 
   void copy(void* to, const void* from, std::size_t bytes) override {
@@ -183,6 +183,16 @@ class CudaDevice final : public Device {
       kernels::combine_columns(x, first, plan.window, mixes.get(), formed, decision.outcome, out,
                                stream_);
     }
+  }
+
+  void summarize(const rules::SketchedView& vector, void* summary) override {
+    const auto scratch = allocate(kernels::sketch_scratch_bytes(vector));
+    kernels::summarize(vector, summary, scratch.get(), stream_);
+  }
+
+  void take_share(const Plan& plan, const rules::Decision& decision, const rules::ShareOf& whose,
+                  rules::Share* share) override {
+    kernels::take_share(plan.ranks, decision, whose, share, stream_);
   }
 
  private:

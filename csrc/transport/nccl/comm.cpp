@@ -46,6 +46,20 @@ ncclResult_t post(const Transfer& message, ncclComm_t comm, cudaStream_t stream)
              : ncclRecv(message.data, message.bytes, ncclInt8, message.peer, comm, stream);
 }
 
+ncclDataType_t type_of(DType dtype) {
+  switch (dtype) {
+    case DType::kFloat16:
+      return ncclFloat16;
+    case DType::kBFloat16:
+      return ncclBfloat16;
+    case DType::kFloat64:
+      return ncclFloat64;
+    case DType::kFloat32:
+      break;
+  }
+  return ncclFloat32;
+}
+
 PeerError late(const char* call, int peer) {
   const std::string who = peer == PeerError::kAny ? "some rank" : concat("rank ", peer);
   return {peer, true, concat(who, " did not come in time (", call, ")")};
@@ -164,6 +178,20 @@ void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadl
     if (ended == ncclSuccess) return;
   }
   settle("ncclGroupEnd", only_peer(messages), deadline);
+}
+
+void Comm::sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline) {
+  const char* const call = sum.scatters ? "ncclReduceScatter" : "ncclAllReduce";
+  {
+    const std::lock_guard lock(mutex_);
+    if (comm_ == nullptr) throw aborted();
+    const ncclResult_t result = (sum.scatters ? ncclReduceScatter : ncclAllReduce)(
+        sum.x, sum.out, static_cast<std::size_t>(sum.count), type_of(sum.dtype), ncclSum, comm_,
+        stream);
+    check_remote(result, call, comm_);
+  }
+  // The state is asked in any case: only ncclSuccess there says that the kernel is on the stream.
+  settle(call, PeerError::kAny, deadline);
 }
 
 /// Waits until the launched work is on its stream.

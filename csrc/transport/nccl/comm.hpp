@@ -60,6 +60,8 @@ class Comm {
   /// Puts the messages on the stream as one group; they start together.
   /// @throws NcclError, or PeerError if a peer is not reached by the deadline
   void launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline);
+  /// Puts ncclAllReduce or ncclReduceScatter on the stream. @throws as launch()
+  void sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline);
   /// launch() calls it while it waits for peers; what it throws ends the wait.
   void interrupt_by(std::function<void()> check) { interrupt_ = std::move(check); }
   /// Another communicator of the same ranks, which must all be idle. The caller ends it.

@@ -27,15 +27,17 @@ ncclUniqueId to_nccl(const UniqueId& id) {
   return result;
 }
 
-/// Every rank tells every other that it is there, and rank 0 its id. NCCL itself would not say who
-/// is missing. @throws PeerError that names the rank
-UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
+/// Sends `own` to every peer that can be reached, and returns the id of the lowest rank among them
+/// and this one. @throws PeerError that names a rank that is missing
+UniqueId exchange_ids(Transport& control, const UniqueId& own, Deadline deadline) {
   const int size = control.size();
+  int lowest = control.rank();
   std::vector<UniqueId> ids(static_cast<std::size_t>(size), own);
   std::vector<std::unique_ptr<Work>> works;
   control.start_batch();
   for (int peer = 0; peer < size; ++peer) {
-    if (peer == control.rank()) continue;
+    if (peer == control.rank() || !control.reaches(peer)) continue;
+    lowest = std::min(lowest, peer);
     works.push_back(control.recv(peer, ids[peer].data(), sizeof(UniqueId)));
     works.push_back(control.send(peer, own.data(), sizeof(UniqueId)));
   }
@@ -46,7 +48,19 @@ UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
     control.abort();  // before the buffers go
     throw;
   }
-  return ids[0];
+  return ids[lowest];
+}
+
+/// Every rank tells its peers that it is there, and learns the id of rank 0. NCCL itself would not
+/// say who is missing. With `ranks_per_voter` no rank reaches all others, and the id takes two
+/// hops.
+UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
+  const UniqueId id = exchange_ids(control, own, deadline);
+  for (int peer = 0; peer < control.size(); ++peer) {
+    if (peer != control.rank() && !control.reaches(peer))
+      return exchange_ids(control, id, deadline);
+  }
+  return id;
 }
 
 /// How long a rank that gives up waits for the device to let go.

@@ -49,6 +49,16 @@ class NcclTransport final : public Transport {
   void start_batch() override { batches_.start(); }
   void end_batch() override { batches_.end(); }
 
+  bool has_sum() const override { return true; }
+  void sum(const PlainSum& sum) override {
+    cuda::StreamPair& streams = *link_->streams;
+    const cuda::DeviceScope scope(streams.device());
+    link_->comm->sum(sum, streams.comm(), Clock::now() + link_->timeout);
+    cuda::Event done;
+    done.record(streams.comm());
+    done.hold(streams.compute());
+  }
+
   Transport& control() override { return *control_; }
   Store& store() override { return control_->store(); }
 

@@ -10,6 +10,7 @@
 #include <byzccl/rules/caf.hpp>
 #include <byzccl/rules/centered_clipping.hpp>
 #include <byzccl/rules/cge.hpp>
+#include <byzccl/rules/clipped_mean.hpp>
 #include <byzccl/rules/faba.hpp>
 #include <byzccl/rules/geometric_median.hpp>
 #include <byzccl/rules/guarded_mean.hpp>
@@ -36,7 +37,7 @@ struct List {};
 
 using AllRules = List<Mean, Krum, MultiKrum, Mda, Bulyan, MultiBulyan, GeometricMedian, Medoid,
                       Aksel, Cge, Monna, Smea, Caf, Faba, CenteredClipping, GuardedMean, Median,
-                      TrimmedMean, Meamed, Phocas, SignMajority>;
+                      TrimmedMean, Meamed, Phocas, SignMajority, ClippedMean>;
 
 /// The place of R among the others.
 template <class R, class... All>

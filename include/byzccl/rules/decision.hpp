@@ -45,8 +45,11 @@ struct Decision {
   double* scores = nullptr;  ///< [n]; what the rule ranks by: lower is better; +inf for broken rows
   double* scales = nullptr;  ///< [n] of clip and arc, set before select(); below 0: row is absent
   std::uint8_t* broken = nullptr;   ///< [n]
-  std::uint8_t* flagged = nullptr;  ///< [n] broken, or beyond guarded_mean's threshold
+  std::uint8_t* flagged = nullptr;  ///< [n] not 0: the row is broken, or an outlier
 };
+
+/// In Decision::flagged: the outlier stays in the mean. With 1 it is left out.
+inline constexpr std::uint8_t kScaledDown = 2;
 
 /// Entries of W.
 BYZCCL_HD inline std::size_t weight_count(const Plan& plan) {

@@ -31,6 +31,7 @@ struct GuardedMean : DistanceRule {
 
   static void complete(const Rule& rule, Plan& plan) {
     plan.threshold = rule.threshold.value_or(9);
+    plan.separable = true;
   }
 
   /// Flags broken rows and those with r_i > threshold M; at most f rows, as n - f reach no farther

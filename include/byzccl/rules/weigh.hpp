@@ -8,6 +8,24 @@
 
 namespace byzccl::rules {
 
+/// The divisor of a weighted mean with W = a [ranks] already multiplied by the weights. Where rows
+/// are scaled down, a must not be normalised, which would scale them up again: the divisor is then
+/// the mean weight of the rows that stay.
+BYZCCL_HD inline double total_weight(int ranks, const double* weights, const Decision& decision) {
+  double of_shares = 0;
+  double of_rows = 0;
+  int rows = 0;
+  bool scaled = false;
+  for (int i = 0; i < ranks; ++i) {
+    of_shares = exact_add(of_shares, decision.weights[i]);
+    scaled = scaled || decision.flagged[i] == kScaledDown;
+    if (decision.flagged[i] == 1) continue;
+    of_rows = exact_add(of_rows, weights[i]);
+    ++rows;
+  }
+  return scaled && decision.outcome->divisor == 0 ? exact_div(of_rows, rows) : of_shares;
+}
+
 /// The one row of W: a_i becomes a_i w_i / sum_j a_j w_j. weights w [ranks], above 0.
 template <class Team>
 BYZCCL_HD void weigh(Team team, int ranks, const double* weights, const Decision& decision) {
@@ -16,10 +34,7 @@ BYZCCL_HD void weigh(Team team, int ranks, const double* weights, const Decision
   if (outcome->failure != Failure::kNone || outcome->rows == 0) return;
   team.for_each(ranks, [=](int i) { a[i] = exact_mul(a[i], weights[i]); });
   // The sum has a place where the number of ones was: W holds weights from now on.
-  team.once([=] {
-    outcome->divisor = 0;
-    for (int i = 0; i < ranks; ++i) outcome->divisor = exact_add(outcome->divisor, a[i]);
-  });
+  team.once([=] { outcome->divisor = total_weight(ranks, weights, decision); });
   const double sum = outcome->divisor;
   team.for_each(ranks, [=](int i) { a[i] = exact_div(a[i], sum); });
   team.once([=] { outcome->divisor = 0; });

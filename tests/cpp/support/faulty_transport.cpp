@@ -51,8 +51,8 @@ std::string_view name(Part part) {
 Part Letter::part() const {
   constexpr std::array kOfChannel = {Part::kOwn, Part::kHeader, Part::kEcho, Part::kAccount,
                                      Part::kDigest};
-  constexpr std::array kOfContent = {Part::kOwn,      Part::kRelayed, Part::kSums,
-                                     Part::kCombined, Part::kCount,   Part::kHeld};
+  constexpr std::array kOfContent = {Part::kOwn,   Part::kRelayed, Part::kSums, Part::kCombined,
+                                     Part::kCount, Part::kHeld,    Part::kSums};
   if (channel == Channel::kPayload) return kOfContent.at(static_cast<std::size_t>(tag.content));
   return kOfChannel.at(static_cast<std::size_t>(channel));
 }

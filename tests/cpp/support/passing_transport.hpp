@@ -28,6 +28,9 @@ class PassingTransport : public Transport {
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
     return inner_->recv(peer, data, bytes, channel);
   }
+  bool reaches(int peer) const override { return inner_->reaches(peer); }
+  bool has_sum() const override { return inner_->has_sum(); }
+  void sum(const PlainSum& sum) override { inner_->sum(sum); }
   Store& store() override { return inner_->store(); }
   void abort() noexcept override { inner_->abort(); }
   void stay_for_others(const std::vector<int>& suspects) noexcept override {

@@ -1,0 +1,213 @@
+// SPDX-License-Identifier: MIT
+// In step s a rank r sends shard r - 1 - s to its right and receives shard r - 2 - s from its left.
+// In the first n - 1 steps it adds its own term to what it receives, so it ends with the sum of
+// shard r. In the next n - 1 steps it passes finished shards on. Shards travel in pieces, so that
+// one piece is added while the next arrives.
+
+#include "csrc/collective/ring_sum.hpp"
+
+#include <algorithm>
+#include <array>
+#include <vector>
+
+namespace byzccl::collective {
+namespace {
+
+/// A piece on the host stays in the cache between its arrival and its sum.
+constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
+/// Receives that are under way at a time.
+constexpr std::int64_t kWindow = 2;
+
+std::size_t bytes_of(const Bucket& bucket, std::int64_t columns) {
+  return static_cast<std::size_t>(columns) * size_of(bucket.dtype);
+}
+
+std::byte* column_of(const Bucket& bucket, const void* x, std::int64_t column) {
+  return static_cast<std::byte*>(const_cast<void*>(x)) + bytes_of(bucket, column);
+}
+
+}  // namespace
+
+Range ring_shard(std::int64_t d, int n, int k) {
+  constexpr std::int64_t kAligned = 32;  // columns of a cache line, in the narrowest dtype
+  const std::int64_t size = d % n == 0 ? d / n : (d / n + kAligned) / kAligned * kAligned;
+  return {std::min(d, k * size), std::min(d, (k + 1) * size)};
+}
+
+/// Some steps of the ring for one bucket. Message m is piece m % pieces of step m / pieces.
+class RingSum::Pass {
+ public:
+  /// @param whole  [d] where shards are summed and gathered; if it is null, partial sums alternate
+  ///               between two buffers, and the own shard ends in bucket.out
+  Pass(RingSum& ring, const Bucket& bucket, void* whole)
+      : ring_(ring),
+        among_(ring.among_),
+        bucket_(bucket),
+        whole_(whole),
+        n_(among_.size()),
+        longest_(ring_shard(bucket.d, n_, 0).size()),
+        piece_(piece_columns()),
+        pieces_((longest_ + piece_ - 1) / piece_),
+        half_((n_ - 1) * pieces_) {}
+
+  void scatter() { run(0, half_); }
+  void gather() { run(half_, 2 * half_); }
+  void scatter_and_gather() { run(0, 2 * half_); }
+
+ private:
+  std::int64_t piece_columns() const {
+    std::size_t bytes = among_.options().chunk_bytes;
+    if (!ring_.device_.enqueues()) bytes = std::min(bytes, kHostPieceBytes);
+    const auto most = static_cast<std::int64_t>(bytes / size_of(bucket_.dtype));
+    return std::max<std::int64_t>(1, std::min(most, longest_));
+  }
+
+  /// The columns that this rank sends in message m. It receives those of m + pieces.
+  Range sent(std::int64_t m) const {
+    const Range shard =
+        ring_shard(bucket_.d, n_, among_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
+    const std::int64_t begin = std::min(shard.end, shard.begin + m % pieces_ * piece_);
+    return {begin, std::min(shard.end, begin + piece_)};
+  }
+
+  /// Where they lie.
+  std::byte* source(std::int64_t m) const {
+    if (whole_ != nullptr) return column_of(bucket_, whole_, sent(m).begin);
+    const std::int64_t offset = m % pieces_ * piece_;
+    if (m >= half_) return column_of(bucket_, bucket_.out, std::min(offset, longest_));
+    return column_of(bucket_, ring_.partial_.get(), m / pieces_ % 2 * longest_ + offset);
+  }
+
+  /// Where message m arrives.
+  std::byte* target(std::int64_t m) const {
+    if (m >= half_) return source(m + pieces_);
+    return column_of(bucket_, ring_.arriving_.get(), m % kWindow * piece_);
+  }
+
+  void run(std::int64_t first, std::int64_t end) {
+    if (first == end) return;
+    first_ = first;
+    if (first < half_) {
+      ring_.arriving_ = ring_.device_.allocate(bytes_of(bucket_, kWindow * piece_));
+      if (whole_ == nullptr)
+        ring_.partial_ = ring_.device_.allocate(bytes_of(bucket_, 2 * longest_));
+    }
+    for (std::int64_t m = first; m < end; ++m) {
+      // A piece can be sent once it has arrived in the step before. On a device the two directions
+      // must start together, since a receive alone would block the stream of messages.
+      const std::int64_t sends = std::min(end, m + std::min(kWindow, pieces_));
+      const std::int64_t receives = std::min(end, m + std::min(kWindow, half_));
+      post_until(sends, ring_.device_.enqueues() ? sends : receives);
+      among_.wait(receives_[static_cast<std::size_t>(m - first)]);
+      if (m >= half_) continue;
+      if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is used again.
+      ring_.add_term(bucket_, sent(m + pieces_), target(m), source(m + pieces_));
+    }
+    for (const std::size_t send : sends_) among_.wait(send);
+    among_.clear();
+    ring_.arriving_.reset();
+    ring_.partial_.reset();
+  }
+
+  void await_send(std::int64_t m) {
+    if (m >= first_) among_.wait(sends_[static_cast<std::size_t>(m - first_)]);
+  }
+
+  void post_until(std::int64_t sends, std::int64_t receives) {
+    while (true) {
+      const std::int64_t send = first_ + std::ssize(sends_);
+      const std::int64_t receive = first_ + std::ssize(receives_);
+      if (send >= sends && receive >= receives) return;
+      Outgoing out{among_.peer(1)};
+      Incoming in{among_.peer(-1)};
+      if (send < sends) {
+        if (send < pieces_) ring_.add_term(bucket_, sent(send), nullptr, source(send));
+        out = {out.peer, source(send), bytes_of(bucket_, sent(send).size())};
+      }
+      if (receive < receives) {
+        await_send(receive - half_);  // The finished sum replaces the partial one that was sent.
+        in = {in.peer, target(receive), bytes_of(bucket_, sent(receive + pieces_).size())};
+      }
+      among_.transport().await_device();
+      const Content content = send < half_ ? Content::kOwn : Content::kCombined;
+      const auto posted = among_.post_pair({content, bucket_.dtype}, out, in);
+      if (send < sends) sends_.push_back(posted.out);
+      if (receive < receives) receives_.push_back(posted.in);
+    }
+  }
+
+  RingSum& ring_;
+  Subgroup& among_;
+  const Bucket& bucket_;
+  void* const whole_;
+  const int n_;
+  const std::int64_t longest_;  // columns of a shard
+  const std::int64_t piece_;    // columns of a piece
+  const std::int64_t pieces_;   // of a shard
+  const std::int64_t half_;     // messages of the reduce-scatter
+  std::int64_t first_ = 0;
+  std::vector<std::size_t> sends_;
+  std::vector<std::size_t> receives_;
+};
+
+void RingSum::use_weight(const Selection& selection, int vector) {
+  share_ = device_.allocate(sizeof(rules::Share));
+  // The previous output is the same on all ranks, so one of them adds its term.
+  device_.take_share(selection.plan, selection.decision(), {vector, among_.rank() == 0},
+                     static_cast<rules::Share*>(share_.get()));
+}
+
+void RingSum::add_term(const Bucket& bucket, Range columns, const void* partial, void* out) {
+  if (columns.size() == 0) return;
+  std::array<const void*, 3> rows{column_of(bucket, bucket.x, columns.begin), partial};
+  Plan plan;
+  plan.ranks = partial == nullptr ? 1 : 2;
+  plan.n = plan.ranks;
+  plan.rows = 1;
+  auto count = static_cast<std::size_t>(plan.ranks);
+  if (bucket.previous != nullptr) rows[count++] = column_of(bucket, bucket.previous, columns.begin);
+  // These are addresses on the device, and nothing is read here.
+  auto* const share = static_cast<std::byte*>(share_.get());
+  const rules::Decision decision{
+      reinterpret_cast<rules::Outcome*>(share),
+      reinterpret_cast<double*>(share + offsetof(rules::Share, weights))};
+  device_.combine(plan, decision, {std::span(rows).first(count), columns.size(), bucket.dtype},
+                  out);
+}
+
+void RingSum::all_reduce(const Bucket& bucket) {
+  if (bucket.d == 0) return;
+  void* out = bucket.out;
+  if (out == nullptr) {
+    unwanted_ = device_.allocate(bytes_of(bucket, bucket.d));
+    out = unwanted_.get();
+  }
+  if (among_.size() == 1) {
+    add_term(bucket, {0, bucket.d}, nullptr, out);
+  } else if (among_.has_sum()) {
+    add_term(bucket, {0, bucket.d}, nullptr, out);
+    among_.transport().await_device();
+    among_.sum({out, out, bucket.d, bucket.dtype});
+  } else {
+    Pass(*this, bucket, out).scatter_and_gather();
+  }
+  unwanted_.reset();
+}
+
+void RingSum::reduce_scatter(const Bucket& bucket) {
+  if (bucket.d == 0) return;
+  if (among_.size() == 1) return add_term(bucket, {0, bucket.d}, nullptr, bucket.out);
+  if (!among_.has_sum()) return Pass(*this, bucket, nullptr).scatter();
+  // NCCL could multiply by a weight itself, but would turn 0 times NaN into NaN.
+  partial_ = device_.allocate(bytes_of(bucket, bucket.d));
+  add_term(bucket, {0, bucket.d}, nullptr, partial_.get());
+  among_.transport().await_device();
+  among_.sum({partial_.get(), bucket.out, bucket.d / among_.size(), bucket.dtype, true});
+  partial_.reset();
+}
+
+void RingSum::scatter_in_place(const Bucket& bucket) { Pass(*this, bucket, bucket.out).scatter(); }
+
+void RingSum::all_gather(const Bucket& bucket) { Pass(*this, bucket, bucket.out).gather(); }
+
+}  // namespace byzccl::collective

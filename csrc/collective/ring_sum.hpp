@@ -1,0 +1,59 @@
+// SPDX-License-Identifier: MIT
+// The ordinary all-reduce, with a weight for each rank's vector: a reduce-scatter and an all-gather
+// around a ring, or the transport's own sum where it has one.
+
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+
+#include "csrc/collective/call.hpp"
+#include "csrc/collective/subgroup.hpp"
+#include "csrc/device/device.hpp"
+#include "csrc/pipeline/decide.hpp"
+
+namespace byzccl::collective {
+
+/// The columns whose sum ends at rank k of n. If n divides d, all shards are equally long.
+Range ring_shard(std::int64_t d, int n, int k);
+
+/// Each column is added up once, in an order that d and n fix, so all ranks get the same bits.
+/// Every partial sum is rounded to the dtype of the vectors. Each call returns when its result is
+/// there, or enqueued, and leaves no message posted; the echoes must be settled before.
+///
+/// After a PeerError the object must stay until the transport has been aborted.
+class RingSum {
+ public:
+  RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
+
+  /// From now on this rank's vectors are multiplied by their net weight in `selection`, which stays
+  /// on the device. @param vector  as rules::ShareOf
+  void use_weight(const Selection& selection, int vector);
+
+  /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part.
+  void all_reduce(const Bucket& bucket);
+  /// out = this rank's ring_shard() of the sum. The rest of x does not change.
+  void reduce_scatter(const Bucket& bucket);
+  /// The first half of all_reduce() in place: this rank's ring_shard() of x gets the sum, and the
+  /// rest of x is overwritten.
+  void scatter_in_place(const Bucket& bucket);
+  /// The second half: out [d], of which each rank has its ring_shard(), becomes complete.
+  void all_gather(const Bucket& bucket);
+
+ private:
+  class Pass;
+
+  /// out = the weight times `columns` of the bucket, plus `partial` unless that is null.
+  void add_term(const Bucket& bucket, Range columns, const void* partial, void* out);
+
+  Subgroup& among_;
+  Device& device_;
+  std::shared_ptr<void> share_;  // rules::Share
+  // These are members, because messages may still use them after a failure.
+  std::shared_ptr<void> arriving_;
+  std::shared_ptr<void> partial_;
+  std::shared_ptr<void> unwanted_;  // the sum, on a rank that only takes part
+};
+
+}  // namespace byzccl::collective

@@ -1,0 +1,375 @@
+// SPDX-License-Identifier: MIT
+// The rule selects on sketches of the vectors (rules/sketch.hpp), and an ordinary sum does the
+// rest. Each rank sends what a plain all-reduce sends, and one summary to each other rank.
+//
+//   add, for each bucket:
+//     1. Summarize. This rank reads its vector once, for its sketch and its norm.
+//     2. Gather.    Every rank gets all summaries.
+//     3. Measure.   Distances between the sketches, as between any vectors.
+//   finish, once:
+//     4. Decide.    Every rank has measured the same bytes, so all decide alike.
+//     5. Sum.       Each rank applies its own weight, and the vectors are added up (ring_sum.hpp).
+//     6. Check.     With `integrity`, the ranks compare their results by digest. The sketch of the
+//                   result must then be the weighted sum of the sketches.
+//
+// A separable rule decides for each add, so 4 and 5 follow 3 at once. If the rule is not enforced,
+// 5 does. The plain mean needs no summary, unless it is checked.
+
+#include <algorithm>
+#include <byzccl/rules/sketch.hpp>
+#include <cmath>
+#include <cstring>
+#include <deque>
+#include <limits>
+#include <utility>
+#include <vector>
+
+#include "csrc/collective/exchange.hpp"
+#include "csrc/collective/ring_sum.hpp"
+
+namespace byzccl::collective {
+namespace {
+
+/// The smallest tile of a grid; a summary has only a few.
+constexpr std::int64_t kTile = 1024;
+
+/// The type of the values of a summary.
+DType summary_dtype(DType dtype) { return dtype == DType::kFloat64 ? dtype : DType::kFloat32; }
+
+std::size_t summary_bytes(DType dtype) {
+  return rules::kSummaryValues * size_of(summary_dtype(dtype));
+}
+
+/// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
+struct Rounding {
+  double relative;
+  double absolute;
+};
+
+Rounding rounding_of(DType dtype) {
+  switch (dtype) {
+    case DType::kFloat16:
+      return {0x1p-11, 0x1p-25};
+    case DType::kBFloat16:
+      return {0x1p-8, 0x1p-134};
+    case DType::kFloat64:
+      return {0x1p-53, std::numeric_limits<double>::denorm_min()};
+    case DType::kFloat32:
+      break;
+  }
+  return {0x1p-24, 0x1p-150};
+}
+
+/// Summaries that were read to the host.
+class Summaries {
+ public:
+  Summaries(std::vector<std::byte> bytes, DType dtype)
+      : bytes_(std::move(bytes)), dtype_(summary_dtype(dtype)) {}
+
+  double at(std::size_t row, int value) const {
+    const std::size_t index = row * rules::kSummaryValues + static_cast<std::size_t>(value);
+    return dtype_ == DType::kFloat64 ? read<double>(index)
+                                     : static_cast<double>(read<float>(index));
+  }
+
+ private:
+  template <class C>
+  C read(std::size_t index) const {
+    C value;
+    std::memcpy(&value, bytes_.data() + index * sizeof(C), sizeof(C));
+    return value;
+  }
+
+  const std::vector<std::byte> bytes_;
+  const DType dtype_;
+};
+
+class Sketched final : public Exchange {
+ public:
+  Sketched(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
+      : Exchange(tools, call, plan, std::move(votes)),
+        of_voters_(byzccl::plan(Rule(), plan.ranks)),
+        sum_(tools.messenger, tools.device) {
+    if (keeps_vectors()) total_ = allocate_sums(first_squares_);
+  }
+
+  bool defers_results() const override {
+    return call_.enforces && keeps_vectors() && !plan_.separable;
+  }
+
+  void add(const Bucket& bucket) override {
+    count(bucket);
+    Add& add = adds_.emplace_back(Add{static_cast<int>(adds_.size()), bucket, seed_of_next_add()});
+    if (keeps_vectors() || checks_.on()) gather_summaries(add);  // 1. and 2.
+    if (plan_.separable) {
+      decide_for(add);  // 3. and 4.
+    } else if (keeps_vectors()) {
+      measure(add, first_squares_, {}, total_.get());  // 3.
+    }
+    if (!defers_results()) sum(add);  // 5.
+    if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries.reset();
+  }
+
+  void finish() override {
+    if (!of_adds_.empty()) {
+      take_decision(with_all_distances(of_adds_.front().selection));
+    } else if (keeps_vectors()) {
+      decide_by(narrowest(), [&](Squares squares, const rules::Decision& decision) {  // 4.
+        if (is_measured(squares)) return total_;
+        const std::shared_ptr<void> total = allocate_sums(squares);
+        for (const Add& add : adds_) measure(add, squares, decision, total.get());
+        return total;
+      });
+    }
+    tools_.echoes.settle();
+    if (defers_results()) {
+      for (Add& add : adds_) sum(add);  // 5.
+    }
+    if (checks_.on() && votes_.ranks > 1) {  // 6.
+      comparison_.run();
+      for (const Add& add : adds_) check_sum(add);
+    }
+    await_other_parts();
+  }
+
+  PendingReport pending_report() const override {
+    PendingReport report = Exchange::pending_report();
+    report.adds = of_adds_;
+    return report;
+  }
+
+ private:
+  struct Add {
+    int index;
+    Bucket bucket;
+    std::uint64_t seed;
+    /// [ranks + 1] those of all ranks, and that of the previous output if there is one
+    std::shared_ptr<void> summaries = nullptr;
+    Selection applied = {};  ///< the weights of its sum, kept for the check
+  };
+
+  /// The ranks that exchange sketches have the same headers, and so the same seed.
+  std::uint64_t seed_of_next_add() const {
+    std::uint64_t seed = 0;
+    for (const Header& header : tools_.headers) seed = rules::draw(seed, header.nonce);
+    seed = rules::draw(seed, static_cast<std::uint64_t>(tools_.parts.rank()));
+    return rules::draw(rules::draw(seed, static_cast<std::uint64_t>(plan_.step)), adds_.size());
+  }
+
+  bool has_previous(const Add& add) const {
+    return add.bucket.previous != nullptr && !forgets_previous();
+  }
+
+  /// Gives every rank the summary of each rank's `own` in `table` [ranks].
+  void gather(const rules::SketchedView& own, void* table, int index) {
+    Subgroup& messenger = tools_.messenger;
+    const std::size_t bytes = summary_bytes(own.dtype);
+    {
+      const Timed timed(tools_.phases.distances, index);
+      tools_.device.summarize(
+          own, static_cast<std::byte*>(table) + static_cast<std::size_t>(messenger.rank()) * bytes);
+    }
+    const Timed timed(tools_.phases.gather, index);
+    const Gathering all = messenger.gathering(table, bytes);
+    messenger.transport().await_device();
+    exchange({Content::kSketch, summary_dtype(own.dtype)}, all.out, all.in, true);
+  }
+
+  void gather_summaries(Add& add) {
+    const Bucket& bucket = add.bucket;
+    const std::size_t bytes = summary_bytes(bucket.dtype);
+    const auto ranks = static_cast<std::size_t>(votes_.ranks);
+    add.summaries = tools_.device.allocate((ranks + 1) * bytes);
+    gather({bucket.x, bucket.d, bucket.dtype, add.seed}, add.summaries.get(), add.index);
+    if (bucket.previous == nullptr) return;
+    tools_.device.summarize({bucket.previous, bucket.d, bucket.dtype, add.seed},
+                            static_cast<std::byte*>(add.summaries.get()) + ranks * bytes);
+  }
+
+  /// The sums that the rule asks for are followed by the exact squared norm of each voter.
+  std::size_t count_of(Squares squares) const {
+    return sums_count(plan_, squares) + votes_.voters.size();
+  }
+  std::shared_ptr<void> allocate_sums(Squares squares) {
+    return allocate_zeros(tools_.device, count_of(squares) * sizeof(double));
+  }
+  std::shared_ptr<void> norms_in(const std::shared_ptr<void>& sums, Squares squares) const {
+    return {sums, static_cast<double*>(sums.get()) + sums_count(plan_, squares)};
+  }
+
+  /// total [count_of(squares)] += those of one add.
+  void measure(const Add& add, Squares squares, const rules::Decision& decision, void* total) {
+    const Timed timed(tools_.phases.distances, add.index);
+    Device& device = tools_.device;
+    const DType dtype = summary_dtype(add.bucket.dtype);
+    const auto values_from = [&](int first) {
+      std::vector<const void*> x;
+      for (int row = 0; row < votes_.ranks + (has_previous(add) ? 1 : 0); ++row) {
+        const auto value = static_cast<std::size_t>(row) * rules::kSummaryValues + first;
+        x.push_back(static_cast<const std::byte*>(add.summaries.get()) + value * size_of(dtype));
+      }
+      return votes_.pick(x);
+    };
+    const std::shared_ptr<void> memory = device.allocate(count_of(squares) * sizeof(double));
+    auto* const sums = static_cast<double*>(memory.get());
+    const std::vector<const void*> sketches = values_from(0);
+    const Rows rows{sketches, rules::kLostAt + 1, dtype};
+    if (squares == Squares::kNorms) {
+      device.norms(plan_, rows, kTile, sums);
+    } else {
+      device.pairwise_distances(plan_, decision, rows, kTile, sums);
+    }
+    const std::vector<const void*> norms = values_from(rules::kNormAt);
+    device.norms(of_voters_, {std::span(norms).first(votes_.voters.size()), 1, dtype}, kTile,
+                 sums + sums_count(plan_, squares));
+    device.add_shards(sums, 1, count_of(squares), static_cast<double*>(total));
+  }
+
+  /// Decides by the sums that `of_this_part` gives, with exact norms wherever the rule asks for
+  /// those of the vectors themselves. Returns the last sums, over all parts.
+  template <class Measure>
+  std::shared_ptr<void> decide_by(DType dtype, const Measure& of_this_part) {
+    std::shared_ptr<void> total;
+    std::shared_ptr<void> norms;
+    const auto source = [&](Squares squares, const rules::Decision& decision) -> Sums {
+      const Sums parts = gather_parts({of_this_part(squares, decision)}, count_of(squares));
+      total = allocate_sums(squares);
+      tools_.device.add_shards(static_cast<const double*>(parts.memory.get()), parts.shards,
+                               count_of(squares), static_cast<double*>(total.get()));
+      norms = norms_in(total, squares);
+      if (squares == Squares::kNorms && plan_.bucket == 0) return {norms};
+      return {total, 1, plan_.has_pre_aggregations() ? nullptr : norms};
+    };
+    Selection selection =
+        byzccl::decide(plan_, votes_, dtype, tools_.device, source, tools_.phases);
+    selection.norms = std::move(norms);
+    take_decision(std::move(selection));
+    return total;
+  }
+
+  /// Decides for one add alone. Here total_ adds up the sums over all parts, for the report.
+  void decide_for(const Add& add) {
+    const auto total =
+        decide_by(add.bucket.dtype, [&](Squares squares, const rules::Decision& decision) {
+          const std::shared_ptr<void> sums = allocate_sums(squares);
+          measure(add, squares, decision, sums.get());
+          return sums;
+        });
+    tools_.device.add_shards(static_cast<const double*>(total.get()), 1, count_of(first_squares_),
+                             static_cast<double*>(total_.get()));
+    of_adds_.push_back({{plan_, votes_, selection().memory}, add.bucket.d});
+  }
+
+  Selection with_all_distances(Selection selection) {
+    const auto entries = static_cast<std::size_t>(plan_.lines) * static_cast<std::size_t>(plan_.n);
+    selection.distances = tools_.device.allocate(entries * sizeof(double));
+    tools_.device.assemble(static_cast<const double*>(total_.get()), 1, plan_.lines, plan_.n,
+                           static_cast<double*>(selection.distances.get()));
+    selection.norms = norms_in(total_, first_squares_);
+    return selection;
+  }
+
+  void sum(Add& add) {
+    tools_.echoes.settle();
+    const Timed timed(tools_.phases.exchange, add.index);
+    const int rank = tools_.messenger.rank();
+    add.applied = {applied().plan, votes_, applied().memory};
+    sum_.use_weight(add.applied, votes_.place_of(rank));
+    Bucket bucket = add.bucket;
+    if (!has_previous(add)) bucket.previous = nullptr;
+    if (call_.operation == Operation::kReduceScatter) return sum_.reduce_scatter(bucket);
+    if (call_.operation == Operation::kReduce && rank != call_.root) bucket.out = nullptr;
+    sum_.all_reduce(bucket);
+    if (call_.operation != Operation::kAllReduce) return;
+    for (int owner = 0; owner < votes_.ranks; ++owner) {
+      const Range columns = ring_shard(bucket.d, votes_.ranks, owner);
+      const std::size_t size = size_of(bucket.dtype);
+      comparison_.add(owner, static_cast<std::byte*>(bucket.out) + columns.begin * size,
+                      columns.size() * size, bucket.dtype);
+    }
+  }
+
+  /// The columns of the result that this rank sketches. Those of all ranks cover it once.
+  rules::SketchedView own_result(const Add& add) const {
+    const Bucket& bucket = add.bucket;
+    const int rank = tools_.messenger.rank();
+    const Range held = wanted(call_, rules::grid(bucket.d, votes_.ranks), rank);
+    const Range own =
+        call_.operation == Operation::kAllReduce ? ring_shard(bucket.d, votes_.ranks, rank) : held;
+    const auto* const x = static_cast<const std::byte*>(bucket.out) +
+                          (own.begin - held.begin) * size_of(bucket.dtype);
+    return {x, own.size(), bucket.dtype, add.seed, own.begin};
+  }
+
+  /// Every rank compares the same numbers, so all come to the same end.
+  /// @throws ContradictionError that names all ranks, since any of them may have altered a sum
+  void check_sum(const Add& add) {
+    const DType dtype = add.bucket.dtype;
+    const auto ranks = static_cast<std::size_t>(votes_.ranks);
+    of_result_ = tools_.device.allocate(ranks * summary_bytes(dtype));
+    gather(own_result(add), of_result_.get(), add.index);
+    const Summaries result(reader_.read(of_result_.get(), ranks * summary_bytes(dtype)), dtype);
+    const std::size_t rows = ranks + (has_previous(add) ? 1 : 0);
+    const Summaries terms(reader_.read(add.summaries.get(), rows * summary_bytes(dtype)), dtype);
+    Report decided;
+    decided.d = add.bucket.d;
+    add.applied.describe(call_.rule, tools_.device, decided);
+    if (decided.failed || decided.nan_columns > 0) return;  // The result is meant to be NaN.
+    std::vector<double> weights = std::move(decided.weights);
+    weights.push_back(decided.previous_weight);
+
+    std::vector<double> errors(rules::kSketchValues);
+    double size = 0;  // It bounds the norm of every partial sum.
+    for (std::size_t row = 0; row < rows; ++row) {
+      if (weights[row] == 0) continue;
+      double norm = 0;  // The exact one is 0 where squares underflow.
+      for (int i = 0; i < rules::kSketchValues; ++i) {
+        errors[i] += weights[row] * terms.at(row, i);
+        norm = std::hypot(norm, terms.at(row, i));
+      }
+      size += weights[row] * std::max(norm, terms.at(row, rules::kNormAt));
+    }
+    if (!std::isfinite(size)) return;  // The plain mean passes on what is not finite.
+    double error = 0;
+    for (int i = 0; i < rules::kSketchValues; ++i) {
+      for (std::size_t rank = 0; rank < ranks; ++rank) errors[i] -= result.at(rank, i);
+      error = std::hypot(error, errors[i]);
+    }
+    const double allowed = allowed_error(add.bucket, size);
+    if (error <= allowed) return;
+    std::vector<int> all;
+    for (int rank = 0; rank < votes_.ranks; ++rank) all.push_back(tools_.messenger.rank_of(rank));
+    throw ContradictionError(std::move(all), concat("a rank or a link has altered the sum of add ",
+                                                    add.index, ": its sketch is off by ", error,
+                                                    ", and rounding explains ", allowed));
+  }
+
+  /// A column is rounded twice by each rank at most, and a value of a sketch once for each row. The
+  /// random signs make the errors of the rows add up as a random walk. The factors leave room for
+  /// the error of the sketch itself.
+  double allowed_error(const Bucket& bucket, double size) const {
+    const Rounding ring = rounding_of(bucket.dtype);
+    const Rounding sketch = rounding_of(summary_dtype(bucket.dtype));
+    const auto d = static_cast<double>(bucket.d);
+    const double of_ring =
+        (votes_.ranks + 2) * (ring.relative * size + ring.absolute * std::sqrt(d));
+    const double of_sketches = sketch.relative * size * std::sqrt(d / rules::kSketchValues + 1);
+    return 2 * of_ring + 8 * of_sketches;
+  }
+
+  const Plan of_voters_;  // the vectors as they are, whatever pre-aggregation the rule has
+  RingSum sum_;
+  std::deque<Add> adds_;
+  std::shared_ptr<void> total_;  // [count_of(first_squares_)] over the adds so far
+  std::vector<PendingReport::OfAdd> of_adds_;
+  std::shared_ptr<void> of_result_;  // [ranks] summaries; messages may arrive after a failure
+};
+
+}  // namespace
+
+std::unique_ptr<Exchange> make_sketched(const Tools& tools, const Call& call, const Plan& plan,
+                                        Votes votes) {
+  return std::make_unique<Sketched>(tools, call, plan, std::move(votes));
+}
+
+}  // namespace byzccl::collective

@@ -1,0 +1,147 @@
+// SPDX-License-Identifier: MIT
+// Several consecutive ranks vote as one (CommunicatorOptions::ranks_per_voter). Only one vector of
+// each voter crosses to the others, and each of its ranks carries one part of that.
+//
+//   add, for each bucket:
+//     1. Norm.      Each rank takes the norm of its own vector, so that a report can name it.
+//     2. Average.   A reduce-scatter inside the voter leaves part k of its mean on its k-th rank.
+//     3. Vote.      The k-th ranks of all voters run the call's algorithm on part k. Distances are
+//                   added over the parts, as with CommunicatorOptions::parts, so there is one
+//                   decision.
+//   finish, once:
+//     4. Spread.    An all-gather inside the voter gives each rank all parts of the result.
+//     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
+//
+// Where the algorithm has the result of an add at once, 4 follows 3 in each add.
+
+#include <limits>
+#include <utility>
+#include <vector>
+
+#include "csrc/collective/exchange.hpp"
+#include "csrc/collective/ring_sum.hpp"
+
+namespace byzccl::collective {
+namespace {
+
+class Voters final : public Exchange {
+ public:
+  Voters(const Tools& tools, const Call& call, const Plan& plan, const Votes& votes,
+         std::span<const Vote> members)
+      : Exchange(tools, call, plan, votes),
+        members_(tools.parts),
+        inside_(tools.parts, tools.device),
+        across_(make_exchange(tools, call, plan, votes)),
+        norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
+    // A false weight can only spoil the rank's own voter, whose weight is capped like any other.
+    const Votes counted = count_votes(members, std::numeric_limits<double>::max());
+    inside_.use_weight(decide_mean(counted.voters.empty() ? plain_votes(1) : counted, tools.device),
+                       counted.place_of(members_.rank()));
+    participates_ = counted.place_of(members_.rank()) >= 0;
+  }
+
+  void add(const Bucket& bucket) override {
+    count(bucket);
+    tools_.echoes.settle();
+    const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
+    {
+      const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
+      add_norm(bucket);                                                          // 1.
+      inside_.scatter_in_place({bucket.x, bucket.out, bucket.d, bucket.dtype});  // 2.
+    }
+    adds_.push_back(bucket);
+    const std::size_t offset = static_cast<std::size_t>(own.begin) * size_of(bucket.dtype);
+    std::byte* const part = static_cast<std::byte*>(bucket.out) + offset;
+    const auto* const previous = static_cast<const std::byte*>(bucket.previous);
+    members_.transport().await_device();
+    across_->add(
+        {part, part, own.size(), bucket.dtype, previous ? previous + offset : nullptr});  // 3.
+    if (!defers_results()) spread(static_cast<int>(adds_.size()) - 1);
+  }
+
+  void forget_previous() override { across_->forget_previous(); }
+  bool defers_results() const override { return across_->defers_results(); }
+
+  void finish() override {
+    across_->finish();
+    for (int add = 0; defers_results() && add < std::ssize(adds_); ++add) spread(add);  // 4.
+    const Timed timed(tools_.phases.gather);
+    gather_norms();  // 5.
+    if (plan_.combiner == Combiner::kColumns) gather_nan_counts();
+  }
+
+  PendingReport pending_report() const override {
+    PendingReport report = across_->pending_report();
+    report.columns = Exchange::pending_report().columns;
+    for (std::size_t i = 0; i < report.adds.size(); ++i) report.adds[i].columns = adds_[i].d;
+    report.ranks_per_voter = members_.size();
+    report.norms_of_ranks = norms_;
+    report.nan_columns = nan_counts_;
+    report.nan_counts = nan_counts_of_part_ * static_cast<std::size_t>(members_.size());
+    return report;
+  }
+
+ private:
+  double* norm_of(int rank) const { return static_cast<double*>(norms_.get()) + rank; }
+
+  void add_norm(const Bucket& bucket) {
+    if (!participates_ || bucket.d == 0) return;
+    Device& device = tools_.device;
+    const std::shared_ptr<void> square = device.allocate(sizeof(double));
+    device.norms(plan(Rule(), 1), {std::span(&bucket.x, 1), bucket.d, bucket.dtype},
+                 rules::grid(bucket.d, 1).tile, static_cast<double*>(square.get()));
+    device.add_shards(static_cast<const double*>(square.get()), 1, 1,
+                      norm_of(tools_.everybody.rank()));
+  }
+
+  void spread(int add) {
+    const Timed timed(tools_.phases.gather, add);
+    inside_.all_gather(adds_[static_cast<std::size_t>(add)]);
+  }
+
+  void gather(Subgroup& among, Content content, void* table, std::size_t row_bytes) {
+    const Gathering all = among.gathering(table, row_bytes);
+    among.transport().await_device();
+    among.wait_through(among.post({.content = content}, all.out, all.in));
+    among.clear();
+  }
+
+  void gather_norms() {
+    if (!participates_) {
+      tools_.device.fill(norm_of(tools_.everybody.rank()), PendingReport::kAbsent, sizeof(double));
+    }
+    gather(members_, Content::kSums, norm_of(members_.rank_of(0)), sizeof(double));
+    gather(tools_.messenger, Content::kSums, norm_of(0), sizeof(double) * members_.size());
+  }
+
+  /// `sharded` has a count from each voter, and `ring` one of all columns of the part.
+  void gather_nan_counts() {
+    const PendingReport part = across_->pending_report();
+    const void* const counts =
+        part.nan_columns ? part.nan_columns.get() : &part.selection.decision().outcome->nan_columns;
+    nan_counts_of_part_ = part.nan_columns ? static_cast<std::size_t>(votes_.ranks) : 1;
+    const std::size_t bytes = nan_counts_of_part_ * sizeof(std::int64_t);
+    nan_counts_ = tools_.device.allocate(bytes * members_.size());
+    tools_.device.copy(static_cast<std::byte*>(nan_counts_.get()) + bytes * members_.rank(), counts,
+                       bytes);
+    gather(members_, Content::kCount, nan_counts_.get(), bytes);
+  }
+
+  Subgroup& members_;
+  RingSum inside_;
+  const std::unique_ptr<Exchange> across_;
+  bool participates_ = true;
+  std::vector<Bucket> adds_;
+  const std::shared_ptr<void> norms_;  // [all ranks] float64, squared
+  std::shared_ptr<void> nan_counts_;   // [members, nan_counts_of_part_] int64
+  std::size_t nan_counts_of_part_ = 0;
+};
+
+}  // namespace
+
+std::unique_ptr<Exchange> make_voters(const Tools& tools, const Call& call, const Plan& plan,
+                                      const Votes& votes, std::span<const Vote> members) {
+  return std::make_unique<Voters>(tools, call, plan, votes, members);
+}
+
+}  // namespace byzccl::collective

@@ -1,0 +1,222 @@
+// SPDX-License-Identifier: MIT
+// The summary of a vector (rules/sketch.hpp), twin of csrc/device/cpu/sketch.cpp. Each block
+// sketches a range of rows in shared memory. No atomics are used, so the bits depend only on the
+// vector, and equal vectors have the distance 0.
+
+#include <algorithm>
+
+#include "kernels/device/block.cuh"
+#include "kernels/device/elements.cuh"
+#include "kernels/device/launch_kernel.cuh"
+#include "kernels/launch.hpp"
+
+namespace byzccl::kernels {
+namespace {
+
+using rules::kSignWords;
+using rules::kSketchValues;
+using rules::SketchedView;
+
+// -------------------------------------------------------------------------------------------------
+// kernels
+
+constexpr int kThreads = 128;
+/// A block writes one sketch, which is read again. With so many rows that adds at most an eighth to
+/// the traffic of float32, and with so many blocks the scratch stays at 4 MiB.
+constexpr std::int64_t kLeastRows = 16;
+constexpr std::int64_t kMostSketches = 512;
+
+/// A thread takes so many consecutive columns at a time. More would need more sign words.
+template <class T>
+constexpr int kColumns = std::min(4, kWidest<T>);
+template <class T>
+constexpr int kLoads = kSketchValues / (kThreads * kColumns<T>);
+
+template <class C>
+struct SketchShared {
+  C sums[kSketchValues];
+};
+
+/// A thread's elements of one row.
+template <class T>
+struct RowPart {
+  Pack<T, kColumns<T>> packs[kLoads<T>];
+};
+
+/// Columns outside the view are zeros.
+template <class T>
+__device__ RowPart<T> load_row(const SketchedView& vector, std::int64_t row) {
+  constexpr int V = kColumns<T>;
+  const auto* const x = static_cast<const T*>(vector.x);
+  const std::int64_t begin = row * kSketchValues - vector.first;
+  const std::int64_t own = begin + static_cast<std::int64_t>(threadIdx.x) * V;
+  RowPart<T> part{};
+  if (begin >= 0 && begin + kSketchValues <= vector.columns && is_aligned<Pack<T, V>>(x + begin)) {
+#pragma unroll
+    for (int j = 0; j < kLoads<T>; ++j) {
+      part.packs[j] = load_whole<Pack<T, V>>(x + own + j * kThreads * V);
+    }
+    return part;
+  }
+#pragma unroll
+  for (int j = 0; j < kLoads<T>; ++j) {
+#pragma unroll
+    for (int v = 0; v < V; ++v) {
+      const std::int64_t at = own + j * kThreads * V + v;
+      if (at >= 0 && at < vector.columns) part.packs[j].value[v] = x[at];
+    }
+  }
+  return part;
+}
+
+/// Where a value of the sketch lies in shared memory. The lanes of a warp touch values that are V
+/// apart, and these lie side by side here, in different banks.
+template <int V>
+__device__ unsigned place_of(unsigned value) {
+  return value % V * (kSketchValues / V) + value / V;
+}
+
+/// Adds a thread's elements of a row to the sketch, and returns the sum of their squares. A
+/// rotation gives every column another value, so the threads of a row never meet.
+template <class T>
+__device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::int64_t row,
+                              Compute<T>* sums) {
+  using C = Compute<T>;
+  constexpr int V = kColumns<T>;
+  static_assert(V % 2 == 0 && kThreads * V % kSignWords == 0);
+  const unsigned own = threadIdx.x * V;
+  const unsigned rotated = own + static_cast<unsigned>(rules::row_offset(seed, row));
+  C squares = 0;
+#pragma unroll
+  for (int v = 0; v < V; ++v) {
+    const std::uint64_t two =
+        rules::sign_words(seed, row, static_cast<int>((own % kSignWords + v) / 2));
+    const auto word = static_cast<std::uint32_t>(v % 2 == 0 ? two : two >> 32) >> own / kSignWords;
+#pragma unroll
+    for (int j = 0; j < kLoads<T>; ++j) {
+      const C value = to_compute(part.packs[j].value[v]);
+      const bool negated = (word >> (j * kThreads * V / kSignWords) & 1) != 0;
+      sums[place_of<V>((rotated + j * kThreads * V + v) % kSketchValues)] +=
+          negated ? -value : value;
+      squares = fused(value, value, squares);
+    }
+  }
+  return squares;
+}
+
+struct AddDoubles {
+  __device__ double operator()(double a, double b) const { return a + b; }
+};
+
+/// sketches [blocks, kSketchValues] and squares [blocks], each of `rows` rows but the last.
+template <class T>
+__global__ void __launch_bounds__(kThreads)
+    sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares) {
+  using C = Compute<T>;
+  C* const sums = shared_memory<SketchShared<C>>().sums;
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
+  std::int64_t row = vector.first_row() + blockIdx.x * rows;
+  const std::int64_t end = row + rows < vector.end_row() ? row + rows : vector.end_row();
+  double own_squares = 0;
+  RowPart<T> next = load_row<T>(vector, row);
+  for (; row < end; ++row) {
+    const RowPart<T> part = next;
+    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // It arrives while this row is added.
+    __syncthreads();
+    own_squares += static_cast<double>(add_row(part, vector.seed, row, sums));
+  }
+  __syncthreads();
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
+    sketches[std::int64_t{blockIdx.x} * kSketchValues + i] = sums[place_of<kColumns<T>>(i)];
+  }
+  __syncthreads();
+  const double total = reduce_block<kThreads>(own_squares, AddDoubles());
+  if (threadIdx.x == 0) squares[blockIdx.x] = total;
+}
+
+constexpr int kAddWarps = 8;
+
+template <class C>
+struct AddShared {
+  C sums[kAddWarps][kWarp];
+};
+
+/// A block adds kWarp values of all sketches, and each of its warps takes every kAddWarps-th
+/// sketch.
+template <class C>
+__global__ void __launch_bounds__(kAddWarps* kWarp)
+    add_sketches_kernel(const C* sketches, int count, C* summary) {
+  auto& shared = shared_memory<AddShared<C>>();
+  const int warp = static_cast<int>(threadIdx.x) / kWarp;
+  const int lane = static_cast<int>(threadIdx.x) % kWarp;
+  const int value = static_cast<int>(blockIdx.x) * kWarp + lane;
+  C sum = 0;
+#pragma unroll 8
+  for (int k = warp; k < count; k += kAddWarps) sum += sketches[k * kSketchValues + value];
+  shared.sums[warp][lane] = sum;
+  __syncthreads();
+  if (warp != 0) return;
+  for (int other = 1; other < kAddWarps; ++other) sum += shared.sums[other][lane];
+  summary[value] = sum;
+}
+
+template <class C>
+__global__ void __launch_bounds__(kThreads)
+    complete_kernel(const double* squares, int count, C* summary) {
+  double of_vector = 0;
+  for (int k = static_cast<int>(threadIdx.x); k < count; k += kThreads) of_vector += squares[k];
+  double of_sketch = 0;
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
+    const auto value = static_cast<double>(summary[i]);
+    of_sketch = fused(value, value, of_sketch);
+  }
+  of_vector = reduce_block<kThreads>(of_vector, AddDoubles());
+  __syncthreads();
+  of_sketch = reduce_block<kThreads>(of_sketch, AddDoubles());
+  if (threadIdx.x == 0) rules::complete_summary(of_vector, of_sketch, summary);
+}
+
+struct Cut {
+  std::int64_t rows;  ///< of a block
+  std::int64_t blocks;
+};
+
+Cut cut(const SketchedView& vector) {
+  const std::int64_t all = std::max<std::int64_t>(1, vector.end_row() - vector.first_row());
+  const std::int64_t rows = std::max(kLeastRows, (all + kMostSketches - 1) / kMostSketches);
+  return {rows, (all + rows - 1) / rows};
+}
+
+}  // namespace
+
+// -------------------------------------------------------------------------------------------------
+// launchers
+
+std::size_t sketch_scratch_bytes(const SketchedView& vector) {
+  const std::size_t value = vector.dtype == DType::kFloat64 ? sizeof(double) : sizeof(float);
+  return static_cast<std::size_t>(cut(vector).blocks) * (kSketchValues * value + sizeof(double));
+}
+
+void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStream_t stream) {
+  const Cut parts = cut(vector);
+  const auto count = static_cast<int>(parts.blocks);
+  with_dtype(vector.dtype, [&]<class T>(Type<T>) {
+    using C = Compute<T>;
+    using Reduce = ReduceShared<double, kThreads>;
+    static_assert(sizeof(Reduce) <= sizeof(SketchShared<C>));
+    C* const sketches = static_cast<C*>(scratch);
+    auto* const squares = reinterpret_cast<double*>(sketches + parts.blocks * kSketchValues);
+    launch("sketch", sketch_kernel<T>,
+           {.blocks = parts.blocks, .threads = kThreads, .shared = sizeof(SketchShared<C>)}, stream,
+           vector, parts.rows, sketches, squares);
+    launch("add_sketches", add_sketches_kernel<C>,
+           {.blocks = kSketchValues / kWarp,
+            .threads = kAddWarps * kWarp,
+            .shared = sizeof(AddShared<C>)},
+           stream, static_cast<const C*>(sketches), count, static_cast<C*>(summary));
+    launch("complete_summary", complete_kernel<C>, {.threads = kThreads, .shared = sizeof(Reduce)},
+           stream, static_cast<const double*>(squares), count, static_cast<C*>(summary));
+  });
+}
+
+}  // namespace byzccl::kernels

@@ -1,0 +1,67 @@
+// SPDX-License-Identifier: MIT
+// One all-reduce among ranks that are threads, for tests that compare results up to rounding.
+
+#pragma once
+
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <functional>
+#include <limits>
+#include <vector>
+
+#include "support/ranks.hpp"
+#include "support/vectors.hpp"
+
+namespace byzccl::test {
+
+/// The largest difference of two elements; infinite if one is NaN.
+inline double largest_difference(const Bytes& a, const Bytes& b, DType dtype) {
+  const std::vector<double> x = unpack(a, dtype);
+  const std::vector<double> y = unpack(b, dtype);
+  expect(x.size() == y.size(), "the lengths differ");
+  double worst = 0;
+  for (std::size_t i = 0; i < x.size(); ++i) {
+    const double difference = std::abs(x[i] - y[i]);
+    worst = std::isnan(difference) ? std::numeric_limits<double>::infinity()
+                                   : std::max(worst, difference);
+  }
+  return worst;
+}
+
+/// What one rounding does at most to a number below 2.
+inline double rounding_of(DType dtype) { return half_ulp(1.5, dtype); }
+
+/// The vectors of n ranks, with values around 1.
+inline std::vector<Bytes> random_vectors(int n, std::int64_t d, DType dtype, int seed = 0) {
+  std::vector<Bytes> x(static_cast<std::size_t>(n));
+  for (int rank = 0; rank < n; ++rank) x[rank] = random_vector(rank, d, dtype, seed);
+  return x;
+}
+
+/// Reduces x [ranks] in `adds` adds of nearly one length, and returns what rank 0 has.
+/// @throws std::runtime_error unless all ranks have the same bits and the same report
+inline Expected reduce_together(std::vector<Bytes> x, DType dtype, const Rule& rule,
+                                const CommunicatorOptions& options, int adds = 1,
+                                const std::function<Ballot(int rank)>& ballot = nullptr) {
+  std::vector<Report> reports(x.size());
+  run(static_cast<int>(x.size()), options, [&](Communicator& communicator) {
+    const int rank = communicator.rank();
+    const auto size = static_cast<std::int64_t>(size_of(dtype));
+    const std::int64_t d = std::ssize(x[rank]) / size;
+    Exchange exchange = communicator.begin(rule, ballot ? ballot(rank) : Ballot());
+    for (int add = 0; add < adds; ++add) {
+      const std::int64_t begin = d * add / adds;
+      exchange.add(x[rank].data() + begin * size, d * (add + 1) / adds - begin, dtype);
+    }
+    reports[rank] = exchange.finish().report();
+  });
+  for (std::size_t rank = 1; rank < x.size(); ++rank) {
+    expect(x[rank] == x[0], concat("rank ", rank, " has other bits than rank 0"));
+    expect_same_report(reports[rank], reports[0], concat("rank ", rank));
+    expect(reports[rank].zeros == reports[0].zeros, concat("rank ", rank, ": zeros"));
+  }
+  return {x[0], reports[0]};
+}
+
+}  // namespace byzccl::test

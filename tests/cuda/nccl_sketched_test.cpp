@@ -1,0 +1,195 @@
+// SPDX-License-Identifier: MIT
+// Algorithm::kSketched and ranks_per_voter over the CUDA device and NCCL, on the emulators.
+
+#include <cuda_runtime_api.h>
+
+#include <atomic>
+#include <byzccl/byzccl.hpp>
+#include <chrono>
+#include <cmath>
+#include <cstring>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "csrc/device/cuda/owners.hpp"
+#include "cuda_on_cpu/nccl.hpp"
+#include "cuda_on_cpu/runtime.hpp"
+#include "support/catch.hpp"
+#include "support/passing_transport.hpp"
+#include "support/reduced.hpp"
+#include "support/sanitizers.hpp"
+#include "support/stack.hpp"
+#include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/nccl_ranks.hpp"
+
+namespace byzccl {
+namespace {
+
+using test::Bytes;
+using test::expect;
+using test::Expected;
+using test::largest_difference;
+using test::NcclRank;
+using test::run_nccl;
+
+constexpr DType kFloat = DType::kFloat32;
+const CommunicatorOptions kSketched{.algorithm = Algorithm::kSketched, .sketch_seed = 5};
+
+/// Counts NCCL's own sums, and calls `before_sum` before each.
+class Summing final : public test::PassingTransport {
+ public:
+  using PassingTransport::PassingTransport;
+  void sum(const PlainSum& sum) override {
+    ++sums;
+    if (before_sum) before_sum();
+    PassingTransport::sum(sum);
+  }
+  std::atomic<int> sums = 0;
+  std::function<void()> before_sum;
+};
+
+/// Has only the connections that ranks_per_voter needs.
+class Sparse final : public test::PassingTransport {
+ public:
+  Sparse(std::shared_ptr<Transport> inner, int size)
+      : PassingTransport(std::move(inner)), size_(size) {}
+  bool reaches(int peer) const override {
+    return peer / size_ == rank() / size_ || peer % size_ == rank() % size_;
+  }
+  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
+                             Channel channel) override {
+    expect(reaches(peer), "there is no connection");
+    return PassingTransport::send(peer, data, bytes, channel);
+  }
+
+ private:
+  const int size_;
+};
+
+/// Rank 1 sends NaN, and rank 2 values that are 64 times too large.
+std::vector<Bytes> faulty_vectors(int n, std::int64_t d, DType dtype) {
+  std::vector<Bytes> x = test::random_vectors(n, d, dtype);
+  x[1] = test::constant_vector(std::nan(""), d, dtype);
+  x[2] = test::constant_vector(64, d, dtype);
+  return x;
+}
+
+}  // namespace
+
+TEST_CASE("sketched over NCCL decides as on the host, and uses NCCL's own sums") {
+  constexpr int kRanks = 5;
+  constexpr std::int64_t kColumns = 4500;
+  const cuda_on_cpu::WorldScope scope;
+  cuda_on_cpu::nccl_world().longest_delay = std::chrono::microseconds(20);
+  const std::vector<std::string> rules{"clipped_mean(f=2)", "mda(f=2)", "guarded_mean(f=2)",
+                                       "clip(tau=60)+mean"};
+  for (std::size_t turn = 0; turn < (test::kInstrumented ? 1 : rules.size()); ++turn) {
+    const Rule rule = Rule::parse(rules[turn]);
+    const DType dtype = test::kEveryDType[turn];
+    CAPTURE(rules[turn], to_text(dtype));
+    CommunicatorOptions options = kSketched;
+    if (turn % 2 == 1) options.integrity = Integrity::kChecked;
+    const std::vector<Bytes> x = faulty_vectors(kRanks, kColumns, dtype);
+    const Expected host = test::reduce_together(x, dtype, rule, options);
+    const double rounding = 64 * test::rounding_of(dtype);
+    std::vector<Bytes> results = x;
+    run_nccl(kRanks, [&](NcclRank& end) {
+      const auto summing = std::make_shared<Summing>(end.transport);
+      Communicator communicator(summing, options);
+      const int rank = communicator.rank();
+      const Report report =
+          communicator.all_reduce(results[rank].data(), kColumns, dtype, rule).report();
+      expect(largest_difference(results[rank], host.out, dtype) <= rounding, "all_reduce");
+      expect(report.flagged == host.report.flagged && report.weights[1] == 0, "the report");
+
+      Bytes part(x[rank].size() / kRanks);
+      communicator.reduce_scatter(x[rank].data(), part.data(), kColumns, dtype, rule).report();
+      const auto own = host.out.begin() + rank * std::ssize(part);
+      expect(largest_difference(part, {own, own + std::ssize(part)}, dtype) <= rounding,
+             "reduce_scatter");
+
+      Bytes kept = x[rank];
+      communicator.reduce(kept.data(), kColumns, dtype, rule, 3).report();
+      expect(rank == 3 ? largest_difference(kept, host.out, dtype) <= rounding : kept == x[rank],
+             "reduce");
+      expect(summing->sums == 3, "NCCL's sums");
+    });
+    for (const Bytes& result : results) CHECK(result == results[0]);
+  }
+}
+
+TEST_CASE("the host does not wait for the device in a sketched exchange") {
+  const std::vector<Bytes> x = faulty_vectors(5, 600, kFloat);
+  const Rule rule =
+      Rule::parse(test::kInstrumented ? "mda(f=2)" : GENERATE("clipped_mean(f=2)", "mda(f=2)"));
+  const Expected host = test::reduce_together(x, kFloat, rule, kSketched, 2);
+  run_nccl(5, [&](NcclRank& end) {
+    Communicator communicator(end.transport, kSketched);
+    const cuda::Stream stream;
+    communicator.use_stream(stream.get());
+    Bytes own = x[communicator.rank()];
+    test::Gate gate(stream.get());
+    Exchange exchange = communicator.begin(rule);
+    exchange.add(own.data(), 300, kFloat);
+    exchange.add(own.data() + 1200, 300, kFloat);
+    exchange.finish().wait();
+    const bool untouched = own == x[communicator.rank()];
+    const bool held = gate.open();
+    cudaStreamSynchronize(stream.get());
+    expect(held && untouched, "the device was held until the call had returned");
+    expect(largest_difference(own, host.out, kFloat) < 1e-5, "the result");
+  });
+}
+
+TEST_CASE("a rank that fails between its sketch and NCCL's sum is named") {
+  CommunicatorOptions options = kSketched;
+  options.timeout = std::chrono::seconds(20);
+  run_nccl(3, [&](NcclRank& end) {
+    const auto summing = std::make_shared<Summing>(end.transport);
+    if (summing->rank() == 1) summing->before_sum = [] { throw Error("its device has failed"); };
+    Communicator communicator(summing, options);
+    Bytes own = test::random_vector(communicator.rank(), 100, kFloat);
+    try {
+      communicator.all_reduce(own.data(), 100, kFloat, Rule::parse("mda(f=1)")).report();
+      expect(false, "the call has succeeded");
+    } catch (const TransportError& error) {
+      expect(error.suspects() == std::vector{1}, error.what());
+    } catch (const Error& error) {
+      expect(communicator.rank() == 1, error.what());
+    }
+  });
+}
+
+TEST_CASE("voters on devices get the host's result, over the connections that they need") {
+  constexpr int kRanks = 6;
+  constexpr std::int64_t kColumns = 2500;
+  std::vector<Bytes> x = test::random_vectors(kRanks, kColumns, kFloat);
+  x[3] = test::constant_vector(64, kColumns, kFloat);
+  const std::vector<std::pair<Algorithm, std::string>> cases{
+      {Algorithm::kSketched, "clipped_mean(f=1)"},
+      {Algorithm::kSharded, "median"},
+      {Algorithm::kRing, "mda(f=1)"}};
+  for (const auto& [algorithm, text] : cases) {
+    const CommunicatorOptions options{
+        .algorithm = algorithm, .chunk_bytes = 2048, .ranks_per_voter = 2};
+    const Rule rule = Rule::parse(text);
+    const Expected host = test::reduce_together(x, kFloat, rule, options);
+    auto ends = local_transports(kRanks);
+    std::vector<Bytes> results = x;
+    test::run(kRanks, [&](int rank) {
+      cudaSetDevice(rank % cuda_on_cpu::machine().devices);
+      Communicator communicator(nccl_transport(std::make_shared<Sparse>(std::move(ends[rank]), 2)),
+                                options);
+      const Report report =
+          communicator.all_reduce(results[rank].data(), kColumns, kFloat, rule).report();
+      expect(report.n == 3 && report.norms[3] == 64 * 50 && report.nan_columns == 0, "the report");
+    });
+    CAPTURE(text);
+    CHECK(largest_difference(results[0], host.out, kFloat) < 1e-5);
+    for (const Bytes& result : results) CHECK(result == results[0]);
+    if (test::kInstrumented) break;
+  }
+}
+
+}  // namespace byzccl
