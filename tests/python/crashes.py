@@ -5,7 +5,7 @@
     python tests/python/crashes.py --cases 100:200  # these
 
 Each call of the others must end within three time limits, with the right result or an error that
-leads to the rank. The cases take the levels of `integrity` in turn.
+leads to the rank. The cases take the levels of `integrity` in turn, under `sharded` and `sketched`.
 """
 
 from __future__ import annotations
@@ -73,21 +73,32 @@ class Case(NamedTuple):
     """Of MOMENTS that are spread over the messages of the victim."""
     way: str
     integrity: str
+    algorithm: str = "sharded"
 
 
 def all_cases() -> list[Case]:
-    """Of the three victims of each size, moment and way, each has another level."""
-    return [
+    """Of the three victims of each size, moment and way, each has another level.
+
+    Under `sketched`, which has no audits, each size, moment and way has one victim.
+    """
+    sharded = [
         Case(n, victim, moment, way, LEVELS[(v + moment + w) % len(LEVELS)])
         for n in SIZES
         for (v, victim), moment, (w, way) in itertools.product(
             enumerate((0, 1, n - 1)), range(MOMENTS), enumerate(WAYS)
         )
     ]
+    sketched = [
+        Case(n, (0, 1, n - 1)[(moment + w) % 3], moment, way, LEVELS[(moment + w) % 2], "sketched")
+        for n, moment, (w, way) in itertools.product(SIZES, range(MOMENTS), enumerate(WAYS))
+    ]
+    return sharded + sketched
 
 
 def _vector(rank: int, call: int) -> torch.Tensor:
-    return torch.randn(1000, generator=torch.Generator().manual_seed(100 * call + rank))
+    """Rank 0 is so far from the others that sketches, too, leave it out."""
+    x = torch.randn(1000, generator=torch.Generator().manual_seed(100 * call + rank))
+    return 10 * x if rank == 0 else x
 
 
 def _right(n: int, call: int) -> torch.Tensor:
@@ -112,13 +123,13 @@ def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
 
 
 @functools.cache
-def _messages(n: int, integrity: str) -> int:
+def _messages(n: int, integrity: str, algorithm: str) -> int:
     """That a rank sends if nothing happens, not even an audit: so every moment comes."""
 
     def body(rank: int) -> int:
         sent = [0]
         with byzccl.attack.inject(before_message=lambda number: sent.__setitem__(0, number + 1)):
-            communicator = byzccl.Communicator(integrity=integrity)
+            communicator = byzccl.Communicator(algorithm=algorithm, integrity=integrity)
         _reduce(communicator)
         communicator.close()
         return sent[0]
@@ -129,7 +140,7 @@ def _messages(n: int, integrity: str) -> int:
 
 def play(case: Case) -> str:
     """How the other ranks ended. Raises AssertionError where that breaks a promise."""
-    strikes_at = _messages(case.n, case.integrity) * case.moment // MOMENTS
+    strikes_at = _messages(case.n, case.integrity, case.algorithm) * case.moment // MOMENTS
 
     def strike(number: int) -> None:
         if number == strikes_at:
@@ -138,7 +149,9 @@ def play(case: Case) -> str:
     def body(rank: int) -> list[tuple[object, float]]:
         faults = {"before_message": strike} if rank == case.victim else {}
         with byzccl.attack.inject(**faults):
-            communicator = byzccl.Communicator(timeout=TIMEOUT, integrity=case.integrity)
+            communicator = byzccl.Communicator(
+                algorithm=case.algorithm, timeout=TIMEOUT, integrity=case.integrity
+            )
         return _reduce(communicator)
 
     results = run(case.n, body, lost={case.victim}, limit=60)
@@ -153,7 +166,9 @@ def play(case: Case) -> str:
                     assert case.victim in end.suspects, f"{case}: rank {rank} got {end}"
                 assert f"rank {case.victim} " in str(end), f"{case}: rank {rank} got {end}"
             else:
-                assert torch.equal(end, _right(case.n, call)), f"{case}: call {call} on {rank}"
+                error = 1e-6 if case.algorithm == "sketched" else 0  # it adds in another order
+                is_right = torch.allclose(end, _right(case.n, call), rtol=0, atol=error)
+                assert is_right, f"{case}: call {call} on {rank}"
     assert len(said) < 2, f"{case}: {said}"
     return "an error that leads to it" if said else "the right results"
 
@@ -171,10 +186,11 @@ def main() -> int:
     ends: Counter[tuple[str, str, str]] = Counter()
     for number in wanted:
         case = cases[number]
+        level = f"{case.algorithm}, {case.integrity}"
         try:
-            ends[case.integrity, case.way, play(case)] += 1
+            ends[level, case.way, play(case)] += 1
         except AssertionError as error:
-            ends[case.integrity, case.way, "a broken promise"] += 1
+            ends[level, case.way, "a broken promise"] += 1
             print(f"{error}\n  again: {sys.argv[0]} --cases {number}:{number + 1}", flush=True)
     for (level, way, end), count in sorted(ends.items()):
         print(f"{level}, a rank {way}: {count} times the others got {end}")

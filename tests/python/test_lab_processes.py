@@ -50,6 +50,15 @@ def test_both_engines_give_the_same_bits(name: str) -> None:
         assert real.bytes_sent == simulated.bytes_sent
 
 
+def test_sketches_leave_out_the_node_that_exact_distances_leave_out() -> None:
+    e = replace(SMALL, system="sketched", attack="sign_flip(scale=30)")
+    real, simulated = run(e), run(replace(e, engine="simulated"))
+    assert real.failed is None and simulated.failed is None
+    assert real.excluded == simulated.excluded == {3: e.steps}
+    assert real.bytes_sent == pytest.approx(simulated.bytes_sent, rel=0.1)
+    assert any("exact distances" in note for note in simulated.notes)
+
+
 def test_nodes_that_check_messages_name_who_tampers() -> None:
     e = replace(
         SMALL, system="sharded", rule="krum", workers=5, attack="tamper", integrity="audited"

@@ -200,7 +200,7 @@ def test_compiled_with_a_timeout():
         compiled = torch.compile(step, fullgraph=True, backend="aot_eager")
         out = compiled(torch.full((4,), float(rank)))
         assert torch.equal(out, torch.full((4,), 1.5))
-        timeouts_used = sorted(key[2] for key in collectives._cache[dist.group.WORLD])
+        timeouts_used = sorted(key[0].timeout for key in collectives._cache[dist.group.WORLD])
         assert timeouts_used == [FIVE, timedelta(seconds=7.5)]
 
     run(2, body, limit=120)

@@ -11,14 +11,17 @@ from byzccl.replica_parts import Part
 
 version: str
 healed_piece: int
+most_vectors: int
+ranks_of_node: int
 
 # Name, meaning, bound, default, and whether it may be a fraction.
 _Parameter = tuple[str, str, str, str, bool]
 # Name, bound, advice, summary, details, parameters.
 _Row = tuple[str, str, str, str, str, list[_Parameter]]
 
-# The backend, the rank that hosts the store or -1, and the machine of each rank in words.
-_Met = tuple[Backend, int, list[str]]
+# The backend, the rank that hosts the store or -1, the machine of each rank in words, and the ranks
+# per voter.
+_Met = tuple[Backend, int, list[str], int]
 
 class Rule:
     def __init__(self, text: str) -> None: ...
@@ -27,7 +30,7 @@ class Rule:
     @property
     def terms(self) -> list[tuple[str, dict[str, Any]]]: ...
     def check_surviving(self) -> None: ...
-    def check_ranks(self, n: int) -> None: ...
+    def check_ranks(self, ranks: int, options: CommunicatorOptions) -> None: ...
     def plan(self, n: int) -> tuple[bool, bool]: ...
     def needs_previous(self, n: int) -> bool: ...
 
@@ -67,6 +70,14 @@ class Report:
     @property
     def flagged(self) -> list[int]: ...
     @property
+    def enforced(self) -> bool: ...
+    @property
+    def ranks_per_voter(self) -> int: ...
+    @property
+    def norms(self) -> list[float]: ...
+    @property
+    def zeros(self) -> list[int]: ...
+    @property
     def nan_columns(self) -> int: ...
     @property
     def healed(self) -> list[tuple[int, list[int]]]: ...
@@ -94,7 +105,13 @@ class Exchange:
 
 class Ballot:
     def __init__(
-        self, participates: bool = True, weight: float | None = None, weight_cap: float = 2.0
+        self,
+        participates: bool = True,
+        weight: float | None = None,
+        weight_cap: float = 2.0,
+        enforce: bool = True,
+        exact: bool = False,
+        finds_zeros: bool = False,
     ) -> None: ...
 
 class Wire:
@@ -130,6 +147,8 @@ def meet(
     what: str = "communicator",
     store_host: int = -1,
     machine: str = "",
+    ranks_per_voter: int = 1,
+    global_rank: int = -1,
 ) -> _Met: ...
 
 class TimedStore:
@@ -193,19 +212,28 @@ def compare_replicas(exchanges: Exchanges, parts: Sequence[Part], heal: bool) ->
 def outvote(exchanges: Exchanges, part: Part, piece: int) -> None: ...
 def confirm_healed(exchanges: Exchanges, parts: Sequence[Part], found: Differences) -> None: ...
 
+class CommunicatorOptions:
+    def __init__(
+        self,
+        algorithm: str,
+        timeout_ms: int | None,
+        integrity: str,
+        audit_rate: float | None,
+        sketch_seed: int | None,
+        ranks_per_voter: int,
+        chunk_bytes: int,
+        fused: str,
+        parts: int,
+    ) -> None: ...
+
 class Communicator:
     def __init__(
         self,
         met: _Met,
         store: Store,
-        algorithm: str,
-        timeout_ms: int,
-        chunk_bytes: int,
+        options: CommunicatorOptions,
         wire: Wire = ...,
         device: device = ...,
-        fused: str = "auto",
-        parts: int = 1,
-        integrity: str = "none",
     ) -> None: ...
     @property
     def rank(self) -> int: ...
@@ -221,7 +249,9 @@ class Communicator:
         self, tensor: Tensor, rule: Rule, previous: Tensor | None = None, ballot: Ballot = ...
     ) -> Pending: ...
     def reduce(self, tensor: Tensor, rule: Rule, root: int) -> Pending: ...
-    def reduce_scatter(self, output: Tensor, input: Tensor, rule: Rule) -> Pending: ...
+    def reduce_scatter(
+        self, output: Tensor, input: Tensor, rule: Rule, ballot: Ballot = ...
+    ) -> Pending: ...
     def begin(self, rule: Rule, ballot: Ballot = ...) -> Exchange: ...
     def empty_like(self, tensor: Tensor) -> Tensor: ...
     def refuse(self, mistake: str) -> None: ...
@@ -258,6 +288,8 @@ class StepReport:
     def report(self) -> Report: ...
     @property
     def own(self) -> NotFinite | None: ...
+    @property
+    def deviating_parameter(self) -> str: ...
 
 class ReducerHook:
     def __init__(
@@ -271,6 +303,7 @@ class ReducerHook:
         compress: dtype | None = None,
         weight_cap: float = 2.0,
         momentum: float = 0.0,
+        enforce: bool = True,
     ) -> None: ...
     @property
     def begun(self) -> int: ...
@@ -303,7 +336,15 @@ class Tally:
     def load(self, counts: tuple[int, list[int], list[int]]) -> None: ...
 
 class BackendOptions(Backend.Options):
-    def __init__(self, rule: Rule | None, min_numel: int, collectives: list[str]) -> None: ...
+    def __init__(
+        self,
+        rule: Rule | None,
+        min_numel: int,
+        collectives: list[str],
+        communicator: CommunicatorOptions,
+    ) -> None: ...
+    @property
+    def communicator(self) -> CommunicatorOptions: ...
     @property
     def rule(self) -> str | None: ...
     @property

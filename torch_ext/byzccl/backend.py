@@ -14,12 +14,23 @@ from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
 from byzccl import _C, launch_order
 from byzccl.arguments import integer_of, text_of, type_name
 from byzccl.errors import InvalidArgument
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, collect, refuse
 from byzccl.rule import RuleLike, core_rule
 
 NAME = "byzccl"
 
 
 COLLECTIVES = ("all_reduce", "reduce", "reduce_scatter")
+
+_UNSUPPORTED = {
+    "timeout": "is that of the process group: give it to init_process_group or new_group",
+    "enforce": "needs reports, and the calls of a process group give none",
+    "survive": "cannot apply: the inner backend needs all ranks",
+    **dict.fromkeys(
+        ("weights", "participating", "weight_cap", "momentum", "compress", "robust_buffers"),
+        "is for robustify: a process group cannot tell gradients from other sums",
+    ),
+}
 
 
 class Options(_C.BackendOptions):
@@ -40,17 +51,29 @@ class Options(_C.BackendOptions):
             loss.
         collectives: those with robust sums. The other sums are plain.
 
-    Raises InvalidArgument for an unknown rule or collective, and for wrong types.
+    byzccl.options.CommunicatorOptions describes the other keywords. With `ranks_per_voter`, a
+    robust reduce or reduce_scatter raises InvalidArgument; `collectives` can make them plain.
+
+    Raises InvalidArgument for an unknown rule or collective, for wrong types, and for an option
+    that cannot apply to a process group.
     """
 
     def __init__(
         self,
-        rule: RuleLike | None = "guarded_mean(f=1)",
+        rule: RuleLike | None = DEFAULT_RULE,
         *,
         inner: str | None = None,
         min_numel: int = 2,
         collectives: Collection[str] = COLLECTIVES,
+        algorithm: str = CommunicatorOptions.algorithm,
+        integrity: str = CommunicatorOptions.integrity,
+        audit_rate: float | None = CommunicatorOptions.audit_rate,
+        sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+        ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+        **unsupported: object,
     ) -> None:
+        options = collect(CommunicatorOptions, locals())
+        refuse("Options", unsupported, _UNSUPPORTED)
         unknown = sorted(map(str, set(collectives) - set(COLLECTIVES)))
         if isinstance(collectives, str) or unknown:
             raise InvalidArgument(
@@ -60,6 +83,7 @@ class Options(_C.BackendOptions):
             None if rule is None else core_rule(rule),
             integer_of(min_numel, "min_numel"),
             list(collectives),
+            options._core(),
         )
         self.inner = None if inner is None else text_of(inner, "inner")
 
@@ -76,13 +100,13 @@ def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
         raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")
     rule = None if chosen.rule is None else core_rule(chosen.rule)
     if rule is not None:
-        rule.check_ranks(opts.group_size)
+        rule.check_ranks(opts.group_size, chosen.communicator)
     backends = _inner(getattr(chosen, "inner", None))
     if rule is not None and "cuda" in backends:
         launch_order.warn()
     if not opts.global_ranks_in_group:  # of the default group; Gloo needs them for a split
         opts.global_ranks_in_group = list(range(opts.group_size))
-    options = _C.BackendOptions(rule, chosen.min_numel, chosen.collectives)
+    options = _C.BackendOptions(rule, chosen.min_numel, chosen.collectives, chosen.communicator)
     options._timeout = opts.timeout
     options.group_name = GroupName(opts.group_id)
     options.global_ranks_in_group = opts.global_ranks_in_group

@@ -42,7 +42,9 @@ class _Medians:
         self._flats = [
             torch.cat([self._sent[name] for name in names]) for names in self._alike.values()
         ]
-        self._exchange = _C.WholeExchange(communicator._open(), core_rule("median"), self._flats)
+        self._exchange = _C.WholeExchange(
+            communicator._open(), core_rule("median"), self._flats, _C.Ballot(exact=True)
+        )
         self._values: dict[str, torch.Tensor] | None = None
         self._landed = False
 

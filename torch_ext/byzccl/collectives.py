@@ -3,51 +3,37 @@
 
 from __future__ import annotations
 
-import os
 import weakref
-from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from byzccl import jobs
-from byzccl.arguments import group_of, is_no_member, text_of
+from byzccl.arguments import group_of, is_no_member
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.exchanges import reduce_without_lost
+from byzccl.options import CommunicatorOptions, RanksPerVoter, StepOptions, collect
 from byzccl.pending import Pending
 from byzccl.rule import RuleLike
 from byzccl.survival import check_rule
-from byzccl.timeouts import Timeout, resolve
-from byzccl.votes import WEIGHT_CAP, ballot, flag_of
+from byzccl.timeouts import Timeout
+from byzccl.votes import flag_of
 
-# A communicator per group, algorithm, device, timeout, integrity, and whether it outlives lost
-# ranks. It holds no reference to its group, and goes with it.
-_Key = tuple[str, torch.device, timedelta, str, bool]
+# A communicator per group, options, device, and whether it outlives lost ranks. It holds no
+# reference to its group, and goes with it.
+_Key = tuple[CommunicatorOptions, torch.device, bool]
 _cache: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[_Key, Communicator]] = (
     weakref.WeakKeyDictionary()
 )
 
 
-ALGORITHMS = {
-    "sharded": "sends what a plain all-reduce sends, 2 (n-1)/n d; trusts each rank with its shard",
-    "ring": "sends (n-1) d; every rank combines by itself, so none is trusted with a shard",
-}
-
-
-def default_algorithm() -> str:
-    """The algorithm that all_reduce uses: that of the environment, or "sharded"."""
-    return os.environ.get("BYZCCL_ALGORITHM", "sharded")
-
-
 def communicator_of(
     group: dist.ProcessGroup,
     device: torch.device,
-    timeout: Timeout = None,
-    integrity: str = "none",
+    options: CommunicatorOptions | None = None,
     survive: bool = False,
-    algorithm: str | None = None,
 ) -> Communicator:
     """The communicator that all_reduce uses for `group`, tensors on `device` and these options.
 
@@ -55,11 +41,11 @@ def communicator_of(
     """
     if device.type != "cuda":  # the CPU's communicator says what is wrong with others, to all ranks
         device = torch.device("cpu")
-    integrity = text_of(integrity, "integrity")
-    key = (algorithm or default_algorithm(), device, resolve(timeout, group), integrity, survive)
+    options = (options or CommunicatorOptions())._for_group(group)
+    key = (options, device, survive)
     of_group = _cache.setdefault(group, {})
     if key not in of_group:
-        made = Communicator(group, key[0], key[2], device=device, integrity=integrity)
+        made = Communicator(group, device=device, **vars(options))
         if survive:
             jobs.survive(made, group)
         of_group[key] = made
@@ -92,7 +78,7 @@ def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
     """
     if isinstance(tensor, torch.Tensor):
         return tensor.device
-    devices = [device for _, device, *_ in _cache.get(group, {})]
+    devices = [device for _, device, _ in _cache.get(group, {})]
     return devices[-1] if devices else torch.device("cpu")
 
 
@@ -103,20 +89,26 @@ def all_reduce(
     async_op: bool = False,
     *,
     previous: torch.Tensor | None = None,
-    timeout: Timeout = None,
-    weights: float | None = None,
-    participating: bool = True,
-    weight_cap: float = WEIGHT_CAP,
-    integrity: str = "none",
-    survive: bool = False,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    survive: bool = StepOptions.survive,
 ) -> Pending | None:
     """Replaces `tensor` by the aggregate of all ranks' tensors, with the same bits on every rank.
 
     It works like torch.distributed.all_reduce: in place, returning None, or with `async_op` a
     handle with wait() and is_completed(). A rank outside the group gets a warning and None.
 
-    The environment variable BYZCCL_ALGORITHM chooses the algorithm ("sharded" or "ring"); no result
-    depends on it.
+    byzccl.options describes the keywords. Calls with the same CommunicatorOptions share a
+    communicator, and the first of them meets the other ranks. `survive` excludes `async_op` and
+    `previous`. With `enforce=False`, pass `async_op` and read the handle's report().
 
     A CUDA tensor is taken in the order of the current stream and travels over NCCL, whatever the
     group's backend is. The call, or wait(), returns once all ranks have agreed and the work is
@@ -127,49 +119,27 @@ def all_reduce(
     leave the group usable.
 
     Args:
-        timeout: how long a rank may keep the others waiting before they name it: a timedelta or
-            seconds; None is the group's own. Give the same on all ranks: the calls with one timeout
-            share a communicator, and the first of them meets the other ranks.
         previous: centered_clipping only: its output of the step before, the same on all ranks and
             in memory of its own.
-        weights: how many samples or tokens this rank's tensor is the mean of. The rule selects
-            without weights; the result is the weighted mean of the selected tensors. With 0 the
-            tensor does not participate. Either all ranks give one, or none. Column rules and some
-            others take none (docs/rules.md, section 6).
-        participating: False if the rule is not to see this rank's tensor, whatever it holds. The
-            rank calls all the same, and gets the result. If too few participate for the rule, every
-            rank gets InvalidArgument.
-        weight_cap: a weight counts as at most this many times the lower median of all, so that no
-            rank gains much by a false one. The same on all ranks.
-        integrity: "checked" or "audited" finds altered messages and lying ranks, as in
-            Communicator. Give the same on all ranks.
-        survive: if ranks are lost, the others make the same reduction again without them, and so
-            all later ones (docs/guide/recovering.md). The same on all ranks; with a rule that has
-            f, without `async_op` and `previous`. On a CUDA device the call then waits for it.
     """
+    arguments = locals()
     if is_no_member(group):
         c10d._warn_not_in_group("byzccl.all_reduce")
         return None
     member = group_of(group)
+    options = collect(CommunicatorOptions, arguments)
     survive = flag_of(survive, "survive")
-    device = device_of(tensor, member)
-    communicator = communicator_of(member, device, timeout, integrity, survive)
-    if survive:
-        with communicator._given():
+    communicator = communicator_of(member, device_of(tensor, member), options, survive)
+    with communicator._given():
+        ballot = collect(StepOptions, arguments)._ballot()
+        if survive:
             check_rule(rule)
             if async_op or previous is not None:
                 raise InvalidArgument("survive=True goes without async_op and previous")
-            chosen = ballot(weights, participating, weight_cap)
-        reduce_without_lost(communicator, tensor, rule, chosen)
+    if survive:
+        reduce_without_lost(communicator, tensor, rule, ballot)
         return None
-    pending = communicator.all_reduce(
-        tensor,
-        rule,
-        previous,
-        weights=weights,
-        participating=participating,
-        weight_cap=weight_cap,
-    )
+    pending = communicator._all_reduce(tensor, rule, previous, ballot)
     if async_op:
         return pending
     pending.wait()

@@ -9,6 +9,7 @@ import itertools
 import os
 import weakref
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import NoReturn
 
@@ -17,18 +18,24 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
-from byzccl import _C, injection, launch_order, votes
+from byzccl import _C, injection, launch_order
 from byzccl.arguments import (
     contiguous,
     group_of,
     integer_of,
     optional_tensor_of,
     tensor_of,
-    text_of,
     words_of,
 )
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.machine import Machine, this_machine, with_index
+from byzccl.options import (
+    CommunicatorOptions,
+    RanksPerVoter,
+    StepOptions,
+    collect,
+    core_ranks_per_voter,
+)
 from byzccl.pending import Exchange, Pending, check_process
 from byzccl.rule import RuleLike, core_rule
 from byzccl.store_host import store_host_of
@@ -56,47 +63,28 @@ class Communicator:
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
-        algorithm: str = "sharded",
-        timeout: Timeout = None,
-        chunk_bytes: int | None = None,
+        algorithm: str = CommunicatorOptions.algorithm,
+        timeout: Timeout = CommunicatorOptions.timeout,
+        chunk_bytes: int | None = CommunicatorOptions.chunk_bytes,
         *,
         device: torch.device | str = "cpu",
-        fused: str = "auto",
-        parts: int = 1,
-        integrity: str = "none",
+        fused: str = CommunicatorOptions.fused,
+        parts: int = CommunicatorOptions.parts,
+        integrity: str = CommunicatorOptions.integrity,
+        audit_rate: float | None = CommunicatorOptions.audit_rate,
+        sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+        ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
     ) -> None:
-        """Meets the other ranks.
+        """Meets the other ranks. byzccl.options.CommunicatorOptions describes the other arguments.
 
         Args:
             group: None for the default one; the caller must be a member.
-            algorithm: "sharded" or "ring". No result depends on it.
-            timeout: how long a rank may keep the others waiting before they name it: a timedelta or
-                seconds, at least 1 ms and at most 24.8 days (more counts as that); None is the
-                group's own.
-            chunk_bytes: the largest message in bytes; None chooses. No result depends on it.
             device: where the tensors are: on the CPU for all ranks, or on a CUDA device for each
                 rank.
-            fused: whether an all_reduce among the GPUs of one machine is one kernel on each, rather
-                than messages: "never"; "require", and what cannot be raises InvalidArgument on all
-                ranks; or "auto": where it can be if BYZCCL_FUSED=1 is set, where a table says that
-                it is faster if BYZCCL_FUSED names one, otherwise never, because no GPU has run
-                these kernels yet. No result depends on it.
-            parts: in how many parts each vector lies, on as many neighbouring ranks: rank k has
-                part k % parts of vector k // parts, and n is the number of ranks / parts. The rule
-                measures whole vectors, and selects once for all parts. There is all_reduce() and
-                begin(), and a tensor has as many elements on every rank.
-            integrity: "checked" finds messages that are altered on their way, and ranks that give
-                others different results; "audited" also finds, sooner or later, a rank that gives
-                all the same wrong result (docs/guide/integrity.md). "none" finds none of them. The
-                same on all ranks; no result depends on it.
         """
+        options = collect(CommunicatorOptions, locals())
         group = group_of(group)
-        algorithm = text_of(algorithm, "algorithm")
-        fused = text_of(fused, "fused")
-        integrity = text_of(integrity, "integrity")
-        chunk_bytes = 0 if chunk_bytes is None else integer_of(chunk_bytes, "chunk_bytes")
-        parts = integer_of(parts, "parts", 32)
-        timeout = resolve(timeout, group)
+        timeout = resolve(options.timeout, group)
         faults = injection.current()
         count = next(_count.setdefault(group, itertools.count()))
         store = PrefixStore(
@@ -106,19 +94,23 @@ class Communicator:
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda":
             launch_order.warn()
-        timeout_ms = timeout // timedelta(milliseconds=1)
         met = _C.meet(
             store,
             rank,
             size,
-            timeout_ms,
+            timeout // timedelta(milliseconds=1),
             self.device,
             store_host=store_host_of(group),
             machine=this_machine(self.device).text,
+            ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
+            global_rank=dist.get_rank(),
         )
         self.rank = rank
         self.size = size
-        self.algorithm = algorithm
+        self.algorithm = options.algorithm
+        self.ranks_per_voter = met[3]
+        """How many consecutive ranks vote as one. For "node" it is the number that was found."""
+        self._options = replace(options, timeout=timeout, ranks_per_voter=self.ranks_per_voter)
         self.machines = tuple(map(Machine.parse, met[2]))
         """Where each rank runs."""
         self.store = store
@@ -126,14 +118,9 @@ class Communicator:
         self._core: _C.Communicator | None = _C.Communicator(
             met,
             store,
-            algorithm,
-            timeout_ms,
-            chunk_bytes,
+            self._options._core(),
             _C.Wire(faults.delay_ms, faults.deceit, faults.before_message),
             self.device,
-            fused,
-            parts,
-            integrity,
         )
         self._left = tuple(range(size))
         self.survives = False
@@ -148,19 +135,26 @@ class Communicator:
         rule: RuleLike,
         previous: torch.Tensor | None = None,
         *,
-        weights: float | None = None,
-        participating: bool = True,
-        weight_cap: float = votes.WEIGHT_CAP,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        enforce: bool = StepOptions.enforce,
     ) -> Pending:
         """Replaces `tensor` by all ranks' aggregate, with the same bits on every rank.
 
         `previous` is for centered_clipping only: its output of the step before, the same on all
-        ranks, in memory of its own. Do not change it until the reduction is done. `weights`,
-        `participating` and `weight_cap` are as in byzccl.all_reduce.
+        ranks, in memory of its own. Do not change it until the reduction is done.
+        byzccl.options.StepOptions describes the keywords.
         """
         with self._given():
+            ballot = collect(StepOptions, locals())._ballot()
+        return self._all_reduce(tensor, rule, previous, ballot)
+
+    def _all_reduce(
+        self, tensor: torch.Tensor, rule: RuleLike, previous: torch.Tensor | None, ballot: _C.Ballot
+    ) -> Pending:
+        with self._given():
             core = core_rule(rule)
-            ballot = votes.ballot(weights, participating, weight_cap)
             target = tensor_of(tensor, "tensor").detach()
             before = optional_tensor_of(previous, "previous")
         with self._preparing():
@@ -177,33 +171,57 @@ class Communicator:
             flat = contiguous(target)
         return Pending(self._open().reduce(flat, core, root), self, target, flat)
 
-    def reduce_scatter(self, output: torch.Tensor, input: torch.Tensor, rule: RuleLike) -> Pending:
-        """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n]."""
+    def reduce_scatter(
+        self,
+        output: torch.Tensor,
+        input: torch.Tensor,
+        rule: RuleLike,
+        *,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        enforce: bool = StepOptions.enforce,
+    ) -> Pending:
+        """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n].
+
+        The keywords are those of all_reduce().
+        """
+        with self._given():
+            ballot = collect(StepOptions, locals())._ballot()
+        return self._reduce_scatter(output, input, rule, ballot)
+
+    def _reduce_scatter(
+        self, output: torch.Tensor, input: torch.Tensor, rule: RuleLike, ballot: _C.Ballot
+    ) -> Pending:
         with self._given():
             core = core_rule(rule)
             target = tensor_of(output, "output").detach()
             source = tensor_of(input, "input").detach()
         with self._preparing():
             flat, source = contiguous(target), contiguous(source)
-        return Pending(self._open().reduce_scatter(flat, source, core), self, target, flat)
+        return Pending(self._open().reduce_scatter(flat, source, core, ballot), self, target, flat)
 
     def begin(
         self,
         rule: RuleLike,
         *,
-        weights: float | None = None,
-        participating: bool = True,
-        weight_cap: float = votes.WEIGHT_CAP,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        enforce: bool = StepOptions.enforce,
     ) -> Exchange:
         """Opens a reduction in pieces: add() each contiguous tensor, then finish().
 
         The rule selects once, over everything that was added. Finish one exchange before you begin
-        the next. `weights`, `participating` and `weight_cap` are as in byzccl.all_reduce, and hold
-        for all tensors.
+        the next. The keywords are those of all_reduce(), and hold for all tensors.
         """
         with self._given():
+            ballot = collect(StepOptions, locals())._ballot()
+        return self._begin(rule, ballot)
+
+    def _begin(self, rule: RuleLike, ballot: _C.Ballot) -> Exchange:
+        with self._given():
             core = core_rule(rule)
-            ballot = votes.ballot(weights, participating, weight_cap)
         return Exchange(self._open().begin(core, ballot), self)
 
     def empty_like(self, tensor: torch.Tensor) -> torch.Tensor:

@@ -14,15 +14,25 @@ from byzccl.communicator import Communicator
 from byzccl.copies import Copied, connect, release
 from byzccl.errors import Drift, QuorumLostError, TransportError
 from byzccl.managed import managed_device
+from byzccl.options import (
+    DEFAULT_RULE,
+    CommunicatorOptions,
+    RanksPerVoter,
+    StepOptions,
+    collect,
+    refuse,
+)
 from byzccl.other_hooks import compressed_dtype
 from byzccl.rank_watch import Watch
-from byzccl.replica_checks import Replicas
+from byzccl.replica_checks import Replicas, among_ranks
 from byzccl.rule import RuleLike, core_rule
 from byzccl.survival import check_rule, check_start, check_survival
 from byzccl.suspicion import RankRecord
 from byzccl.timeouts import Timeout
 from byzccl.voters import ranks
 from byzccl.wrappers import ddp_of
+
+_UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
 
 
 class Robust:
@@ -50,14 +60,16 @@ class Robust:
         communicator: Communicator,
         *,
         compress: torch.dtype | None = None,
-        weights: float | None = None,
-        participating: bool = True,
-        weight_cap: float = votes.WEIGHT_CAP,
-        momentum: float = 0.0,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        momentum: float = StepOptions.momentum,
+        enforce: bool = StepOptions.enforce,
     ) -> None:
+        step = collect(StepOptions, locals() | {"compress": None})  # that one is a dtype here
         self.communicator = communicator
         self._rule = core_rule(rule)
-        votes.ballot(weights, participating, weight_cap)  # raises while the model has no hook yet
+        self._enforce = step.enforce
         self._hook = _C.ReducerHook(
             model.reducer,
             communicator._open(),
@@ -66,8 +78,9 @@ class Robust:
             bool(getattr(model, "skip_all_reduce_unused_params", False)),
             injection.current().tamper,
             compress=compress,
-            weight_cap=votes.number_of(weight_cap, "weight_cap"),
-            momentum=votes.number_of(momentum, "momentum"),
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
         )
         self._replicas = Replicas(model, communicator, self._hook)
         self._participating = True
@@ -75,7 +88,7 @@ class Robust:
         self.participating = participating
         if model.logger is not None:  # DDP's constructor makes it
             model.logger._set_comm_hook_name("byzccl")
-        self.watch = Watch(self, self._hook, ranks(communicator))
+        self.watch = Watch(self, self._hook, ranks(communicator), on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
 
     @property
@@ -88,6 +101,11 @@ class Robust:
         core = core_rule(rule)
         self._hook.use_rule(core)
         self._rule = core
+
+    @property
+    def enforce(self) -> bool:
+        """False if gradients are the plain mean, and the rule only reports."""
+        return self._enforce
 
     @property
     def weights(self) -> float | None:
@@ -134,9 +152,9 @@ class Robust:
 
     @property
     def excluded(self) -> tuple[int, ...]:
-        """In how many steps each rank got no weight while others did. Stays 0 for column rules.
+        """In how many steps each rank, or voter, got no weight while others did.
 
-        On a CUDA device this waits for the steps so far.
+        Stays 0 for column rules. On a CUDA device this waits for the steps so far.
         """
         _, excluded, _ = self._hook.counts()
         return tuple(excluded)
@@ -151,6 +169,7 @@ class Robust:
         """Compares the model on all ranks bit for bit and heals it, as byzccl.check_replicas.
 
         It uses the communicator of the gradients, and trusts owners and relays as far as they do.
+        With `ranks_per_voter` the first call makes a second communicator, among all ranks.
 
         With `every` it does so again after that many reductions of gradients, always before a
         forward pass, which then raises what this call would. Steps in between cost nothing. Another
@@ -185,30 +204,39 @@ class Robust:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes a state_dict(). Raises InvalidArgument if its version, size or model differ."""
-        self._hook.load(*robust_state.read(state, self.communicator.size))
+        voters = self.communicator.size // self.communicator.ranks_per_voter
+        self._hook.load(*robust_state.read(state, voters))
         self.watch.begin_anew()
 
 
 def robustify(
     model: DistributedDataParallel | object,
-    rule: RuleLike = "guarded_mean(f=1)",
+    rule: RuleLike = DEFAULT_RULE,
     *,
-    algorithm: str = "sharded",
-    timeout: Timeout = None,
-    robust_buffers: bool = False,
-    compress: str | None = None,
-    weights: float | None = None,
-    participating: bool = True,
-    weight_cap: float = votes.WEIGHT_CAP,
-    momentum: float = 0.0,
-    integrity: str = "none",
-    survive: bool = False,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    survive: bool = StepOptions.survive,
+    momentum: float = StepOptions.momentum,
+    compress: str | None = StepOptions.compress,
+    robust_buffers: bool = StepOptions.robust_buffers,
+    **unsupported: object,
 ) -> Robust:
     """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
 
     `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
     torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
     first backward pass. To try an adversary, see byzccl.attack.inject.
+
+    byzccl.options describes the keywords. If `weights` or `participating` change, set the
+    attributes of the result before each backward pass.
 
     Parameters may differ in dtype: each bucket is measured and combined in its own, and the rule
     selects once over all of them. On a CUDA device gradients travel over an NCCL communicator of
@@ -225,63 +253,41 @@ def robustify(
     - `robust_buffers` are wanted and a buffer is sparse or quantized
     - `survive` is wanted and the rule has no f, or DDP needs all ranks in every step: it broadcasts
       buffers, or looks for unused parameters
-    - the rule is unknown or needs more ranks
-
-    Args:
-        timeout: how long a rank may keep the others waiting before they name it, as in
-            Communicator; None is the timeout of the model's group.
-        robust_buffers: makes the model's buffers, such as BatchNorm's running statistics, the
-            coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
-            (docs/guide/ddp.md). Without it, a UserWarning says so if DDP broadcasts floating-point
-            buffers.
-        weights: how many samples or tokens this rank's gradient is the mean of. The rule selects
-            without weights, and the result is the weighted mean of the selected gradients. If the
-            number changes, set `robust.weights` before each backward pass.
-        participating: False while this rank has nothing to say; `robust.participating` later on.
-        weight_cap: as in byzccl.all_reduce; the same on all ranks.
-        momentum: each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
-            gradient, so that honest ranks are closer to each other. The optimizer then needs none
-            of its own (docs/guide/ddp.md).
-        integrity: "checked" finds gradients and results that are altered on their way, and ranks
-            that give others different results; "audited" also ranks that give all the same wrong
-            one, as in Communicator.
-        survive: if ranks are lost, the others go on without them. They connect anew and repeat the
-            step from the same gradients: `backward()` takes longer, and raises nothing
-            (docs/guide/recovering.md).
-        compress: "bf16" or "fp16": gradients of more bits travel and are compared in that type, as
-            under torch's bf16_compress_hook and fp16_compress_hook. The aggregate comes back in the
-            gradient's own.
+    - the rule is unknown, needs more voters, or cannot run by the algorithm
+    - an option cannot apply, such as `mesh`
     """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, _UNSUPPORTED)
     ddp = ddp_of(model)
-    device = managed_device(ddp)
-    size = ddp.process_group.size()
-    core_rule(rule).check_ranks(size)
-    sent_as = compressed_dtype(compress)
-    if robust_buffers:
+    device, group = managed_device(ddp), ddp.process_group
+    core_rule(rule).check_ranks(group.size(), options._core())
+    if step.robust_buffers:
         buffers.check_buffers(ddp)
-    if votes.flag_of(survive, "survive"):
+    if step.survive:
         check_rule(rule)
-        check_survival(ddp, robust_buffers)
-    communicator = Communicator(
-        ddp.process_group, algorithm, timeout, device=device, integrity=integrity
-    )
-    if survive:
-        jobs.survive(communicator, ddp.process_group)
+        check_survival(ddp, step.robust_buffers)
+    communicator = Communicator(group, device=device, **vars(options))
+    core_rule(rule).check_ranks(group.size(), communicator._options._core())  # "node" is known now
+    if step.survive:
+        jobs.survive(communicator, group)
+    of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
     release(ddp)
     buffers.detach(ddp)
     robust = Robust(
         ddp,
         rule,
         communicator,
-        compress=sent_as,
-        weights=weights,
-        participating=participating,
-        weight_cap=weight_cap,
-        momentum=momentum,
+        compress=compressed_dtype(step.compress),
+        weights=step.weights,
+        participating=step.participating,
+        weight_cap=step.weight_cap,
+        momentum=step.momentum,
+        enforce=step.enforce,
     )
     connect(ddp, robust._before_forward)
-    if robust_buffers:
-        buffers.attach(ddp, communicator, robust._hook)
+    if of_buffers is not None:
+        robust._replicas.communicator = of_buffers
+        buffers.attach(ddp, of_buffers, robust._hook)
     else:
         buffers.warn_of_broadcasts(ddp)
     return robust

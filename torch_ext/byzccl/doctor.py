@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import asdict
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -18,15 +19,16 @@ import torch
 from torch._C._distributed_c10d import HashStore, PrefixStore
 
 from byzccl import _C, doctor_cuda, doctor_network
-from byzccl.collectives import ALGORITHMS, default_algorithm
 from byzccl.distance_rules import Krum
 from byzccl.finding import Finding, tried
 from byzccl.local import aggregate
+from byzccl.options import ALGORITHMS, CommunicatorOptions, default_algorithm
 
 ENVIRONMENT = {
-    "BYZCCL_ALGORITHM": "what byzccl.all_reduce uses: sharded (if not set) or ring",
+    "BYZCCL_ALGORITHM": "the algorithm where a program names none; sharded if not set",
     "BYZCCL_FUSED": "1: GPUs of one machine reduce by one kernel each; or a table of when",
     "BYZCCL_NUM_THREADS": "threads of C++ programs; Python uses as many as torch",
+    "LOCAL_WORLD_SIZE": 'ranks on each node, for ranks_per_voter="node"; torchrun sets it',
     "OMP_NUM_THREADS": "threads of torch; torchrun sets it to 1",
     "GLOO_SOCKET_IFNAME": "network interface that ranks talk over",
     "NCCL_SOCKET_IFNAME": "the same for CUDA tensors",
@@ -82,7 +84,8 @@ def exchange_between_two(algorithm: str) -> float:
         try:
             own = PrefixStore("doctor", store)
             met = _C.meet(own, rank, 2, 10_000, torch.device("cpu"))
-            communicator = _C.Communicator(met, own, algorithm, 10_000, 1 << 20)
+            options = CommunicatorOptions(algorithm, timedelta(seconds=10))
+            communicator = _C.Communicator(met, own, options._core())
             x = torch.full((1000,), 2.0 * rank)
             start = time.perf_counter()
             communicator.all_reduce(x, _C.Rule("mean")).wait()
@@ -127,7 +130,7 @@ def _work() -> Iterator[Finding]:
         f"set it to one of {', '.join(ALGORITHMS)}, or unset it",
         broken=not known,
     )
-    yield Finding("work", "robustify", "sharded, unless called with algorithm=")
+    yield Finding("work", "robustify", f"{algorithm}, unless called with algorithm=")
     remedy = "let this machine's name resolve, or set GLOO_SOCKET_IFNAME to an interface"
     for name in ALGORITHMS:
         yield tried("work", f"Gloo, {name}", partial(_exchange, name), remedy)

@@ -16,6 +16,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, ProcessGroupGloo
 from byzccl import _C, launch_order
 from byzccl.finding import Finding, tried
 from byzccl.local import aggregate
+from byzccl.options import CommunicatorOptions
 
 BUILD_AGAIN = (
     "build byzccl with nvcc: pip install --no-build-isolation "
@@ -158,9 +159,8 @@ def _exchange(index: int) -> str:
     store, limit = PrefixStore("doctor", HashStore()), timedelta(seconds=30)
     gloo = ProcessGroupGloo(store, 0, 1, limit)
     device = torch.device("cuda", index)
-    communicator = _C.Communicator(
-        (gloo, -1, []), store, "sharded", 30_000, 1 << 20, _C.Wire(), device=device
-    )
+    options = CommunicatorOptions("sharded", limit)._core()
+    communicator = _C.Communicator((gloo, -1, [], 1), store, options, device=device)
     x = torch.full((1000,), 2.0, device=device)
     start = time.perf_counter()
     communicator.all_reduce(x, _C.Rule("mean")).wait()

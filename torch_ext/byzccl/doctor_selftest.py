@@ -19,9 +19,9 @@ import torch
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from byzccl import _C
-from byzccl.collectives import ALGORITHMS
 from byzccl.doctor_job import Job, job_of
 from byzccl.finding import Finding
+from byzccl.options import ALGORITHMS, CommunicatorOptions
 
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 SIZES = (1, 1000, 65_537, 1_048_579)
@@ -62,8 +62,11 @@ def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[tuple[
     for algorithm in ALGORITHMS:
         own = PrefixStore(f"{device.type}/{algorithm}", store)
         met = _C.meet(own, job.rank, job.size, milliseconds, device)
-        communicator = _C.Communicator(met, own, algorithm, milliseconds, 4 << 20, device=device)
-        for number, (d, dtype, rule) in enumerate(product(SIZES, DTYPES, RULES)):
+        options = CommunicatorOptions(algorithm, TIMEOUT, chunk_bytes=4 << 20)
+        communicator = _C.Communicator(met, own, options._core(), device=device)
+        # "sketched" takes no median, and its mean is rounded after each addition.
+        rules = ("medoid",) if algorithm == "sketched" else RULES
+        for number, (d, dtype, rule) in enumerate(product(SIZES, DTYPES, rules)):
             x = payload(rule, job.rank, job.size, d, number % job.size).to(device, dtype)
             pending = communicator.all_reduce(x, _C.Rule(rule))
             pending.wait()

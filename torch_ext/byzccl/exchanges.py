@@ -61,7 +61,8 @@ class Exchanges:
         """Returns what `land` makes of the aggregate. It may be called twice with the same one."""
         if self._next == len(self._made):
             core = self.communicator._open()
-            self._made.append((_C.WholeExchange(core, core_rule(rule), [tensor]), tensor))
+            made = _C.WholeExchange(core, core_rule(rule), [tensor], _C.Ballot(exact=True))
+            self._made.append((made, tensor))
         exchange, value = self._made[self._next]
         if exchange is not None:
             _run(exchange, self.communicator)

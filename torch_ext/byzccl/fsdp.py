@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -18,6 +19,7 @@ from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp_groups import ParameterGroup, groups_of, ranks_of
 from byzccl.hsdp import Replicas, Unreduced, communicator_of
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
 from byzccl.pending import Pending
 from byzccl.rank_watch import Watch
 from byzccl.report import Report, read
@@ -28,6 +30,14 @@ from byzccl.timeouts import Timeout
 from byzccl.voters import Voters, ranks, replicas
 
 _ReduceOp: TypeAlias = dist.ReduceOp | dist.ReduceOp.RedOpType
+
+_UNSUPPORTED = {
+    "robust_buffers": "is for DDP: under fully_shard no rank sends buffers",
+    "compress": "is for DDP: give fully_shard a MixedPrecisionPolicy with reduce_dtype",
+    "survive": "is for DDP: under fully_shard a lost rank takes its part of the model along",
+    "momentum": "is for DDP: under fully_shard no rank has the memory for a whole gradient",
+    "ranks_per_voter": "is for DDP: under HSDP, the ranks of each replica vote as one",
+}
 
 
 def _factor(op: _ReduceOp, n: int) -> float:
@@ -67,13 +77,15 @@ class RobustReduceScatter(ReduceScatter):
         selections = self._selections
         selections.begin(input_tensor)
 
-        def reduce_to(output: torch.Tensor, rule: str) -> Pending:
-            return self._communicator.reduce_scatter(output, input_tensor, rule)
+        def start(rule: str) -> Pending:
+            ballot = selections.ballot()
+            return self._communicator._reduce_scatter(output_tensor, input_tensor, rule, ballot)
 
-        start = partial(reduce_to, output_tensor)
-        if selections.select(
-            self._name, start, measure=lambda rule: reduce_to(torch.empty_like(output_tensor), rule)
-        ):
+        def measure(rule: str) -> Pending:
+            unused = torch.empty_like(output_tensor)
+            return self._communicator.reduce_scatter(unused, input_tensor, rule)
+
+        if selections.select(self._name, start, measure):
             output_tensor.mul_(_factor(op, selections.n))
         else:
             output_tensor.fill_(torch.nan)
@@ -101,7 +113,9 @@ class Robust:
         self.communicators = tuple(communicators)
         """One for each mesh whose ranks share parameters."""
         self._selections = selections
-        self._watch = None if voters is None else Watch(self, selections.watched, voters)
+        self._watch = (
+            None if voters is None else Watch(self, selections.watched, voters, on_exceed="warn")
+        )
 
     @property
     def rule(self) -> str:
@@ -111,6 +125,32 @@ class Robust:
     @rule.setter
     def rule(self, rule: RuleLike) -> None:
         self._selections.use(rule)
+
+    @property
+    def enforce(self) -> bool:
+        """False if gradients are the plain mean, and the rule only reports."""
+        return self._selections.step.enforce
+
+    @property
+    def weights(self) -> float | None:
+        """How many samples or tokens this rank's gradient is the mean of; None: ranks count alike.
+
+        Set it before each backward pass. HSDP refuses weights.
+        """
+        return self._selections.step.weights
+
+    @weights.setter
+    def weights(self, weights: float | None) -> None:
+        self._selections.use_step(replace(self._selections.step, weights=weights))
+
+    @property
+    def participating(self) -> bool:
+        """Whether the rule sees this rank's gradient, from the next step on. HSDP refuses False."""
+        return self._selections.step.participating
+
+    @participating.setter
+    def participating(self, participating: bool) -> None:
+        self._selections.use_step(replace(self._selections.step, participating=participating))
 
     @property
     def error(self) -> Exception | None:
@@ -175,7 +215,7 @@ class Robust:
 
 
 def _over_shards(
-    groups: list[ParameterGroup], rule: RuleLike, algorithm: str, timeout: Timeout, integrity: str
+    groups: list[ParameterGroup], rule: RuleLike, options: CommunicatorOptions, step: StepOptions
 ) -> Robust:
     """Each rank's gradient is a vote, and each gets its shard of the aggregate."""
     sizes = {g.shard_group.size() for g in groups if g.shard_group is not None}
@@ -184,14 +224,14 @@ def _over_shards(
             f"every parameter must be sharded over as many ranks, got {sorted(sizes)}"
         )
     (n,) = sizes
-    selections = Selections(rule, n, dist.get_rank(groups[0].shard_group))
+    selections = Selections(rule, n, dist.get_rank(groups[0].shard_group), options, step)
     communicators: dict[tuple[dist.ProcessGroup, torch.device], Communicator] = {}
     for group in groups:
         assert group.shard_group is not None
         key = (group.shard_group, group.device)
         if key not in communicators:
             communicators[key] = Communicator(
-                group.shard_group, algorithm, timeout, device=group.device, integrity=integrity
+                group.shard_group, device=group.device, **vars(options)
             )
         reduction = RobustReduceScatter(group.name, communicators[key], selections)
         group.module.set_custom_reduce_scatter(reduction)
@@ -203,10 +243,9 @@ def _over_shards(
 def _over_replicas(
     groups: list[ParameterGroup],
     rule: RuleLike,
-    algorithm: str,
-    timeout: Timeout,
+    options: CommunicatorOptions,
+    step: StepOptions,
     mesh: DeviceMesh | None,
-    integrity: str,
 ) -> tuple[Robust, Replicas]:
     """Each replica's gradient is a vote, and each rank gets its shard of the aggregate."""
     meshes = [ranks_of(group.mesh if mesh is None else mesh) for group in groups]
@@ -214,8 +253,9 @@ def _over_replicas(
         raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
     n, shards = meshes[0].shape
     own = (meshes[0] == dist.get_rank()).any(dim=1).nonzero().item()
-    selections = Selections(rule, n, int(own))
-    communicator = communicator_of(meshes[0], algorithm, timeout, groups[0], integrity)
+    options = replace(options, parts=shards)
+    selections = Selections(rule, n, int(own), options, step)
+    communicator = communicator_of(meshes[0], groups[0], options)
     reduction = Replicas(communicator, selections)
     for group in groups:
         if group.replicate_group is not None:
@@ -226,12 +266,19 @@ def _over_replicas(
 
 def robustify(
     model: torch.nn.Module,
-    rule: RuleLike = "guarded_mean(f=1)",
+    rule: RuleLike = DEFAULT_RULE,
     *,
-    algorithm: str = "sharded",
-    timeout: Timeout = None,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
     mesh: DeviceMesh | None = None,
-    integrity: str = "none",
+    **unsupported: object,
 ) -> Robust:
     """Replaces the mean of gradients by the robust aggregate of `rule`, in all of `model`.
 
@@ -243,21 +290,25 @@ def robustify(
     of ranks. If there are several replicas (HSDP), each replica is one, and n is their number: one
     bad rank makes its replica bad.
 
+    byzccl.options describes the keywords.
+
     Raises InvalidArgument if
 
     - fully_shard was applied to nothing in the model
     - somebody else has changed how its gradients are reduced
     - its parameters have different meshes: under FSDP, of different sizes
     - tensor or expert parallelism splits them, too
-    - the rule is unknown, needs more votes, or needs its previous output (centered_clipping)
+    - the rule is unknown, needs more votes, cannot run by the algorithm, or needs its previous
+      output (centered_clipping)
+    - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
+    - `weights` or `participating` is given under HSDP
 
     Args:
-        timeout: how long a rank may keep the others waiting before they name it, as in
-            Communicator; None is the timeout of the model's group.
         mesh: for HSDP where fully_shard got only the dimension of the shards: the mesh with two
             dimensions, (replicate, shard).
-        integrity: as in Communicator.
     """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, _UNSUPPORTED)
     groups = groups_of(model)
     if not groups:
         raise InvalidArgument("nothing in the model has parameters under fully_shard")
@@ -276,9 +327,9 @@ def robustify(
     if len(replicated) != 1:
         raise InvalidArgument("some parameters have replicas and some have none")
     if mesh is None and replicated == {False}:
-        robust = _over_shards(groups, rule, algorithm, timeout, integrity)
+        robust = _over_shards(groups, rule, options, step)
     else:
-        robust, reduction = _over_replicas(groups, rule, algorithm, timeout, mesh, integrity)
+        robust, reduction = _over_replicas(groups, rule, options, step, mesh)
         model.register_forward_pre_hook(torch.compiler.disable(reduction.forget))
     # Before FSDP's own, which an error would interrupt. It keeps `robust` alive, too.
     model.register_forward_pre_hook(torch.compiler.disable(robust._before_forward), prepend=True)

@@ -3,17 +3,27 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import _resolve_process_group
 from torch._library.effects import EffectType
 from torch.distributed.distributed_c10d import GroupName
 
+from byzccl import _C, collectives
 from byzccl.arguments import dense_of, group_of, shortened, tensor_of
-from byzccl.collectives import communicator_of, device_of
 from byzccl.errors import InvalidArgument
+from byzccl.options import (
+    CommunicatorOptions,
+    RanksPerVoter,
+    StepOptions,
+    collect,
+    core_ranks_per_voter,
+)
 from byzccl.rule import RuleLike, rule_text
 from byzccl.timeouts import Timeout, in_seconds
+from byzccl.votes import flag_of
 
 
 def all_reduce(
@@ -22,14 +32,24 @@ def all_reduce(
     group: dist.ProcessGroup | str | None = None,
     *,
     previous: torch.Tensor | None = None,
-    timeout: Timeout = None,
+    algorithm: str | None = None,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    survive: bool = StepOptions.survive,
 ) -> torch.Tensor:
     """Returns the aggregate of all ranks' tensors by `rule`, with the same bits on every rank.
 
     It uses the communicator of byzccl.all_reduce, but does not change `tensor`. The result is new,
     contiguous, and ready when the call returns (for a CUDA tensor: in the order of the current
     stream). `group` may be given by name. `previous` may be what the call of the step before
-    returned. `timeout` is a constant of a compiled graph: seconds, or a timedelta made outside it.
+    returned. The other keywords are those of byzccl.all_reduce, and `algorithm=None` is its
+    default. They are constants of a compiled graph, so make a timedelta outside it.
 
     It works inside torch.compile(fullgraph=True). A compiled graph makes its calls in the order of
     the program, and neither drops nor merges any, because each is an exchange of its own. All ranks
@@ -39,19 +59,45 @@ def all_reduce(
     byzccl.all_reduce. A rule that cannot be parsed is a ValueError while the graph is compiled.
     """
     name = group if isinstance(group, str) else group_of(group).group_name
-    seconds = in_seconds(timeout)
+    given = {
+        "timeout": in_seconds(timeout),
+        "algorithm": algorithm,
+        "integrity": integrity,
+        "audit_rate": audit_rate,
+        "sketch_seed": sketch_seed,
+        "ranks_per_voter": core_ranks_per_voter(ranks_per_voter),
+        "weights": weights,
+        "participating": participating,
+        "weight_cap": weight_cap,
+        "survive": survive,
+    }
+    eager = not torch.compiler.is_compiling()  # in a graph, the operator's schema checks the types
+    if eager:
+        options = collect(CommunicatorOptions, _keywords(given))
+        flag_of(survive, "survive")
     try:
         text = rule_text(rule)
         dense_of(tensor_of(tensor, "tensor"), "tensor")
         if previous is not None:
             dense_of(tensor_of(previous, "previous"), "previous")
+        if eager:
+            collect(StepOptions, given)
     except InvalidArgument as error:
-        if not torch.compiler.is_compiling():
+        if eager:
             member = _group_named(name)
-            communicator_of(member, device_of(tensor, member), timeout).refuse(str(error))
+            device = collectives.device_of(tensor, member)
+            collectives.communicator_of(member, device, options, survive).refuse(str(error))
         raise
-    result: torch.Tensor = torch.ops.byzccl.all_reduce(tensor, text, name, previous, seconds)
+    result: torch.Tensor = torch.ops.byzccl.all_reduce(tensor, text, name, previous, **given)
     return result
+
+
+def _keywords(given: dict[str, Any]) -> dict[str, Any]:
+    """Converts the operator's arguments to keywords of byzccl.all_reduce. None is the default."""
+    keywords = {name: value for name, value in given.items() if value is not None}
+    if keywords.get("ranks_per_voter") == _C.ranks_of_node:
+        keywords["ranks_per_voter"] = "node"
+    return keywords
 
 
 def _group_named(name: str) -> dist.ProcessGroup:
@@ -68,10 +114,12 @@ def _all_reduce(
     group: str,
     previous: torch.Tensor | None = None,
     timeout: float | None = None,
+    **given: Any,
 ) -> torch.Tensor:
     result = tensor.clone(memory_format=torch.contiguous_format)
-    communicator = communicator_of(_group_named(group), tensor.device, timeout)
-    communicator.all_reduce(result, rule, previous).wait()
+    collectives.all_reduce(
+        result, rule, _group_named(group), previous=previous, timeout=timeout, **_keywords(given)
+    )
     return result
 
 

@@ -8,7 +8,6 @@ here the rule stands in its place.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import torch
@@ -19,9 +18,9 @@ from byzccl import launch_order
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp_groups import ParameterGroup
+from byzccl.options import CommunicatorOptions
 from byzccl.pending import Exchange, Pending
 from byzccl.selections import Selections, at_end_of_backward, is_in_backward
-from byzccl.timeouts import Timeout, resolve
 
 
 class Unreduced(dist.ProcessGroup):
@@ -115,14 +114,18 @@ class Replicas:
         else:
             self._finish()
             self._copy(buffer)
-            self._select(group.name, partial(self._communicator.all_reduce, buffer))
+            ballot = self._selections.ballot()
+            self._select(
+                group.name, lambda rule: self._communicator._all_reduce(buffer, rule, None, ballot)
+            )
 
     def _send(self) -> None:
         """The gradient that was reduced last travels from now on."""
         if not self._reduced:
             return
         if self._exchange is None:
-            self._exchange = self._communicator.begin(self._selections.rule)
+            selections = self._selections
+            self._exchange = self._communicator._begin(selections.rule, selections.ballot())
         gradient = self._reduced[-1].complete()
         self._copy(gradient)
         self._exchange.add(gradient)
@@ -168,7 +171,7 @@ class Replicas:
 
 
 def communicator_of(
-    ranks: torch.Tensor, algorithm: str, timeout: Timeout, like: ParameterGroup, integrity: str
+    ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
 ) -> Communicator:
     """Over all ranks [replicas, shards], for the gradients of groups such as `like`."""
     shards = like.shard_group
@@ -186,11 +189,4 @@ def communicator_of(
         group = dist.new_group(everybody, backend="gloo", use_local_synchronization=True)
     own_group = like.replicate_group if shards is None else shards
     assert own_group is not None
-    return Communicator(
-        group,
-        algorithm,
-        resolve(timeout, own_group),
-        device=like.device,
-        parts=ranks.size(1),
-        integrity=integrity,
-    )
+    return Communicator(group, device=like.device, **vars(options._for_group(own_group)))

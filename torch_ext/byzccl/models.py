@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING
 import torch
 
 from byzccl import ddp
-from byzccl.errors import InvalidArgument
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, StepOptions
 from byzccl.rule import RuleLike
 from byzccl.timeouts import Timeout
 
 if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
     from byzccl import fsdp
 
 
@@ -27,14 +29,23 @@ def _is_sharded(model: object) -> bool:
 
 def robustify(
     model: torch.nn.Module | object,
-    rule: RuleLike = "guarded_mean(f=1)",
+    rule: RuleLike = DEFAULT_RULE,
     *,
-    algorithm: str = "sharded",
-    timeout: Timeout = None,
-    robust_buffers: bool = False,
-    compress: str | None = None,
-    integrity: str = "none",
-    survive: bool = False,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    survive: bool = StepOptions.survive,
+    momentum: float = StepOptions.momentum,
+    compress: str | None = StepOptions.compress,
+    robust_buffers: bool = StepOptions.robust_buffers,
+    mesh: DeviceMesh | None = None,
 ) -> ddp.Robust | fsdp.Robust:
     """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
 
@@ -43,33 +54,13 @@ def robustify(
 
     That is byzccl.ddp.robustify for a DistributedDataParallel or what holds one, and
     byzccl.fsdp.robustify for a module under fully_shard. Call it once, on every rank, before the
-    first step.
+    first step. byzccl.options describes the keywords, and byzccl.fsdp.robustify describes `mesh`.
 
-    Raises InvalidArgument as these do, and for options of DDP alone under fully_shard: there each
-    rank has buffers of its own, and MixedPrecisionPolicy(reduce_dtype=) is what `compress` is.
+    Raises InvalidArgument as these do, also for an option that cannot apply to the model.
     """
+    arguments = dict(locals())
     if not _is_sharded(model):
-        return ddp.robustify(
-            model,
-            rule,
-            algorithm=algorithm,
-            timeout=timeout,
-            robust_buffers=robust_buffers,
-            compress=compress,
-            integrity=integrity,
-            survive=survive,
-        )
-    if robust_buffers:
-        raise InvalidArgument("robust_buffers is for DDP: under fully_shard no rank sends buffers")
-    if compress is not None:
-        raise InvalidArgument(
-            "compress is for DDP: give fully_shard a MixedPrecisionPolicy with reduce_dtype"
-        )
-    if survive:
-        raise InvalidArgument(
-            "survive is for DDP: under fully_shard a lost rank takes its part of the model along"
-        )
+        return ddp.robustify(**arguments)
     from byzccl import fsdp
 
-    assert isinstance(model, torch.nn.Module)
-    return fsdp.robustify(model, rule, algorithm=algorithm, timeout=timeout, integrity=integrity)
+    return fsdp.robustify(**arguments)

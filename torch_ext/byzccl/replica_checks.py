@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
@@ -18,6 +19,7 @@ from byzccl.collectives import communicator_of
 from byzccl.communicator import Communicator
 from byzccl.errors import Drift, Error, InvalidArgument
 from byzccl.exchanges import Exchanges
+from byzccl.options import CommunicatorOptions
 from byzccl.replica_parts import Part, parts_of
 from byzccl.timeouts import Timeout
 
@@ -67,7 +69,8 @@ def check_replicas(
         module = module.module
     first = next(module.parameters(), torch.empty(0, device="cpu"))
     # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
-    communicator = communicator_of(member, first.device, timeout, "checked", algorithm="ring")
+    options = CommunicatorOptions(algorithm="ring", timeout=timeout, integrity="checked")
+    communicator = communicator_of(member, first.device, options)
     return _check(Exchanges(communicator), lambda: parts_of(module, optimizer, ignored), heal)
 
 
@@ -122,8 +125,27 @@ class _InACopy:
         pass
 
 
+def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communicator:
+    """Returns a communicator of `group` in which each rank votes: this one, or else a new one.
+
+    Raises InvalidArgument if there are more ranks than a rule takes.
+    """
+    if communicator.ranks_per_voter == 1:
+        return communicator
+    if communicator.size > _C.most_vectors:
+        raise InvalidArgument(
+            "robust_buffers and check_replicas compare single ranks, not voters, and take at most "
+            f"{_C.most_vectors} ranks, got {communicator.size}"
+        )
+    options = replace(communicator._options, ranks_per_voter=1)
+    return Communicator(group, device=communicator.device, **vars(options))
+
+
 class Replicas:
-    """The replicas of one robustified DDP, compared over the communicator of its gradients."""
+    """The replicas of one robustified DDP, compared over the communicator of its gradients.
+
+    Where ranks vote together, a second communicator compares them.
+    """
 
     def __init__(
         self, model: DistributedDataParallel, communicator: Communicator, hook: _C.ReducerHook
@@ -144,6 +166,7 @@ class Replicas:
         model = self.model()
         if model is None:
             raise Error("the model whose replicas were to be checked is gone")
+        self.communicator = among_ranks(self.communicator, model.process_group)
         with self.communicator._given():
             steps = None if every is None else integer_of(every, "every")
             if steps is not None and steps < 0:

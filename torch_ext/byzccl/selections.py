@@ -11,6 +11,7 @@ from torch.autograd import Variable
 from byzccl import _C, injection, report
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp_watch import WatchedSelections
+from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
 from byzccl.rule import RuleLike, core_rule
 
@@ -27,9 +28,13 @@ def at_end_of_backward(call: Callable[[], None]) -> None:
 class Selections:
     """The rule, the reports of its selections by name, and the error of the last backward pass."""
 
-    def __init__(self, rule: RuleLike, n: int, voter: int) -> None:
+    def __init__(
+        self, rule: RuleLike, n: int, voter: int, options: CommunicatorOptions, step: StepOptions
+    ) -> None:
         """`voter` is this process's of the n."""
         self.n = n
+        self._options = options
+        self.use_step(step)
         self.rule = ""
         """Canonical text."""
         self.use(rule)
@@ -43,13 +48,26 @@ class Selections:
     def use(self, rule: RuleLike) -> None:
         """From the next selection on. Raises InvalidArgument if n votes cannot be reduced by it."""
         core = core_rule(rule)
-        core.check_ranks(self.n)
+        core.check_ranks(self.n * self._options.parts, self._options._core())
         if core.needs_previous(self.n):
             raise InvalidArgument(
                 f"{core.text} needs its previous output, which nobody keeps under FSDP; "
                 "clip(tau=..)+mean clips around zero"
             )
         self.rule = core.text
+
+    def use_step(self, step: StepOptions) -> None:
+        """From the next selection on. Raises InvalidArgument if these votes cannot count so."""
+        if self._options.parts > 1 and (step.weights is not None or not step.participating):
+            raise InvalidArgument(
+                "weights and participating are for DDP and FSDP: under HSDP the gradient of a "
+                "replica lies on several ranks, and all replicas count alike"
+            )
+        self.step = step
+
+    def ballot(self) -> _C.Ballot:
+        """Returns this rank's ballot for the next selection."""
+        return self.step._ballot(finds_zeros=True)
 
     def begin(self, gradient: torch.Tensor) -> None:
         """Before `gradient` is sent. An injected fault changes it here."""

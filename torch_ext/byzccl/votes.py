@@ -9,7 +9,6 @@ from typing import Any, TypeAlias
 
 import torch
 
-from byzccl import _C
 from byzccl.arguments import type_name
 from byzccl.errors import InvalidArgument
 
@@ -67,12 +66,3 @@ def of_vectors(
         flags = enumerate(_list_of(participating, "participating", n))
         there = [i for i, flag in flags if flag_of(flag, "participating")]
     return some, there, number_of(weight_cap, "weight_cap")
-
-
-def ballot(weights: float | None, participating: bool, weight_cap: float) -> _C.Ballot:
-    """The ballot of one rank. Raises InvalidArgument for a wrong type."""
-    return _C.Ballot(
-        flag_of(participating, "participating"),
-        None if weights is None else number_of(weights, "weights"),
-        number_of(weight_cap, "weight_cap"),
-    )

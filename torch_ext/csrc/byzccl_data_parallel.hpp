@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 
 namespace byzccl::torch {
 
@@ -27,6 +28,12 @@ struct DataParallelOptions {
   /// Whether the constructor gives every replica the parameters and buffers of rank 0. Turn it off
   /// after Rendezvous::join(): the replicas are equal then, and rank 0 may lie.
   bool init_sync = true;
+  /// These four are as in ReducerHookOptions. Weights and participation change from step to step:
+  /// give them to hook().use_vote().
+  double weight_cap = kWeightCap;
+  double momentum = 0;
+  std::optional<at::ScalarType> compress = std::nullopt;
+  bool enforce = true;
 };
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.

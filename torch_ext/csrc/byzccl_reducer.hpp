@@ -47,6 +47,7 @@ struct ReducerHookOptions {
   /// float16 or bfloat16: gradients of more bits travel and are compared as that. The aggregate
   /// comes back in their own type.
   std::optional<at::ScalarType> compress = std::nullopt;
+  bool enforce = true;  ///< as Ballot::enforce
 };
 
 /// The counts of a hook over its steps.

@@ -116,11 +116,14 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
       // First: it names a rank that does not come.
       communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
       reducer_(begin_replica(parameters, std::move(buffers), group, options)),
-      hook_(
-          std::make_shared<ReducerHook>(*reducer_, communicator_,
-                                        ReducerHookOptions{.rule = std::move(options.rule),
-                                                           .parameters = trained(parameters),
-                                                           .tamper = std::move(options.tamper)})) {
+      hook_(std::make_shared<ReducerHook>(*reducer_, communicator_,
+                                          ReducerHookOptions{.rule = std::move(options.rule),
+                                                             .weight_cap = options.weight_cap,
+                                                             .momentum = options.momentum,
+                                                             .parameters = trained(parameters),
+                                                             .tamper = std::move(options.tamper),
+                                                             .compress = options.compress,
+                                                             .enforce = options.enforce})) {
   attach(hook_, *reducer_);
 }
 

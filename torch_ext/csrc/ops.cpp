@@ -133,10 +133,14 @@ at::Tensor pre_aggregate_meta(const at::Tensor& stack, std::string_view text, st
 }
 
 /// The group is known to the kernel alone, which the Python package brings.
-at::Tensor all_reduce_meta(const at::Tensor& tensor, std::string_view rule_text,
-                           std::string_view /*group*/,
-                           const std::optional<at::Tensor>& /*previous*/,
-                           std::optional<double> /*timeout*/) {
+at::Tensor all_reduce_meta(
+    const at::Tensor& tensor, std::string_view rule_text, std::string_view /*group*/,
+    const std::optional<at::Tensor>& /*previous*/, std::optional<double> /*timeout*/,
+    std::optional<std::string_view> /*algorithm*/, std::optional<std::string_view> /*integrity*/,
+    std::optional<double> /*audit_rate*/, std::optional<std::int64_t> /*sketch_seed*/,
+    std::optional<std::int64_t> /*ranks_per_voter*/, std::optional<double> /*weights*/,
+    std::optional<bool> /*participating*/, std::optional<double> /*weight_cap*/,
+    std::optional<bool> /*survive*/) {
   return as_value_error([&] {
     Rule::parse(rule_text);
     dtype_of(tensor.scalar_type());
@@ -196,7 +200,9 @@ TORCH_LIBRARY(byzccl, m) {
       {at::Tag::pt2_compliant_tag});
   m.def(
       "all_reduce(Tensor tensor, str rule, str group, Tensor? previous=None, "
-      "float? timeout=None) -> Tensor",
+      "float? timeout=None, *, str? algorithm=None, str? integrity=None, float? audit_rate=None, "
+      "int? sketch_seed=None, int? ranks_per_voter=None, float? weights=None, "
+      "bool? participating=None, float? weight_cap=None, bool? survive=None) -> Tensor",
       {at::Tag::pt2_compliant_tag});
   m.def("pre_aggregate(Tensor stack, str steps, int step=0) -> Tensor",
         {at::Tag::pt2_compliant_tag});

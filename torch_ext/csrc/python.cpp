@@ -51,23 +51,33 @@ using byzccl::torch::told;
 using byzccl::torch::WholeExchange;
 using byzccl::torch::Wire;
 
+/// An option that is not given keeps the default of the core.
+byzccl::CommunicatorOptions options_of(const std::string& algorithm,
+                                       std::optional<std::int64_t> timeout_ms,
+                                       const std::string& integrity,
+                                       std::optional<double> audit_rate,
+                                       std::optional<std::uint64_t> sketch_seed,
+                                       int ranks_per_voter, std::int64_t chunk_bytes,
+                                       const std::string& fused, int parts) {
+  BYZCCL_CHECK(chunk_bytes >= 0, "chunk_bytes must not be negative, got ", chunk_bytes);
+  byzccl::CommunicatorOptions options;
+  options.algorithm = byzccl::parse_algorithm(algorithm);
+  if (timeout_ms) options.timeout = std::chrono::milliseconds(*timeout_ms);
+  options.integrity = byzccl::parse_integrity(integrity);
+  if (audit_rate) options.audit_rate = *audit_rate;
+  options.sketch_seed = sketch_seed;
+  options.ranks_per_voter = ranks_per_voter;
+  options.chunk_bytes = static_cast<std::size_t>(chunk_bytes);
+  options.fused = byzccl::parse_fused(fused);
+  options.parts = parts;
+  options.warn = byzccl::torch::log_warning;
+  return options;
+}
+
 std::unique_ptr<Communicator> make(const MetParts& met,
                                    const c10::intrusive_ptr<c10d::Store>& store,
-                                   const std::string& algorithm, std::int64_t timeout_ms,
-                                   std::int64_t chunk_bytes, const Wire& wire,
-                                   const at::Device& device, const std::string& fused, int parts,
-                                   const std::string& integrity) {
-  BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
-  BYZCCL_CHECK(chunk_bytes >= 0, "chunk_bytes must not be negative, got ", chunk_bytes);
-  const byzccl::CommunicatorOptions options{
-      .algorithm = byzccl::parse_algorithm(algorithm),
-      .fused = byzccl::parse_fused(fused),
-      .integrity = byzccl::parse_integrity(integrity),
-      .timeout = std::chrono::milliseconds(timeout_ms),
-      .parts = parts,
-      .chunk_bytes = static_cast<std::size_t>(chunk_bytes),
-      .warn = byzccl::torch::log_warning,
-  };
+                                   const byzccl::CommunicatorOptions& options, const Wire& wire,
+                                   const at::Device& device) {
   auto transport = byzccl::torch::c10d_transport(std::get<0>(met), store, std::get<1>(met));
   if (device.is_cpu()) {
     transport = over(wire, std::move(transport));
@@ -92,13 +102,13 @@ std::optional<std::array<std::size_t, 3>> descriptors(int size) {
 
 MetParts meet(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
               std::int64_t timeout_ms, const at::Device& device, const std::string& what,
-              int store_host, const std::string& machine) {
+              int store_host, const std::string& machine, int ranks_per_voter, int global_rank) {
   BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
   const py::gil_scoped_release release;
   auto met = byzccl::torch::meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
                                   c10::DeviceTypeName(device.type(), true), see_signals, what,
-                                  store_host, machine});
-  return {std::move(met.backend), met.store_host, std::move(met.machines)};
+                                  store_host, machine, ranks_per_voter, global_rank});
+  return {std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter};
 }
 
 /// Versions of compiler and libraries, at compile time and here; "cuda" 0: built without, or
@@ -146,31 +156,31 @@ void bind_communicator(py::module_& m) {
   byzccl::torch::bind_wire(m);
 
   py::class_<byzccl::Ballot>(m, "Ballot")
-      .def(py::init([](bool participates, std::optional<double> weight, double weight_cap) {
-             return byzccl::Ballot{{participates, weight}, weight_cap};
+      .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
+                       bool enforce, bool exact, bool finds_zeros) {
+             byzccl::Ballot ballot{{participates, weight}, weight_cap};
+             ballot.enforce = enforce;
+             ballot.exact = exact;
+             ballot.finds_zeros = finds_zeros;
+             return ballot;
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
-           py::arg("weight_cap") = byzccl::kWeightCap);
+           py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
+           py::arg("exact") = false, py::arg("finds_zeros") = false);
 
   const py::class_<Job> job(m, "Job");  // from an Assembly, for survive()
 
   // Shared: a Reducer's hook uses it for as long as it is there.
   py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")
       .def(py::init([](const MetParts& met, const c10::intrusive_ptr<c10d::Store>& store,
-                       const std::string& algorithm, std::int64_t timeout_ms,
-                       std::int64_t chunk_bytes, const Wire& wire, const at::Device& device,
-                       const std::string& fused, int parts, const std::string& integrity) {
+                       const byzccl::CommunicatorOptions& options, const Wire& wire,
+                       const at::Device& device) {
              const py::gil_scoped_release release;
-             return std::shared_ptr<Communicator>(
-                 make(met, store, algorithm, timeout_ms, chunk_bytes, wire, device, fused, parts,
-                      integrity)
-                     .release(),
-                 byzccl::torch::WithoutGil<Communicator>());
+             return std::shared_ptr<Communicator>(make(met, store, options, wire, device).release(),
+                                                  byzccl::torch::WithoutGil<Communicator>());
            }),
-           py::arg("met"), py::arg("store"), py::arg("algorithm"), py::arg("timeout_ms"),
-           py::arg("chunk_bytes"), py::arg("wire") = Wire(),
-           py::arg("device") = at::Device(at::kCPU), py::arg("fused") = "auto",
-           py::arg("parts") = 1, py::arg("integrity") = "none")
+           py::arg("met"), py::arg("store"), py::arg("options"), py::arg("wire") = Wire(),
+           py::arg("device") = at::Device(at::kCPU))
       .def_property_readonly("rank", &Communicator::rank)
       .def_property_readonly("size", &Communicator::size)
       .def_property_readonly("algorithm",
@@ -197,10 +207,13 @@ void bind_communicator(py::module_& m) {
           py::arg("tensor"), py::arg("rule"), py::arg("root"), NoGil())
       .def(
           "reduce_scatter",
-          [](Communicator& c, at::Tensor out, at::Tensor in, const byzccl::Rule& rule) {
-            return told(c, [&] { return c.reduce_scatter(std::move(out), std::move(in), rule); });
+          [](Communicator& c, at::Tensor out, at::Tensor in, const byzccl::Rule& rule,
+             const byzccl::Ballot& ballot) {
+            return told(
+                c, [&] { return c.reduce_scatter(std::move(out), std::move(in), rule, ballot); });
           },
-          py::arg("output"), py::arg("input"), py::arg("rule"), NoGil())
+          py::arg("output"), py::arg("input"), py::arg("rule"),
+          py::arg("ballot") = byzccl::Ballot(), NoGil())
       .def(
           "begin",
           [](Communicator& c, const byzccl::Rule& rule, const byzccl::Ballot& ballot) {
@@ -237,12 +250,18 @@ void bind_communicator(py::module_& m) {
 
 PYBIND11_MODULE(_C, m) {
   py::register_exception_translator(&byzccl::torch::translate);
+  py::class_<byzccl::CommunicatorOptions>(m, "CommunicatorOptions")
+      .def(py::init(&options_of), py::arg("algorithm"), py::arg("timeout_ms"), py::arg("integrity"),
+           py::arg("audit_rate"), py::arg("sketch_seed"), py::arg("ranks_per_voter"),
+           py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"));
+  m.attr("ranks_of_node") = byzccl::kRanksOfNode;
+  m.attr("most_vectors") = byzccl::kMaxVectors;
   byzccl::torch::bind_rule(m);
   byzccl::torch::bind_report(m);
   bind_communicator(m);
   m.def("meet", &meet, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout_ms"),
         py::arg("device"), py::arg("what") = "communicator", py::arg("store_host") = -1,
-        py::arg("machine") = "");
+        py::arg("machine") = "", py::arg("ranks_per_voter") = 1, py::arg("global_rank") = -1);
   // For short messages between ranks, beside their collectives. Each call ends in time.
   py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
       .def(py::init([](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms) {

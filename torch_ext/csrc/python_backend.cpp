@@ -46,9 +46,12 @@ c10::intrusive_ptr<RobustBackend> make(c10::intrusive_ptr<c10d::Store> store, in
   for (const auto& [type, given] : inner) {
     by_type.emplace(at::Device(type).type(), backend_of(given));
   }
+  const auto global_rank =
+      static_cast<int>(options->global_ranks_in_group.at(static_cast<std::size_t>(rank)));
   const py::gil_scoped_release release;
   return c10::make_intrusive<RobustBackend>(std::move(store), rank, size, std::move(by_type),
-                                            std::move(options), Host{log_warning, release_gil});
+                                            std::move(options),
+                                            Host{log_warning, release_gil, global_rank});
 }
 
 }  // namespace
@@ -57,21 +60,23 @@ void bind_backend(py::module_& m) {
   py::class_<BackendOptions, c10d::Backend::Options, c10::intrusive_ptr<BackendOptions>>(
       m, "BackendOptions")
       .def(py::init([](std::optional<Rule> rule, std::int64_t min_numel,
-                       std::vector<std::string> collectives) {
+                       std::vector<std::string> collectives, CommunicatorOptions communicator) {
              auto options = c10::make_intrusive<BackendOptions>();
              options->rule = std::move(rule);
              options->min_numel = min_numel;
              options->collectives = std::move(collectives);
+             options->communicator = std::move(communicator);
              return options;
            }),
-           py::arg("rule"), py::arg("min_numel"), py::arg("collectives"))
+           py::arg("rule"), py::arg("min_numel"), py::arg("collectives"), py::arg("communicator"))
       .def_property_readonly("rule",
                              [](const BackendOptions& options) -> std::optional<std::string> {
                                if (!options.rule) return std::nullopt;
                                return to_text(*options.rule);
                              })
       .def_readonly("min_numel", &BackendOptions::min_numel)
-      .def_readonly("collectives", &BackendOptions::collectives);
+      .def_readonly("collectives", &BackendOptions::collectives)
+      .def_readonly("communicator", &BackendOptions::communicator);
   py::class_<RobustBackend, c10d::Backend, c10::intrusive_ptr<RobustBackend>>(m, "RobustBackend")
       .def_property_readonly("options", &RobustBackend::getBackendOptions);
   m.def("make_backend", &make, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("inner"),

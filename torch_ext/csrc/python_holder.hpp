@@ -42,8 +42,8 @@ inline std::shared_ptr<py::object> share(py::object object) {
           }};
 }
 
-/// A Met (meeting.hpp) as Python hands it on: the backend, the rank that hosts the store or -1, and
-/// the machine of each rank in words.
-using MetParts = std::tuple<c10::intrusive_ptr<c10d::Backend>, int, std::vector<std::string>>;
+/// A Met (meeting.hpp) as Python hands it on: the backend, the rank that hosts the store or -1, the
+/// machine of each rank in words, and the ranks per voter.
+using MetParts = std::tuple<c10::intrusive_ptr<c10d::Backend>, int, std::vector<std::string>, int>;
 
 }  // namespace byzccl::torch

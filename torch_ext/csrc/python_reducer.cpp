@@ -77,14 +77,15 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                                        const Rule& rule, NamedTensors parameters,
                                        bool buckets_may_be_skipped, py::object tamper,
                                        std::optional<at::ScalarType> compress, double weight_cap,
-                                       double momentum) {
+                                       double momentum, bool enforce) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
                              std::move(parameters),
                              buckets_may_be_skipped,
                              tamper_by(std::move(tamper)),
-                             compress};
+                             compress,
+                             enforce};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -110,7 +111,7 @@ void bind_reducer(py::module_& m) {
       .def(py::init(&attach_to), py::arg("reducer"), py::arg("communicator"), py::arg("rule"),
            py::arg("parameters"), py::arg("buckets_may_be_skipped") = false,
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
-           py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0)
+           py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true)
       .def(
           "use_rule", [](ReducerHook& hook, const Rule& rule) { hook.use_rule(rule); },
           py::arg("rule"))

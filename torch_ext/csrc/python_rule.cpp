@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: MIT
 #include "python_rule.hpp"
 
-#include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 #include <span>
 #include <utility>
 
+#include "check_ranks.hpp"
 #include "surviving_rule.hpp"
 
 namespace byzccl::torch {
@@ -54,12 +54,6 @@ py::list table_of(std::span<const Info> rows) {
   return table;
 }
 
-/// @throws InvalidArgument if n ranks cannot reduce by `rule`
-void check_ranks(const Rule& rule, int n) {
-  BYZCCL_CHECK(!plan(rule, n).needs_own, to_text(rule),
-               " needs to know the own vector, and its result differs by rank");
-}
-
 /// Whether `rule` takes distances of n vectors, and whether it sorts columns.
 /// @throws InvalidArgument if n breaks its bound
 std::pair<bool, bool> plan_of(const Rule& rule, int n) {
@@ -74,7 +68,7 @@ void bind_rule(py::module_& m) {
       .def(py::init(&Rule::parse), py::arg("text"))
       .def_property_readonly("text", [](const Rule& rule) { return to_text(rule); })
       .def_property_readonly("terms", &terms_of)
-      .def("check_ranks", &check_ranks, py::arg("n"))
+      .def("check_ranks", &check_ranks, py::arg("ranks"), py::arg("options"))
       .def("check_surviving", &check_surviving_rule)
       .def("plan", &plan_of, py::arg("n"))
       .def(

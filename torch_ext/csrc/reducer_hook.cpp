@@ -38,12 +38,12 @@ class ReducerHook::Impl {
         compression_(options.compress),
         outputs_(options.parameters),
         momentum_(options.momentum, options.parameters),
-        choices_(std::move(options.rule), options.weight_cap, open()->survival() != nullptr),
+        choices_(std::move(options.rule), options.weight_cap, options.enforce, *open()),
         survival_(open()->survival()),
         device_(open()->device()),
-        rank_(open()->rank()),
+        voter_(open()->rank() / open()->options().ranks_per_voter),
         reads_late_(device_.is_cuda() && !survival_),
-        tally_(open()->size()),
+        tally_(open()->size() / open()->options().ranks_per_voter),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
                 [this] { return own_stream(device_); }) {}
 
@@ -188,7 +188,7 @@ class ReducerHook::Impl {
     if (survival_) {
       survival_->settle(step.rule, step.calls(), [&](bool again) {
         if (again) step.reduce_again(*open());
-        told = step.watched.read(step.pending->await_result(), rank_, outputs_);
+        told = step.watched.read(step.pending->await_result(), voter_, outputs_);
       });
     } else {
       step.wait();
@@ -196,7 +196,7 @@ class ReducerHook::Impl {
     step.decompress();
     if (!told) {
       auto read = [this, pending = *step.pending, watched = std::move(step.watched)]() mutable {
-        return watched.read(pending.report(), rank_, outputs_);
+        return watched.read(pending.report(), voter_, outputs_);
       };
       if (reads_late_ && !step.keeps_output) return tally_.add_unread(std::move(read));
       told = read();
@@ -217,7 +217,7 @@ class ReducerHook::Impl {
   StepChoices choices_;
   const std::shared_ptr<Survival> survival_;  // null: a loss ends the step
   const at::Device device_;
-  const int rank_;
+  const int voter_;  // this rank's row in a report
   std::atomic<bool> reads_late_;
   Watching watching_;
   std::atomic<std::int64_t> begun_ = 0;

@@ -21,17 +21,19 @@ struct IsOver {};
 }  // namespace
 
 ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                               CommunicatorOptions options, at::Device device)
+                               int global_rank, CommunicatorOptions options, at::Device device)
     : device_(device),
       options_(std::move(options)),
-      party_{store,
-             rank,
-             size,
-             options_.timeout,
-             c10::DeviceTypeName(device.type(), true),
-             [this] {
-               if (is_over_) throw IsOver();
-             }},
+      party_{.store = store,
+             .rank = rank,
+             .size = size,
+             .timeout = options_.timeout,
+             .device = c10::DeviceTypeName(device.type(), true),
+             .interrupt =
+                 [this] {
+                   if (is_over_) throw IsOver();
+                 },
+             .global_rank = global_rank},
       thread_(
           std::make_unique<InOrder<Task>>([this](Task task) { run_and_complete(std::move(task)); },
                                           [device] { return own_stream(device); })) {}

@@ -27,7 +27,8 @@ namespace byzccl::torch {
 class ReductionQueue {
  public:
   /// @param store  shared by the queues of all ranks, and used by nobody else
-  ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+  /// @param global_rank  as in Party
+  ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int global_rank,
                  CommunicatorOptions options, at::Device device);
   /// Waits until all reductions have ended. If the ranks have not met yet, they fail at once. In a
   /// forked process it does nothing, because the thread does not exist there.

@@ -7,6 +7,7 @@
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
 
+#include "check_ranks.hpp"
 #include "gloo_backend.hpp"
 #include "rows.hpp"
 
@@ -64,7 +65,7 @@ RobustBackend::RobustBackend(c10::intrusive_ptr<c10d::Store> store, int rank, in
       options_(std::move(options)),
       host_(std::move(host)),
       split_(c10::intrusive_ptr<c10d::Backend>()) {
-  if (options_->rule) plan(*options_->rule, size);  // throws if there are too few
+  if (options_->rule) check_ranks(*options_->rule, size, options_->communicator);
 }
 
 RobustBackend::~RobustBackend() {
@@ -93,11 +94,13 @@ WorkPtr RobustBackend::submit(std::unique_ptr<Reduction> reduction, OpType type,
   if (is_over_) throw Error("the process group has been shut down");
   auto& queue = queues_[device];
   if (!queue) {
-    const CommunicatorOptions options{
-        .timeout = std::clamp(options_->timeout, milliseconds(1), kLongest), .warn = host_.warn};
+    CommunicatorOptions options = options_->communicator;
+    options.timeout = std::clamp(options_->timeout, milliseconds(1), kLongest);
+    options.warn = host_.warn;
     const auto store =
         c10::make_intrusive<c10d::PrefixStore>(concat("sums", queues_.size()), store_);
-    queue = std::make_unique<ReductionQueue>(store, getRank(), getSize(), options, device);
+    queue = std::make_unique<ReductionQueue>(store, getRank(), getSize(), host_.global_rank,
+                                             options, device);
   }
   auto work = c10::make_intrusive<ReductionWork>(getRank(), type, title, inputs, results, ++sums_);
   queue->push(std::move(reduction), work);

@@ -32,15 +32,19 @@ struct BackendOptions : c10d::Backend::Options {
   std::optional<Rule> rule;              ///< without one, every call is forwarded
   std::int64_t min_numel = 0;            ///< sums of fewer elements are forwarded
   std::vector<std::string> collectives;  ///< those with robust sums; others are forwarded
+  /// For the robust sums. The group's timeout and the host's `warn` replace those in here.
+  CommunicatorOptions communicator;
 };
 
-/// Callbacks into the language of the program, such as Python.
+/// The program around a backend: callbacks into its language, such as Python, and its rank.
 struct Host {
   /// As CommunicatorOptions::warn.
   std::function<void(const std::string&)> warn = {};
   /// Called before threads are joined. Releases a lock that they may need to end, such as Python's
   /// GIL; destroying the result takes the lock again.
   std::function<std::shared_ptr<void>()> release_lock = {};
+  /// This process's rank in the default group, by which `kRanksOfNode` finds its node.
+  int global_rank = -1;
 };
 
 /// Computes sums of floating-point tensors by a rule, and forwards every other call. SUM gives n

@@ -9,6 +9,8 @@
 #include <utility>
 #include <vector>
 
+#include "byzccl_torch.hpp"
+#include "check_ranks.hpp"
 #include "surviving_rule.hpp"
 
 namespace byzccl::torch {
@@ -16,15 +18,21 @@ namespace byzccl::torch {
 /// Threads may share one.
 class StepChoices {
  public:
-  /// @param survives  steps go on without lost ranks; then this and use_rule() throw as
-  ///                  check_surviving_rule()
-  StepChoices(Rule rule, double weight_cap, bool survives)
-      : survives_(survives), rule_(std::move(rule)), ballot_{.weight_cap = weight_cap} {
-    if (survives_) check_surviving_rule(rule_);
+  /// This and use_rule() throw InvalidArgument for a rule that cannot survive lost ranks, or run on
+  /// sketches, if the communicator needs that.
+  StepChoices(Rule rule, double weight_cap, bool enforce, const Communicator& communicator)
+      : survives_(communicator.survival() != nullptr),
+        ranks_(communicator.size()),
+        options_(communicator.options()) {
+    ballot_.weight_cap = weight_cap;
+    ballot_.enforce = enforce;
+    ballot_.finds_zeros = true;
+    use_rule(std::move(rule));
   }
 
   void use_rule(Rule rule) {
     if (survives_) check_surviving_rule(rule);
+    if (options_.algorithm == Algorithm::kSketched) check_ranks(rule, ranks_, options_);
     const std::lock_guard lock(mutex_);
     rule_ = std::move(rule);
   }
@@ -45,6 +53,8 @@ class StepChoices {
 
  private:
   const bool survives_;
+  const int ranks_;
+  const CommunicatorOptions options_;
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;

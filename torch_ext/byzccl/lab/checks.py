@@ -8,7 +8,7 @@ import torch
 import byzccl
 from byzccl.lab import fault, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
-from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
 from byzccl.lab.systems import system_of
 
 MOST_NODES = 1000
@@ -21,9 +21,9 @@ def checked(e: Experiment) -> Experiment:
     _one_of("engine", e.engine, ENGINES)
     _one_of("schedule", e.schedule, SCHEDULES)
     _one_of("integrity", e.integrity, INTEGRITY)
-    if e.integrity != "none" and (e.system not in ("ring", "sharded") or e.engine != "processes"):
+    if e.integrity != "none" and (e.system not in ALL_REDUCES or e.engine != "processes"):
         raise ValueError(
-            f"integrity = {e.integrity} is for ring and sharded with engine = processes, "
+            f"integrity = {e.integrity} is for ring, sharded and sketched with engine = processes, "
             f"got {e.system} with engine = {e.engine}"
         )
     for name in ("workers", "servers", "steps", "batch", "local_steps", "evaluations"):

@@ -9,7 +9,9 @@ from typing import Any
 
 import byzccl
 
-SYSTEMS = ("parameter_server", "byzsgd", "gossip", "ring", "sharded")
+ALL_REDUCES = ("ring", "sharded", "sketched")
+"""The systems that are algorithms of byzccl.Communicator."""
+SYSTEMS = ("parameter_server", "byzsgd", "gossip", *ALL_REDUCES)
 ENGINES = ("simulated", "processes")
 SCHEDULES = ("constant", "linear", "cosine")
 INTEGRITY = ("none", "checked", "audited")
@@ -53,7 +55,7 @@ class Experiment:
     gather_every: int = 10  # byzsgd: steps from one contraction to the next; 0: never
     filters: bool = False  # byzsgd, synchronous: a worker reads one server a step and checks it
     learn: bool = False  # gossip: LEARN, with gradients and rounds of agreement
-    integrity: str = "none"  # ring, sharded: how far nodes check each other's messages
+    integrity: str = "none"  # all-reduces: how far nodes check each other's messages
     evaluations: int = 10
     exact: bool = False  # simulated: node by node, the same bits as processes
     delays: float = 0.0  # simulated: mean seconds of a message and of a gradient, drawn by the seed

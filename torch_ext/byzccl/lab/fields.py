@@ -47,7 +47,7 @@ HELP = {
     "gather_every": "byzsgd: steps between contractions; 0: never",
     "filters": "byzsgd: workers read one server in each step and check its model",
     "learn": "gossip: LEARN, with gradients and rounds of agreement",
-    "integrity": "ring and sharded, over processes: " + " | ".join(INTEGRITY) + "; finds messages "
+    "integrity": "all-reduces, over processes: " + " | ".join(INTEGRITY) + "; finds messages "
     "that are altered, and nodes that combine wrongly",
     "evaluations": "how often the accuracy is measured",
     "exact": "simulated: node by node, with the same bits as processes",

@@ -58,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="RULE",
         help="names, or text such as krum(f=1); mean is plain DDP",
     )
-    add("--algorithm", choices=("sharded", "ring"), default=d.algorithm)
+    add("--algorithm", choices=("sharded", "ring", "sketched"), default=d.algorithm)
     add("--steps", type=int, default=d.steps, help="training steps in each run")
     add("--batch", type=int, default=d.batch, help="pictures for each rank and step")
     add("--lr", type=float, default=d.lr, help="initial learning rate")

@@ -18,6 +18,7 @@ from byzccl.lab.adversary import on_messages
 from byzccl.lab.engines.history import History
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.snapshots import Snapshots
+from byzccl.lab.experiment import ALL_REDUCES
 from byzccl.lab.outcome import Progress
 from byzccl.lab.systems.requests import (
     AllReduce,
@@ -57,12 +58,17 @@ class Member:
 
     def _communicator(self) -> byzccl.Communicator | None:
         e = self.e
-        if e.system not in ("ring", "sharded"):
+        if e.system not in ALL_REDUCES:
             return None
         attack = self.setup.nodes.attack_of(self.number)
         deceit = attack if on_messages(attack) else "none"
         with byzccl.attack.inject(deceit=deceit):
-            return byzccl.Communicator(algorithm=e.system, timeout=e.timeout, integrity=e.integrity)
+            return byzccl.Communicator(
+                algorithm=e.system,
+                timeout=e.timeout,
+                integrity=e.integrity,
+                sketch_seed=e.seed if e.system == "sketched" else None,
+            )
 
     def run(self) -> None:
         """Plays the node's part to its end. The reason for an early end is in `failed`."""

@@ -13,6 +13,9 @@ from byzccl.lab.systems.aggregator import Aggregator
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import AllReduce, Heard
 
+SKETCH_BYTES = 8192
+"""What each node sends to each other one under `sketched`, before the sum."""
+
 
 class Reduction:
     """Over the steps of a run. Nodes that see the same vectors share one aggregate."""
@@ -83,9 +86,10 @@ class Reduction:
     def bytes_of_node(self, vector_bytes: int) -> int:
         """Of vectors, as docs/internals/collectives.md counts them; headers left out."""
         n = len(self.nodes.all)
-        return (
-            (n - 1) * vector_bytes if self.e.system == "ring" else 2 * (n - 1) * vector_bytes // n
-        )
+        if self.e.system == "ring":
+            return (n - 1) * vector_bytes
+        sketches = (n - 1) * SKETCH_BYTES if self.e.system == "sketched" else 0
+        return 2 * (n - 1) * vector_bytes // n + sketches
 
 
 def _same(a: torch.Tensor | None, b: torch.Tensor | None) -> bool:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import torch
 
-from byzccl.lab.experiment import Experiment
+from byzccl.lab.experiment import ALL_REDUCES, Experiment
 from byzccl.lab.systems.all_reduce import RobustAllReduce
 from byzccl.lab.systems.byzsgd import ByzSgd
 from byzccl.lab.systems.gossip import Gossip
@@ -39,8 +39,7 @@ _ALL: tuple[System, ...] = (
     ParameterServer(),
     ByzSgd(),
     Gossip(),
-    RobustAllReduce("ring"),
-    RobustAllReduce("sharded"),
+    *map(RobustAllReduce, ALL_REDUCES),
 )
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ring and sharded all-reduce: every node holds the model, and no one serves.
+"""Ring, sharded and sketched all-reduce: every node holds the model, and no one serves.
 
 every node   gradient of step t -> robust all-reduce -> the same update everywhere
 """
@@ -15,10 +15,12 @@ from byzccl.lab.systems.byzantine import Liar
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import AllReduce, Kind, Record, Role
+from byzccl.options import CommunicatorOptions
+from byzccl.rule import core_rule
 
 
 class RobustAllReduce:
-    """`ring` or `sharded`; they differ in what is sent, not in what comes out."""
+    """`ring` and `sharded` differ only in what is sent; `sketched` estimates the distances."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -33,6 +35,16 @@ class RobustAllReduce:
                 f"{e.attack} acts on the messages of {self.name}: it needs engine = processes"
             )
         check_rule(e.rule_text, e.workers)
+        if self.name != "sketched":
+            return
+        core_rule(e.rule_text).check_ranks(e.workers, CommunicatorOptions("sketched")._core())
+        if e.integrity == "audited":
+            raise ValueError("sketched has no owners of shards to audit: use integrity = checked")
+        if e.exact:
+            raise ValueError(
+                "the simulated engine makes no sketches, so it cannot give the bits of sketched: "
+                "leave out exact, or use engine = processes"
+            )
 
     def nodes(self, e: Experiment) -> Nodes:
         return Nodes(e, servers=0)
@@ -41,6 +53,8 @@ class RobustAllReduce:
         return self.nodes(e).honest_workers
 
     def notes(self, e: Experiment) -> list[str]:
+        if self.name == "sketched" and e.engine == "simulated":
+            return ["the simulated engine selects on exact distances; processes use sketches"]
         return []
 
     def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:

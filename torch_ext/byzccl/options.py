@@ -1,0 +1,236 @@
+# SPDX-License-Identifier: MIT
+"""The options of robust reductions: the default, the type check and the meaning of each.
+
+Public functions list the keywords that they take, with the defaults from here. Each collects its
+arguments into these objects first, and passes the objects on.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, TypeAlias, TypeVar
+
+import torch.distributed as dist
+
+from byzccl import _C
+from byzccl.arguments import integer_of, shortened, text_of
+from byzccl.errors import InvalidArgument
+from byzccl.other_hooks import compressed_dtype
+from byzccl.timeouts import Timeout, in_milliseconds, resolve
+from byzccl.votes import WEIGHT_CAP, flag_of, number_of
+
+DEFAULT_RULE = "guarded_mean(f=1)"
+
+ALGORITHMS = {
+    "sharded": "sends what a plain all-reduce sends, 2 (n-1)/n d; trusts each rank with its shard",
+    "ring": "sends (n-1) d; every rank combines by itself, so none is trusted with a shard",
+    "sketched": "selects on sketches, then runs a plain all-reduce; trusts the code of every rank",
+}
+
+RanksPerVoter: TypeAlias = int | str
+"""A number of ranks, or "node"."""
+
+_Options = TypeVar("_Options", "CommunicatorOptions", "StepOptions")
+
+
+class _Default(str):
+    """The default of `algorithm`. Only this, and not an explicit "sharded", yields to the
+    environment."""
+
+
+def default_algorithm() -> str:
+    """Returns the algorithm of a call that names none: BYZCCL_ALGORITHM, or "sharded"."""
+    return os.environ.get("BYZCCL_ALGORITHM", str(CommunicatorOptions.algorithm))
+
+
+def core_ranks_per_voter(value: object) -> int:
+    """Returns `ranks_per_voter` as the core takes it. Raises InvalidArgument."""
+    if isinstance(value, str) and value == "node":
+        return _C.ranks_of_node
+    if isinstance(value, (str, bool)):
+        got = shortened(repr(value))
+        raise InvalidArgument(f'ranks_per_voter must be an integer or "node", got {got}')
+    count = integer_of(value, "ranks_per_voter", 32)
+    if count < 1:
+        raise InvalidArgument(f"ranks_per_voter must be at least 1, got {count}")
+    return count
+
+
+@dataclass(frozen=True)
+class CommunicatorOptions:
+    """How the vectors of the ranks travel. Give the same values on all ranks.
+
+    A value of the wrong type raises InvalidArgument, as does one that cannot apply.
+    """
+
+    algorithm: str = _Default("sharded")
+    """"sharded", "ring" or "sketched". If it is not given, the environment variable
+    BYZCCL_ALGORITHM chooses, and without that it is "sharded". The first two give the same bits.
+    "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is one
+    weighted sum, and it trusts every rank to run unaltered code."""
+
+    timeout: Timeout = None
+    """How long a rank may keep the others waiting before they name it: a timedelta or seconds, at
+    least 1 ms. More than 24.8 days counts as that. None is the timeout of the process group."""
+
+    integrity: str = "none"
+    """"checked" finds messages that are altered on their way, and ranks that give others different
+    results. "audited" also finds, sooner or later, a rank that gives all the same wrong result
+    (docs/guide/integrity.md). No result depends on it."""
+
+    audit_rate: float | None = None
+    """For integrity="audited": the share of reductions in which each rank audits another one, from
+    0 to 1. None is 0.05."""
+
+    sketch_seed: int | None = None
+    """For algorithm="sketched": the seed of the sketches, from 0 to 2^63 - 1, which makes a run
+    repeatable. With None the ranks draw one, so that no input can be fitted to the sketches."""
+
+    ranks_per_voter: RanksPerVoter = 1
+    """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
+    count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else by host name.
+    It is for all-reduces, and excludes `integrity`, `survive` and `parts`."""
+
+    chunk_bytes: int | None = None
+    """The largest message in bytes; None chooses. No result depends on it."""
+
+    fused: str = "auto"
+    """Whether an all_reduce among the GPUs of one machine is one kernel on each, rather than
+    messages. With "require", a call that cannot be raises InvalidArgument on all ranks. "auto"
+    follows the environment variable BYZCCL_FUSED and is otherwise "never", because no GPU has run
+    these kernels yet. No result depends on it."""
+
+    parts: int = 1
+    """In how many parts each vector lies, on as many consecutive ranks: rank k has part k % parts
+    of vector k // parts, and n is the number of ranks / parts. The rule measures whole vectors, and
+    selects once for all parts. It is for all-reduces of as many elements on every rank."""
+
+    def __post_init__(self) -> None:
+        algorithm = default_algorithm() if isinstance(self.algorithm, _Default) else self.algorithm
+        rate, seed, chunk = self.audit_rate, self.sketch_seed, self.chunk_bytes
+        voter = core_ranks_per_voter(self.ranks_per_voter)
+        vars(self).update(
+            algorithm=text_of(algorithm, "algorithm"),
+            integrity=text_of(self.integrity, "integrity"),
+            audit_rate=None if rate is None else number_of(rate, "audit_rate"),
+            sketch_seed=None if seed is None else integer_of(seed, "sketch_seed"),
+            ranks_per_voter="node" if voter == _C.ranks_of_node else voter,
+            chunk_bytes=None if chunk is None else integer_of(chunk, "chunk_bytes"),
+            fused=text_of(self.fused, "fused"),
+            parts=integer_of(self.parts, "parts", 32),
+        )
+        if self.audit_rate is not None:
+            if self.integrity != "audited":
+                raise InvalidArgument('audit_rate needs integrity="audited": nothing else audits')
+            if not 0 <= self.audit_rate <= 1:
+                raise InvalidArgument(f"audit_rate must be from 0 to 1, got {self.audit_rate:g}")
+        if self.sketch_seed is not None:
+            if self.algorithm != "sketched":
+                raise InvalidArgument('sketch_seed needs algorithm="sketched": no other has a seed')
+            if self.sketch_seed < 0:
+                raise InvalidArgument(f"sketch_seed must not be negative, got {self.sketch_seed}")
+
+    def _for_group(self, group: dist.ProcessGroup) -> CommunicatorOptions:
+        """Returns these options with the timeout that counts in `group`, as a timedelta."""
+        return replace(self, timeout=resolve(self.timeout, group))
+
+    def _core(self) -> _C.CommunicatorOptions:
+        """Returns the options as the core takes them. Raises InvalidArgument for unknown names."""
+        timeout = None if self.timeout is None else in_milliseconds(self.timeout)
+        return _C.CommunicatorOptions(
+            algorithm=self.algorithm,
+            timeout_ms=None if timeout is None else timeout // timedelta(milliseconds=1),
+            integrity=self.integrity,
+            audit_rate=self.audit_rate,
+            sketch_seed=self.sketch_seed,
+            ranks_per_voter=core_ranks_per_voter(self.ranks_per_voter),
+            chunk_bytes=self.chunk_bytes or 0,
+            fused=self.fused,
+            parts=self.parts,
+        )
+
+
+@dataclass(frozen=True)
+class StepOptions:
+    """What a rank sends in a reduction, and what the result is.
+
+    `weights` and `participating` are each rank's own; give the others alike on all ranks. A value
+    of the wrong type raises InvalidArgument.
+    """
+
+    weights: float | None = None
+    """How many samples or tokens this rank's vector is the mean of. The rule selects without
+    weights, and the result is the weighted mean of the selected vectors. With 0 the vector does not
+    participate. Either all ranks give a weight, or none does. Column rules and some others take
+    none (docs/rules.md, section 6)."""
+
+    participating: bool = True
+    """False if the rule is not to see this rank's vector, whatever it holds. The rank still makes
+    the call, and gets the result. If too few participate for the rule, every rank gets
+    InvalidArgument."""
+
+    weight_cap: float = WEIGHT_CAP
+    """A weight counts as at most this many times the lower median of all, so that no rank gains
+    much by a false one."""
+
+    enforce: bool = True
+    """With False the result is the plain (weighted) mean, outliers and NaN included, and the
+    reports say what the rule would have done."""
+
+    survive: bool = False
+    """If ranks are lost, the others reconnect and repeat the reduction from the same vectors, and
+    make all later ones without them (docs/guide/recovering.md). The rule must have an f. On a CUDA
+    device each reduction then waits for the device."""
+
+    momentum: float = 0.0
+    """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
+    gradient, so that honest ranks are closer to each other. The optimizer then needs no momentum of
+    its own (docs/guide/ddp.md)."""
+
+    compress: str | None = None
+    """Under DDP, "bf16" or "fp16": gradients of more bits travel and are compared in that type, as
+    under torch's bf16_compress_hook and fp16_compress_hook. The aggregate comes back in the
+    gradient's own type."""
+
+    robust_buffers: bool = False
+    """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
+    coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
+    (docs/guide/ddp.md). Without it, a UserWarning says so if DDP broadcasts floating-point
+    buffers."""
+
+    def __post_init__(self) -> None:
+        compressed_dtype(self.compress)
+        vars(self).update(
+            weights=None if self.weights is None else number_of(self.weights, "weights"),
+            participating=flag_of(self.participating, "participating"),
+            weight_cap=number_of(self.weight_cap, "weight_cap"),
+            enforce=flag_of(self.enforce, "enforce"),
+            survive=flag_of(self.survive, "survive"),
+            momentum=number_of(self.momentum, "momentum"),
+        )
+
+    def _ballot(self, finds_zeros: bool = False) -> _C.Ballot:
+        return _C.Ballot(
+            self.participating, self.weights, self.weight_cap, self.enforce, finds_zeros=finds_zeros
+        )
+
+
+def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
+    """Returns the options of that kind among a function's `arguments`, its locals() at entry."""
+    return kind(**{name: arguments[name] for name in kind.__match_args__ if name in arguments})
+
+
+def refuse(function: str, given: Mapping[str, object], reasons: Mapping[str, str]) -> None:
+    """Refuses the keywords that `function` got beside its own, unless they have their defaults.
+
+    Raises InvalidArgument with the reason for an option in `reasons`, and TypeError for all others.
+    """
+    for name, value in given.items():
+        if name not in reasons:
+            raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
+        default = getattr(CommunicatorOptions, name, getattr(StepOptions, name, None))
+        if not (value is default or (isinstance(value, (int, float, str)) and value == default)):
+            raise InvalidArgument(f"{name} {reasons[name]}")

@@ -1,0 +1,24 @@
+// SPDX-License-Identifier: MIT
+// Whether ranks can reduce by a rule, for callers that want to know before the first reduction.
+
+#pragma once
+
+#include <byzccl/communicator.hpp>
+#include <byzccl/error.hpp>
+#include <byzccl/rule.hpp>
+
+namespace byzccl::torch {
+
+/// Checks nothing where only the rendezvous can count the voters: under kRanksOfNode, and for a
+/// `ranks_per_voter` that it will refuse.
+/// @throws InvalidArgument if so many ranks cannot reduce by `rule` with these options
+inline void check_ranks(const Rule& rule, int ranks, const CommunicatorOptions& options) {
+  const int together = options.ranks_per_voter * options.parts;
+  if (together < 1 || ranks % together != 0) return;
+  const int n = ranks / together;
+  BYZCCL_CHECK(!plan(rule, n).needs_own, to_text(rule),
+               " needs to know the own vector, and its result differs by rank");
+  check_algorithm(rule, n, options.algorithm);
+}
+
+}  // namespace byzccl::torch
