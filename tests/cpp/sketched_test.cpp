@@ -62,6 +62,36 @@ void set_element(Bytes& x, std::size_t column, double value, DType dtype = kFloa
               size_of(dtype));
 }
 
+constexpr std::int64_t kLong = 6000;  // Such a vector is longer than its sketch.
+
+/// Vectors in a plane, at distances of very different sizes from a common one.
+std::vector<Bytes> in_a_plane(int n, test::SplitMix& random) {
+  const auto axes = test::random_stack(2, kLong, kFloat, random.next());
+  std::vector<Bytes> x(static_cast<std::size_t>(n));
+  for (Bytes& row : x) {
+    const double size = std::pow(10, 1.5 * random.uniform() - 1);
+    const double along[] = {size * random.uniform(), size * random.uniform()};
+    std::vector<double> values(kLong, 0.01);
+    for (std::int64_t c = 0; c < kLong; ++c)
+      values[c] += along[0] * axes[0].at(c) + along[1] * axes[1].at(c);
+    row = test::encode(values, kFloat);
+  }
+  return x;
+}
+
+/// Independent vectors around one that is nearly zero.
+std::vector<Bytes> in_a_star(int n, test::SplitMix& random) {
+  const int centre = random.below(n);
+  std::vector<Bytes> x(static_cast<std::size_t>(n));
+  for (int rank = 0; rank < n; ++rank) {
+    const double size = rank == centre ? 0.01 : std::pow(2, random.uniform());
+    std::vector<double> values(kLong);
+    for (double& value : values) value = size * random.uniform();
+    x[rank] = test::encode(values, kFloat);
+  }
+  return x;
+}
+
 /// The exact decision over float32 vectors, but each distance is too long or too short by `error`.
 Report decide_with_errors(const std::vector<Bytes>& x, const Rule& rule, double error,
                           test::SplitMix& random) {
@@ -163,7 +193,6 @@ TEST_CASE("reduce and reduce_scatter give their part of the all_reduce, and chan
 // A decision has a margin if it stays the same however the distances err within the sketch's error.
 TEST_CASE("a decision with a margin above the sketch's error is the exact one, for every rule") {
   constexpr int kRanks = 7;
-  constexpr std::int64_t kColumns = 6000;
   constexpr double kError = 0.16;  // of a squared distance: five standard deviations
   const auto chosen = [](const Report& report) {
     std::vector<bool> used;
@@ -176,18 +205,9 @@ TEST_CASE("a decision with a margin above the sketch's error is the exact one, f
     for (std::uint64_t seed = 0; with_margin < (test::kInstrumented ? 1 : 4); ++seed) {
       REQUIRE(seed < 400);
       CAPTURE(seed);
-      // The rows lie in a plane, at distances of very different sizes from a common vector.
       test::SplitMix random(seed);
-      const auto axes = test::random_stack(2, kColumns, kFloat, seed + 1);
-      std::vector<Bytes> x;
-      for (int rank = 0; rank < kRanks; ++rank) {
-        const double size = std::pow(10, 1.5 * random.uniform() - 1);
-        const double along[] = {size * random.uniform(), size * random.uniform()};
-        std::vector<double> values(kColumns, 0.01);
-        for (std::int64_t c = 0; c < kColumns; ++c)
-          values[c] += along[0] * axes[0].at(c) + along[1] * axes[1].at(c);
-        x.push_back(test::encode(values, kFloat));
-      }
+      const std::vector<Bytes> x =
+          seed % 2 == 0 ? in_a_plane(kRanks, random) : in_a_star(kRanks, random);
       const Report exact = decide_with_errors(x, rule, 0, random);
       bool has_margin = true;
       double moved = 0;

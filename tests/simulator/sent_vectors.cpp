@@ -64,6 +64,7 @@ std::vector<std::vector<Bytes>> sent_vectors(const Scenario& scenario, const Pla
     vectors.push_back(play.endings[index].at(at).given);
     const Culprit* const culprit = play.culprits[index].get();
     if (culprit == nullptr || scenario.options.integrity != Integrity::kNone) continue;
+    if (scenario.villain(rank)->fault == nullptr) continue;  // Its messages are right.
     // In a ring all others get it through the right neighbour; else each owner gets its shard.
     const bool ring = scenario.options.algorithm == Algorithm::kRing;
     const auto done = [&](int peer) {
