@@ -141,7 +141,11 @@ def test_doctor_says_what_fails():
 
         doctor.exchange_between_two = fail
         found = broken()
-        assert [finding.name for finding in found] == ["Gloo, sharded", "Gloo, ring"]
+        assert [finding.name for finding in found] == [
+            "Gloo, sharded",
+            "Gloo, ring",
+            "Gloo, sketched",
+        ]
         assert "no such interface" in found[0].problem and "GLOO_SOCKET" in found[0].remedy
 
     by_itself(body)

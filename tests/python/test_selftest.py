@@ -60,7 +60,7 @@ def test_rank_0_prints_what_all_ranks_found():
     assert others == [(0, "")] * 2
     assert status == 0 and "Nothing is broken" in said
     assert [f"rank {rank} " in said for rank in range(4)] == [True, True, True, False]
-    assert said.count("cpu: 64 reductions in") == said.count("all by messages") == 3
+    assert said.count("cpu: 56 reductions in") == said.count("all by messages") == 3
 
 
 def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
@@ -90,7 +90,7 @@ def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
     assert [finding["broken"] for finding in findings] == [False, True, False]
     problem = findings[1]["problem"]
     assert "mean of 1 float32 on cpu, sharded: 1 wrong, first element 0, -98 for -99" in problem
-    assert "(and 63 more)" in problem and "troubleshooting" in findings[1]["remedy"]
+    assert "(and 55 more)" in problem and "troubleshooting" in findings[1]["remedy"]
 
 
 def test_a_rank_that_does_not_come_is_named(monkeypatch):
@@ -146,7 +146,7 @@ def test_alone_it_starts_a_few_processes(monkeypatch):
 
     def body(_):
         status, said = printed()
-        assert status == 0 and said.count("64 reductions") == doctor_selftest.LOCAL_RANKS == 4
+        assert status == 0 and said.count("56 reductions") == doctor_selftest.LOCAL_RANKS == 4
 
     run(1, body, init=False)
 
