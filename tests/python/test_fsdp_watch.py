@@ -58,6 +58,7 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
     said, *others = run(ranks_of(replicated), body)
     name = r"replica 2 \(ranks 4 to 5 on \S+\)" if replicated else r"rank 2 \(\S+\)"
     farther = r"is [\d,]+ times farther out than most, 3rd time in 20 steps"
+    farther += "" if replicated else r"(, and deviates most in \S+)?"  # The root has no name.
     assert len(said) == 1 and re.fullmatch(f"step 2: {name} {farther}", said[0]), said
     assert not any(others)
 
@@ -77,6 +78,27 @@ def test_the_module_whose_gradient_is_not_finite():
 
     (seen, *others) = run(5, body)
     assert seen == (1, "2", None) and all(other == seen for other in others)
+
+
+def test_the_module_in_which_a_suspect_deviates_most():
+    def body(rank):
+        def spoil(gradient):
+            gradient.mul_(1e4 if gradient.numel() == 100 else 10)
+
+        model, robust = robustified(rank, replicated=False, tamper=spoil)
+        train(model, rank, 3)
+        return [(suspect.rank, suspect.deviating_parameter) for suspect in robust.suspects()]
+
+    assert run(5, body) == [[(2, "2")]] * 5
+
+
+def test_a_rank_that_sends_zeros():
+    def body(rank):
+        model, robust = robustified(rank, replicated=False, tamper=torch.Tensor.zero_)
+        train(model, rank, 3)
+        return [(suspect.rank, suspect.zeros) for suspect in robust.suspects()]
+
+    assert run(5, body) == [[(2, 3)]] * 5
 
 
 @both
@@ -144,9 +166,10 @@ def test_the_copies_of_a_failed_selection_are_not_measured_later():
     selections = SimpleNamespace(
         begin=lambda gradient: None,
         select=select,
+        ballot=lambda: None,
         watched=SimpleNamespace(measuring=lambda: "krum(f=1)"),
     )
-    communicator = SimpleNamespace(begin=lambda rule: exchange, all_reduce=print)
+    communicator = SimpleNamespace(begin=lambda rule: exchange, _all_reduce=print)
     replicas = Replicas(communicator, selections)
     for value in (1.0, 2.0):
         replicas.reduce(SimpleNamespace(name=""), torch.full((3,), value))

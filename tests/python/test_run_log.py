@@ -92,6 +92,33 @@ def test_top_shows_the_newest_run(tmp_path, called, monkeypatch):
     assert found["ranks"][4]["machine"] == {"host": "node-4", "gpu": "GPU-00000004-0000"}
 
 
+def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    log = RunLog(path)
+    log.start("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False)
+    stack = torch.eye(N)
+    stack[4] *= 50
+    report = byzccl.explain(stack, "clipped_mean(f=1)")
+    log.step(0, Suspicion(N, Limits()).observe(0, [report]), [report])
+    log.close()
+    title = "clipped_mean(f=1) (not enforced), 7 voters"
+    assert title in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
+    outlier = json.loads(called("top", path, "--json")[1])["ranks"][4]
+    assert (outlier["flagged"], outlier["excluded"]) == (1, 0)
+
+
+def test_a_log_without_the_newer_fields_opens(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 6, bad=4)
+    newer = ("kind", "enforced", "flagged", "zeros")
+    with path.open("rb") as file:
+        older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries(file)]
+    path.write_text("".join(json.dumps(entry) + "\n" for entry in older))
+    assert "krum(f=2), 7 ranks, step 5" in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0
+
+
 def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
     path = tmp_path / "run.jsonl"
     write(path, 2, bad=1)
@@ -119,7 +146,7 @@ def test_a_run_without_distances_has_no_heat_map(tmp_path, called):
     write(path, 12, bad=4, rule="median")
     code, _, _ = called("report", path, "--out", tmp_path / "page.html")
     text = (tmp_path / "page.html").read_text()
-    assert code == 0 and "<img" not in text and "nobody can be named" in text
+    assert code == 0 and "<img" not in text and "no outlier is named" in text
 
 
 def test_what_cannot_be_read_is_told_in_a_line(tmp_path, called):

@@ -2,6 +2,7 @@
 """Which ranks are suspects, as the reports tell."""
 
 import math
+import pickle
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ import torch
 import byzccl
 from byzccl.equal_gradients import EqualGradients
 from byzccl.machine import Machine
-from byzccl.reasons import reason
+from byzccl.reasons import reason, reason_for
 from byzccl.suspicion import Limits, Suspicion
 
 N = 7
@@ -113,6 +114,82 @@ def test_ranks_that_differ_from_equal_ones():
     assert suspicion.suspects() == [2]
     said = reason(suspicion.record(2, NODE, ignored=False), 20)
     assert said == "differs from most, which are equal, 1st time in 20 steps"
+
+
+def cause_in_words(suspicion: Suspicion, rank: int) -> str:
+    record = suspicion.record(rank, NODE, ignored=False)
+    return reason_for(suspicion.cause(rank), record, suspicion.limits)
+
+
+@pytest.mark.parametrize("rule", ["krum(f=2)", "clipped_mean(f=1)", "median"])
+def test_a_rank_that_sends_zeros_is_a_suspect_until_it_has_stopped_for_m_steps(rule):
+    zero = {3: 0.0}
+    assert after(zero, zero, rule=rule).suspects() == []
+    suspicion = after(zero, None, zero, zero, rule=rule)
+    assert suspicion.suspects() == [3]
+    record = suspicion.record(3, NODE, ignored=False)
+    assert (record.suspect_since, record.first_bad_step, record.zeros) == (3, 0, 3)
+    assert (
+        cause_in_words(suspicion, 3) == "sent a gradient that is exactly zero, 3rd time in 20 steps"
+    )
+    assert after(*[zero] * 3, *[None] * 4, rule=rule, m=5).suspects() == [3]
+    assert after(*[zero] * 3, *[None] * 5, rule=rule, m=5).suspects() == []
+    assert after(*[zero] * 12, rule=rule).lasting() == {}
+
+
+def test_zeros_that_are_no_fault():
+    assert after(*[dict.fromkeys(range(N), 0.0)] * 3).suspects() == []
+    assert after(*[dict.fromkeys(range(4), 0.0)] * 3).suspects() == []  # most ranks
+    assert after(*[{3: 1e-12}] * 3).suspects() == []
+    joined, absent, partly = (Suspicion(N, Limits()) for _ in range(3))
+    for step in range(3):
+        stack, rule = vectors(step, {3: 0.0}), "krum(f=1)"
+        joined.observe(step, [byzccl.explain(stack, rule)], expects_zeros=True)
+        absent.observe(
+            step, [byzccl.explain(stack, rule, weights=[float(r != 3) for r in range(N)])]
+        )
+        partly.observe(step, [byzccl.explain(stack, rule), byzccl.explain(vectors(step), rule)])
+    assert joined.suspects() == absent.suspects() == partly.suspects() == []
+
+
+def now_and_then(factor: float, period: int, steps: int) -> list[dict[int, float] | None]:
+    return [None if step % period else {5: factor} for step in range(steps)]
+
+
+def test_a_rank_that_is_a_huge_outlier_now_and_then_is_a_suspect():
+    assert after(*now_and_then(1e4, 30, 60)).suspects() == []
+    suspicion = after(*now_and_then(1e4, 30, 61))
+    record = suspicion.record(5, NODE, ignored=False)
+    assert (record.suspect_since, record.recently, record.huge_outliers) == (60, 1, 3)
+    said = f"is {record.times_farther:,.0f} times farther out than most, 3rd time in 1,000 steps"
+    assert cause_in_words(suspicion, 5) == said
+    # With m = 3 the long window has 150 steps.
+    assert after(*now_and_then(1e4, 5, 11), *[None] * 149, m=3).suspects() == [5]
+    assert after(*now_and_then(1e4, 5, 11), *[None] * 150, m=3).suspects() == []
+
+
+def test_rare_outliers_that_make_no_suspect():
+    assert after(*now_and_then(20.0, 30, 91)).suspects() == []  # not huge
+    assert after(*now_and_then(1e4, 30, 91), threshold=1e7).suspects() == []
+    assert after(*now_and_then(1e4, 75, 301), m=3).suspects() == []  # too rare
+    assert after(*[{5: 1e4}] * 5, *[None] * 20).suspects() == []  # one burst is over after m steps
+
+
+def test_an_outlier_that_is_scaled_down_is_flagged_but_not_excluded():
+    suspicion = after(None, *[{5: 40.0}] * 3, rule="clipped_mean(f=1)")
+    record = suspicion.record(5, NODE, ignored=False)
+    assert (record.suspect_since, record.exclusion_rate, record.flagged_rate) == (3, 0, 0.75)
+
+
+def test_a_report_that_was_pickled_without_the_newer_fields_can_be_observed():
+    report = byzccl.explain(vectors(0, {5: 40.0}), "krum(f=2)")
+    for name in ("enforced", "ranks_per_voter", "norms", "zeros"):
+        del vars(report)[name]
+    old = pickle.loads(pickle.dumps(report))
+    assert (old.enforced, old.ranks_per_voter, old.norms.numel(), old.zeros) == (True, 1, 0, ())
+    suspicion = Suspicion(N, Limits(k=1))
+    suspicion.observe(0, [old])
+    assert suspicion.suspects() == [5]
 
 
 def equal_in(*steps: torch.Tensor, k: int = 3, rule: str = "mda(f=1)") -> list[list[tuple]]:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""More suspects than the rule tolerates end the training by default, and healthy runs go on."""
+"""More suspects than the rule tolerates are a warning or an error, and healthy runs go on."""
 
 import json
 import math
@@ -23,6 +23,12 @@ from ranks import run
 
 N = 4
 RULE = "guarded_mean(f=1)"
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    """These tests need no testimony, and a watch in one process would wait for it in vain."""
+    monkeypatch.setattr("byzccl.rank_watch._PATIENCE", 0.0)
 
 
 def in_turn(rank, step):
@@ -49,7 +55,8 @@ class Steps:
         return self.kept[first:]
 
     def take(self, report):
-        self.kept.append(SimpleNamespace(step=len(self.kept), report=report, own=None))
+        step = SimpleNamespace(step=len(self.kept), report=report, own=None, deviating_parameter="")
+        self.kept.append(step)
         self.watching.look()
 
     def train(self, steps, factor=in_turn, rule=RULE):
@@ -82,6 +89,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
         ddp = replicas.model(bucket_cap_mb=1)
         with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
             robust = byzccl.robustify(ddp, RULE)
+        byzccl.watch(robust)
         robust._hook.read_reports_late(late)
 
         def take_step(step):
@@ -111,11 +119,27 @@ def test_under_fsdp():
         factor = [1.0]
         model = shards.sharded()
         with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
-            byzccl.robustify(model, RULE)
+            byzccl.watch(byzccl.robustify(model, RULE))
         return until_it_raises(lambda _: shards.train(model, rank, 1), factor, rank, 22)
 
     ((step, suspects, _),) = set(run(N, body, limit=90))
     assert (step, suspects) == (20, (1, 3))
+
+
+@pytest.mark.parametrize("fsdp", [False, True], ids=["DDP", "FSDP"])
+def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
+    def body(rank):
+        factor = [1.0]
+        model = shards.sharded() if fsdp else replicas.model(bucket_cap_mb=1)
+        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+            byzccl.robustify(model, RULE)
+        train = shards.train if fsdp else replicas.train
+        assert until_it_raises(lambda _: train(model, rank, 1), factor, rank, 24) is None
+        return [line for line in caplog.messages if line.endswith("The training continues")]
+
+    (said,), *others = run(N, body, limit=90)
+    assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: rank 1 ")
+    assert others == [[]] * (N - 1)
 
 
 def test_a_suspect_that_is_lost_counts_no_more():
@@ -124,6 +148,7 @@ def test_a_suspect_that_is_lost_counts_no_more():
         ddp = replicas.model(bucket_cap_mb=1, broadcast_buffers=False)
         with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
             robust = byzccl.robustify(ddp, RULE, timeout=20.0, survive=True)
+        byzccl.watch(robust)
 
         def take_step(step):
             if (rank, step) == (1, 12):
@@ -179,8 +204,7 @@ def test_a_rank_that_is_well_again_counts_no_more():
     ],
     ids=["overflows in turn", "overflows at once", "all others have joined"],
 )
-def test_what_good_ranks_do_ends_no_training(factor, monkeypatch):
-    monkeypatch.setattr("byzccl.rank_watch._PATIENCE", 0.0)  # no other rank is there to testify
+def test_what_good_ranks_do_ends_no_training(factor):
     steps = Steps()
     steps.train(22, factor)
     assert steps.suspects() == [1, 3]

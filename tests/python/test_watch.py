@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import pytest
 import torch
+from torch.distributed.algorithms.join import Join
 
 import byzccl
 from byzccl.attack import inject
@@ -67,7 +68,9 @@ def test_a_bad_rank_is_named_once_without_asking():
     assert len({suspect for suspect, _ in results}) == 1
     (said,) = results[0][1]
     assert re.fullmatch(
-        r"step 2: rank 2 \(\S+\) is [\d,]+ times farther out than most, 3rd time in 20 steps", said
+        r"step 2: rank 2 \(\S+\) is [\d,]+ times farther out than most, 3rd time in 20 steps, "
+        r"and deviates most in \S+",
+        said,
     )
     assert all(lines == [] for _, lines in results[1:])
 
@@ -109,6 +112,152 @@ def test_a_gradient_that_is_a_view_of_its_bucket_is_gone():
         return suspect.not_finite, suspect.bad_parameter
 
     assert run(N, body) == [(2, "")] * N
+
+
+def scale(ddp, name: str, factor) -> None:
+    """From now on the gradient of that parameter is multiplied by factor()."""
+    dict(ddp.module.named_parameters())[name].register_hook(lambda gradient: factor() * gradient)
+
+
+def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most():
+    """Late is how reports are read on a CUDA device."""
+    name = "layers.1.bias"
+    cases = {
+        "plain": ({}, {}),
+        "views": ({"gradient_as_bucket_view": True}, {}),
+        "late": ({"gradient_as_bucket_view": True}, {}),
+        "sketched": ({"gradient_as_bucket_view": True}, {"algorithm": "sketched"}),
+        "not enforced": ({}, {"enforce": False}),
+        "momentum": ({}, {"momentum": 0.5}),
+        "survive": ({"broadcast_buffers": False}, {"survive": True, "compress": "bf16"}),
+    }
+
+    def body(rank):
+        found = {}
+        for case, (ddp_options, options) in cases.items():
+            ddp = model(**ddp_options)
+            robust = byzccl.robustify(ddp, "clipped_mean(f=1)", timeout=SECONDS, **options)
+            robust._hook.read_reports_late(case == "late")
+            scale(ddp, name, lambda: 1e4 if rank == BAD else 1)
+            for step in range(3):
+                ddp.zero_grad()
+                once(ddp, rank, step)
+            robust.watch.close()
+            found[case] = [(one.rank, one.deviating_parameter) for one in robust.suspects()]
+        return found
+
+    assert run(N, body, limit=90) == [{case: [(BAD, name)] for case in cases}] * N
+
+
+def test_the_deviating_parameter_need_not_have_the_largest_gradient():
+    """All ranks have almost the same gradient, and a large one in a channels-last parameter."""
+
+    def body(rank):
+        layer = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+        ddp = torch.nn.parallel.DistributedDataParallel(layer)
+        robust = byzccl.robustify(ddp, RULE, timeout=SECONDS)
+        byzccl.watch(robust, threshold=4, k=1)
+        scale(ddp, "bias", lambda: -1 if rank == BAD else 1)
+        x = 100 * torch.arange(12.0).view(1, 3, 2, 2) + 0.01 * rank
+        ddp(x).sum().backward()
+        return [(one.rank, one.deviating_parameter) for one in robust.suspects()]
+
+    assert run(N, body) == [[(BAD, "bias")]] * N
+
+
+def test_a_rank_that_is_a_huge_outlier_now_and_then():
+    def body(rank):
+        ddp, robust = robustified(rank, factor=1, gradient_as_bucket_view=True)
+        scale(ddp, "last.bias", lambda: 1e6 if rank == BAD and step % 22 == 0 else 1)
+        for step in range(46):
+            ddp.zero_grad()
+            once(ddp, rank, step)
+        return robust.suspects()
+
+    ((suspect,),) = set(run(N, body, limit=90))
+    assert (suspect.rank, suspect.suspect_since, suspect.huge_outliers) == (BAD, 44, 3)
+    assert suspect.reason.endswith("3rd time in 1,000 steps, and deviates most in last.bias")
+
+
+@pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
+def test_zeros_are_a_fault_unless_the_rank_has_joined_or_does_not_participate(algorithm):
+    def body(rank):
+        found = []
+        for case in ("fault", "absent", "joined"):
+            ddp = model()
+            silent = rank == BAD and case != "joined"
+            with inject(tamper=torch.Tensor.zero_ if silent else None):
+                robust = byzccl.robustify(ddp, RULE, algorithm=algorithm, timeout=SECONDS)
+            robust.participating = not (silent and case == "absent")
+            if case == "joined":
+                with Join([ddp]):
+                    train(ddp, rank, 1 if rank == BAD else 5)
+            else:
+                train(ddp, rank, 4)
+            found.append([(one.rank, one.reason) for one in robust.suspects()])
+        return found
+
+    said = "sent a gradient that is exactly zero, 3rd time in 20 steps"
+    assert run(N, body, limit=90) == [[[(BAD, said)], [], []]] * N
+
+
+def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
+    path = tmp_path / "run.jsonl"
+
+    def body(rank):
+        heard, found = Heard(), []
+        for factor in (1e4, math.nan, 0.0):
+            ddp = model()
+            with inject(tamper=torch.Tensor.zero_ if (rank, factor) == (3, 0) else None):
+                robust = byzccl.robustify(ddp, RULE, ranks_per_voter=2, timeout=SECONDS)
+            byzccl.watch(robust, log=path)
+            scale(ddp, "last.bias", lambda factor=factor: factor if rank == 3 else 1)
+            train(ddp, rank, 3)
+            (suspect,) = robust.suspects()
+            assert (suspect.kind, suspect.rank, suspect.member) == ("voter", 1, 3)
+            assert suspect.host == socket.gethostname() and len(robust.watch.ranks()) == 3
+            found.append((suspect.deviating_parameter, suspect.bad_parameter))
+            robust.watch.close()
+        return found, heard.lines
+
+    results = run(6, body, limit=90)
+    wanted = [("last.bias", ""), ("last.bias", "last.bias"), ("", "")]
+    assert [found for found, _ in results] == [wanted] * 6
+    lines = [line for _, said in results for line in said]
+    assert len(lines) == 3
+    assert all(re.match(r"step \d: rank 3 \(\S+\) of voter 1 ", line) for line in lines)
+    start, step, *_ = map(json.loads, path.read_text().splitlines())
+    assert start["kind"] == "voter" and len(start["ranks"]) == len(step["waited"]) == 3
+
+
+def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
+    path = tmp_path / "run.jsonl"
+
+    def body(rank):
+        heard = Heard()
+        for rule in (RULE, "clipped_mean(f=1)"):
+            ddp = model()
+            with inject(tamper=(lambda g: g.mul_(-100)) if rank == BAD else None):
+                robust = byzccl.robustify(ddp, rule, enforce=False, timeout=SECONDS)
+            with pytest.raises(byzccl.InvalidArgument, match="needs enforce=True"):
+                byzccl.watch(robust, policy="ignore")
+            byzccl.watch(robust, log=path)
+            for step in range(3):
+                ddp.zero_grad()
+                once(ddp, rank, step)
+            (suspect,) = robust.suspects()
+            assert (suspect.rank, suspect.enforced, suspect.flagged_rate) == (BAD, False, 1)
+            assert suspect.exclusion_rate == (rule == RULE) and not robust.report().enforced
+            robust.watch.close()
+        return heard.lines
+
+    guarded, clipped = run(N, body)[0]
+    assert guarded.endswith(f"; {RULE} would have left out its gradient, but is not enforced")
+    assert clipped.endswith("(f=1) would have limited its gradient, but is not enforced")
+    entries = [json.loads(line) for line in path.read_text().splitlines()]
+    assert [entry["enforced"] for entry in entries if entry["event"] == "start"] == [False] * 2
+    last = [entry for entry in entries if entry["event"] == "step"][-1]
+    assert (last["flagged"], last["excluded"]) == ([BAD], [])
 
 
 def test_settings_a_file_and_a_callback(tmp_path):

@@ -88,7 +88,8 @@ class Robust:
         self.participating = participating
         if model.logger is not None:  # DDP's constructor makes it
             model.logger._set_comm_hook_name("byzccl")
-        self.watch = Watch(self, self._hook, ranks(communicator), on_exceed="warn")
+        voters = ranks(communicator, self._replicas.model)
+        self.watch = Watch(self, self._hook, voters, on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
 
     @property

@@ -69,6 +69,30 @@ class SeenReport:
     def healed(self) -> Sequence[tuple[int, Sequence[int]]]:
         return self.chosen.healed
 
+    @property
+    def participating(self) -> Sequence[int]:
+        return self.chosen.participating
+
+    @property
+    def flagged(self) -> Sequence[int]:
+        return self.chosen.flagged
+
+    @property
+    def zeros(self) -> Sequence[int]:
+        return self.chosen.zeros
+
+    @property
+    def norms(self) -> Floats:
+        return self.chosen.norms
+
+    @property
+    def ranks_per_voter(self) -> int:
+        return self.chosen.ranks_per_voter
+
+    @property
+    def enforced(self) -> bool:
+        return self.chosen.enforced
+
 
 class Selected:
     """One selection, read when somebody asks."""
@@ -77,6 +101,8 @@ class Selected:
         self, step: int, module: str, voter: int, chosen: _C.Pending, measured: _C.Pending | None
     ) -> None:
         self.step = step
+        self.deviating_parameter = module
+        """The watch reads it from the selection in which this rank was the largest outlier."""
         self._module = module
         self._voter = voter
         self._chosen = chosen

@@ -17,15 +17,18 @@ import torch
 from byzccl import _C
 from byzccl.equal_gradients import EqualGradients
 from byzccl.errors import InvalidArgument, SuspectError
-from byzccl.reasons import lasting_reason, reason
+from byzccl.reasons import lasting_reason, not_enforced, reason_for
 from byzccl.rule_traits import blindness, protects, tolerated
 from byzccl.run_log import RunLog
-from byzccl.suspicion import Limits, RankRecord, Reported, Suspicion
+from byzccl.suspicion import Limits, RankRecord, Reported, Sight, Suspicion, badness, see
 from byzccl.testimony import Testimonies, Testimony
 from byzccl.voters import Voters
 
 _PATIENCE = 1.0
 """Seconds to wait for a rank's word about its own gradient. It gives it before the same step."""
+
+_NOT_FINITE = "testimony"
+"""The topic of the testimonies about a gradient that is not finite."""
 
 _logger = logging.getLogger("byzccl")
 
@@ -41,6 +44,10 @@ class Reduction(Protocol):
     def own(self) -> _C.NotFinite | Testimony | None:
         """Where this rank's own gradient was not finite, if that is known."""
 
+    @property
+    def deviating_parameter(self) -> str:
+        """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
+
 
 class Source(Protocol):
     """Gives the reports of each step, as DDP's hook does."""
@@ -55,7 +62,10 @@ class Source(Protocol):
         """
 
     def measure(self, every: int, rule: _C.Rule) -> None:
-        """Every so many steps it measures distances by `rule`, beside what it does anyway."""
+        """Every so many steps it measures distances by `rule`, beside what it does anyway.
+
+        In every step, the threshold of `rule` says when this rank's own gradient is an outlier.
+        """
 
     def ignore(self, ranks: Sequence[int]) -> None:
         """From the next step on these ranks' gradients do not count."""
@@ -83,13 +93,16 @@ class Watch:
         self.limits = limits
         self._suspicion = self._no_suspicion()
         self._equal_gradients = EqualGradients(limits.k)
-        self._testimonies = Testimonies(voters.store, voters.own)
+        witness = voters.own if voters.member is None else voters.member
+        self._testimonies = Testimonies(voters.store, witness)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
-        self._told: dict[int, str] = {}
-        """Why each suspect has become one."""
+        self._told: dict[int, RankRecord] = {}
+        """The record of each suspect at the step at which it became one."""
+        self._warned: set[int] = set()
+        """The suspects that a warning has called too many, while they are."""
         self._excess: tuple[str, list[int]] | None = None
         """Of the SuspectError, once there were more suspects than the rule tolerates."""
         self._raised: set[int] = set()
@@ -104,8 +117,8 @@ class Watch:
         """Takes in the steps since the last call. For between steps, on every rank.
 
         `robustify` calls it before each forward pass. It waits for nothing, but for up to a second
-        when a rank has become a suspect by a gradient that was not finite. Raises SuspectError, on
-        all ranks alike, if there are too many suspects or the policy says so.
+        when a rank has become a suspect and has yet to name the parameter. Raises SuspectError, on
+        all ranks alike, if the policy or `on_exceed` says so.
         """
         if self._closed:
             return
@@ -119,7 +132,7 @@ class Watch:
         """The ranks that are suspects now, ascending. On a CUDA device reports are read 64 at a
         time: the newest steps may be missing.
 
-        A UserWarning says so if there can be none, because no distances are measured.
+        A UserWarning says so if no outlier can be named, because no distances are measured.
         """
         self._take_in()
         if self._suspicion.is_blind():
@@ -155,6 +168,7 @@ class Watch:
         self._suspicion = self._no_suspicion()
         self._equal_gradients = EqualGradients(self.limits.k)
         self._told.clear()
+        self._warned.clear()
         self._raised.clear()
         self._excess = None
 
@@ -183,13 +197,14 @@ class Watch:
         for step, several in groupby(steps, key=lambda reduction: reduction.step):
             reductions = list(several)
             reports = [reduction.report for reduction in reductions]
-            sights = self._suspicion.observe(step, reports, self._ignored)
-            if not sights[self.voters.own].finite:
-                said = (reduction.own for reduction in reductions)
-                self._testimonies.give(next((own for own in said if own), None))
+            sights = self._suspicion.observe(step, reports, self._ignored, self.voters.may_join())
+            self._testify(step, sights[self.voters.own], reductions)
             if self._log:
                 if not self._rule:
-                    self._log.start(reports[0].rule, self.policy, self.limits, self.voters.machines)
+                    self._log.start(
+                        reports[0].rule, self.policy, self.limits, self.voters.machines,
+                        self.voters.kind, reports[0].enforced,
+                    )  # fmt: skip
                 self._log.step(step, sights, reports)
                 for owner, ranks in (healed for report in reports for healed in report.healed):
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
@@ -198,6 +213,16 @@ class Watch:
             self._count_lasting()
             for ranks in self._equal_gradients.observe(reports):
                 self._tell_equal(step, ranks)
+
+    def _testify(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
+        """Tells the others what only this rank knows, before it waits for any of them."""
+        if not own.finite:
+            said = (reduction.own for reduction in reductions)
+            self._testimonies.give(_NOT_FINITE, next((found for found in said if found), None))
+        if self._suspicion.since(self.voters.own) == step:
+            worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
+            parameter = "" if own.zero else worst.deviating_parameter
+            self._testimonies.give(f"deviation/{step}", Testimony(parameter))
 
     def _tell(self, step: int) -> None:
         """Once of each rank that has become a suspect."""
@@ -210,9 +235,11 @@ class Watch:
             if rank in self._told:
                 continue
             record = self._record(rank, _PATIENCE)
-            why = reason(record, self.limits.m)
-            self._told[rank] = f"{why} (step {step})"
+            why = reason_for(self._suspicion.cause(rank), record, self.limits)
+            self._told[rank] = record = replace(record, reason=why)
             said = f"{record} {why}{self._consequence(suspects)}"
+            if not record.enforced:
+                said += f"; {not_enforced(self._rule, self._suspicion.sight(rank))}"
             if self.voters.speaks():
                 _logger.warning("step %d: %s", step, said)
             if self._log:
@@ -230,10 +257,13 @@ class Watch:
 
     def _count_lasting(self) -> None:
         """For each step: of 64 that are read at once, the last may show nothing any more."""
-        if self.policy != "warn" or self._on_exceed != "raise" or self._excess:
+        if self.policy != "warn" or self._excess:
             return
         bad = {rank: lasting_reason(spell) for rank, spell in self._suspicion.lasting().items()}
-        if bad and len(bad) > self._tolerated() and protects(self._rule, len(self.voters.machines)):
+        n = len(self.voters.machines)
+        if not (bad and len(bad) > self._tolerated() and protects(self._rule, n)):
+            self._warned.clear()
+        elif not bad.keys() <= self._warned:
             self._exceed(self._suspicion.next_step - 1, bad)
 
     def _exceed(self, step: int, bad: Mapping[int, str]) -> None:
@@ -243,8 +273,13 @@ class Watch:
             f"{len(ranks)} {self.voters.kind}s are suspects, and {self._rule} tolerates "
             f"{self._tolerated()}: {'; '.join(evidence)}"
         )
-        way_on = 'To train on, add on_exceed="warn" to byzccl.watch(robust, ...) on every rank'
-        self._excess = f"step {step}: {said}. {way_on}", ranks
+        if self._on_exceed == "raise":
+            way_on = 'To train on, add on_exceed="warn" to byzccl.watch(robust, ...) on every rank'
+            self._excess = f"step {step}: {said}. {way_on}", ranks
+        else:
+            self._warned.update(ranks)
+            if self.voters.speaks():
+                _logger.warning("step %d: %s. The training continues", step, said)
         if self._log:
             self._log.write("exceeded", step=step, said=said, ranks=ranks, evidence=evidence)
 
@@ -255,7 +290,8 @@ class Watch:
             return
         bad = (suspects | self._ignored) & set(self.voters.left())
         if len(bad) > self._tolerated():
-            why = {rank: self._told.get(rank, "is ignored from earlier on") for rank in bad}
+            told = {rank: f"{r.reason} (step {r.suspect_since})" for rank, r in self._told.items()}
+            why = {rank: told.get(rank, "is ignored from earlier on") for rank in bad}
             self._exceed(self._suspicion.next_step - 1, why)
             return
         if self.policy == "raise" and not suspects <= self._raised:
@@ -280,9 +316,21 @@ class Watch:
 
     def _record(self, rank: int, seconds: float = 0.0) -> RankRecord:
         record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
+        if rank in self._told:
+            record = replace(record, reason=self._told[rank].reason)
+        witness = rank
+        if self.voters.members:
+            if record.member is None:
+                return record
+            witness = record.member
+            record = replace(record, **self.voters.members[witness]._asdict())
+        if record.suspect_since is not None:
+            deviation = self._testimonies.of(f"deviation/{record.suspect_since}", witness, seconds)
+            record = replace(record, deviating_parameter=deviation.parameter)
         if record.not_finite == 0:
             return record
-        said = self._testimonies.of(rank, seconds)
+        # The rank gave this testimony before the other one, so there is no second wait.
+        said = self._testimonies.of(_NOT_FINITE, witness)
         return replace(
             record,
             bad_parameter=said.parameter,

@@ -13,6 +13,8 @@ import torch
 
 from byzccl import _C
 
+_NO_NORMS = torch.empty(0, dtype=torch.float64, device="cpu")
+
 
 class Span(NamedTuple):
     """One stretch of a phase, in seconds of `time.monotonic`.
@@ -43,10 +45,11 @@ class Report:
     rule: str
     """Canonical text."""
     algorithm: str
-    """"local", "sharded" or "ring"."""
+    """"local", "sharded", "ring" or "sketched"."""
     fused: bool
     """As one kernel on each GPU, without messages."""
     n: int
+    """The number of vectors that vote: ranks, or groups of `ranks_per_voter` ranks."""
     participating: tuple[int, ...]
     """Vectors that the rule was given, ascending.
 
@@ -75,7 +78,7 @@ class Report:
     broken: tuple[int, ...]
     """Broken rows, ascending."""
     flagged: tuple[int, ...]
-    """Rows left out by guarded_mean, broken ones included."""
+    """The outliers that guarded_mean or clipped_mean found, broken rows included."""
     nan_columns: int
     """Columns that are NaN though nothing failed: more than f values bad, or no row there."""
     healed: tuple[Healed, ...]
@@ -83,7 +86,7 @@ class Report:
     bytes_sent: int
     """By this rank, headers included."""
     waits: torch.Tensor
-    """[n] seconds that this rank waited for each; empty for a report of `explain`.
+    """Seconds that this rank waited for each rank; empty for a report of `explain`.
 
     Where several ranks are late, it counts for the one that this rank happened to wait for. On a
     CUDA device only headers are waited for.
@@ -92,6 +95,16 @@ class Report:
     """Seconds that this rank spent in each phase."""
     spans: tuple[Span, ...]
     """When that was, by phase and then by time; empty for a report of `explain`."""
+    # A report that was pickled without the following fields reads them from the class, so their
+    # defaults must not come from a default_factory.
+    enforced: bool = True
+    """False if the result is the plain mean; the report then says what the rule would have done."""
+    ranks_per_voter: int = 1
+    """How many consecutive ranks averaged their vectors into each of the n rows."""
+    norms: torch.Tensor = _NO_NORMS
+    """[n * ranks_per_voter] the Euclidean norm of each rank's vector; empty if not measured."""
+    zeros: tuple[int, ...] = ()
+    """Rows known to be exactly zero, ascending. A voter is listed if one of its ranks is zero."""
 
     @property
     def excluded(self) -> tuple[int, ...]:
@@ -134,28 +147,32 @@ def read(raw: _C.Report) -> Report:
         waits=vector(raw.waits),
         phases=raw.phases,
         spans=tuple(Span(*span) for span in raw.spans),
+        enforced=raw.enforced,
+        ranks_per_voter=raw.ranks_per_voter,
+        norms=vector(raw.norms),
+        zeros=tuple(raw.zeros),
     )
 
 
 class _Unread(Report):
     """A report that still lies on its device. It becomes a Report once a field is asked for."""
 
-    def __getattr__(self, name: str) -> Any:  # called for what is not there yet
-        source = self.__dict__.get("_source")
-        if source is None or name not in _FIELDS:
-            raise AttributeError(f"a Report has no {name}")
-        values = vars(read(source()))
+    # __getattr__ would not be called for a field with a default, which the class itself holds.
+    def __getattribute__(self, name: str) -> Any:
+        if name not in _FIELDS:
+            return object.__getattribute__(self, name)
+        values = vars(read(self.__dict__["_source"]()))
         self.__dict__.clear()
         self.__dict__.update(values)
         object.__setattr__(self, "__class__", Report)
         return values[name]
 
     def __repr__(self) -> str:
-        self.__getattr__("rule")
+        self.__getattribute__("rule")
         return Report.__repr__(self)
 
     def __reduce_ex__(self, protocol: Any) -> Any:  # a copy has the values
-        self.__getattr__("rule")
+        self.__getattribute__("rule")
         return object.__reduce_ex__(self, protocol)
 
 

@@ -38,6 +38,7 @@ def protects(rule: str, n: int) -> bool:
 def blindness(rule: str) -> str:
     """The warning for a rule whose measures_ranks() is False."""
     return (
-        f"{rule} measures no distances between ranks, so nobody can be named: byzccl.watch(robust, "
-        "measure_every=50) measures them every 50th step, at the cost of one more all-reduce then"
+        f"{rule} measures no distances between ranks, so no outlier can be named: "
+        "byzccl.watch(robust, measure_every=50) measures them every 50th step, at the cost of one "
+        "more all-reduce then"
     )

@@ -38,20 +38,35 @@ class RunLog:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._file: TextIO | None = open(path, "a", encoding="utf-8")  # noqa: SIM115
 
-    def start(self, rule: str, policy: str, limits: Limits, machines: Sequence[Machine]) -> None:
-        """Before the first step."""
+    def start(
+        self,
+        rule: str,
+        policy: str,
+        limits: Limits,
+        machines: Sequence[Machine],
+        kind: str = "rank",
+        enforced: bool = True,
+    ) -> None:
+        """Before the first step. `kind` is as in RankRecord."""
         ranks = [machine._asdict() for machine in machines]
-        self.write("start", rule=rule, policy=policy, **limits._asdict(), ranks=ranks)
+        self.write(
+            "start", rule=rule, enforced=enforced, policy=policy, **limits._asdict(), kind=kind,
+            ranks=ranks,
+        )  # fmt: skip
 
     def step(self, step: int, sights: Sequence[Sight], reports: Sequence[Reported]) -> None:
-        nobody = [0.0] * len(sights)  # of what was reduced in one process
-        waits = zip(*(listed(report.waits) or nobody for report in reports), strict=True)
+        waited = [0.0] * len(sights)
+        for report in reports:
+            for rank, seconds in enumerate(listed(report.waits)):
+                waited[rank // report.ranks_per_voter] += seconds
         self.write(
             "step", step=step,
             times_farther=[round(math.sqrt(sight.ratio), 2) for sight in sights],
             not_finite=[rank for rank, sight in enumerate(sights) if not sight.finite],
             excluded=[rank for rank, sight in enumerate(sights) if sight.excluded],
-            waited=[round(sum(seconds), 4) for seconds in waits],
+            flagged=[rank for rank, sight in enumerate(sights) if sight.flagged],
+            zeros=[rank for rank, sight in enumerate(sights) if sight.zero],
+            waited=[round(seconds, 4) for seconds in waited],
         )  # fmt: skip
 
     def write(self, event: str, **content: Any) -> None:

@@ -70,16 +70,17 @@ def rank_table(view: RunView) -> Table:
             Cell(str(k)), Cell(rank.machine.host), Cell(rank.machine.gpu or "-"),
             Cell(rank.state or "well", bad=bool(rank.state)), Cell(far(rank.farthest)),
             Cell(str(rank.not_finite)), Cell(f"{100 * rank.excluded / steps:.1f}"),
-            Cell(f"{1e3 * rank.waited / steps:.1f}"),
+            Cell(f"{100 * rank.flagged / steps:.1f}"), Cell(f"{1e3 * rank.waited / steps:.1f}"),
         ]
         for k, rank in enumerate(view.ranks)
     ]  # fmt: skip
     return Table(
         "Ranks",
-        ["rank", "host", "GPU", "at the end", "times farther, at most", "steps not finite",
-         "left out (%)", "ms waited"], rows,
+        [view.kind, "host", "GPU", "at the end", "times farther, at most", "steps not finite",
+         "left out (%)", "flagged (%)", "ms waited"], rows,
         "Left out: steps in which a rank had no weight while others did. Krum leaves out all ranks "
-        "but one, so this alone is no sign of a fault. Waited: by rank 0 for this rank, a step.",
+        "but one, so this alone is no sign of a fault. Flagged: steps in which guarded_mean or "
+        "clipped_mean treated it as an outlier. Waited: by rank 0 for this rank, a step.",
     )  # fmt: skip
 
 
@@ -112,13 +113,15 @@ def write(log: Path, out: Path) -> dict[str, object]:
         Section("Ranks", [rank_table(view)]),
     ]  # fmt: skip
     sentences = [
-        f"{view.rule}, {len(view.ranks)} ranks, steps {steps[0]} to {steps[-1]}.",
+        f"{view.title}, steps {steps[0]} to {steps[-1]}.",
         f"Ranks that became suspects: {len(said)}. The policy was {view.policy}.",
     ]
+    if not view.enforced:
+        sentences.append("The result was the plain mean. This page says what the rule would do.")
     if view.exceeded:
         sentences.append(f"Too many suspects in {view.exceeded}.")
     if not measured:
-        sentences.append(f"{view.rule} measured no distances between ranks: nobody can be named.")
+        sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
     out.write_text(page.html(f"byzccl: {log.name}", sentences, sections), encoding="utf-8")
     return {"page": str(out), "steps": len(steps), "suspects": view.said}
 

@@ -27,9 +27,9 @@ def far(times: float | None) -> str:
 
 def table(view: RunView) -> Table:
     shown = Table(box=None, pad_edge=False)
-    shown.add_column("rank", justify="right")
+    shown.add_column(view.kind, justify="right")
     shown.add_column("machine")
-    for head in ("times farther", "at most", "not finite", "left out", "ms waited"):
+    for head in ("times farther", "at most", "not finite", "left out", "flagged", "ms waited"):
         shown.add_column(head, justify="right", min_width=5)
     shown.add_column("", no_wrap=True)
     steps = max(1, view.steps)
@@ -37,7 +37,8 @@ def table(view: RunView) -> Table:
         shown.add_row(
             str(k), Text(str(rank.machine)), far(rank.times_farther), far(rank.farthest),
             str(rank.not_finite), f"{100 * rank.excluded / steps:.0f} %",
-            f"{1e3 * rank.waited / steps:.1f}", Text(rank.state),
+            f"{100 * rank.flagged / steps:.0f} %", f"{1e3 * rank.waited / steps:.1f}",
+            Text(rank.state),
             style="bold red" if rank.state else None,
         )  # fmt: skip
     return shown
@@ -46,7 +47,7 @@ def table(view: RunView) -> Table:
 def screen(view: RunView | None, path: Path) -> Group:
     if view is None:
         return Group(Text(f"{path} has no step yet"))
-    head = f"{view.rule}, {len(view.ranks)} ranks, step {view.step}, {view.pace:.1f} steps/s"
+    head = f"{view.title}, step {view.step}, {view.pace:.1f} steps/s"
     lines = [Text(line) for line in (*view.said[-LINES:], view.exceeded) if line]
     return Group(Text(head, style="bold"), table(view), *lines)
 
@@ -59,7 +60,7 @@ def content(view: RunView) -> dict[str, Any]:
     ]
     return {
         "rule": view.rule, "step": view.step, "steps_per_second": view.pace, "ranks": ranks,
-        "said": view.said,
+        "said": view.said, "kind": view.kind, "enforced": view.enforced,
     }  # fmt: skip
 
 

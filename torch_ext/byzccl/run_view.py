@@ -28,6 +28,8 @@ class RankView:
     """Seconds that rank 0 waited for it."""
     state: str = ""
     """Such as "suspect since step 7"; empty while all is well."""
+    flagged: int = 0
+    """Steps in which the rule treated it as an outlier."""
 
 
 @dataclass
@@ -47,6 +49,14 @@ class RunView:
     """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
     """When the newest steps were seen."""
+    kind: str = "rank"
+    """What the entries of `ranks` are: "rank", "replica" or "voter"."""
+    enforced: bool = True
+
+    @property
+    def title(self) -> str:
+        rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
+        return f"{rule}, {len(self.ranks)} {self.kind}s"
 
     @property
     def pace(self) -> float:
@@ -77,6 +87,7 @@ class RunView:
             rank.waited += entry["waited"][k]
             rank.not_finite += k in entry["not_finite"]
             rank.excluded += k in entry["excluded"]
+            rank.flagged += k in entry.get("flagged", ())
 
 
 def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | None:
@@ -90,6 +101,8 @@ def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | N
             if entry["event"] == "start":
                 machines = (Machine(rank["host"], rank["gpu"]) for rank in entry["ranks"])
                 view = RunView(entry["rule"], entry["policy"], [RankView(m) for m in machines])
+                # Logs of earlier versions lack these two fields, and "flagged" in their steps.
+                view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
             elif view is not None:
                 view.add(entry)
         except (KeyError, IndexError, TypeError) as error:

@@ -6,13 +6,15 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from statistics import median_low
+from typing import Literal, NamedTuple, Protocol
 
 import torch
 
 from byzccl.machine import Machine
 
 Floats = Sequence[float] | torch.Tensor
+Cause = Literal["frequent", "rare", "zeros"]
 
 
 class Reported(Protocol):
@@ -38,6 +40,18 @@ class Reported(Protocol):
     def waits(self) -> Floats: ...
     @property
     def healed(self) -> Sequence[tuple[int, Sequence[int]]]: ...
+    @property
+    def participating(self) -> Sequence[int]: ...
+    @property
+    def flagged(self) -> Sequence[int]: ...
+    @property
+    def zeros(self) -> Sequence[int]: ...
+    @property
+    def norms(self) -> Floats: ...
+    @property
+    def ranks_per_voter(self) -> int: ...
+    @property
+    def enforced(self) -> bool: ...
 
 
 class Limits(NamedTuple):
@@ -54,6 +68,16 @@ class Limits(NamedTuple):
     def lasting(self) -> int:
         """So many steps in a row far out are no chance. Good ranks with small batches reach k."""
         return max(self.k, self.m // 2)
+
+    @property
+    def huge(self) -> float:
+        """The threshold of a huge outlier, which is ten times as far away as an ordinary one."""
+        return 100 * self.threshold
+
+    @property
+    def long(self) -> int:
+        """A rank is also a suspect if it is a huge outlier in k of this many steps."""
+        return 50 * self.m
 
 
 @dataclass(frozen=True)
@@ -94,10 +118,28 @@ class RankRecord:
     bad_parameters: int = 0
     """How many parameters were not finite in that step; 0 if nobody has counted them."""
     kind: str = "rank"
-    """Under HSDP "replica": then `rank` is the replica's number."""
+    """It is "replica" under HSDP and "voter" with `ranks_per_voter`; `rank` then numbers those."""
+    member: int | None = None
+    """The rank inside a suspect voter whose norm stood out; `host` and `gpu` are then its own."""
+    reason: str = ""
+    """Why it became a suspect, in the words of the log; empty if it is none."""
+    deviating_parameter: str = ""
+    """The parameter in which a suspect's gradient deviated most, as the rank itself has said; empty
+    if it has not. Under FSDP it is a module that fully_shard was applied to."""
+    zeros: int = 0
+    """In how many of the last m steps its gradient was exactly zero while the others' were not."""
+    huge_outliers: int = 0
+    """In how many of the last 50 m steps it was a huge outlier, not counting frequent ones."""
+    flagged_rate: float = 0.0
+    """The share of steps in which guarded_mean or clipped_mean treated it as an outlier."""
+    enforced: bool = True
+    """False under `enforce=False`. The two rates then say what the rule would have done."""
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.rank} ({Machine(self.host, self.gpu)})"
+        machine = Machine(self.host, self.gpu)
+        if self.member is not None:
+            return f"rank {self.member} ({machine}) of {self.kind} {self.rank}"
+        return f"{self.kind} {self.rank} ({machine})"
 
 
 class Sight(NamedTuple):
@@ -111,6 +153,15 @@ class Sight(NamedTuple):
     score: float = math.nan
     failed: bool = False
     """The whole step was given up: more than f ranks were broken."""
+    flagged: bool = False
+    """The rule treated it as an outlier. Its weight may be small rather than 0."""
+    zero: bool | None = None
+    """Whether its gradient was exactly zero unlike the others'; None if it took no part."""
+    member: int | None = None
+    """The rank of a voter whose norm explains why it is an outlier or zero."""
+
+    def is_outlier(self, limits: Limits) -> bool:
+        return not self.finite or self.ratio > limits.threshold
 
 
 UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan)
@@ -125,13 +176,27 @@ class Spell(NamedTuple):
     """In the last one."""
 
 
+class _Evidence(NamedTuple):
+    """The steps of a sliding window in which one criterion applied to a rank."""
+
+    history: int = 0
+    """One bit for each step, with the newest in the lowest place."""
+    holds: bool = False
+    """It is set once enough bits are, and stays set until the window is empty."""
+
+    def after(self, bad: bool, needed: int, window: int) -> _Evidence:
+        if not (bad or self.history):
+            return self
+        history = (self.history << 1 | bad) & ((1 << window) - 1)
+        enough = bad and history.bit_count() >= needed
+        return _Evidence(history, history != 0 and (self.holds or enough))
+
+
 class _State(NamedTuple):
     """One rank over the steps."""
 
     excluded: int = 0
     streak: int = 0
-    history: int = 0
-    """A bit for each of the last m steps that measured distances, the newest lowest: 1 is bad."""
     not_finite: int = 0
     first_bad: int | None = None
     since: int | None = None
@@ -140,28 +205,55 @@ class _State(NamedTuple):
     """Steps in a row in which it was far out, by a finite ratio."""
     lasted: Spell | None = None
     """The newest of `Limits.lasting` steps or more; None again once it is well."""
+    flagged: int = 0
+    member: int | None = None
+    """As in the newest Sight that named one."""
+    frequent: _Evidence = _Evidence()
+    """It is an outlier in k of m steps, or not finite once."""
+    rare: _Evidence = _Evidence()
+    """It is a huge outlier in k of `Limits.long` steps."""
+    zeros: _Evidence = _Evidence()
+    """Its gradient is zero in k of m steps."""
 
     def after(self, step: int, sight: Sight, limits: Limits) -> _State:
-        excluded = self.excluded + sight.excluded
-        if sight.finite and math.isnan(sight.ratio):
-            return self._replace(excluded=excluded)
-        bad = not sight.finite or sight.ratio > limits.threshold
-        history = (self.history << 1 | bad) & ((1 << limits.m) - 1)
-        since = self.since if history else None
+        state = self
+        if not (sight.finite and math.isnan(sight.ratio)):
+            state = self._measured(step, sight, limits)
+        zeros = (
+            self.zeros if sight.zero is None else self.zeros.after(sight.zero, limits.k, limits.m)
+        )
+        since = None
+        if state.frequent.holds or state.rare.holds or zeros.holds:
+            since = step if self.since is None else self.since
+        bad = sight.zero or sight.is_outlier(limits)
+        return state._replace(
+            excluded=self.excluded + sight.excluded,
+            flagged=self.flagged + sight.flagged,
+            first_bad=step if bad and self.first_bad is None else self.first_bad,
+            member=self.member if sight.member is None else sight.member,
+            since=since,
+            zeros=zeros,
+        )
+
+    def _measured(self, step: int, sight: Sight, limits: Limits) -> _State:
+        """Takes in a step that measured distances."""
+        bad = sight.is_outlier(limits)
         # While a GradScaler looks for its scale, gradients of good ranks overflow until steps fail.
         at_once = not sight.finite and not sight.failed
-        if since is None and (at_once or (bad and history.bit_count() >= limits.k)):
-            since = step
-        first_bad = step if bad and self.first_bad is None else self.first_bad
+        frequent = self.frequent.after(bad, 1 if at_once else limits.k, limits.m)
         # Good ranks have infinite ratios: they overflow under a GradScaler, and under Join they
         # differ from the zeros of those that have run out of data.
         far = self.far + 1 if bad and math.isfinite(sight.ratio) else 0
-        lasted = None if since is None else self.lasted
+        lasted = self.lasted if frequent.holds else None
         if far >= limits.lasting:
             lasted = Spell(far, step, math.sqrt(sight.ratio))
-        return _State(
-            excluded, self.streak + 1 if bad else 0, history, self.not_finite + (not sight.finite),
-            first_bad, since, sight, far, lasted,
+        if frequent.holds and not self.rare.holds:
+            rare = _Evidence()  # A single burst must not keep it a suspect for the long window.
+        else:
+            rare = self.rare.after(limits.huge < sight.ratio < math.inf, limits.k, limits.long)
+        return self._replace(
+            streak=self.streak + 1 if bad else 0, not_finite=self.not_finite + (not sight.finite),
+            last=sight, far=far, lasted=lasted, frequent=frequent, rare=rare,
         )  # fmt: skip
 
 
@@ -171,6 +263,7 @@ class _Books(NamedTuple):
     ranks: list[_State]
     sights: Sequence[Sight] = ()
     """Of the last step."""
+    enforced: bool = True
 
 
 class Suspicion:
@@ -189,17 +282,34 @@ class Suspicion:
         return self._books.next_step
 
     def observe(
-        self, step: int, reports: Sequence[Reported], ignored: Collection[int] = ()
+        self,
+        step: int,
+        reports: Sequence[Reported],
+        ignored: Collection[int] = (),
+        expects_zeros: bool = False,
     ) -> list[Sight]:
         """Takes in one step, with a report for each of its reductions. Of several, a rank's worst
-        one counts. Ranks that are `ignored` stay as they were."""
+        one counts. Ranks that are `ignored` stay as they were. With `expects_zeros`, as under Join,
+        a gradient of zeros is no fault."""
         books = self._books
-        sights = [max(several, key=_badness) for several in zip(*map(see, reports), strict=True)]
+        sights = [max(several, key=badness) for several in zip(*map(see, reports), strict=True)]
+        participating = set(reports[0].participating)
+        zeros = participating.intersection(*(report.zeros for report in reports))
+        minority = 2 * len(zeros) <= len(participating)
+        for rank in participating:
+            if expects_zeros and rank in zeros:  # Its distance from the others is no fault either.
+                sights[rank] = UNSEEN._replace(excluded=sights[rank].excluded)
+            else:
+                sights[rank] = sights[rank]._replace(zero=minority and rank in zeros)
+        if reports[0].ranks_per_voter > 1:
+            for voter, sight in enumerate(sights):
+                if sight.zero or sight.is_outlier(self.limits):
+                    sights[voter] = sight._replace(member=_member(reports[0], voter, sight))
         for rank in ignored:
             sights[rank] = UNSEEN
         pairs = zip(books.ranks, sights, strict=True)
         after = [state.after(step, sight, self.limits) for state, sight in pairs]
-        self._books = _Books(step + 1, books.steps + 1, after, sights)
+        self._books = _Books(step + 1, books.steps + 1, after, sights, reports[0].enforced)
         return sights
 
     def suspects(self) -> list[int]:
@@ -212,6 +322,19 @@ class Suspicion:
         """
         pairs = enumerate(zip(self._books.ranks, self._books.sights, strict=False))
         return {r: s.lasted for r, (s, sight) in pairs if s.lasted and not math.isnan(sight.reach)}
+
+    def since(self, rank: int) -> int | None:
+        """The step at which it became a suspect; None if it is none."""
+        return self._books.ranks[rank].since
+
+    def sight(self, rank: int) -> Sight:
+        """The rank in the last step."""
+        return self._books.sights[rank]
+
+    def cause(self, rank: int) -> Cause:
+        """The criterion by which a suspect is one."""
+        state = self._books.ranks[rank]
+        return "zeros" if state.zeros.holds else "frequent" if state.frequent.holds else "rare"
 
     def is_blind(self) -> bool:
         """No step so far has measured distances between ranks."""
@@ -239,8 +362,13 @@ class Suspicion:
             times_farther=math.sqrt(state.last.ratio),
             not_finite=state.not_finite,
             first_bad_step=state.first_bad,
-            recently=state.history.bit_count(),
+            recently=state.frequent.history.bit_count(),
             kind=self._kind,
+            member=None if state.since is None else state.member,
+            zeros=state.zeros.history.bit_count(),
+            huge_outliers=state.rare.history.bit_count(),
+            flagged_rate=state.flagged / max(1, books.steps),
+            enforced=books.enforced,
         )
 
 
@@ -253,10 +381,27 @@ def see(report: Reported) -> list[Sight]:
     excluded = [weight == 0 for weight in weights] if len(weights) == n else [False] * n
     if len(reach) != n:  # a rule without distances, or with those between buckets
         return [Sight(out, True, math.nan) for out in excluded]
+    flagged = set(report.flagged)
     return [
-        Sight(out, r != math.inf, _ratio(r, M), r, score)
-        for out, r, score in zip(excluded, reach, scores, strict=True)
+        Sight(out, r != math.inf, _ratio(r, M), r, score, flagged=rank in flagged)
+        for rank, (out, r, score) in enumerate(zip(excluded, reach, scores, strict=True))
     ]
+
+
+def _member(report: Reported, voter: int, sight: Sight) -> int | None:
+    """The rank of a voter whose norm is 0, or differs most from the median of the other voters'."""
+    size, norms = report.ranks_per_voter, listed(report.norms)
+    members = range(voter * size, (voter + 1) * size)
+    if sight.zero:
+        return next((rank for rank in members if norms[rank] == 0), None)
+    others = [
+        norm for rank, norm in enumerate(norms) if rank // size != voter and math.isfinite(norm)
+    ]
+    if not others:
+        return None
+    usual = median_low(others)
+    measured = (rank for rank in members if not math.isnan(norms[rank]))  # They participate.
+    return max(measured, key=lambda rank: abs(norms[rank] - usual), default=None)
 
 
 def _ratio(reach: float, M: float) -> float:
@@ -275,7 +420,8 @@ def _see_failure(n: int, distances: list[float]) -> list[Sight]:
     return [Sight(False, good, math.nan if good else math.inf, failed=True) for good in finite]
 
 
-def _badness(sight: Sight) -> tuple[bool, float]:
+def badness(sight: Sight) -> tuple[bool, float]:
+    """Orders the sights of one rank in the reductions of a step."""
     return not sight.finite, -1.0 if math.isnan(sight.ratio) else sight.ratio
 
 

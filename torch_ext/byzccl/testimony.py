@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
-"""Where a rank's gradient was not finite. Only the rank itself has seen it, so it tells the others
-over the store."""
+"""Where a rank's gradient was not finite, or deviated most. Only the rank itself has seen it, so it
+tells the others over the store."""
 
 from __future__ import annotations
 
@@ -40,34 +40,36 @@ def _read(text: bytes) -> Testimony:
 
 
 class Testimonies:
-    """Of all ranks; of each the first counts."""
+    """Those of all ranks. A rank's first testimony on a topic is the one that counts."""
 
     def __init__(self, store: Store, rank: int) -> None:
         self._store = _C.TimedStore(store, _LIMIT_MS)
         self._rank = rank
-        self._known: dict[int, Testimony] = {}
+        self._known: dict[str, Testimony] = {}
 
-    def give(self, own: _C.NotFinite | Testimony | None) -> None:
-        """This rank's. Further calls do nothing."""
-        if self._rank in self._known:
+    def give(self, topic: str, own: _C.NotFinite | Testimony | None) -> None:
+        """This rank's. Further calls on the same topic do nothing."""
+        key = f"{topic}/{self._rank}"
+        if key in self._known:
             return
         mine = Testimony(own.parameter, own.bucket, own.parameters) if own else Testimony()
-        self._known[self._rank] = mine
+        self._known[key] = mine
         with contextlib.suppress(Error):  # the store is gone: the others go on without
-            self._store.put(f"testimony/{self._rank}", json.dumps(mine))
+            self._store.put(key, json.dumps(mine))
 
-    def of(self, rank: int, seconds: float = 0.0) -> Testimony:
+    def of(self, topic: str, rank: int, seconds: float = 0.0) -> Testimony:
         """Empty if the rank has not given one after so many seconds."""
+        key = f"{topic}/{rank}"
         deadline = time.monotonic() + seconds
-        while rank not in self._known:
+        while key not in self._known:
             try:
-                text = self._store.get(f"testimony/{rank}")
+                text = self._store.get(key)
             except Error:
                 return Testimony()
             if text is not None:
-                self._known[rank] = _read(text)
+                self._known[key] = _read(text)
             elif time.monotonic() >= deadline:
                 return Testimony()
             else:
                 time.sleep(0.01)
-        return self._known[rank]
+        return self._known[key]

@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Those whose gradients a rule compares: ranks, or replicas of several ranks."""
+"""Those whose gradients a rule compares: ranks, or groups of several ranks."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from torch._C._distributed_c10d import Store
+from torch.nn.parallel import DistributedDataParallel
 
 from byzccl.communicator import Communicator
 from byzccl.machine import Machine
@@ -25,16 +27,39 @@ class Voters(NamedTuple):
     store: Store
     """Shared by them alone."""
     kind: str
-    """ "rank" or "replica"."""
+    """ "rank", "replica" or "voter"."""
+    members: tuple[Machine, ...] = ()
+    """The machine of each rank, if the rows are voters."""
+    member: int | None = None
+    """This process's rank, if the rows are voters."""
+    may_join: Callable[[], bool] = lambda: False
+    """Whether ranks may have run out of data under Join, and so send zeros."""
 
     def speaks(self) -> bool:
         """Whether this process logs for all of them."""
         return self.first and self.own == min(self.left())
 
 
-def ranks(communicator: Communicator) -> Voters:
-    machines, store = communicator.machines, communicator.store
-    return Voters(communicator.rank, True, lambda: communicator.left, machines, store, "rank")
+def ranks(
+    communicator: Communicator, model: weakref.ref[DistributedDataParallel] | None = None
+) -> Voters:
+    """The ranks of a communicator, or its voters if it has several ranks per voter.
+
+    `model` is the DDP module that they train.
+    """
+
+    def may_join() -> bool:
+        if model is None:
+            return False
+        # Join sets this flag on all ranks, and nothing tells when the context ends.
+        ddp = model()
+        return ddp is None or ddp._join_config.enable
+
+    rank, machines, store = communicator.rank, communicator.machines, communicator.store
+    if communicator.ranks_per_voter > 1:
+        groups = replicas(communicator, communicator.ranks_per_voter)
+        return groups._replace(kind="voter", members=machines, member=rank, may_join=may_join)
+    return Voters(rank, True, lambda: communicator.left, machines, store, "rank", may_join=may_join)
 
 
 def replicas(communicator: Communicator, shards: int) -> Voters:

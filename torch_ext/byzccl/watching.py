@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Protocol
@@ -23,6 +24,8 @@ class Watched(Protocol):
 
     @property
     def rule(self) -> str: ...
+    @property
+    def enforce(self) -> bool: ...
 
 
 def watch(
@@ -39,17 +42,18 @@ def watch(
 ) -> Watch:
     """Says which ranks are bad, in words, in a file and by calls, and what is done about them.
 
-    `robust` is what robustify returned. It is watched with the defaults from the start;
-    this begins anew with other settings. Call it on every rank with the same ones.
+    `robust` is what robustify returned. It is watched from the start with the defaults, except that
+    `on_exceed` is "warn". This call replaces that watch; use the same settings on every rank.
 
     A rank becomes a suspect if its gradient is not finite, or if its reach exceeds `threshold` M in
     `k` of the last `m` steps (docs/rules.md, section 1: how far it is from most others, squared, so
     9 means three times as far as is usual). It stays one until it has been well for m steps. Weight
-    0 makes no suspect: krum leaves out all ranks but one. Then rank 0 logs one line, a warning of
-    the logger "byzccl":
+    0 makes no suspect: krum leaves out all ranks but one. A rank also becomes a suspect if its
+    gradient is exactly zero in `k` of `m` steps while the others' are not, or if its reach exceeds
+    100 `threshold` M in `k` of 50 `m` steps. Rank 0 then logs a warning of the logger "byzccl":
 
         step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
-        steps
+        steps, and deviates most in blocks.7.mlp.weight
 
     Args:
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
@@ -59,14 +63,15 @@ def watch(
         on_exceed: for more suspects than the rule tolerates. With "raise" every forward pass from
             then on raises SuspectError, on every rank. Under the policy "warn" a suspect counts
             only once it was far out in m / 2 steps in a row (at least `k`), with finite gradients.
-            "warn" trains on regardless; it needs the policy "warn".
+            "warn" logs a warning instead; it needs the policy "warn".
         measure_every: for rules that measure no distances between ranks, such as median: every so
             many steps copies of the gradients are exchanged to measure them. Such a step takes one
-            more all-reduce, and memory for one more gradient. 0: never, and nobody can be named; a
-            UserWarning says so. `k` and `m` count the steps that were measured.
+            more all-reduce, and memory for one more gradient. 0: never, and no outlier can be
+            named; a UserWarning says so. `k` and `m` count the steps that were measured.
         on_suspect: called on every rank with each new suspect.
 
-    Raises InvalidArgument for values that make no sense, and for "ignore" with a plain mean.
+    Raises InvalidArgument for values that make no sense, and for "ignore" with a plain mean or with
+    `enforce=False`.
     """
     limits = _limits(threshold, k, m)
     every = integer_of(measure_every, "measure_every")
@@ -80,6 +85,10 @@ def watch(
         raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
     if policy == "ignore" and not can_ignore(robust.rule):
         raise InvalidArgument(f"{robust.rule} cannot ignore a gradient; guarded_mean(f=1) can")
+    if policy == "ignore" and not robust.enforce:
+        raise InvalidArgument(
+            'the policy "ignore" needs enforce=True: the plain mean ignores no rank'
+        )
     if on_suspect is not None and not callable(on_suspect):
         raise InvalidArgument(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch
@@ -92,7 +101,9 @@ def watch(
         limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
     )  # fmt: skip
     new._ignored |= old._ignored
-    new.source.measure(every, _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)})"))
+    finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
+    measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
+    new.source.measure(every, measuring)
     robust.watch = new
     return new
 

@@ -1,34 +1,54 @@
 // SPDX-License-Identifier: MIT
 #include "own_gradient.hpp"
 
+#include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/_foreach_norm.h>
 #include <ATen/ops/isfinite.h>
 #include <ATen/ops/stack.h>
+#include <ATen/ops/where.h>
 
+#include <cmath>
 #include <cstddef>
 #include <limits>
 #include <utility>
 
 namespace byzccl::torch {
+namespace {
+
+constexpr double kInfinity = std::numeric_limits<double>::infinity();
+
+/// Euclidean, in at least 32 bits, since the norm of an outlier overflows float16.
+at::Tensor norms_of(at::TensorList tensors) {
+  return at::stack(at::_foreach_norm(tensors, 2, at::toOpMathType(tensors[0].scalar_type())));
+}
+
+}  // namespace
 
 void OwnGradient::add(const c10d::GradBucket& bucket) {
   const at::NoGradGuard no_grad;
-  Bucket entry{static_cast<int>(bucket.getIndex()), {}, {}, {}};
+  Bucket entry;
+  entry.index = static_cast<int>(bucket.getIndex());
+  entry.readable = !options_.late && !options_.altered;
   std::vector<at::Tensor> gradients;
   const std::vector<at::Tensor> all = bucket.getGradients();
   const std::vector<at::Tensor> parameters = bucket.getParameters();
   for (std::size_t i = 0; i < all.size(); ++i) {
     if (all[i].numel() == 0) continue;  // it has no largest value
     entry.parameters.push_back(parameters[i]);
-    if (late_) gradients.push_back(all[i]);
+    gradients.push_back(all[i]);
+    const at::Tensor& kept = parameters[i].grad();
+    if (kept.defined() && kept.is_alias_of(all[i])) entry.readable = false;
   }
   if (entry.parameters.empty()) return;
-  if (late_) {
-    entry.largest =
-        at::stack(at::_foreach_norm(gradients, std::numeric_limits<double>::infinity()));
+  if (options_.late || (options_.expects_outlier && !entry.readable)) {
+    entry.norms = norms_of(gradients);
+  }
+  if (options_.late) {
+    entry.largest = at::stack(at::_foreach_norm(gradients, kInfinity));
   } else {
     entry.buffer = bucket.getBuffer();
+    entry.parts = std::move(gradients);
   }
   buckets_.push_back(std::move(entry));
 }
@@ -60,6 +80,49 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
     }
   }
   return found;
+}
+
+at::Tensor OwnGradient::deviations(const Bucket& bucket) {
+  if (bucket.parts.empty()) return bucket.norms;
+  if (!bucket.readable && !bucket.norms.defined()) return {};
+  // Where the aggregate is not finite, another rank may be the cause, so the own norm has to do.
+  const at::Tensor aggregate = norms_of(bucket.parts);
+  if (!bucket.readable) {
+    return at::where(at::isfinite(aggregate), (bucket.norms - aggregate).abs(), bucket.norms);
+  }
+  std::vector<at::Tensor> own;
+  std::vector<at::Tensor> distances;
+  for (std::size_t i = 0; i < bucket.parts.size(); ++i) {
+    const at::Tensor& part = bucket.parts[i];
+    const at::Tensor& kept = bucket.parameters[i].grad();
+    // The bucket has the parameter's memory order, which getGradients() does not show.
+    const at::Tensor& parameter = bucket.parameters[i];
+    const at::Tensor result = parameter.is_non_overlapping_and_dense()
+                                  ? part.as_strided(parameter.sizes(), parameter.strides())
+                                  : part;
+    own.push_back(kept.defined() ? kept : part.new_zeros({1}));
+    distances.push_back(norms_of({own.back() - result})[0]);
+  }
+  return at::where(at::isfinite(aggregate), at::stack(distances), norms_of(own));
+}
+
+std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
+  const at::NoGradGuard no_grad;
+  const at::Tensor* worst = nullptr;
+  double most = 0;
+  for (const Bucket& bucket : buckets_) {
+    const at::Tensor found = deviations(bucket);
+    if (!found.defined()) return {};  // The outlier may lie in this bucket.
+    const at::Tensor each = found.to(at::kCPU, at::kDouble);
+    for (std::size_t i = 0; i < bucket.parameters.size(); ++i) {
+      const double value = each.const_data_ptr<double>()[i];
+      const double deviation = std::isnan(value) ? kInfinity : value;
+      if (deviation <= most) continue;
+      most = deviation;
+      worst = &bucket.parameters[i];
+    }
+  }
+  return worst ? names.name_of(*worst) : std::string();
 }
 
 }  // namespace byzccl::torch

@@ -43,6 +43,7 @@ class ReducerHook::Impl {
         device_(open()->device()),
         voter_(open()->rank() / open()->options().ranks_per_voter),
         reads_late_(device_.is_cuda() && !survival_),
+        watching_(tamper_ || options.momentum != 0),
         tally_(open()->size() / open()->options().ranks_per_voter),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
                 [this] { return own_stream(device_); }) {}
@@ -188,12 +189,14 @@ class ReducerHook::Impl {
     if (survival_) {
       survival_->settle(step.rule, step.calls(), [&](bool again) {
         if (again) step.reduce_again(*open());
-        told = step.watched.read(step.pending->await_result(), voter_, outputs_);
+        Report report = step.pending->await_result();
+        step.decompress();
+        told = step.watched.read(std::move(report), voter_, outputs_);
       });
     } else {
       step.wait();
+      step.decompress();
     }
-    step.decompress();
     if (!told) {
       auto read = [this, pending = *step.pending, watched = std::move(step.watched)]() mutable {
         return watched.read(pending.report(), voter_, outputs_);

@@ -3,7 +3,9 @@
 
 #pragma once
 
+#include <atomic>
 #include <cstdint>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <vector>
@@ -20,19 +22,25 @@ struct WatchedStep {
   std::optional<Rule> measuring;   ///< of a second exchange, that of the copies
   std::vector<at::Tensor> copies;
   std::optional<Pending> measured;
+  double threshold = 0;  ///< a row is an outlier if its reach exceeds this many times M
+  /// For how many more steps an outlier of this rank is expected; shared with Watching.
+  std::shared_ptr<std::atomic<std::int64_t>> alert;
 
   /// Before the bucket leaves.
   void add(const c10d::GradBucket& bucket);
   /// Behind the step's own exchange. Also after a failure: the other ranks count on this one.
   /// Where exchanges outlive a loss, it keeps the copies, and may be called again.
   void finish(Communicator& communicator);
-  /// Before the Reducer gets its buckets, unless `own` is late.
-  StepReport read(Report report, int rank, const PreviousOutputs& names);
+  /// When the buckets hold the aggregate and before the Reducer gets them, unless `own` is late.
+  StepReport read(Report report, int row, const PreviousOutputs& names);
 };
 
 /// The watchers' requests. Threads may share one.
 class Watching {
  public:
+  /// @param altered  as OwnGradient::Options::altered
+  explicit Watching(bool altered) : altered_(altered) {}
+
   void watch(bool on);
   /// As those of ReducerHook. `begun` is how many steps have begun.
   void measure(std::int64_t every, Rule rule, std::int64_t begun);
@@ -41,6 +49,9 @@ class Watching {
   WatchedStep begin(std::int64_t begun, bool late);
 
  private:
+  const bool altered_;
+  const std::shared_ptr<std::atomic<std::int64_t>> alert_ =
+      std::make_shared<std::atomic<std::int64_t>>(0);
   std::mutex mutex_;
   bool watched_ = false;
   std::int64_t every_ = 0;  // never
