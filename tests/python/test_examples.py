@@ -15,7 +15,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "docs" / "examples"
 RANKS = 5
 
 
-def output_of(name: str) -> str:
+def output_of(name: str, *arguments: str) -> str:
     """The output of rank 0; the others print nothing."""
     port = str(ranks.free_port())
 
@@ -23,6 +23,7 @@ def output_of(name: str) -> str:
         os.environ.update(
             RANK=str(rank), WORLD_SIZE=str(RANKS), MASTER_ADDR="127.0.0.1", MASTER_PORT=port
         )
+        sys.argv = [name, *arguments]
         with redirect_stdout(io.StringIO()) as said:
             runpy.run_path(str(EXAMPLES / name), run_name="__main__")
         return said.getvalue()
@@ -41,6 +42,14 @@ def test_ddp():
     loss, *excluded = map(float, re.findall(r"[\d.]+", said))
     assert loss < 0.01
     assert excluded[4] == 100, said  # the rank with wrong gradients, in each step
+
+
+def test_train_gpt_survives_a_faulty_rank_and_names_it():
+    said = output_of("train_gpt.py", "--steps=20", "--batch=4", "--fault=spike", "--faulty-rank=3")
+    *_, bar, loss, time, suspects = said.splitlines()
+    assert "step 20/20" in bar and re.fullmatch(r"time per step: [\d.]+ ms", time)
+    assert float(loss.split()[2]) < 4  # An untrained model has ln 256 = 5.5.
+    assert re.search(r"rank 3 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
 
 
 def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):

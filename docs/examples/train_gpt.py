@@ -1,0 +1,243 @@
+# SPDX-License-Identifier: MIT
+"""Trains a small byte-level GPT with DDP while one rank computes wrong gradients.
+
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
+
+The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
+The script trains on GPUs if the host has one for each of its ranks, and otherwise on the CPU.
+"""
+
+import argparse
+import math
+import os
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+
+CONTEXT, WIDTH, HEADS, LAYERS = 32, 64, 4, 2
+LEARNING_RATE = 5e-3
+
+FAULTS = {
+    "none": "no fault",
+    "spike": "one element is 1e6",
+    "rare-spike": "one element is 1e6 in every 10th step",
+    "bit-30": "bit 30 of one element is flipped",
+    "bit-26": "bit 26 of one element is flipped",
+    "layer-1000": "one matrix is 1,000 times too large",
+    "layer-100": "one matrix is 100 times too large",
+    "garbage": "the tokens are random bytes",
+    "sign-flip": "the gradient has the wrong sign",
+    "zeros": "the gradient is zero",
+    "stale": "the gradient is one step old",
+}
+FAULTY_MATRIX = "blocks.1.mlp.1.weight"
+
+
+class Block(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.qkv = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH))
+        self.projection = nn.Linear(WIDTH, WIDTH)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH)
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        q, k, v = self.qkv(x).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        heads = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+        x = x + self.projection(heads.transpose(1, 2).flatten(2))
+        return x + self.mlp(x)
+
+
+class GPT(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(256, WIDTH)
+        self.positions = nn.Parameter(torch.randn(CONTEXT, WIDTH))
+        self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
+        self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256))
+        for parameter in self.parameters():
+            if parameter.dim() == 2:
+                nn.init.normal_(parameter, std=0.02)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Returns the loss, in nats per byte, of predicting each of [batch, CONTEXT + 1] tokens."""
+        logits = self.head(self.blocks(self.embedding(tokens[:, :-1]) + self.positions))
+        return F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+
+class Fault:
+    """Corrupts the gradients of one model while it is `active`, before DDP sees them."""
+
+    def __init__(self, kind: str, model: nn.Module) -> None:
+        self.kind, self.active = kind, False
+        self.previous: dict[str, Tensor] = {}
+        for name, parameter in model.named_parameters():
+            parameter.register_hook(lambda gradient, name=name: self.corrupt(name, gradient))
+
+    def corrupt(self, name: str, gradient: Tensor) -> Tensor:
+        if not self.active:
+            return gradient
+        gradient = gradient.clone(memory_format=torch.contiguous_format)
+        match self.kind.split("-"):
+            case ["spike"] | ["rare", "spike"] if name == FAULTY_MATRIX:
+                gradient.view(-1)[torch.randint(gradient.numel(), ())] = 1e6
+            case ["bit", bit] if name == FAULTY_MATRIX:
+                bits = gradient.view(-1).view(torch.int32)
+                bits[torch.randint(gradient.numel(), ())] ^= 1 << int(bit)
+            case ["layer", factor] if name == FAULTY_MATRIX:
+                gradient *= int(factor)
+            case ["sign", "flip"]:
+                gradient.neg_()
+            case ["zeros"]:
+                gradient.zero_()
+            case ["stale"]:
+                gradient, self.previous[name] = self.previous.get(name, gradient), gradient.clone()
+        return gradient
+
+
+def read_text(path: Path | None) -> tuple[Tensor, Tensor]:
+    """Returns the training set and the validation set as rows of CONTEXT + 1 bytes."""
+    files = [path] if path else sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    text = bytearray(b"".join(file.read_bytes() for file in files))
+    if len(text) < 20 * (CONTEXT + 1):
+        sys.exit(f"The text has {len(text)} bytes, but at least {20 * (CONTEXT + 1)} are needed.")
+    rows = torch.frombuffer(text, dtype=torch.uint8).unfold(0, CONTEXT + 1, CONTEXT + 1)
+    rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
+    held_out = min(512, len(rows) // 20)
+    return rows[held_out:], rows[:held_out].long()
+
+
+def build(
+    args: argparse.Namespace, device: torch.device
+) -> tuple[DistributedDataParallel, torch.optim.Optimizer, byzccl.ddp.Robust | None]:
+    torch.manual_seed(args.seed)
+    model = DistributedDataParallel(GPT().to(device))
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True)
+    if args.rule == "none":
+        return model, optimizer, None
+    robust = byzccl.robustify(  # This call is all that byzccl adds to the training.
+        model,
+        args.rule,
+        algorithm=args.algorithm,
+        ranks_per_voter=args.ranks_per_voter,
+        enforce=args.enforce,
+    )
+    return model, optimizer, robust
+
+
+def train(
+    args: argparse.Namespace,
+    model: DistributedDataParallel,
+    optimizer: torch.optim.Optimizer,
+    rows: Tensor,
+    steps: range,
+) -> Iterator[tuple[int, Tensor]]:
+    """Yields each step with this rank's loss. The fault begins halfway through the training."""
+    rank, world_size = dist.get_rank(), dist.get_world_size()
+    fault = Fault(args.fault, model.module)
+    period = 10 if args.fault == "rare-spike" else 1
+    for step in steps:
+        fault.active = rank == args.faulty_rank and step >= args.steps // 2 and step % period == 0
+        torch.default_generator.manual_seed((args.seed * args.steps + step) * world_size + rank)
+        tokens = rows[torch.randint(len(rows), (args.batch,))].long()
+        if fault.active and fault.kind == "garbage":
+            tokens = torch.randint_like(tokens, 256)
+
+        optimizer.zero_grad()
+        loss = model(tokens.to(model.device))
+        loss.backward()
+        warm_up = min(1, 10 * (step + 1) / args.steps)
+        decay = 0.55 + 0.45 * math.cos(math.pi * step / args.steps)
+        optimizer.param_groups[0]["lr"] = LEARNING_RATE * warm_up * decay
+        # The usual defenses stay in place: clip the gradient, and skip a step that is not finite.
+        if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+            optimizer.step()
+        yield step, loss.detach()
+
+
+@torch.no_grad()
+def validate(model: DistributedDataParallel, rows: Tensor) -> float:
+    return float(model.module(rows.to(model.device)))
+
+
+def show_progress(done: int, total: int, loss: Tensor) -> None:
+    """Redraws one line on a terminal, and prints ten lines to a file."""
+    redraw = sys.stdout.isatty() and done < total
+    if redraw or 10 * done % total < 10:
+        bar = "#" * (30 * done // total)
+        line = f"[{bar:.<30}] step {done}/{total}, loss {loss:.3f}"
+        print(line, end="\r" if redraw else "\n", flush=True)
+
+
+def parse(argv: list[str] | None = None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="faults:\n" + "\n".join(f"  {name:12}{text}" for name, text in FAULTS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--rule", default="clipped_mean(f=1)", help='default: %(default)s; "none" is plain DDP')
+    add("--algorithm", default="sketched", help="sketched (the default), sharded or ring")
+    add("--ranks-per-voter", default=1, type=lambda text: text if text == "node" else int(text),
+        metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
+    add("--no-enforce", dest="enforce", action="store_false", help="only report; use the mean")
+    add("--fault", default="none", choices=FAULTS, metavar="FAULT", help="begins halfway through")
+    add("--faulty-rank", default=1, type=int, metavar="RANK", help="default: %(default)s")
+    add("--steps", default=600, type=int, help="default: %(default)s")
+    add("--batch", default=16, type=int, help="sequences per rank; default: %(default)s")
+    add("--seed", default=0, type=int)
+    add("--text", type=Path, metavar="FILE", help="default: the sources of Python's library")
+    args = parser.parse_args(argv)
+    if "WORLD_SIZE" not in os.environ:
+        parser.error("start this script with torchrun")
+    if args.fault != "none" and args.faulty_rank not in range(int(os.environ["WORLD_SIZE"])):
+        parser.error(f"there is no rank {args.faulty_rank}")
+    if min(args.steps, args.batch) < 1:
+        parser.error("--steps and --batch must be positive")
+    if args.text and not args.text.is_file():
+        parser.error(f"{args.text} is not a file")
+    return args
+
+
+def main() -> None:
+    args = parse()
+    device = torch.device("cpu")
+    if torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    training_rows, validation_rows = read_text(args.text)
+    model, optimizer, robust = build(args, device)
+
+    start = time.perf_counter()
+    for step, loss in train(args, model, optimizer, training_rows, range(args.steps)):
+        if dist.get_rank() == 0:
+            show_progress(step + 1, args.steps, loss)
+    seconds = time.perf_counter() - start
+
+    if robust:
+        robust.watch.close()  # On a GPU, this reads the reports of the last steps.
+    if dist.get_rank() == 0:
+        print(f"validation loss: {validate(model, validation_rows):.3f} nats per byte")
+        print(f"time per step: {1000 * seconds / args.steps:.1f} ms")
+        if robust:
+            suspects = [f"{suspect} {suspect.reason}" for suspect in robust.suspects()]
+            print("suspects:", "; ".join(suspects) or "none")
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
