@@ -76,6 +76,7 @@ nav:
       - guide/frameworks.md
       - guide/cuda.md
       - guide/clusters.md
+      - guide/sketched.md
       - guide/suspects.md
       - guide/recovering.md
       - guide/integrity.md
