@@ -50,7 +50,11 @@ Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& header
   const int n = messenger.size();
   const bool on_device = &messenger.transport().control() != &messenger.transport();
   messenger.clear();
-  if (!on_device) echoes.expect();
+  // Echoes find a rank that lies about its header, which unchecked sketches rule out anyway. Ranks
+  // that disagree still echo, because some of them may run another algorithm and expect it.
+  const Header& own = headers[messenger.rank()];
+  const bool trusts = own.algorithm == Algorithm::kSketched && own.integrity == Integrity::kNone;
+  if (!on_device && !trusts) echoes.expect();
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (int offset = 1; offset < n; ++offset) {
@@ -65,8 +69,9 @@ Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& header
     if (!fault.empty()) throw ProtocolError(messenger.rank_of(r), fault);
   }
   messenger.wait_sent(parcels, deadline);
+  Agreement agreement = outcome_of(messenger, headers, echoes.compare(headers), std::move(refusal));
+  if (trusts && !agreement.error) return agreement;
   echoes.post(headers);
-  Agreement agreement = outcome_of(messenger, headers, echoes.differ(), std::move(refusal));
   // Where payload follows, the echoes travel with it; but what a device has been given cannot be
   // taken back.
   if (agreement.error || on_device) echoes.settle();

@@ -19,7 +19,8 @@ struct Agreement {
   bool last = false;           ///< on every rank the finish follows this add at once
 };
 
-/// Sends `headers[rank]` to every peer, reads theirs into the rest, and echoes them.
+/// Sends `headers[rank]` to every peer, reads theirs into the rest, and echoes them. Ranks that
+/// agree on an unchecked `sketched` call send no echoes.
 ///
 /// If they differ, `error` is a MismatchError that lists who sent what: the same on every rank. If
 /// they are equal and all refuse, `error` is the caller's own `refusal`. No payload must follow.

@@ -21,9 +21,9 @@ Echoes::Echoes(Subgroup& messenger)
       echoes_(own_.size() * own_.size()) {}
 
 /// `header` as `rank` sends it, if both call alike.
-Header Echoes::from_rank(Header header, int rank) const {
+Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
   header.rank = messenger_.rank_of(rank);
-  header.nonce = (*headers_)[static_cast<std::size_t>(rank)].nonce;
+  header.nonce = headers[static_cast<std::size_t>(rank)].nonce;
   return header;
 }
 
@@ -42,14 +42,19 @@ void Echoes::expect() {
   expects_ = true;
 }
 
+bool Echoes::compare(const std::vector<Header>& headers) {
+  const int n = messenger_.size();
+  for (int rank = 0; rank < n; ++rank) {
+    own_[rank] = same(headers[rank], from_rank(headers[messenger_.rank()], rank, headers)) ? 0 : 1;
+  }
+  differ_ = std::find(own_.begin(), own_.end(), 1) != own_.end();
+  return differ_;
+}
+
 void Echoes::post(const std::vector<Header>& headers) {
   headers_ = &headers;
   deadline_ = messenger_.deadline();
   const int n = messenger_.size();
-  for (int rank = 0; rank < n; ++rank) {
-    own_[rank] = same(headers[rank], from_rank(headers[messenger_.rank()], rank)) ? 0 : 1;
-  }
-  differ_ = std::find(own_.begin(), own_.end(), 1) != own_.end();
   std::vector<Outgoing> out;
   for (int offset = 1; offset < n; ++offset) {
     out.push_back({messenger_.peer(offset), own_.data(), own_.size()});
@@ -99,7 +104,7 @@ Parcels Echoes::post_accounts() {
 /// The header that rank `by`, another one, says it received from rank `about`.
 Header Echoes::claim(int by, int about) const {
   if (has_account(by)) return accounts_[static_cast<std::size_t>(by) * own_.size() + about];
-  return from_rank((*headers_)[by], about);
+  return from_rank((*headers_)[by], about, *headers_);
 }
 
 /// An honest rank passes on what it has checked, and its own header as it sent it.

@@ -40,10 +40,10 @@ class Echoes {
   /// Posts the receives of the next echoes, before the headers: that saves each echo a round trip.
   /// Where messages are waited for in their order it is not called, and post() does it.
   void expect();
-  /// Echoes `headers` [n], which must stay as they are until settle().
+  /// Returns whether some of `headers` [n] differs from the own one.
+  bool compare(const std::vector<Header>& headers);
+  /// Echoes the headers that were just compared, which must stay as they are until settle().
   void post(const std::vector<Header>& headers);
-  /// Whether some header differs from the own one. After post().
-  bool differ() const { return differ_; }
 
   /// Waits for the echoes of all ranks, for all together as long as for one message; nothing if
   /// that was done. Messages posted in the meantime travel on.
@@ -60,7 +60,7 @@ class Echoes {
   void check_account(int rank) const;
   bool has_account(int rank) const;
   Header claim(int by, int about) const;
-  Header from_rank(Header header, int rank) const;
+  Header from_rank(Header header, int rank, const std::vector<Header>& headers) const;
 
   Subgroup& messenger_;
   const std::vector<Header>* headers_ = nullptr;  // null: settled

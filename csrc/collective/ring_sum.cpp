@@ -17,6 +17,8 @@ namespace {
 constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
 /// Receives that are under way at a time.
 constexpr std::int64_t kWindow = 2;
+/// On NVLink, the sum of an eighth of a vector takes about as long as it takes to weight the rest.
+constexpr int kHeadParts = 8;
 
 std::size_t bytes_of(const Bucket& bucket, std::int64_t columns) {
   return static_cast<std::size_t>(columns) * size_of(bucket.dtype);
@@ -175,6 +177,21 @@ void RingSum::add_term(const Bucket& bucket, Range columns, const void* partial,
                   out);
 }
 
+/// A long vector is summed in two calls, so that most of it is weighted while the first is under
+/// way.
+void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
+  const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.options().chunk_bytes;
+  const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;
+  std::byte* const tail = column_of(bucket, out, head);
+  add_term(bucket, {0, head}, nullptr, out);
+  among_.transport().await_device();
+  add_term(bucket, {head, bucket.d}, nullptr, tail);
+  among_.sum({out, out, head, bucket.dtype});
+  if (head == bucket.d) return;
+  among_.transport().await_device();
+  among_.sum({tail, tail, bucket.d - head, bucket.dtype});
+}
+
 void RingSum::all_reduce(const Bucket& bucket) {
   if (bucket.d == 0) return;
   void* out = bucket.out;
@@ -185,9 +202,7 @@ void RingSum::all_reduce(const Bucket& bucket) {
   if (among_.size() == 1) {
     add_term(bucket, {0, bucket.d}, nullptr, out);
   } else if (among_.has_sum()) {
-    add_term(bucket, {0, bucket.d}, nullptr, out);
-    among_.transport().await_device();
-    among_.sum({out, out, bucket.d, bucket.dtype});
+    sum_by_transport(bucket, out);
   } else {
     Pass(*this, bucket, out).scatter_and_gather();
   }

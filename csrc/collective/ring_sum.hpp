@@ -46,6 +46,7 @@ class RingSum {
 
   /// out = the weight times `columns` of the bucket, plus `partial` unless that is null.
   void add_term(const Bucket& bucket, Range columns, const void* partial, void* out);
+  void sum_by_transport(const Bucket& bucket, void* out);
 
   Subgroup& among_;
   Device& device_;

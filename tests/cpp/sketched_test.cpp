@@ -399,6 +399,20 @@ TEST_CASE("rules that compare coordinates are refused on all ranks, unless the c
       "others: use integrity \"checked\", or the algorithm sharded");
 }
 
+TEST_CASE("a sketched rank among sharded ones is a mismatch, after which all go on") {
+  test::run(3, sketched(), [](Communicator& communicator) {
+    float x = 3;
+    const std::string error = test::message_of<MismatchError>([&] {
+      communicator.all_reduce(&x, 1, kFloat, Rule(), nullptr, {.exact = communicator.rank() > 0})
+          .wait();
+    });
+    expect(error == "ranks disagree on algorithm: sketched from rank 0; sharded from ranks 1, 2",
+           error);
+    communicator.all_reduce(&x, 1, kFloat, Rule()).wait();
+    expect(x == 3, "the next call");
+  });
+}
+
 TEST_CASE("a false sketch defeats sketched, and the same rank does not defeat sharded") {
   const Rule rule = Rule::parse("guarded_mean(f=1)");
   const std::vector<Bytes> honest = test::random_vectors(4, 5000, kFloat);

@@ -125,7 +125,10 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
       Rule::parse(test::kInstrumented ? "mda(f=2)" : GENERATE("clipped_mean(f=2)", "mda(f=2)"));
   const Expected host = test::reduce_together(x, kFloat, rule, kSketched, 2);
   run_nccl(5, [&](NcclRank& end) {
-    Communicator communicator(end.transport, kSketched);
+    CommunicatorOptions options = kSketched;
+    options.chunk_bytes = 128;  // Each add is then long enough to be summed in two calls.
+    const auto summing = std::make_shared<Summing>(end.transport);
+    Communicator communicator(summing, options);
     const cuda::Stream stream;
     communicator.use_stream(stream.get());
     Bytes own = x[communicator.rank()];
@@ -138,6 +141,7 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
     const bool held = gate.open();
     cudaStreamSynchronize(stream.get());
     expect(held && untouched, "the device was held until the call had returned");
+    expect(summing->sums == 4, "NCCL's sums");
     expect(largest_difference(own, host.out, kFloat) < 1e-5, "the result");
   });
 }
