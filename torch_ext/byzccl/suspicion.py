@@ -155,8 +155,8 @@ class Sight(NamedTuple):
     """The whole step was given up: more than f ranks were broken."""
     flagged: bool = False
     """The rule treated it as an outlier. Its weight may be small rather than 0."""
-    zero: bool | None = None
-    """Whether its gradient was exactly zero unlike the others'; None if it took no part."""
+    zero: bool | None = False
+    """Whether its gradient was exactly zero unlike the others'; None if it was not seen."""
     member: int | None = None
     """The rank of a voter whose norm explains why it is an outlier or zero."""
 
@@ -164,7 +164,7 @@ class Sight(NamedTuple):
         return not self.finite or self.ratio > limits.threshold
 
 
-UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan)
+UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan, zero=None)
 
 
 class Spell(NamedTuple):
@@ -216,44 +216,38 @@ class _State(NamedTuple):
     """Its gradient is zero in k of m steps."""
 
     def after(self, step: int, sight: Sight, limits: Limits) -> _State:
-        state = self
-        if not (sight.finite and math.isnan(sight.ratio)):
-            state = self._measured(step, sight, limits)
-        zeros = (
-            self.zeros if sight.zero is None else self.zeros.after(sight.zero, limits.k, limits.m)
-        )
-        since = None
-        if state.frequent.holds or state.rare.holds or zeros.holds:
-            since = step if self.since is None else self.since
-        bad = sight.zero or sight.is_outlier(limits)
-        return state._replace(
-            excluded=self.excluded + sight.excluded,
-            flagged=self.flagged + sight.flagged,
-            first_bad=step if bad and self.first_bad is None else self.first_bad,
-            member=self.member if sight.member is None else sight.member,
-            since=since,
-            zeros=zeros,
-        )
-
-    def _measured(self, step: int, sight: Sight, limits: Limits) -> _State:
-        """Takes in a step that measured distances."""
+        # This runs for every rank in every step, so it builds one tuple and avoids _replace().
         bad = sight.is_outlier(limits)
-        # While a GradScaler looks for its scale, gradients of good ranks overflow until steps fail.
-        at_once = not sight.finite and not sight.failed
-        frequent = self.frequent.after(bad, 1 if at_once else limits.k, limits.m)
-        # Good ranks have infinite ratios: they overflow under a GradScaler, and under Join they
-        # differ from the zeros of those that have run out of data.
-        far = self.far + 1 if bad and math.isfinite(sight.ratio) else 0
-        lasted = self.lasted if frequent.holds else None
-        if far >= limits.lasting:
-            lasted = Spell(far, step, math.sqrt(sight.ratio))
-        if frequent.holds and not self.rare.holds:
-            rare = _Evidence()  # A single burst must not keep it a suspect for the long window.
-        else:
-            rare = self.rare.after(limits.huge < sight.ratio < math.inf, limits.k, limits.long)
-        return self._replace(
-            streak=self.streak + 1 if bad else 0, not_finite=self.not_finite + (not sight.finite),
-            last=sight, far=far, lasted=lasted, frequent=frequent, rare=rare,
+        streak, last, far, lasted = self.streak, self.last, self.far, self.lasted
+        frequent, rare, zeros = self.frequent, self.rare, self.zeros
+        if bad or not math.isnan(sight.ratio):  # The step measured distances.
+            streak, last = streak + 1 if bad else 0, sight
+            # While a GradScaler looks for its scale, good ranks overflow until steps fail.
+            at_once = not sight.finite and not sight.failed
+            frequent = frequent.after(bad, 1 if at_once else limits.k, limits.m)
+            # Good ranks have infinite ratios: they overflow under a GradScaler, and under Join they
+            # differ from the zeros of those that have run out of data.
+            finite_outlier = bad and math.isfinite(sight.ratio)
+            far = far + 1 if finite_outlier else 0
+            if not frequent.holds:
+                lasted = None
+            elif far >= limits.lasting:
+                lasted = Spell(far, step, math.sqrt(sight.ratio))
+            if frequent.holds and not rare.holds:
+                rare = _Evidence()  # A single burst must not keep it a suspect for the long window.
+            elif finite_outlier or rare.history:
+                huge = finite_outlier and sight.ratio > limits.huge
+                rare = rare.after(huge, limits.k, limits.long)
+        if sight.zero is not None:
+            zeros = zeros.after(sight.zero, limits.k, limits.m)
+        since = None
+        if frequent.holds or rare.holds or zeros.holds:
+            since = step if self.since is None else self.since
+        first_bad = step if (bad or sight.zero) and self.first_bad is None else self.first_bad
+        return _State(
+            self.excluded + sight.excluded, streak, self.not_finite + (not sight.finite), first_bad,
+            since, last, far, lasted, self.flagged + sight.flagged,
+            self.member if sight.member is None else sight.member, frequent, rare, zeros,
         )  # fmt: skip
 
 
@@ -295,12 +289,11 @@ class Suspicion:
         sights = [max(several, key=badness) for several in zip(*map(see, reports), strict=True)]
         participating = set(reports[0].participating)
         zeros = participating.intersection(*(report.zeros for report in reports))
-        minority = 2 * len(zeros) <= len(participating)
-        for rank in participating:
-            if expects_zeros and rank in zeros:  # Its distance from the others is no fault either.
+        for rank in zeros:
+            if expects_zeros:  # Its distance from the others is no fault either.
                 sights[rank] = UNSEEN._replace(excluded=sights[rank].excluded)
-            else:
-                sights[rank] = sights[rank]._replace(zero=minority and rank in zeros)
+            elif 2 * len(zeros) <= len(participating):
+                sights[rank] = sights[rank]._replace(zero=True)
         if reports[0].ranks_per_voter > 1:
             for voter, sight in enumerate(sights):
                 if sight.zero or sight.is_outlier(self.limits):
@@ -383,7 +376,7 @@ def see(report: Reported) -> list[Sight]:
         return [Sight(out, True, math.nan) for out in excluded]
     flagged = set(report.flagged)
     return [
-        Sight(out, r != math.inf, _ratio(r, M), r, score, flagged=rank in flagged)
+        Sight(out, r != math.inf, _ratio(r, M), r, score, False, rank in flagged)
         for rank, (out, r, score) in enumerate(zip(excluded, reach, scores, strict=True))
     ]
 
