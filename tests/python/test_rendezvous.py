@@ -109,7 +109,8 @@ def test_of_two_that_were_killed_one_comes_back():
     assert ends[-1].steps[0] > 6
 
 
-def test_a_process_comes_back_to_ranks_that_reduce_without_ddp():
+@pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
+def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm):
     size = 5
 
     def descend(rank, before_step=nothing, seed=0, groups=2):
@@ -122,7 +123,7 @@ def test_a_process_comes_back_to_ranks_that_reduce_without_ddp():
             while not rendezvous.waiting and (later or step < began + STEPS):
                 before_step(step)
                 gradient = model.weight - rank
-                byzccl.all_reduce(gradient, "mda(f=1)", survive=True)
+                byzccl.all_reduce(gradient, "mda(f=1)", algorithm=algorithm, survive=True)
                 model.weight -= 0.01 * gradient
                 step += 1
         return model.weight.tolist(), began, rendezvous.ranks
