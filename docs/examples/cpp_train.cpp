@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Data-parallel training in C++ alone: five processes learn Fashion-MNIST, and one of them sends
-// gradients of the wrong sign, ten times too large. Once with krum(f=1), once with the plain mean.
+// gradients of the wrong sign, ten times too large. They train with krum(f=1), with the plain
+// mean, with a rule that only reports, and with sketches of compressed momentum.
 //
 //     cpp_train [FOLDER]
 //
@@ -46,10 +47,9 @@ torch::Tensor input(const torch::Tensor& pixels) { return pixels.to(torch::kFloa
 
 /// Trains this process's replica, and returns the share of test pictures that it knows.
 double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& data,
-             const byzccl::Rule& rule) {
+             byzccl::torch::DataParallelOptions options) {
   torch::nn::Sequential model(torch::nn::Linear(28 * 28, 64), torch::nn::ReLU(),
                               torch::nn::Linear(64, 10));
-  byzccl::torch::DataParallelOptions options{.rule = rule};
   if (group->getRank() == kByzantineRank) {
     options.tamper = [](const torch::Tensor& gradients) { gradients.mul_(-10); };
   }
@@ -69,7 +69,7 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
   const torch::NoGradGuard no_grad;
   const auto mine = torch::nn::utils::parameters_to_vector(model->parameters());
   const auto all = mine.clone();
-  replica.communicator().all_reduce(all, byzccl::Rule::parse("median")).wait();
+  replica.communicator().all_reduce(all, byzccl::Rule::parse("median"), {}, {.exact = true}).wait();
   constexpr bool kEqualNan = true;  // the plain mean may end there
   if (!torch::allclose(all, mine, 0, 0, kEqualNan)) throw std::runtime_error("the replicas differ");
   return model->forward(input(data.test.x))
@@ -80,20 +80,28 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
       .item<double>();
 }
 
-/// The work of one process. Returns false if krum does not keep the Byzantine rank out.
+/// The work of one process. Returns false unless the enforced rules, and only they, keep the
+/// Byzantine rank out.
 bool run(int rank, const example::Store& store, const Data& data) {
   torch::manual_seed(rank);  // other batches on each rank; the parameters become those of rank 0
-  double robust = 0;
-  for (const char* text : {"krum(f=1)", "mean"}) {
+  const auto accuracy = [&](const char* name, const byzccl::torch::DataParallelOptions& options) {
     const auto group =
-        byzccl::torch::make_process_group(c10::make_intrusive<c10d::PrefixStore>(text, store), rank,
+        byzccl::torch::make_process_group(c10::make_intrusive<c10d::PrefixStore>(name, store), rank,
                                           kRanks, std::chrono::milliseconds(20'000));
-    const double accuracy = train(group, data, byzccl::Rule::parse(text));
-    if (rank == 0) std::printf("%-10s accuracy %.3f\n", text, accuracy);
-    robust = std::max(robust, accuracy);
-    if (std::string(text) == "mean" && accuracy > robust - 0.2) return false;
-  }
-  return robust > 0.6;
+    const double share = train(group, data, options);
+    if (rank == 0) std::printf("%-12s accuracy %.3f\n", name, share);
+    return share;
+  };
+  const byzccl::Rule krum = byzccl::Rule::parse("krum(f=1)");
+  const double robust = accuracy("krum(f=1)", {.rule = krum});
+  const double plain = accuracy("mean", {.rule = byzccl::Rule::parse("mean")});
+  const double reporting = accuracy("not enforced", {.rule = krum, .enforce = false});
+  const double sketched =
+      accuracy("sketched", {.rule = byzccl::Rule::parse("mda(f=1)"),
+                            .communicator = {.algorithm = byzccl::Algorithm::kSketched},
+                            .momentum = 0.5,
+                            .compress = torch::kBFloat16});
+  return std::min(robust, sketched) > 0.6 && std::max(plain, reporting) < robust - 0.2;
 }
 
 }  // namespace
