@@ -190,7 +190,7 @@ TEST_CASE("Conformance vectors") {
       }
     }
   }
-  CHECK(run == 1063);
+  CHECK(run == 1119);
   // In all of these distances are equal but for rounding; instruction sets round differently.
   CAPTURE(not_compared);
   std::printf("conformance: %d cases; of %zu the float32 output hangs on rounding\n", run,

@@ -46,8 +46,8 @@ TEST_CASE("Where most rows are zero, rules that are not the mean say zero behind
         return i < n - zeros ? 3.0 + static_cast<double>(c) : 0;
       });
       for (const char* rule : {"krum(f=2)", "multi_krum(f=2)", "mda(f=2)", "cge(f=2)", "smea(f=2)",
-                               "faba(f=2)", "caf(f=2)", "guarded_mean(f=2)", "median(f=2)",
-                               "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"}) {
+                               "faba(f=2)", "caf(f=2)", "guarded_mean(f=2)", "clipped_mean(f=2)",
+                               "median(f=2)", "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"}) {
         for (const std::string before : {"arc+", "clip(tau=2)+", "clip(tau=1e-200)+"}) {
           CAPTURE(before + rule, to_text(dtype), zeros);
           Row out(4, dtype);

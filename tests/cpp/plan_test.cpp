@@ -66,7 +66,8 @@ TEST_CASE("a broken bound is named with the numbers") {
   CHECK(error_of("arc(f=4)+mean", 8) == "arc needs n >= 2 f + 1, got n = 8, f = 4");
   CHECK(error_of("bucketing(s=9)+mean", 8) == "bucketing needs 1 <= s <= n, got s = 9, n = 8");
   CHECK(error_of("mean", 0) == "mean needs 1 <= n <= 256, got n = 0");
-  CHECK(error_of("mean", 257) == "mean needs 1 <= n <= 256, got n = 257");
+  CHECK(error_of("mean", 257) ==
+        "mean needs 1 <= n <= 256, got n = 257; with ranks_per_voter several ranks vote as one");
   CHECK(error_of("geometric_median(iterations=2147483648)", 3) ==
         "geometric_median needs 1 <= iterations <= 2147483647, got iterations = 2147483648, "
         "n = 3, f = 1");
@@ -118,6 +119,7 @@ TEST_CASE("defaults are resolved") {
   CHECK(plan_of("geometric_median", 9).iterations == 32);
   CHECK(plan_of("geometric_median(iterations=5)", 9).iterations == 5);
   CHECK(plan_of("guarded_mean(f=1)", 9).threshold == 9);
+  CHECK(plan_of("clipped_mean(f=1)", 9).threshold == 9);
   CHECK(plan_of("krum(f=2)", 9).q == 5);
   CHECK(plan_of("krum(f=2,neighbors=6)", 9).q == 6);
   CHECK(plan_of("krum(f=2)", 9).m == 1);
@@ -236,7 +238,8 @@ TEST_CASE("each rule asks for its steps") {
     CHECK(p.lines == (p.has_norm_line() || p.needs_previous || p.needs_centre ? 10 : 9));
     CHECK(p.needs_previous == (row.kind == kind_of<rules::CenteredClipping>));
     CHECK(p.needs_centre == (row.kind == kind_of<rules::Aksel>));
-    CHECK(p.has_norm_line() == (row.kind == kind_of<rules::Cge>));
+    CHECK(p.has_norm_line() ==
+          (row.kind == kind_of<rules::Cge> || row.kind == kind_of<rules::ClippedMean>));
     CHECK(p.needs_own == (row.kind == kind_of<rules::Monna>));
   }
   const Window bulyan = plan_of("bulyan(f=1)", 9).window;

@@ -91,16 +91,50 @@ TEST_CASE("Bounds on n are those of the definitions, and a refusal gives the num
   }
 }
 
-TEST_CASE("guarded_mean is the mean, bit for bit, where nothing is flagged") {
+TEST_CASE("guarded_mean and clipped_mean are the mean, bit for bit, where nothing is flagged") {
   Random random(5);
   for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16, DType::kFloat64}) {
     for (const int n : {1, 2, 3, 8, 13, 64}) {
       const Matrix x = draw(Family::kGaussian, n, 0, 1025, dtype, random).x;
-      const auto guarded = run(with_f(kind_of<rules::GuardedMean>, (n - 1) / 2), x, dtype);
-      CAPTURE(n, to_text(dtype));
-      REQUIRE(guarded.report.flagged.empty());
-      CHECK(guarded.bytes == run(Rule{}, x, dtype).bytes);
+      for (const RuleKind kind : {kind_of<rules::GuardedMean>, kind_of<rules::ClippedMean>}) {
+        const Rule rule = with_f(kind, (n - 1) / 2);
+        const auto got = run(rule, x, dtype);
+        CAPTURE(to_text(rule), n, to_text(dtype));
+        REQUIRE(got.report.flagged.empty());
+        CHECK(got.bytes == run(Rule{}, x, dtype).bytes);
+      }
     }
+  }
+}
+
+TEST_CASE("clipped_mean is the mean of the finite rows, bit for bit, where it scales none down") {
+  Random random(10);
+  for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16, DType::kFloat64}) {
+    // Row 0 is an outlier, but it is shorter than the others.
+    Matrix x = draw(Family::kGaussian, 7, 0, 1025, dtype, random).x;
+    for (std::size_t i = 1; i < x.size(); ++i) {
+      for (double& value : x[i]) value = byzccl::test::quantise(value + 20, dtype);
+    }
+    const auto mean = run(Rule{}, x, dtype);
+    x.emplace_back(1025, kNan);
+    const auto got = run(Rule::parse("clipped_mean(f=2)"), x, dtype);
+    CAPTURE(to_text(dtype));
+    CHECK(got.report.flagged == std::vector<int>{0, 7});
+    CHECK(got.bytes == mean.bytes);
+  }
+}
+
+TEST_CASE("Worked cases: clipped_mean") {
+  const auto weights_of = [](double last) {
+    const Matrix x = column({1, 2, 3, 4, last});
+    return run(Rule::parse("clipped_mean(f=1)"), x, kFloat).report.weights;
+  };
+  // The lower median of the norms 1, 2, 3 and 4 is 2.
+  CHECK(weights_of(128) == std::vector<double>{0.2, 0.2, 0.2, 0.2, 0.2 / 64});
+  CHECK(std::fabs(value_of("clipped_mean(f=1)", {1, 2, 3, 4, 128}) - 2.4) < 1e-6);
+  CHECK(std::fabs(value_of("clipped_mean(f=1)", {1, 2, 3, 4, -1e18}) - 1.6) < 1e-6);  // broken
+  for (const double dropped : {1e30, kNan}) {  // The square of 1e30 overflows in float32.
+    CHECK(weights_of(dropped) == std::vector<double>{0.25, 0.25, 0.25, 0.25, 0});
   }
 }
 

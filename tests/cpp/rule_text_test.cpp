@@ -82,7 +82,7 @@ TEST_CASE("errors say what is known, or which bound broke") {
   CHECK(error_of("xyzzy") ==
         "unknown rule \"xyzzy\"; known: mean, krum, multi_krum, mda, bulyan, multi_bulyan, "
         "geometric_median, medoid, aksel, cge, monna, smea, caf, faba, centered_clipping, "
-        "guarded_mean, median, trimmed_mean, meamed, phocas, sign_majority");
+        "guarded_mean, median, trimmed_mean, meamed, phocas, sign_majority, clipped_mean");
   CHECK(error_of("krum(f=1,m=2)") == "krum has no parameter \"m\"; it has f, neighbors");
   CHECK(error_of("mean(f=1)") == "mean has no parameter \"f\"; it has none");
   CHECK(error_of("krum") == "krum needs f");
@@ -97,6 +97,8 @@ TEST_CASE("errors say what is known, or which bound broke") {
         "krum: f = 99999999999999999999 is out of range");
   CHECK(error_of("guarded_mean(f=1,threshold=0.5)") ==
         "guarded_mean needs threshold >= 1, got threshold = 0.5");
+  CHECK(error_of("clipped_mean(f=1,threshold=0.5)") ==
+        "clipped_mean needs threshold >= 1, got threshold = 0.5");
   CHECK(error_of("guarded_mean(f=1,threshold=inf)") ==
         "guarded_mean: threshold must be a finite number, got \"inf\"");
   CHECK(error_of("nmm+krum(f=1)") ==

@@ -77,7 +77,9 @@ Rule draw_rule(RuleKind kind, int n, int f, Random& random) {
   }
   if (kind == kind_of<rules::GeometricMedian>) rule.iterations = between(1, 40, random);
   if (kind == kind_of<rules::CenteredClipping>) rule.iterations = between(1, 4, random);
-  if (kind == kind_of<rules::GuardedMean>) rule.threshold = random() % 2 == 0 ? 1.5 : 3;
+  if (kind == kind_of<rules::GuardedMean> || kind == kind_of<rules::ClippedMean>) {
+    rule.threshold = random() % 2 == 0 ? 1.5 : 3;
+  }
   return rule;
 }
 

@@ -2,6 +2,7 @@
 // Selectors against a slow reference that follows the definitions, and under renaming of the rows.
 
 #include <algorithm>
+#include <byzccl/error.hpp>
 #include <byzccl/rules/all.hpp>
 #include <cfloat>
 #include <numeric>
@@ -128,6 +129,8 @@ TEST_CASE("selectors agree with the reference, ties and broken rows included") {
             }
             REQUIRE(decided.selected() == kept);
             REQUIRE(static_cast<int>(kept.size()) >= n - f);
+          } else if (plan.kind == kind_of<rules::ClippedMean>) {
+            REQUIRE(decided.flagged() == Decided(concat("guarded_mean(f=", f, ")"), D).flagged());
           }
         }
       }

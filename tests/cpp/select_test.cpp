@@ -69,6 +69,10 @@ TEST_CASE("worked case 6: n - f equal rows break all others") {
     CHECK(decided.outcome().typical_reach == 0);
     CHECK(decided.broken() == Indices{0, 3});
     const bool keeps_one = decided.plan().kind == kind_of<rules::Medoid>;
+    if (decided.plan().kind == kind_of<rules::ClippedMean>) {  // It scales broken rows down.
+      CHECK(decided.selected() == all_rows(5));
+      continue;
+    }
     CHECK(decided.selected() == (keeps_one ? Indices{1} : Indices{1, 2, 4}));
   }
 }
@@ -112,7 +116,8 @@ TEST_CASE("more than f bad rows: every rule fails closed") {
 }
 
 TEST_CASE("one row is returned as it is") {
-  for (const char* rule : {"mda(f=0)", "guarded_mean(f=0)", "geometric_median", "mean"}) {
+  for (const char* rule :
+       {"mda(f=0)", "guarded_mean(f=0)", "clipped_mean(f=0)", "geometric_median", "mean"}) {
     const Decided decided(rule, {0});
     CAPTURE(rule);
     CHECK(decided.weights() == std::vector<double>{1});

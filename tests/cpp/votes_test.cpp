@@ -35,6 +35,7 @@ const char* const kWeighted[] = {"mean",
                                  "faba(f=2)",
                                  "monna(f=2)",
                                  "guarded_mean(f=2)",
+                                 "clipped_mean(f=2)",
                                  "geometric_median",
                                  "nnm+multi_krum(f=1)"};
 
@@ -129,6 +130,19 @@ TEST_CASE("the result is the weighted mean of the vectors that the rule selects 
   }
 }
 
+TEST_CASE("weights do not undo the scaling of clipped_mean") {
+  // The outlier is scaled from 128 to 2, and the last row is dropped together with its weight.
+  const Matrix x{{1}, {2}, {3}, {4}, {128}, {kNan}};
+  const Result got = run("clipped_mean(f=2)", x, weigh({1, 2, 2, 2, 100, 3}));
+  const std::vector<double> want{1.0 / 11, 2.0 / 11, 2.0 / 11, 2.0 / 11, 4.0 / 11 / 64, 0};
+  for (std::size_t i = 0; i < want.size(); ++i) {
+    CHECK(std::fabs(got.report.weights[i] - want[i]) < 1e-12);
+  }
+  CHECK(std::fabs(got.out[0] - 27.0 / 11) < 1e-6);
+  CHECK(run("clipped_mean(f=2)", x, weigh(std::vector<double>(6, 3.7))).bytes ==
+        run("clipped_mean(f=2)", x, {}).bytes);
+}
+
 TEST_CASE("equal weights are none, and only ratios count") {
   const Matrix x = vectors(7);
   for (const char* rule : kWeighted) {
@@ -189,7 +203,7 @@ TEST_CASE("votes that cannot be counted are refused") {
   CHECK(refusal("mean", some).ends_with("or none; got 4 weights for 5 vectors"));
   for (const char* rule : {"median", "trimmed_mean(f=1)", "bulyan(f=0)", "multi_bulyan(f=0)",
                            "centered_clipping(tau=1)", "bucketing(s=2)+mean", "clip(tau=1)+mean",
-                           "arc+mean", "nnm+median"}) {
+                           "arc+mean", "nnm+median", "nnm+clipped_mean(f=1)"}) {
     CHECK(refusal(rule, weigh({1, 1, 1, 1, 1})).find(" takes no weights: ") != std::string::npos);
   }
   CHECK(message_of<InvalidArgument>([&] {

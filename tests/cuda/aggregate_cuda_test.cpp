@@ -57,6 +57,7 @@ TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
                                           "bulyan(f=2)",
                                           "multi_bulyan(f=2)",
                                           "cge(f=2)",
+                                          "clipped_mean(f=2)",
                                           "median(f=2)",
                                           "mean",
                                           "clip(tau=3)+nnm(f=2)+krum(f=2)",
@@ -94,7 +95,8 @@ TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
           worst = std::max(worst, apart(got.at(i), want.at(i)));
         }
         // Scales come from norms, whose last bits differ.
-        CHECK(worst <= (rule.before.scaling ? 1e-2 : 0.0));
+        const bool scales = rule.before.scaling || plan(rule, n).scales_outliers;
+        CHECK(worst <= (scales ? 1e-2 : 0.0));
       }
     }
   }

@@ -69,7 +69,8 @@ TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slo
   if (!test::kAsan) check_every_rule(16, {.most_blocks = 2});
   const FusedRanks ranks(15);  // these have one more line of D
   std::int64_t turn = 0;
-  for (const char* rule : {"cge(f=1)", "centered_clipping(tau=1,f=1)"}) {
+  for (const char* rule :
+       {"cge(f=1)", "clipped_mean(f=1,threshold=1)", "centered_clipping(tau=1,f=1)"}) {
     check_fused(ranks, shapes(turn++), 1024 + 5, DType::kFloat32, Rule::parse(rule),
                 {.most_blocks = 2});
   }

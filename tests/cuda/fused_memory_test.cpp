@@ -24,6 +24,8 @@ TEST_CASE("rules fuse as far as registers hold the lines of D") {
   CHECK(!does_fuse("krum(f=1)", 17));
   CHECK(does_fuse("cge(f=1)", 15));
   CHECK(!does_fuse("cge(f=1)", 16));  // with the line of the norms
+  CHECK(does_fuse("clipped_mean(f=1)", 15));
+  CHECK(!does_fuse("clipped_mean(f=1)", 16));
   CHECK(does_fuse("krum(f=1)", 8, DType::kFloat64));
   CHECK(!does_fuse("krum(f=1)", 9, DType::kFloat64));
   CHECK(does_fuse("median", 16, DType::kFloat64));

@@ -77,6 +77,18 @@ def test_rules_by_coordinate(seed, f):
         assert (out >= low - slack).all() and (out <= high + slack).all(), rule
 
 
+@pytest.mark.parametrize("f", [1, 2])
+@pytest.mark.parametrize("seed", range(20))
+def test_an_outlier_adds_no_more_to_clipped_mean_than_a_typical_vector(seed, f):
+    honest, bad = honest_and_bad(seed, f)
+    x = torch.cat([honest, bad * 10.0 ** (2 + seed % 9)])
+    flagged = byzccl.explain(x, f"clipped_mean(f={f})").flagged
+    assert flagged and flagged == byzccl.explain(x, f"guarded_mean(f={f})").flagged
+    rest = x[[row for row in range(len(x)) if row not in flagged]]
+    added = byzccl.aggregate(x, f"clipped_mean(f={f})") - rest.sum(0) / len(x)
+    assert added.norm() <= ROUNDING * f / len(x) * rest.norm(dim=1).median()
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_what_liars_add_to_centered_clipping(seed):
     honest, bad = honest_and_bad(seed, 2)

@@ -69,6 +69,7 @@ def test_steps_add_to_a_bound():
     assert bound("clip(tau=2)+median(f=2)", 20, 2) == pytest.approx(alone + 0.25)
     assert bound("krum(f=2,neighbors=3)", 20, 2) == math.inf  # not proven
     assert bound("nnm+cge(f=2)", 20, 2) == math.inf
+    assert bound("nnm+clipped_mean(f=2)", 20, 2) == math.inf
 
 
 def test_the_command(call, tmp_path):

@@ -67,6 +67,7 @@ def test_no_dataclass_is_without_a_rule():
         (Krum(f=2, neighbors=3), "krum(f=2,neighbors=3)"),
         (Median(), "median"),
         (byzccl.GuardedMean(f=1, threshold=2.5), "guarded_mean(f=1,threshold=2.5)"),
+        (byzccl.ClippedMean(f=1, threshold=2.5), "clipped_mean(f=1,threshold=2.5)"),
         (Clip(tau=1e-7) + Median(f=1), "clip(tau=1e-07)+median(f=1)"),
         (Clip(tau=2.0) + Median(), "clip(tau=2)+median"),
         (Nnm() + Krum(f=2), "nnm+krum(f=2)"),

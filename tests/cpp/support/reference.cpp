@@ -113,6 +113,49 @@ void faba(Answer& answer, const Geometry& g, const Matrix& x) {
   average(answer, x, left);
 }
 
+// Sets answer.flagged, and returns the other rows.
+std::vector<int> flag_outliers(Answer& answer, const Rule& rule, const Geometry& g) {
+  const double limit = rule.threshold.value_or(9) * g.typical_reach;
+  std::vector<int> rest;
+  answer.flagged.clear();
+  for (int i = 0; i < g.n; ++i) {
+    answer.margin = std::min(answer.margin, relative_gap(g.reach[i], limit));
+    (g.broken[i] || g.reach[i] > limit ? answer.flagged : rest).push_back(i);
+  }
+  return rest;
+}
+
+// Scales the flagged rows themselves, and then takes a plain mean. `norms` are squared.
+void clipped_mean(Answer& answer, const Rule& rule, const Geometry& g, Matrix x,
+                  const std::vector<double>& norms) {
+  std::vector<int> rows = flag_outliers(answer, rule, g);
+  std::vector<double> usual;
+  for (const int i : rows) usual.push_back(norms[i]);
+  std::sort(usual.begin(), usual.end());
+  const double most = usual[(usual.size() - 1) / 2];
+  for (const int i : answer.flagged) {
+    if (std::isinf(norms[i])) {
+      // If only the sum overflows, the order of summation decides whether the row is dropped.
+      const auto fits = [&](double value) { return value * value <= g.largest; };
+      if (std::all_of(x[i].begin(), x[i].end(), fits)) {
+        answer.margin = 0;
+        answer.never_exact = true;
+      }
+      continue;
+    }
+    rows.push_back(i);
+    if (norms[i] <= most) continue;
+    for (double& value : x[i]) value = value / std::sqrt(norms[i]) * std::sqrt(most);
+  }
+  std::sort(rows.begin(), rows.end());
+  average(answer, x, rows);
+  // A row that is scaled to zero counts in the divisor, but has no weight.
+  if (most > 0) return;
+  for (const int i : answer.flagged) {
+    if (norms[i] > 0) std::erase(*answer.selected, i);
+  }
+}
+
 void distance_rule(Answer& answer, const Rule& rule, const Geometry& g, const Matrix& x,
                    const std::vector<double>& line, const Asked& asked) {
   const std::vector<int> rows = g.unbroken();
@@ -155,16 +198,10 @@ void distance_rule(Answer& answer, const Rule& rule, const Geometry& g, const Ma
       return medoid(answer, g, x);
     case kind_of<rules::CenteredClipping>:
       return centered_clipping(answer, g, x, rule, asked.previous);
-    case kind_of<rules::GuardedMean>: {
-      const double limit = rule.threshold.value_or(9) * g.typical_reach;
-      std::vector<int> rest;
-      answer.flagged.clear();
-      for (int i = 0; i < g.n; ++i) {
-        answer.margin = std::min(answer.margin, relative_gap(g.reach[i], limit));
-        (g.broken[i] || g.reach[i] > limit ? answer.flagged : rest).push_back(i);
-      }
-      return average(answer, x, rest);
-    }
+    case kind_of<rules::GuardedMean>:
+      return average(answer, x, flag_outliers(answer, rule, g));
+    case kind_of<rules::ClippedMean>:
+      return clipped_mean(answer, rule, g, x, line);
     default:
       throw std::logic_error("no reference for " + to_text(rule));
   }

@@ -26,7 +26,7 @@ struct Answer {
   std::vector<double> reach;                 ///< [n]; empty without distances
   double typical_reach = 0;                  ///< M
   std::vector<int> broken;                   ///< ascending; empty without distances
-  std::vector<int> flagged;                  ///< guarded_mean's; otherwise the broken ones
+  std::vector<int> flagged;                  ///< outliers, if the rule flags any; else `broken`
   std::optional<std::vector<int>> selected;  ///< rows of non-zero weight; none for column rules
   std::vector<double> out;                   ///< [d]
   std::vector<double> magnitude;             ///< [d] largest |value| that entered the column

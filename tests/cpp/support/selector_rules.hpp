@@ -14,6 +14,7 @@ inline std::vector<std::string> rules_at(int n, int f) {
   std::vector<std::string> rules{
       "mda" + of_f + ")",
       "guarded_mean" + of_f + ")",
+      "clipped_mean" + of_f + ")",
       "geometric_median" + of_f + ")",
       "medoid" + of_f + ")",
       "aksel" + of_f + ")",

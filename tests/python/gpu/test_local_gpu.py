@@ -22,6 +22,7 @@ DISTANCE_RULES = (
     "cge(f=2)",
     "caf(f=2)",
     "guarded_mean(f=2)",
+    "clipped_mean(f=2)",
     "nnm+krum(f=2)",
     "clip(tau=3)+nnm+trimmed_mean(f=2)",
     "bucketing(s=2)+median",

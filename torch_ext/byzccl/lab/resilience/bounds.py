@@ -66,6 +66,12 @@ def within_reach(threshold: float, n: int, f: int) -> float:
     return f * math.sqrt(2 * threshold / (n - f)) + trimmed_mean(n, f)
 
 
+def clipped_mean(threshold: float, n: int, f: int) -> float:
+    """The result is guarded_mean's, mixed with at most f vectors that are scaled down."""
+    farthest = math.sqrt(2 * threshold * (n - f)) + trimmed_mean(n, f)  # of an unflagged vector
+    return (n - f) / n * within_reach(threshold, n, f) + f / n * (farthest + 2 * ZERO)
+
+
 def faba(n: int, f: int) -> float:
     farthest = n / (n - 2 * f) * math.sqrt(n - f - 1)  # of a Byzantine vector that stays
     return f / (n - f) * farthest + trimmed_mean(n, f)
@@ -114,7 +120,7 @@ PROVEN: dict[str, Callable[[int, int], float]] = {
 """By n and f, for the rules that have no other parameter or keep its default."""
 
 
-FROM_ZERO = ("cge", "clip", "centered_clipping")
+FROM_ZERO = ("cge", "clip", "centered_clipping", "clipped_mean")
 """They measure from the zero vector, whose distance is known only before any other step."""
 COVERED = {"f", "m", "s", "seed", "tau", "threshold"}
 """Parameters for which the proofs hold, whatever their value."""
@@ -148,6 +154,8 @@ def _bound(terms: list[tuple[str, dict[str, float]]], n: int, f: int) -> float:
         return math.sqrt(8 * f / (n - f) * (1 + _bound(behind, n, f) ** 2))
     if name == "guarded_mean":
         return within_reach(given.get("threshold", 9), n, f)
+    if name == "clipped_mean":
+        return clipped_mean(given.get("threshold", 9), n, f)
     if name == "centered_clipping":
         return centered_clipping(given["tau"], n, f)
     if name in PROVEN:
