@@ -62,7 +62,7 @@ def draw(clusters: Sequence[Cluster], path: Path) -> None:
         below.set_xticks(ticks, [f"{k:,}" for k in ticks])
         below.minorticks_off()
     for axes in grid[:, 0]:
-        axes.set_ylabel("times as long as NCCL's sum")
+        axes.set_ylabel("modelled multiple of NCCL's sum")
     labels = (*NAMES, "NCCL's ring")
     lines = {
         label: line

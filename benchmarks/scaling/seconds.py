@@ -7,9 +7,17 @@ comes from.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from benchmarks.scaling.traffic import ALGORITHMS, ELEMENT, Hop, Job, nccl_ring_sum
+from benchmarks.scaling.traffic import (
+    ALGORITHMS,
+    BY_NODE,
+    ELEMENT,
+    SUMMARY,
+    Hop,
+    Job,
+    nccl_ring_sum,
+)
 
 US = 1e-6
 GB = 1e9
@@ -85,7 +93,7 @@ def through_card(cluster: Cluster, hop: Hop) -> float:
     leaves it by one of them, and NCCL has a ring for each."""
     if not hop.far:
         return 0
-    senders = cluster.gpus if hop.to == "all" else 1
+    senders = cluster.gpus if hop.to in ("all", "neighbour on the rail") else 1
     cards = 1 if hop.to == "neighbour" else cluster.cards
     return hop.far * hop.bytes * senders / cards
 
@@ -132,10 +140,8 @@ def over_nccl(cluster: Cluster, hop: Hop) -> Duration:
         return Duration()
     way = FAR if hop.far else NEAR
     wire = moving(cluster, hop)
-    if hop.to == "neighbour":  # a group for each message
+    if hop.to != "all":  # a group for each message
         return Duration(wire, START + parcels * way + max(0, hop.messages * GROUP - wire))
-    if hop.to == "neighbour, by NCCL":
-        return Duration(wire, GROUP + START + parcels * NEAR)
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 
@@ -146,21 +152,37 @@ def computing(job: Job, vectors: float) -> tuple[float, float]:
     return (max(read, pairs) if job.distances else 0), read
 
 
+def ring_additions(n: int, vector: float) -> float:
+    """Seconds in which a rank adds its terms in a ring of messages over `vector` bytes.
+
+    It reads and writes every shard, and reads a partial sum for all shards but the first.
+    """
+    return (3 * n - 1) / n * vector / MEMORY
+
+
 def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     hops = ALGORITHMS[algorithm](job)
-    if algorithm == "one vector a node":
-        job = job.of_rail()
-    whole = algorithm in ("ring", "fused ring")  # a rank holds all columns, not a shard of them
     fused = algorithm.startswith("fused")
-    measure, combine = computing(job, job.bytes * (job.n if whole else 1))
     moved = Duration(latency=KERNEL if fused else 0)
     for hop in hops:
-        if fused and hop.what not in ("headers", "echoes"):
+        if hop.to == "neighbour, by NCCL":
+            latency = nccl_default(cluster, replace(job, bytes=0))
+            moved += Duration(nccl_default(cluster, job) - latency, GROUP + latency)
+        elif fused and hop.what not in ("headers", "echoes"):
             moved += Duration(moving(cluster, hop, KERNEL_PEERS))
-        elif algorithm == "two-hop" and not hop.far and hop.near:  # over peer memory
-            moved += Duration(moving(cluster, hop, KERNEL_PEERS), KERNEL)
         else:
             moved += over_nccl(cluster, hop)
+    by_node = algorithm.endswith(BY_NODE) and job.near > 0
+    if by_node:  # The rank reads its vector for the norm, and adds it into the node's mean.
+        moved += Duration(computing=job.bytes / MEMORY + ring_additions(job.near + 1, job.bytes))
+        job = job.of_rail()
+    if algorithm.startswith("sketched"):
+        # One read gives the sketch. Before NCCL's own sum, one read and one write apply the weight.
+        weigh = ring_additions(job.n, job.bytes) if by_node else 2 * job.bytes / MEMORY
+        measure, _ = computing(job, job.n * SUMMARY)
+        return moved + Duration(computing=job.bytes / MEMORY + measure + weigh)
+    whole = algorithm in ("ring", "fused ring")  # a rank holds all columns, not a shard of them
+    measure, combine = computing(job, job.bytes * (job.n if whole else 1))
     beside = moved.bytes if fused else moved.total if whole else 0  # what measuring runs beside
     if fused and not whole:
         combine = 0  # each column leaves as soon as it is there

@@ -17,13 +17,17 @@ from benchmarks.scaling.seconds import (
     seconds,
     through_card,
 )
-from benchmarks.scaling.traffic import ALGORITHMS, ELEMENT, Job, nccl_ring_sum
+from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job, nccl_ring_sum
 
 MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "selection.json"
 MOST_VECTORS, MOST_FUSED = 256, 16
 MOST_LEFT_OUT = 31  # by mda
-IN_NODE = ("ring", "sharded", "fused ring", "fused sharded", "fused sharded, kernel alone")
-OVER_NODES = ("ring", "sharded", "two-hop", "sharded, all-gather", "one vector a node")
+IN_NODE = (
+    "sketched", "sharded", "ring", "fused ring", "fused sharded", "fused sharded, kernel alone",
+)  # fmt: skip
+OVER_NODES = ("sketched", "sharded", "ring", "sketched" + BY_NODE, "sharded" + BY_NODE)
+BUCKET, GRADIENT = 6_250_000, 10**9
+"""Elements of a DDP bucket of 25 MB, and of a gradient of 4 GB."""
 RANKS = (16, 64, 256, 1024, 4096)
 SIZES = tuple(10**k for k in (5, 6, 7, 8, 9, 12))
 """Elements of a vector."""
@@ -53,7 +57,7 @@ def power(d: int) -> str:
 
 
 def is_accepted(algorithm: str, job: Job) -> bool:
-    vectors = job.nodes if algorithm == "one vector a node" else job.n
+    vectors = job.nodes if algorithm.endswith(BY_NODE) else job.n
     return vectors <= (MOST_FUSED if algorithm.startswith("fused") else MOST_VECTORS)
 
 
@@ -74,7 +78,7 @@ def cost(cluster: Cluster, algorithm: str, job: Job) -> dict[str, Any]:
 def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
     return [
         cost(cluster, algorithm, cluster.job(n, d))
-        for cluster in clusters for n in (2, 4, 8, *RANKS) for d in SIZES
+        for cluster in clusters for n in (2, 4, 8, *RANKS) for d in sorted((*SIZES, BUCKET))
         for algorithm in (OVER_NODES if n > cluster.gpus else IN_NODE)
     ]  # fmt: skip
 
@@ -101,7 +105,28 @@ def in_a_node(cluster: Cluster) -> str:
     return costs(f"NVLink, {cluster.gpus} ranks", jobs, IN_NODE)
 
 
-def by_ranks(clusters: Iterable[Cluster], d: int = 10**9) -> str:
+def overview(clusters: Sequence[Cluster]) -> str:
+    """As multiples of NCCL's default sum, for a whole gradient in one call and for one bucket."""
+    first = clusters[0]
+    places = [("NVLink", first, first.gpus)] if first.gpus > 1 else []
+    places += [(cluster.name, cluster, n) for cluster in clusters for n in RANKS[:3]]
+    algorithms = [algorithm for algorithm in OVER_NODES if algorithm != "ring"]
+    rows = []
+    for d in (GRADIENT, BUCKET):
+        for name, cluster, n in places:
+            job = cluster.job(n, d)
+            plain = nccl_default(cluster, job)
+            cells = [
+                f"{seconds(cluster, algorithm, job) / plain:.2f}"
+                if job.far or algorithm in IN_NODE
+                else "-"
+                for algorithm in algorithms
+            ]
+            rows.append([f"{size(job.bytes)}, {name}, {n} ranks", number(1e3 * plain), *cells])
+    return table(["modelled call", "NCCL, ms", *algorithms], rows)
+
+
+def by_ranks(clusters: Iterable[Cluster], d: int = GRADIENT) -> str:
     jobs = [(f"{c.name}, {n:,} ranks", c, c.job(n, d)) for c in clusters for n in RANKS]
     return costs(f"d = {of_vector(d)}", jobs, OVER_NODES)
 
@@ -116,7 +141,7 @@ def where_time_goes(clusters: Sequence[Cluster], n: int = 64) -> str:
     first = clusters[0]
     inside = [("NVLink", first, first.gpus, IN_NODE)] if first.gpus > 1 else []
     places = [*inside, *((cluster.name, cluster, n, OVER_NODES) for cluster in clusters)]
-    sizes = (10**6, 10**9)
+    sizes = (BUCKET, GRADIENT)
     rows = []
     for name, cluster, ranks, algorithms in places:
         for algorithm in algorithms:
@@ -127,7 +152,7 @@ def where_time_goes(clusters: Sequence[Cluster], n: int = 64) -> str:
             rows.append(row)
     head = ["ms"]
     for d in sizes:
-        head += [f"d = {power(d)}: bytes", "latency", "computing"]
+        head += [f"{size(ELEMENT * d)}: bytes", "latency", "computing"]
     return table(head, rows)
 
 
@@ -169,8 +194,8 @@ def pays_from(cluster: Cluster, n: int, one: str, other: str) -> str:
 def where_it_pays(clusters: Sequence[Cluster]) -> str:
     pairs = (
         ("sharded", "ring"), ("fused sharded", "sharded"), ("fused ring", "ring"),
-        ("two-hop", "sharded"), ("sharded, all-gather", "sharded"),
-        ("two-hop", "sharded, all-gather"), ("one vector a node", "two-hop"),
+        ("sketched", "sharded"), ("sharded" + BY_NODE, "sharded"),
+        ("sketched" + BY_NODE, "sketched"),
     )  # fmt: skip
     places = [("NVLink", clusters[0], n) for n in (2, 8) if n <= clusters[0].gpus]
     places += [(cluster.name, cluster, n) for cluster in clusters for n in (16, 64, 256)]
@@ -219,6 +244,7 @@ def selection(cluster: Cluster) -> str:
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
     return [
+        overview(clusters),
         *([in_a_node(first)] if first.gpus > 1 else []),
         by_ranks(clusters),
         by_size(clusters),

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Messages and bytes that one rank sends for an all-reduce, as docs/internals/collectives.md has
-them. tests/cpp/message_count_test.cpp counts those of `sharded` and `ring`.
+them. tests/cpp/message_count_test.cpp counts them on the real collectives.
 
 Ranks fill their nodes in order, `gpus` to a node, and all shards are equal.
 """
@@ -15,6 +15,10 @@ from typing import Literal
 HEADER = 512
 ELEMENT = 4  # bytes: float32
 FLOAT64 = 8
+SUMMARY = (2048 + 16) * ELEMENT
+"""Bytes of a sketch with its norm (kSummaryValues)."""
+BY_NODE = ", by node"
+"""The suffix of an algorithm's name with ranks_per_voter="node"."""
 CHUNK = 32 << 20
 """Most bytes of a message between devices (chunk_bytes), and least of a ring's segment."""
 
@@ -59,7 +63,7 @@ class Hop:
     near: int  # parcels to ranks of its node
     far: int  # parcels to other nodes
     bytes: float  # of a parcel
-    to: Literal["all", "neighbour", "neighbour, by NCCL"] = "all"
+    to: Literal["all", "neighbour", "neighbour on the rail", "neighbour, by NCCL"] = "all"
 
     @property
     def messages(self) -> int:
@@ -104,25 +108,13 @@ def ring(job: Job) -> list[Hop]:
     ]
 
 
-def with_all_gather(job: Job) -> list[Hop]:
-    """`sharded`, but NCCL's all-gather brings the results together. Not built."""
-    results = Hop("results", *around(job, job.n - 1), job.bytes / job.n, "neighbour, by NCCL")
-    return [*sharded(job)[:-1], results]
+def summaries(job: Job) -> Hop:
+    return Hop("summaries", job.near, job.far, SUMMARY)
 
 
-def two_hop(job: Job) -> list[Hop]:
-    """As `sharded`, but rank i of a node speaks only to its own node and to the ranks i of others,
-    its rail. Not built."""
-    rail, shard = job.nodes - 1, job.bytes / job.n
-    return [
-        *agree(job),
-        Hop("vectors, in the node", job.near, 0, job.nodes * shard),
-        Hop("vectors, along the rail", 0, rail, (job.near + 1) * shard),
-        Hop("sums, along the rail", 0, rail, job.sums),
-        Hop("sums, in the node", job.near, 0, job.nodes * job.sums),
-        Hop("results, along the rail", 0, rail, shard),
-        Hop("results, in the node", job.near, 0, job.nodes * shard),
-    ]
+def sketched(job: Job) -> list[Hop]:
+    """The sum is NCCL's own. Its messages are given as those of a ring."""
+    return [*agree(job), summaries(job), *nccl_ring_sum(job)]
 
 
 def fused_sharded(job: Job) -> list[Hop]:
@@ -135,14 +127,39 @@ def fused_ring(job: Job) -> list[Hop]:
     return [*agree(job), Hop("vectors", job.n - 1, 0, job.bytes, "neighbour")]
 
 
-def one_vector_a_node(job: Job) -> list[Hop]:
-    """A plain sum inside each node, and `sharded` along each rail, over its part of the vector."""
-    rail = job.of_rail()
+def by_node(job: Job, across: list[Hop]) -> list[Hop]:
+    """Wraps the hops `across` the nodes, along a rail, in the steps of ranks_per_voter="node"."""
+    rail, node = job.of_rail(), Job(job.near + 1, job.bytes, job.gpus)
+    counts = [] if job.distances else [Hop("counts", job.near, 0, job.nodes * FLOAT64)]
     return [
-        Hop("sum, in the node", job.near, 0, rail.bytes),
-        *sharded(rail),
-        Hop("results, in the node", job.near, 0, rail.bytes),
+        *agree(node),
+        *agree(rail),
+        Hop("sum, in the node", job.near, 0, rail.bytes, "neighbour"),
+        *across,
+        Hop("results, in the node", job.near, 0, rail.bytes, "neighbour"),
+        Hop("norms, in the node", job.near, 0, FLOAT64),
+        Hop("norms, along the rail", 0, rail.far, node.n * FLOAT64),
+        *counts,
     ]
+
+
+def sharded_by_node(job: Job) -> list[Hop]:
+    if not job.near:
+        return sharded(job)
+    rail = job.of_rail()
+    vectors, sums, results = shards(rail)
+    totals = [Hop("sums, in the node", job.near, 0, rail.sums)] if job.distances else []
+    return by_node(job, [vectors, sums, *totals, results])
+
+
+def sketched_by_node(job: Job) -> list[Hop]:
+    """NCCL's own sum needs all ranks, so each rail runs a ring of messages instead."""
+    if not job.near:
+        return sketched(job)
+    rail = job.of_rail()
+    totals = Hop("sums, in the node", job.near, 0, rail.sums + rail.n * FLOAT64)
+    weighted = Hop("sum", 0, 2 * rail.far, rail.bytes / rail.n, "neighbour on the rail")
+    return by_node(job, [summaries(rail), totals, weighted])
 
 
 def nccl_ring_sum(job: Job) -> list[Hop]:
@@ -157,7 +174,7 @@ ALGORITHMS: dict[str, Callable[[Job], list[Hop]]] = {
     "fused ring": fused_ring,
     "fused sharded": fused_sharded,
     "fused sharded, kernel alone": shards,
-    "two-hop": two_hop,
-    "sharded, all-gather": with_all_gather,
-    "one vector a node": one_vector_a_node,
+    "sketched": sketched,
+    "sharded" + BY_NODE: sharded_by_node,
+    "sketched" + BY_NODE: sketched_by_node,
 }

@@ -39,7 +39,7 @@ class CountingTransport final : public test::PassingTransport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (channel == Channel::kPayload) ++messages_.sent;
-    ++messages_.all;
+    if (bytes > 0) ++messages_.all;  // An empty one never leaves the transport.
     messages_.bytes += static_cast<std::int64_t>(bytes);
     return PassingTransport::send(peer, data, bytes, channel);
   }
@@ -134,13 +134,13 @@ TEST_CASE("the model of large clusters counts as the collectives do") {
     CAPTURE(one.dump());
     const int n = one["n"];
     const std::int64_t d = one["d"];
-    const std::string algorithm = one["algorithm"];
+    const CommunicatorOptions options{
+        .algorithm = parse_algorithm(one["algorithm"].get<std::string>()),
+        .ranks_per_voter = one.value("ranks_per_voter", 1)};
     const Rule rule = Rule::parse(one["rule"].get<std::string>());
     auto ends = local_transports(n);
     Messages messages;
     test::run(n, [&](int rank) {
-      const CommunicatorOptions options{.algorithm = algorithm == "ring" ? Algorithm::kRing
-                                                                         : Algorithm::kSharded};
       Communicator communicator(std::make_shared<CountingTransport>(
                                     std::move(ends[static_cast<std::size_t>(rank)]), messages),
                                 options);

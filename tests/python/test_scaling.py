@@ -7,13 +7,14 @@ tests/cpp/message_count_test.cpp counts what tests/counted_traffic.json says.
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from benchmarks.scaling import tables, traffic
-from benchmarks.scaling.seconds import CLUSTERS, duration, nccl_default
-from benchmarks.scaling.traffic import ALGORITHMS, Hop, Job
+from benchmarks.scaling.seconds import CLUSTERS, duration, nccl_default, through_card
+from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, Job
 
 TESTS = Path(__file__).parents[1]
 PAGE = TESTS.parent / "docs" / "internals" / "scaling.md"
@@ -24,50 +25,26 @@ COUNTED = json.loads((TESTS / "counted_traffic.json").read_text())
 def test_a_rank_sends_what_was_counted(counted: dict, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # counted between hosts
     n = counted["n"]
-    job = Job(n, 4 * counted["d"], n, distances=counted["rule"] != "median")
-    hops = ALGORITHMS[counted["algorithm"]](job)
+    gpus = counted.get("ranks_per_voter", n)
+    job = Job(n, 4 * counted["d"], gpus, distances=counted["rule"] != "median")
+    hops = ALGORITHMS[counted["algorithm"] + BY_NODE * (gpus < n)](job)
     assert sum(hop.messages for hop in hops) == counted["messages"]
     assert sum(hop.total for hop in hops) == counted["bytes"]
 
 
-def hop_of(hops: list[Hop], what: str) -> tuple[int, float]:
-    (hop,) = (hop for hop in hops if hop.what == what)
-    return hop.near + hop.far, hop.total
+@pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
+def test_a_node_of_one_gpu_is_an_ordinary_voter(algorithm: str) -> None:
+    cluster = replace(CLUSTERS[0], gpus=1, cards=1)
+    job = cluster.job(8, 10**6)
+    assert duration(cluster, algorithm + BY_NODE, job) == duration(cluster, algorithm, job)
 
 
-def test_two_hops_bring_every_shard_to_its_owner_and_back() -> None:
-    """Moves pairs (vector, shard) of one byte each; shard k belongs to rank k."""
-    n, gpus = 12, 4
-    hops = ALGORITHMS["two-hop"](Job(n, n, gpus))
-    held = {rank: {(rank, shard) for shard in range(n)} for rank in range(n)}
-    combined = {rank: {rank} for rank in range(n)}
-
-    def send(holding: dict, what: str, along_the_rail: bool, wanted) -> None:
-        """All ranks send at once, one parcel to each peer."""
-        sent = []
-        for rank, items in holding.items():
-            if along_the_rail:
-                peers = [peer for peer in range(n) if peer % gpus == rank % gpus]
-            else:
-                peers = [peer for peer in range(n) if peer // gpus == rank // gpus]
-            parcels = {
-                peer: {item for item in items if wanted(item, peer)}
-                for peer in peers
-                if peer != rank
-            }
-            assert (len(parcels), sum(map(len, parcels.values()))) == hop_of(hops, what)
-            sent.append(parcels)
-        for parcels in sent:
-            for peer, items in parcels.items():
-                holding[peer] |= items
-
-    send(held, "vectors, in the node", False, lambda item, peer: item[1] % gpus == peer % gpus)
-    send(held, "vectors, along the rail", True, lambda item, peer: item[1] == peer)
-    for rank in range(n):
-        assert {(vector, rank) for vector in range(n)} <= held[rank]
-    send(combined, "results, along the rail", True, lambda item, peer: True)
-    send(combined, "results, in the node", False, lambda item, peer: True)
-    assert all(shards == set(range(n)) for shards in combined.values())
+@pytest.mark.parametrize("algorithm", ["sketched", "sharded" + BY_NODE, "sketched" + BY_NODE])
+def test_a_shared_card_carries_about_what_it_carries_in_a_plain_sum(algorithm: str) -> None:
+    cluster = CLUSTERS[1]
+    job = cluster.job(256, 10**9)
+    plain = through_card(cluster, *traffic.nccl_ring_sum(job))
+    assert 0.95 < tables.cost(cluster, algorithm, job)["bytes_of_card"] / plain < 1.01
 
 
 @pytest.mark.parametrize(("mebibytes", "measured_us"), [(1, 25), (8, 76), (64, 316), (128, 561)])
