@@ -70,7 +70,7 @@ help:
 	@echo 'make wheel-aarch64'
 	@echo '                the same for Arm, built on Debian for x86-64'
 	@echo 'make sanitize   quick C++ tests under ASan and UBSan, the parallel ones under TSan'
-	@echo 'make bench      speed against the machine and against peers; ARGS=--quick for a minute'
+	@echo 'make bench      speed against the machine and against peers; ARGS=--quick for a short run'
 	@echo 'make mutants    changes kernels and collectives in small ways and shows that the tests notice; ARGS=--named: only the guards of protocols'
 	@echo 'make models     every order in which few ranks can act, in a fused all-reduce and after a loss; needs spin'
 	@echo 'make gpu-build  the kernels for all architectures (80, 90, 100, 120)'

@@ -8,6 +8,7 @@ import argparse
 import textwrap
 from pathlib import Path
 
+import sketched_tables
 import step_picture
 import step_tables
 import summary
@@ -37,7 +38,7 @@ def text_of(results: Results) -> str:
         parts += ["### Selection", tables.selection(results)]
     if results.steps:
         parts += ["### Over processes", step_tables.steps(results)]
-    return "\n\n".join(parts)
+    return "\n\n".join(parts + sketched_tables.sections(results))
 
 
 def text_of_kernels(results: Results) -> str:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The results of a run, in one folder: kernels, selection, peers and step_cost, each a .json."""
+"""The results of a run: one folder with a .json for each benchmark."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ class Results:
     """machine, figures and traces of what runs over processes; empty if it was not measured."""
     selection: dict[str, Any]
     """machine and figures of the decisions alone; empty if they were not measured."""
+    hosts: dict[str, Any]
+    one_host: dict[str, Any]
+    step_memory: dict[str, Any]
+    sketch_size: dict[str, Any]
+    """These four have the machine and figures of the benchmark of that name, or are empty."""
 
     def figures(self, step: str) -> list[Figure]:
         sources = (self.kernels, self.peers, self.steps, self.selection)
@@ -38,7 +43,8 @@ class Results:
 
 def read(folder: Path) -> Results:
     found = []
-    for name in ("kernels", "peers", "step_cost", "selection"):
+    names = ("kernels", "peers", "step_cost", "selection")
+    for name in (*names, "hosts", "one_host", "step_memory", "sketch_size"):
         path = folder / f"{name}.json"
         found.append(json.loads(path.read_text()) if path.exists() else {})
     return Results(*found)

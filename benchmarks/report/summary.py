@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import sketched_tables
 from results import Figure, Results, rule_name, values
 from tables import number, table
 
@@ -18,7 +19,8 @@ def text(results: Results) -> str:
         (results.peers, _peers),
         (results.selection, _selection),
     ]
-    return "\n\n".join(section(results) for measured, section in sections if measured)
+    others = [section(results) for measured, section in sections if measured]
+    return "\n\n".join(sketched_tables.sections(results) + others)
 
 
 def _span(numbers: list[float], digits: int) -> str:
