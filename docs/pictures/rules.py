@@ -35,6 +35,7 @@ FONT = 'font-family="sans-serif" font-size="11"'
 ARGUMENTS = {
     "centered_clipping": f"tau=1.5,f={F},iterations=3",
     "guarded_mean": f"f={F},threshold=4",
+    "clipped_mean": f"f={F},threshold=4",
     "mean": "",
     "clip": "tau=3",
     "bucketing": "s=2",
