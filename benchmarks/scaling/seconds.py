@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from benchmarks.scaling.traffic import (
     ALGORITHMS,
     BY_NODE,
+    CHUNK,
     ELEMENT,
     SUMMARY,
     Hop,
@@ -84,6 +85,8 @@ ROUND = 180 * US  # the way of a small message between hosts
 # A group of NCCL's messages: the host's work, the start, the way, and each further message.
 GROUP, START, NEAR, FAR, POST = 45 * US, 8.4 * US, 3.4 * US, 14 * US, 1 * US
 KERNEL = 7.8 * US  # a kernel that meets its peers
+
+HEAD_PARTS = 8  # kHeadParts of ring_sum.cpp
 
 MEMORY, OPERATIONS = 4.3e12, 33.5e12  # bytes, and float32 operations, a second of a device
 
@@ -160,14 +163,27 @@ def ring_additions(n: int, vector: float) -> float:
     return (3 * n - 1) / n * vector / MEMORY
 
 
+def weighted_nccl_sum(cluster: Cluster, job: Job) -> Duration:
+    """NCCL's own sum, after one read and one write of the vector for this rank's weight.
+
+    A long vector is summed in two calls, and its tail is weighted while its head is summed.
+    """
+    is_long = job.bytes >= HEAD_PARTS * CHUNK
+    head = job.bytes / HEAD_PARTS if is_long else job.bytes
+    parts = [head, job.bytes - head] if is_long else [head]
+    sums = [nccl_default(cluster, replace(job, bytes=part)) for part in parts]
+    latency = len(parts) * nccl_default(cluster, replace(job, bytes=0))
+    weigh = 2 * head / MEMORY + max(0, 2 * (job.bytes - head) / MEMORY - sums[0])
+    return Duration(sum(sums) - latency, GROUP + latency, weigh)
+
+
 def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     hops = ALGORITHMS[algorithm](job)
     fused = algorithm.startswith("fused")
     moved = Duration(latency=KERNEL if fused else 0)
     for hop in hops:
         if hop.to == "neighbour, by NCCL":
-            latency = nccl_default(cluster, replace(job, bytes=0))
-            moved += Duration(nccl_default(cluster, job) - latency, GROUP + latency)
+            moved += weighted_nccl_sum(cluster, job)
         elif fused and hop.what not in ("headers", "echoes"):
             moved += Duration(moving(cluster, hop, KERNEL_PEERS))
         else:
@@ -177,10 +193,10 @@ def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
         moved += Duration(computing=job.bytes / MEMORY + ring_additions(job.near + 1, job.bytes))
         job = job.of_rail()
     if algorithm.startswith("sketched"):
-        # One read gives the sketch. Before NCCL's own sum, one read and one write apply the weight.
-        weigh = ring_additions(job.n, job.bytes) if by_node else 2 * job.bytes / MEMORY
+        weigh = ring_additions(job.n, job.bytes) if by_node else 0
         measure, _ = computing(job, job.n * SUMMARY)
-        return moved + Duration(computing=job.bytes / MEMORY + measure + weigh)
+        sketch = job.bytes / MEMORY
+        return moved + Duration(computing=sketch + measure + weigh)
     whole = algorithm in ("ring", "fused ring")  # a rank holds all columns, not a shard of them
     measure, combine = computing(job, job.bytes * (job.n if whole else 1))
     beside = moved.bytes if fused else moved.total if whole else 0  # what measuring runs beside

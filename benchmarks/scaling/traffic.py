@@ -78,6 +78,11 @@ def agree(job: Job) -> list[Hop]:
     return [Hop("headers", job.near, job.far, HEADER), Hop("echoes", job.near, job.far, job.n)]
 
 
+def agree_on_sketches(job: Job) -> list[Hop]:
+    """Without `integrity`, sketched calls send no echoes."""
+    return agree(job)[:1]
+
+
 def shards(job: Job) -> list[Hop]:
     """To and from the owners of shards."""
     shard = job.bytes / job.n
@@ -114,7 +119,7 @@ def summaries(job: Job) -> Hop:
 
 def sketched(job: Job) -> list[Hop]:
     """The sum is NCCL's own. Its messages are given as those of a ring."""
-    return [*agree(job), summaries(job), *nccl_ring_sum(job)]
+    return [*agree_on_sketches(job), summaries(job), *nccl_ring_sum(job)]
 
 
 def fused_sharded(job: Job) -> list[Hop]:
@@ -127,13 +132,13 @@ def fused_ring(job: Job) -> list[Hop]:
     return [*agree(job), Hop("vectors", job.n - 1, 0, job.bytes, "neighbour")]
 
 
-def by_node(job: Job, across: list[Hop]) -> list[Hop]:
+def by_node(job: Job, headers: Callable[[Job], list[Hop]], across: list[Hop]) -> list[Hop]:
     """Wraps the hops `across` the nodes, along a rail, in the steps of ranks_per_voter="node"."""
     rail, node = job.of_rail(), Job(job.near + 1, job.bytes, job.gpus)
     counts = [] if job.distances else [Hop("counts", job.near, 0, job.nodes * FLOAT64)]
     return [
-        *agree(node),
-        *agree(rail),
+        *headers(node),
+        *headers(rail),
         Hop("sum, in the node", job.near, 0, rail.bytes, "neighbour"),
         *across,
         Hop("results, in the node", job.near, 0, rail.bytes, "neighbour"),
@@ -149,7 +154,7 @@ def sharded_by_node(job: Job) -> list[Hop]:
     rail = job.of_rail()
     vectors, sums, results = shards(rail)
     totals = [Hop("sums, in the node", job.near, 0, rail.sums)] if job.distances else []
-    return by_node(job, [vectors, sums, *totals, results])
+    return by_node(job, agree, [vectors, sums, *totals, results])
 
 
 def sketched_by_node(job: Job) -> list[Hop]:
@@ -159,7 +164,7 @@ def sketched_by_node(job: Job) -> list[Hop]:
     rail = job.of_rail()
     totals = Hop("sums, in the node", job.near, 0, rail.sums + rail.n * FLOAT64)
     weighted = Hop("sum", 0, 2 * rail.far, rail.bytes / rail.n, "neighbour on the rail")
-    return by_node(job, [summaries(rail), totals, weighted])
+    return by_node(job, agree_on_sketches, [summaries(rail), totals, weighted])
 
 
 def nccl_ring_sum(job: Job) -> list[Hop]:
