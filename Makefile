@@ -213,6 +213,8 @@ test-aarch64: setup
 schedules: build
 	$(call stage,10000 schedules of nodes)
 	@BYZCCL_SCHEDULES=10000 build/tests/node_schedules_test
+	$(call stage,2048 ranks as 256 voters)
+	@build/tests/voters_test '[2048]'
 	$(call stage,20 schedules of the fused kernels)
 	@ls build/tests/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
 	export LD_LIBRARY_PATH=build/tests/ptx_on_cpu; \

@@ -75,10 +75,11 @@ Declaration declare_for_voter(Declaration mine, const std::vector<collective::He
     const std::vector<Vote> votes = collective::own_votes_of(members);
     const Votes counted = count_votes(votes, kWeightCap);  // It throws if only some have a weight.
     double weight = 0;
-    for (const int member : counted.voters) weight += votes[member].weight.value_or(0);
+    for (const int member : counted.voters) weight += votes[member].weight.value_or(1);
     BYZCCL_CHECK(std::isfinite(weight), "the weights of a voter's ranks must have a finite sum");
     header.abstains = counted.voters.empty() ? 1 : 0;
     header.weighs = counted.weights.empty() ? 0 : 1;
+    // Without weights this is the number of ranks that participate.
     header.weight = std::bit_cast<std::uint64_t>(weight);
     for (const collective::Header& member : members) header.zero |= member.zero;
   } catch (const Error& error) {

@@ -2,6 +2,7 @@
 #include "csrc/communicator/worker.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <chrono>
 #include <optional>
 #include <utility>
@@ -24,6 +25,17 @@ constexpr std::chrono::seconds kPatience{10};
 /// The number of consecutive ranks that hold one vector of the rule between them.
 int ranks_per_vector(const CommunicatorOptions& options) {
   return options.parts * options.ranks_per_voter;
+}
+
+/// [voters] the number of each voter's ranks that participate, by which all ranks count alike.
+std::vector<double> participating_ranks(const Votes& votes,
+                                        const std::vector<collective::Header>& headers, int most) {
+  std::vector<double> counts;
+  counts.reserve(votes.voters.size());
+  for (const int voter : votes.voters) {
+    counts.push_back(std::clamp<double>(std::bit_cast<double>(headers[voter].weight), 1, most));
+  }
+  return counts;
 }
 
 std::uint64_t draw_nonce(const CommunicatorOptions& options) {
@@ -318,10 +330,26 @@ std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, b
     if (fused) return fused;
   }
   if (has_voters()) {
+    if (votes.weights.empty() && (takes_weights(plan) || !request.call.enforces)) {
+      votes.weights = participating_ranks(votes, headers_, options_.ranks_per_voter);
+    }
+    warn_if_unprotected(request.call, plan);
     return collective::make_voters(tools, request.call, plan, votes,
                                    collective::own_votes_of(member_headers_));
   }
   return collective::make_exchange(tools, request.call, plan, std::move(votes));
+}
+
+/// A rule without an f takes the largest that its voters allow, which is 0 on one or two nodes.
+void Worker::warn_if_unprotected(const collective::Call& call, const Plan& plan) {
+  const bool is_mean = call.rule.kind == Rule().kind;
+  if (call.rule.f || is_mean || plan.f > 0 || std::exchange(has_warned_, true)) return;
+  if (!options_.warn || messenger_.rank() != 0) return;
+  try {
+    options_.warn(concat(call.rule_text, " tolerates no bad rank here: with ranks_per_voter = ",
+                         options_.ranks_per_voter, " it has only ", plan.ranks, " voters"));
+  } catch (const std::exception&) {  // CommunicatorOptions::warn says that they are swallowed.
+  }
 }
 
 /// Once the caller learns of it, nothing reads its vectors any more.

@@ -66,6 +66,7 @@ class Worker {
   std::vector<int> declared_zeros() const;
   void make_exchange(const Task& task, bool whole);
   std::unique_ptr<collective::Exchange> begin_exchange(const Task& task, bool whole);
+  void warn_if_unprotected(const collective::Call& call, const Plan& plan);
   void finish(Request& request);
   std::shared_ptr<InFlight> track(const Request& request);
   void drain_device(const Request& request);
@@ -96,6 +97,7 @@ class Worker {
   Fusing fusing_;
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
+  bool has_warned_ = false;
   InFlights in_flights_;
   collective::FailureWatch failure_watch_;
   CommunicatorFailure failure_;

@@ -117,9 +117,13 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
   if (!warned_.insert(state.peer).second) return;
   auto late = std::chrono::duration_cast<milliseconds>(now - state.since);
   if (late >= std::chrono::seconds(1)) late = std::chrono::floor<std::chrono::seconds>(late);
+  // A rank of another voter may itself be waiting for one that this rank does not talk to.
+  const int size = options_.ranks_per_voter;
+  const bool of_other_voter = size > 1 && state.peer / size != transport_.rank() / size;
   try {
-    options_.warn(concat("rank ", state.peer, " is ", in_words(late), " late (", state.call,
-                         "); rank ", transport_.rank(), " gives it ", in_words(options_.timeout)));
+    options_.warn(concat("rank ", state.peer, of_other_voter ? " or another rank of its voter" : "",
+                         " is ", in_words(late), " late (", state.call, "); rank ",
+                         transport_.rank(), " gives it ", in_words(options_.timeout)));
   } catch (const std::exception&) {  // nobody hears it
   }
 }

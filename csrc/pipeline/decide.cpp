@@ -55,7 +55,7 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
 
   // 3. D -> W [rows, n].
   device.select(plan, {D, dtype}, decision);
-  if (votes.differ()) device.weigh(votes.weights, decision);
+  if (votes.differ() && takes_weights(plan)) device.weigh(votes.weights, decision);
   return selection;
 }
 

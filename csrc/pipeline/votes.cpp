@@ -24,17 +24,11 @@ void check_cap(double weight_cap) {
                "weight_cap must be finite and at least 1, got ", weight_cap);
 }
 
-/// W must have one row, whose entries say how much each vector counts. A rule that bounds how far a
-/// vector pulls would bound it no more, nor would clip and arc; and a bucket was measured as a
-/// plain mean.
 void check_takes_weights(const Plan& plan, const Rule& rule) {
-  BYZCCL_CHECK(
-      plan.combiner == Combiner::kWeightedSum && !plan.needs_previous && !plan.needs_norms &&
-          plan.bucket == 0,
-      to_text(rule),
-      " takes no weights: column rules, centered_clipping, bucketing, clip and arc do not");
-  BYZCCL_CHECK(!plan.scales_outliers || plan.nnm_f < 0, to_text(rule),
-               " takes no weights: behind nnm the rows that it scales down are not the vectors");
+  BYZCCL_CHECK(takes_weights(plan), to_text(rule), " takes no weights: ",
+               plan.scales_outliers && plan.nnm_f >= 0
+                   ? "behind nnm the rows that it scales down are not the vectors"
+                   : "column rules, centered_clipping, bucketing, clip and arc do not");
 }
 
 Rule less_tolerant(const Rule& rule, std::int64_t ignored) {
@@ -99,6 +93,14 @@ Votes count_votes(std::span<const Vote> votes, double weight_cap) {
   constexpr double kLeast = std::numeric_limits<double>::min();
   for (double& weight : weights) weight = std::clamp(weight / typical, kLeast, weight_cap);
   return counted;
+}
+
+/// W must have one row, whose entries say how much each vector counts. A rule that bounds how far a
+/// vector pulls would bound it no more, nor would clip and arc; and a bucket was measured as a
+/// plain mean.
+bool takes_weights(const Plan& plan) {
+  return plan.combiner == Combiner::kWeightedSum && !plan.needs_previous && !plan.needs_norms &&
+         plan.bucket == 0 && !(plan.scales_outliers && plan.nnm_f >= 0);
 }
 
 bool is_zero(const void* x, std::int64_t d, DType dtype) {

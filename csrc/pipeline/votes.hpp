@@ -35,6 +35,8 @@ Votes plain_votes(int ranks);
 /// @throws InvalidArgument  a weight or the cap is out of range, or only some voters have a weight
 Votes count_votes(std::span<const Vote> votes, double weight_cap);
 
+bool takes_weights(const Plan& plan);
+
 /// Whether every element of x [d], in host memory, is zero of either sign. It stops at the first
 /// that is not.
 bool is_zero(const void* x, std::int64_t d, DType dtype);

@@ -171,6 +171,33 @@ TEST_CASE("a voter has the weight of its ranks that participate") {
   }
 }
 
+TEST_CASE("without weights all ranks that participate count alike, whatever their voter") {
+  std::vector<Bytes> x(8, test::constant_vector(std::nan(""), 10, kFloat));
+  const std::vector<double> values{6, 1, 1, 1, 1};
+  for (std::size_t i = 0; i < values.size(); ++i)
+    x[3 + i] = test::constant_vector(values[i], 10, kFloat);
+  const Bytes mean = test::constant_vector(2, 10, kFloat);
+  for (const char* text : {"mean", "guarded_mean(f=0)", "median"}) {
+    const Rule rule = Rule::parse(text);
+    const Expected got = reduce_together(x, kFloat, rule, {.ranks_per_voter = 4}, 1, [&](int rank) {
+      return Ballot{.vote = {.participates = rank >= 3}, .enforce = to_text(rule) != "median"};
+    });
+    CHECK(largest_difference(got.out, mean, kFloat) < 1e-6);
+  }
+}
+
+TEST_CASE("one warning says that too few voters leave a rule without protection") {
+  const std::vector<Bytes> x = test::random_vectors(6, 10, kFloat);
+  std::vector<std::string> warnings;
+  const auto warn = [&](const std::string& text) { warnings.push_back(text); };
+  reduce_together(x, kFloat, Rule::parse("median"), {.warn = warn, .ranks_per_voter = 2});
+  reduce_together(x, kFloat, Rule::parse("mean"), {.warn = warn, .ranks_per_voter = 3});
+  reduce_together(x, kFloat, Rule::parse("median"), {.warn = warn, .ranks_per_voter = 3});
+  CHECK(warnings ==
+        std::vector<std::string>{
+            "median tolerates no bad rank here: with ranks_per_voter = 3 it has only 2 voters"});
+}
+
 TEST_CASE("ignored ranks are voters, and the previous output is cut into parts") {
   const std::vector<Bytes> x = test::random_vectors(8, 500, kFloat);
   const Report report =
