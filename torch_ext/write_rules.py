@@ -37,7 +37,7 @@ def dataclass_of(row: tuple, base: str) -> str:
     lines = [
         "@dataclass(frozen=True, repr=False)",
         f"class {class_name(name)}({base}):",
-        f'    """{summary}',
+        wrapped(f'"""{summary}', 4),
         "",
         wrapped(f"Needs {bound}. {details}".strip(), 4),
     ]

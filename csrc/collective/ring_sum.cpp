@@ -99,6 +99,7 @@ class RingSum::Pass {
       // must start together, since a receive alone would block the stream of messages.
       const std::int64_t sends = std::min(end, m + std::min(kWindow, pieces_));
       const std::int64_t receives = std::min(end, m + std::min(kWindow, half_));
+      await_send(m - kWindow);  // A transport may hold a copy of a piece until then.
       post_until(sends, ring_.device_.enqueues() ? sends : receives);
       among_.wait(receives_[static_cast<std::size_t>(m - first)]);
       if (m >= half_) continue;

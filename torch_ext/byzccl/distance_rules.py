@@ -272,7 +272,8 @@ class GuardedMean(Rule):
 
 @dataclass(frozen=True, repr=False)
 class ClippedMean(Rule):
-    """The mean of the vectors, with each outlier scaled down to the median norm of the others; without outliers bit for bit the plain mean.
+    """The mean of the vectors, with each outlier scaled down to the median norm of the others;
+    without outliers bit for bit the plain mean.
 
     Needs n >= 2 f + 1. It finds outliers as guarded_mean does. A vector whose squared norm is not
     finite is left out. The rule is this library's own.

@@ -104,7 +104,7 @@ class C10dTransport : public Transport {
     if (bytes == 0) return std::make_unique<NothingToMove>();
     const Way way{peer, channel, number_of(sent_, peer, channel), &c10d::Backend::send};
     const wire::Frame frame = frame_of(rank(), peer, way, bytes);
-    Slots::Slot closing = slots_->take();
+    Slots::Slot closing = slot_for(bytes);
     wire::close(frame, static_cast<const std::byte*>(data), closing.get());
     std::byte* const place = closing.get();
     auto work = std::make_unique<C10dSend>(std::move(closing));
@@ -117,7 +117,7 @@ class C10dTransport : public Transport {
     if (bytes == 0) return std::make_unique<NothingToMove>();
     const Way way{peer, channel, number_of(received_, peer, channel), &c10d::Backend::recv};
     const wire::Frame frame = frame_of(peer, rank(), way, bytes);
-    Slots::Slot closing = slots_->take();
+    Slots::Slot closing = slot_for(bytes);
     std::byte* const place = closing.get();
     wire::prepare(bytes, static_cast<std::byte*>(data), place, random_);
     auto work = std::make_unique<C10dRecv>(frame, data, std::move(closing));
@@ -169,6 +169,13 @@ class C10dTransport : public Transport {
     std::uint64_t& number;
     Start start;
   };
+
+  /// The pages of a slot stay resident once they are touched. Long closing pieces are therefore
+  /// kept to slots of their own, and do not spread over the many that headers need.
+  Slots::Slot slot_for(std::size_t bytes) {
+    constexpr std::size_t kShort = std::size_t{32} << 10;
+    return (wire::Layout(bytes).rest <= kShort ? short_slots_ : long_slots_)->take();
+  }
 
   /// Pieces so far, by peer and channel.
   using Numbers = std::vector<std::array<std::uint64_t, kChannels>>;
@@ -239,7 +246,8 @@ class C10dTransport : public Transport {
   c10::intrusive_ptr<c10d::Store> store_;
   TimedStore timed_;
   std::shared_ptr<PieceQueue> traffic_ = std::make_shared<PieceQueue>();
-  const std::shared_ptr<Slots> slots_ = std::make_shared<Slots>(wire::kSlotBytes);
+  const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
+  const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
   Numbers sent_;
   Numbers received_;
   std::random_device random_;
