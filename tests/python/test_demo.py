@@ -173,6 +173,7 @@ def test_the_page_shows_what_is_there(out):
         (["--attack", "tamper(scale=x)"], "scale must be a finite number"),
         (["--workers", "3", "--byzantine", "3"], "byzantine < workers"),
         (["--data", "cifar"], "cifar"),
+        (["--algorithm", "sketched", "--rules", "median"], "sketched cannot run median"),
     ],
 )
 def test_mistakes_are_told_before_anything_starts(call, arguments, message, tmp_path):

@@ -111,10 +111,10 @@ def test_wrong_values_are_refused(given, message):
         byzccl.Options(**given)
 
 
-def test_a_misspelt_keyword_is_a_type_error():
+def test_an_unknown_keyword_is_a_type_error():
     for call in (byzccl.robustify, byzccl.ddp.robustify, byzccl.fsdp.robustify, byzccl.Options):
-        with pytest.raises(TypeError, match="unexpected keyword argument 'algoritm'"):
-            call(None, algoritm="ring")
+        with pytest.raises(TypeError, match="unexpected keyword argument 'method'"):
+            call(None, method="ring")
 
 
 def test_the_environment_chooses_the_algorithm_where_the_program_does_not():

@@ -28,6 +28,8 @@ from byzccl.lab.demo.coordinator import WorkerFailed, team
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
 from byzccl.lab.outcome import Outcome
 from byzccl.lab.tables import Table
+from byzccl.options import CommunicatorOptions
+from byzccl.rule import core_rule
 
 
 def main(args: argparse.Namespace) -> int:
@@ -113,6 +115,7 @@ def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: i
             # Each is tried on zeros, so that a mistake is told before anything starts.
             if rule != BASELINE:
                 byzccl.explain(torch.zeros(n, 1), rule)
+                core_rule(rule).check_ranks(n, CommunicatorOptions(settings.algorithm)._core())
             if adversary.on_messages(attack):
                 byzccl.attack.canonical(attack)
             elif f > 0 and adversary.on_gradient(attack):
