@@ -127,12 +127,14 @@ foreach(range RANGE 1 ${ranges})
   set_tests_properties(simulate_${range} PROPERTIES TIMEOUT ${test_seconds} PROCESSORS ${cores})
   label_if_quick(simulate_${range} simulate)
 endforeach()
+# The last range has two ranks on each node, so that sketched sums take their other path.
+set_tests_properties(simulate_${ranges} PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=2)
 
 # Groups that go on without lost ranks: `make simulate-losses`. The extension's own code, by which
 # ranks meet and agree, runs here without torch.
 file(GLOB losses_sources CONFIGURE_DEPENDS simulator/losses/*.cpp c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp nodes.cpp progress.cpp
+set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp progress.cpp
   rendezvous_store.cpp survival.cpp)
 list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})

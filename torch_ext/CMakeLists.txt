@@ -37,7 +37,7 @@ add_library(byzccl_torch SHARED
   csrc/rendezvous_store.cpp csrc/reporting_transport.cpp csrc/rows.cpp csrc/slots.cpp
   csrc/store_address.cpp csrc/store_host.cpp csrc/survival.cpp csrc/survivors.cpp csrc/tally.cpp
   csrc/timed_store.cpp csrc/watched_step.cpp csrc/whole_exchange.cpp csrc/wire.cpp
-  csrc/nodes.cpp csrc/worker_momentum.cpp)
+  csrc/worker_momentum.cpp)
 # The c10d backend.
 target_sources(byzccl_torch PRIVATE csrc/joined_work.cpp csrc/reduction.cpp csrc/reduction_queue.cpp
   csrc/reduction_work.cpp csrc/robust_backend.cpp)

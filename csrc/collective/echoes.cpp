@@ -24,6 +24,8 @@ Echoes::Echoes(Subgroup& messenger)
 Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
   header.rank = messenger_.rank_of(rank);
   header.nonce = headers[static_cast<std::size_t>(rank)].nonce;
+  if (header.algorithm == Algorithm::kSketched)
+    header.place = headers[static_cast<std::size_t>(rank)].place;
   return header;
 }
 

@@ -60,7 +60,8 @@ struct Header {
   std::uint8_t observes = 0;      ///< 1: the rule is not enforced
   std::uint8_t zero = 0;          ///< 1: the sender's vector is zero in all adds so far
   std::uint64_t nonce = 0;        ///< of the sender's communicator, for checks and sketches
-  std::uint64_t place = 0;        ///< of an add: as Device::place_for_peers()
+  std::uint64_t place =
+      0;  ///< of an add: as Device::place_for_peers(); if it is sketched, a hash of node_of()
 };
 static_assert(sizeof(Header) == 512 && std::has_unique_object_representations_v<Header>);
 

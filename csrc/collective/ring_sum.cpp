@@ -41,9 +41,10 @@ class RingSum::Pass {
  public:
   /// @param whole  [d] where shards are summed and gathered; if it is null, partial sums alternate
   ///               between two buffers, and the own shard ends in bucket.out
-  Pass(RingSum& ring, const Bucket& bucket, void* whole)
+  Pass(RingSum& ring, Subgroup& among, void* share, const Bucket& bucket, void* whole)
       : ring_(ring),
-        among_(ring.among_),
+        among_(among),
+        share_(share),
         bucket_(bucket),
         whole_(whole),
         n_(among_.size()),
@@ -104,7 +105,7 @@ class RingSum::Pass {
       among_.wait(receives_[static_cast<std::size_t>(m - first)]);
       if (m >= half_) continue;
       if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is used again.
-      ring_.add_term(bucket_, sent(m + pieces_), target(m), source(m + pieces_));
+      ring_.add_term(share_, bucket_, sent(m + pieces_), target(m), source(m + pieces_));
     }
     for (const std::size_t send : sends_) among_.wait(send);
     among_.clear();
@@ -124,7 +125,7 @@ class RingSum::Pass {
       Outgoing out{among_.peer(1)};
       Incoming in{among_.peer(-1)};
       if (send < sends) {
-        if (send < pieces_) ring_.add_term(bucket_, sent(send), nullptr, source(send));
+        if (send < pieces_) ring_.add_term(share_, bucket_, sent(send), nullptr, source(send));
         out = {out.peer, source(send), bytes_of(bucket_, sent(send).size())};
       }
       if (receive < receives) {
@@ -141,6 +142,7 @@ class RingSum::Pass {
 
   RingSum& ring_;
   Subgroup& among_;
+  void* const share_;
   const Bucket& bucket_;
   void* const whole_;
   const int n_;
@@ -153,14 +155,26 @@ class RingSum::Pass {
   std::vector<std::size_t> receives_;
 };
 
-void RingSum::use_weight(const Selection& selection, int vector) {
-  share_ = device_.allocate(sizeof(rules::Share));
-  // The previous output is the same on all ranks, so one of them adds its term.
-  device_.take_share(selection.plan, selection.decision(), {vector, among_.rank() == 0},
-                     static_cast<rules::Share*>(share_.get()));
+std::shared_ptr<void> RingSum::share_of(const Selection& selection, const rules::ShareOf& whose) {
+  std::shared_ptr<void> share = device_.allocate(sizeof(rules::Share));
+  device_.take_share(selection.plan, selection.decision(), whose,
+                     static_cast<rules::Share*>(share.get()));
+  return share;
 }
 
-void RingSum::add_term(const Bucket& bucket, Range columns, const void* partial, void* out) {
+void RingSum::use_weight(const Selection& selection, int vector) {
+  // The previous output is the same on all ranks, so one of them adds its term.
+  share_ = share_of(selection, {vector, among_.rank() == 0});
+}
+
+void RingSum::use_nodes(int ranks_per_node) {
+  if (ranks_per_node == 1 || ranks_per_node == among_.size() || among_.has_sum()) return;
+  ranks_per_node_ = ranks_per_node;
+  whole_share_ = share_of(decide_mean(plain_votes(1), device_), {0});
+}
+
+void RingSum::add_term(void* share, const Bucket& bucket, Range columns, const void* partial,
+                       void* out) {
   if (columns.size() == 0) return;
   std::array<const void*, 3> rows{column_of(bucket, bucket.x, columns.begin), partial};
   Plan plan;
@@ -170,10 +184,9 @@ void RingSum::add_term(const Bucket& bucket, Range columns, const void* partial,
   auto count = static_cast<std::size_t>(plan.ranks);
   if (bucket.previous != nullptr) rows[count++] = column_of(bucket, bucket.previous, columns.begin);
   // These are addresses on the device, and nothing is read here.
-  auto* const share = static_cast<std::byte*>(share_.get());
-  const rules::Decision decision{
-      reinterpret_cast<rules::Outcome*>(share),
-      reinterpret_cast<double*>(share + offsetof(rules::Share, weights))};
+  auto* const at = static_cast<std::byte*>(share);
+  const rules::Decision decision{reinterpret_cast<rules::Outcome*>(at),
+                                 reinterpret_cast<double*>(at + offsetof(rules::Share, weights))};
   device_.combine(plan, decision, {std::span(rows).first(count), columns.size(), bucket.dtype},
                   out);
 }
@@ -184,13 +197,26 @@ void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
   const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.options().chunk_bytes;
   const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;
   std::byte* const tail = column_of(bucket, out, head);
-  add_term(bucket, {0, head}, nullptr, out);
+  add_term(share_.get(), bucket, {0, head}, nullptr, out);
   among_.transport().await_device();
-  add_term(bucket, {head, bucket.d}, nullptr, tail);
+  add_term(share_.get(), bucket, {head, bucket.d}, nullptr, tail);
   among_.sum({out, out, head, bucket.dtype});
   if (head == bucket.d) return;
   among_.transport().await_device();
   among_.sum({tail, tail, bucket.d - head, bucket.dtype});
+}
+
+/// Each rank sends as much as in one ring, but only the middle pass crosses the network.
+void RingSum::sum_by_nodes(const Bucket& bucket, void* out) {
+  const int local_rank = among_.rank() % ranks_per_node_;
+  Subgroup node = among_.subgroup(among_.rank() - local_rank, 1, ranks_per_node_);
+  Subgroup across = among_.subgroup(local_rank, ranks_per_node_, among_.size() / ranks_per_node_);
+  Pass(*this, node, share_.get(), bucket, out).scatter();
+  const Range own = ring_shard(bucket.d, ranks_per_node_, local_rank);
+  std::byte* const part = column_of(bucket, out, own.begin);
+  const Bucket of_node{part, part, own.size(), bucket.dtype};
+  Pass(*this, across, whole_share_.get(), of_node, part).scatter_and_gather();
+  Pass(*this, node, nullptr, bucket, out).gather();
 }
 
 void RingSum::all_reduce(const Bucket& bucket) {
@@ -201,29 +227,35 @@ void RingSum::all_reduce(const Bucket& bucket) {
     out = unwanted_.get();
   }
   if (among_.size() == 1) {
-    add_term(bucket, {0, bucket.d}, nullptr, out);
+    add_term(share_.get(), bucket, {0, bucket.d}, nullptr, out);
   } else if (among_.has_sum()) {
     sum_by_transport(bucket, out);
+  } else if (ranks_per_node_ > 1) {
+    sum_by_nodes(bucket, out);
   } else {
-    Pass(*this, bucket, out).scatter_and_gather();
+    Pass(*this, among_, share_.get(), bucket, out).scatter_and_gather();
   }
   unwanted_.reset();
 }
 
 void RingSum::reduce_scatter(const Bucket& bucket) {
   if (bucket.d == 0) return;
-  if (among_.size() == 1) return add_term(bucket, {0, bucket.d}, nullptr, bucket.out);
-  if (!among_.has_sum()) return Pass(*this, bucket, nullptr).scatter();
+  if (among_.size() == 1) return add_term(share_.get(), bucket, {0, bucket.d}, nullptr, bucket.out);
+  if (!among_.has_sum()) return Pass(*this, among_, share_.get(), bucket, nullptr).scatter();
   // NCCL could multiply by a weight itself, but would turn 0 times NaN into NaN.
   partial_ = device_.allocate(bytes_of(bucket, bucket.d));
-  add_term(bucket, {0, bucket.d}, nullptr, partial_.get());
+  add_term(share_.get(), bucket, {0, bucket.d}, nullptr, partial_.get());
   among_.transport().await_device();
   among_.sum({partial_.get(), bucket.out, bucket.d / among_.size(), bucket.dtype, true});
   partial_.reset();
 }
 
-void RingSum::scatter_in_place(const Bucket& bucket) { Pass(*this, bucket, bucket.out).scatter(); }
+void RingSum::scatter_in_place(const Bucket& bucket) {
+  Pass(*this, among_, share_.get(), bucket, bucket.out).scatter();
+}
 
-void RingSum::all_gather(const Bucket& bucket) { Pass(*this, bucket, bucket.out).gather(); }
+void RingSum::all_gather(const Bucket& bucket) {
+  Pass(*this, among_, share_.get(), bucket, bucket.out).gather();
+}
 
 }  // namespace byzccl::collective

@@ -31,6 +31,10 @@ class RingSum {
   /// on the device. @param vector  as rules::ShareOf
   void use_weight(const Selection& selection, int vector);
 
+  /// Says that so many consecutive ranks share each node. all_reduce() then adds inside the nodes
+  /// first, so that less crosses the network, and the order of its sums depends on that number too.
+  void use_nodes(int ranks_per_node);
+
   /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part.
   void all_reduce(const Bucket& bucket);
   /// out = this rank's ring_shard() of the sum. The rest of x does not change.
@@ -44,13 +48,17 @@ class RingSum {
  private:
   class Pass;
 
-  /// out = the weight times `columns` of the bucket, plus `partial` unless that is null.
-  void add_term(const Bucket& bucket, Range columns, const void* partial, void* out);
+  std::shared_ptr<void> share_of(const Selection& selection, const rules::ShareOf& whose);
+  /// out = the weight in `share` times `columns` of the bucket, plus `partial` unless that is null.
+  void add_term(void* share, const Bucket& bucket, Range columns, const void* partial, void* out);
   void sum_by_transport(const Bucket& bucket, void* out);
+  void sum_by_nodes(const Bucket& bucket, void* out);
 
   Subgroup& among_;
   Device& device_;
   std::shared_ptr<void> share_;  // rules::Share
+  int ranks_per_node_ = 1;
+  std::shared_ptr<void> whole_share_;  // A weight of 1, for what is weighted already.
   // These are members, because messages may still use them after a failure.
   std::shared_ptr<void> arriving_;
   std::shared_ptr<void> partial_;

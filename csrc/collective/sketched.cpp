@@ -40,6 +40,17 @@ std::size_t summary_bytes(DType dtype) {
   return rules::kSummaryValues * size_of(summary_dtype(dtype));
 }
 
+/// The number of consecutive ranks on each node; 1 if the nodes are not all like that.
+int ranks_per_node(const std::vector<Header>& headers) {
+  std::size_t size = 1;
+  while (size < headers.size() && headers[size].place == headers.front().place) ++size;
+  if (headers.size() % size != 0) return 1;
+  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
+    if (headers[rank].place != headers[rank - rank % size].place) return 1;
+  }
+  return static_cast<int>(size);
+}
+
 /// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
 struct Rounding {
   double relative;
@@ -91,6 +102,7 @@ class Sketched final : public Exchange {
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
         sum_(tools.messenger, tools.device) {
     if (keeps_vectors()) total_ = allocate_sums(first_squares_);
+    if (tools.parts.size() == 1) sum_.use_nodes(ranks_per_node(tools.headers));
   }
 
   bool defers_results() const override {

@@ -36,6 +36,10 @@ class Subgroup {
   /// In the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }
   int stride() const { return stride_; }
+  /// Some of these ranks, given as in the constructor but by their numbers here.
+  Subgroup subgroup(int first, int stride, int size) const {
+    return {messenger_, rank_of(first), stride_ * stride, size};
+  }
   /// @param table  [size()] rows of so many bytes, of which this rank's own is there
   Gathering gathering(void* table, std::size_t row_bytes) const;
 

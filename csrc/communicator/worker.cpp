@@ -3,7 +3,9 @@
 
 #include <algorithm>
 #include <bit>
+#include <byzccl/nodes.hpp>
 #include <chrono>
+#include <functional>
 #include <optional>
 #include <utility>
 
@@ -38,6 +40,15 @@ std::vector<double> participating_ranks(const Votes& votes,
   return counts;
 }
 
+/// Only speed depends on it, so an environment that cannot be read is no error here.
+std::uint64_t hash_of_node(int rank) {
+  try {
+    return std::hash<std::string>()(node_of(rank));
+  } catch (const InvalidArgument&) {
+    return 0;
+  }
+}
+
 std::uint64_t draw_nonce(const CommunicatorOptions& options) {
   if (!collective::has_nonce(options.algorithm, options.integrity)) return 0;
   if (options.algorithm == Algorithm::kSketched && options.sketch_seed) return *options.sketch_seed;
@@ -62,6 +73,7 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       member_echoes_(parts_),
       fusing_(messenger_, headers_),
       nonce_(draw_nonce(options)),
+      node_(options.algorithm == Algorithm::kSketched ? hash_of_node(transport_->rank()) : 0),
       in_flights_(options.timeout),
       failure_watch_(*transport_, messenger_.waits(), options_),
       failure_(transport_, messenger_, in_flights_, failure_watch_),
@@ -261,6 +273,7 @@ Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint
   collective::write_text(header.kind, device_->kind());
   if (message != MessageKind::kAdd) return mine;
   fusing_.declare(task.bucket, *device_, header);
+  if (header.algorithm == Algorithm::kSketched) header.place = node_;
   request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
                     !mine.refusal && !device_->enqueues() &&
                     is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);

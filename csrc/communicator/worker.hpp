@@ -97,6 +97,7 @@ class Worker {
   Fusing fusing_;
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
+  const std::uint64_t node_;  // as Header::place of a sketched add
   bool has_warned_ = false;
   InFlights in_flights_;
   collective::FailureWatch failure_watch_;

@@ -4,6 +4,7 @@
 
 #include <byzccl/byzccl.hpp>
 #include <cmath>
+#include <cstdlib>
 #include <cstring>
 #include <limits>
 #include <memory>
@@ -377,6 +378,28 @@ TEST_CASE("a rank sends what a plain all-reduce sends, and one summary to each p
   const std::int64_t plain = 2 * 3 * 400'000;
   CHECK(report.bytes_sent >= plain + 3 * 8192);
   CHECK(report.bytes_sent <= plain + 3 * 10'000);
+}
+
+TEST_CASE("the ranks of a node add up their vectors before these cross the network") {
+  const int n = GENERATE(6, 7);  // The last of seven is alone on its node, so they form one ring.
+  const std::int64_t d = GENERATE(1, 60'000);
+  std::vector<Bytes> x = test::random_vectors(n, d, kFloat);
+  x[0] = test::constant_vector(std::nan(""), d, kFloat);
+  const Rule rule = Rule::parse("guarded_mean(f=1,threshold=1e7)");
+  const Bytes expected = test::expected_of(x, d, kFloat, rule).out;
+  std::int64_t crossed = 0;
+  setenv("LOCAL_WORLD_SIZE", "3", 1);
+  const std::vector<std::string> errors =
+      reduce_with(x, rule, sketched(1, Integrity::kChecked), 2, [&](test::Letter& letter) {
+        const bool is_vector =
+            letter.tag.content == Content::kOwn || letter.tag.content == Content::kCombined;
+        if (is_vector && letter.peer > 2) crossed += std::ssize(letter.bytes);
+      });
+  unsetenv("LOCAL_WORLD_SIZE");
+  CHECK(errors == std::vector<std::string>(n));
+  for (const Bytes& result : x) CHECK(result == x[0]);
+  CHECK(largest_difference(x[0], expected, kFloat) < 1e-6);
+  if (d > 1) CHECK((n == 6 ? crossed == 4 * d / 3 : crossed > 6 * d));
 }
 
 TEST_CASE("rules that compare coordinates are refused on all ranks, unless the call is exact") {

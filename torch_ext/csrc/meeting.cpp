@@ -16,6 +16,7 @@
 #include <utility>
 #include <vector>
 
+#include <byzccl/nodes.hpp>
 #include "arrival.hpp"
 #include "backoff.hpp"
 #include "connecting.hpp"
@@ -23,7 +24,6 @@
 #include "gloo_backend.hpp"
 #include "members.hpp"
 #include "message_of.hpp"
-#include "nodes.hpp"
 #include "seat.hpp"
 #include "store_host.hpp"
 #include "timed_store.hpp"

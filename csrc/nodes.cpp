@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "nodes.hpp"
+#include <byzccl/nodes.hpp>
 
 #include <unistd.h>
 
@@ -12,7 +12,7 @@
 #include <set>
 #include <string_view>
 
-namespace byzccl::torch {
+namespace byzccl {
 namespace {
 
 std::optional<int> number_in(const char* variable, int least) {
@@ -66,4 +66,4 @@ int ranks_of_each_node(const std::vector<std::string>& nodes) {
   return size;
 }
 
-}  // namespace byzccl::torch
+}  // namespace byzccl
