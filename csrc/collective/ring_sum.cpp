@@ -50,7 +50,9 @@ class RingSum::Pass {
         n_(among_.size()),
         longest_(ring_shard(bucket.d, n_, 0).size()),
         piece_(piece_columns()),
-        pieces_((longest_ + piece_ - 1) / piece_),
+        whole_pieces_(longest_ / piece_),
+        short_piece_(short_piece_columns()),
+        pieces_(whole_pieces_ + (longest_ % piece_ + short_piece_ - 1) / short_piece_),
         half_((n_ - 1) * pieces_) {}
 
   void scatter() { run(0, half_); }
@@ -65,18 +67,31 @@ class RingSum::Pass {
     return std::max<std::int64_t>(1, std::min(most, longest_));
   }
 
+  /// Over Gloo, what is left behind the whole pieces is copied at both ends. In a long shard it is
+  /// cut shorter, so that those copies take little memory.
+  std::int64_t short_piece_columns() const {
+    const bool is_long = whole_pieces_ >= 4 && !ring_.device_.enqueues();
+    return is_long ? (piece_ + 7) / 8 : piece_;
+  }
+
+  /// The first column of a piece, counted from the beginning of its shard.
+  std::int64_t offset_of(std::int64_t piece) const {
+    const std::int64_t whole = std::min(piece, whole_pieces_);
+    return whole * piece_ + (piece - whole) * short_piece_;
+  }
+
   /// The columns that this rank sends in message m. It receives those of m + pieces.
   Range sent(std::int64_t m) const {
     const Range shard =
         ring_shard(bucket_.d, n_, among_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
-    const std::int64_t begin = std::min(shard.end, shard.begin + m % pieces_ * piece_);
-    return {begin, std::min(shard.end, begin + piece_)};
+    return {std::min(shard.end, shard.begin + offset_of(m % pieces_)),
+            std::min(shard.end, shard.begin + offset_of(m % pieces_ + 1))};
   }
 
   /// Where they lie.
   std::byte* source(std::int64_t m) const {
     if (whole_ != nullptr) return column_of(bucket_, whole_, sent(m).begin);
-    const std::int64_t offset = m % pieces_ * piece_;
+    const std::int64_t offset = offset_of(m % pieces_);
     if (m >= half_) return column_of(bucket_, bucket_.out, std::min(offset, longest_));
     return column_of(bucket_, ring_.partial_.get(), m / pieces_ % 2 * longest_ + offset);
   }
@@ -147,9 +162,11 @@ class RingSum::Pass {
   void* const whole_;
   const int n_;
   const std::int64_t longest_;  // columns of a shard
-  const std::int64_t piece_;    // columns of a piece
-  const std::int64_t pieces_;   // of a shard
-  const std::int64_t half_;     // messages of the reduce-scatter
+  const std::int64_t piece_;    // columns of a whole piece
+  const std::int64_t whole_pieces_;
+  const std::int64_t short_piece_;  // columns of each piece behind those
+  const std::int64_t pieces_;       // of a shard
+  const std::int64_t half_;         // messages of the reduce-scatter
   std::int64_t first_ = 0;
   std::vector<std::size_t> sends_;
   std::vector<std::size_t> receives_;
