@@ -3,6 +3,7 @@
 
 import os
 import signal
+import warnings
 
 import pytest
 import torch
@@ -168,6 +169,21 @@ def test_ddp_trains_as_under_sharded_and_names_the_suspect():
         return results
 
     assert_same_bits(run(N, body, limit=60))
+
+
+def test_unused_parameters_get_a_warning_where_the_rule_decides_for_each_bucket():
+    def body(rank):
+        def warns(rule, unused):
+            ddp = DistributedDataParallel(torch.nn.Linear(2, 2), find_unused_parameters=unused)
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                byzccl.robustify(ddp, rule, algorithm="sketched")
+            return any("gets a zero gradient" in str(warning.message) for warning in caught)
+
+        cases = [("clipped_mean(f=1)", True), ("clipped_mean(f=1)", False), ("mda(f=1)", True)]
+        return [warns(*case) for case in cases]
+
+    assert run(3, body) == [[True, False, False]] * 3
 
 
 def test_fsdp_leaves_out_a_rank_that_is_not_finite():

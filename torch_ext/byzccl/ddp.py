@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -210,6 +211,17 @@ class Robust:
         self.watch.begin_anew()
 
 
+def _warn_of_rare_buckets(rule: RuleLike, communicator: Communicator) -> None:
+    voters = communicator.size // communicator.ranks_per_voter
+    if communicator.algorithm == "sketched" and core_rule(rule).is_separable(voters):
+        warnings.warn(
+            f'with algorithm="sketched", {core_rule(rule).text} decides for each bucket, so a bucket '
+            "whose parameters only f ranks or fewer have used gets a zero gradient. If the model has "
+            'such buckets, use algorithm="sharded"',
+            stacklevel=3,
+        )
+
+
 def robustify(
     model: DistributedDataParallel | object,
     rule: RuleLike = DEFAULT_RULE,
@@ -269,6 +281,8 @@ def robustify(
         check_survival(ddp, step.robust_buffers)
     communicator = Communicator(group, device=device, **vars(options))
     core_rule(rule).check_ranks(group.size(), communicator._options._core())  # "node" is known now
+    if step.enforce and ddp.find_unused_parameters:
+        _warn_of_rare_buckets(rule, communicator)
     if step.survive:
         jobs.survive(communicator, group)
     of_buffers = among_ranks(communicator, group) if step.robust_buffers else None

@@ -72,6 +72,9 @@ void bind_rule(py::module_& m) {
       .def("check_surviving", &check_surviving_rule)
       .def("plan", &plan_of, py::arg("n"))
       .def(
+          "is_separable", [](const Rule& rule, int n) { return byzccl::plan(rule, n).separable; },
+          py::arg("n"))
+      .def(
           "needs_previous",
           [](const Rule& rule, int n) { return byzccl::plan(rule, n).needs_previous; },
           py::arg("n"));

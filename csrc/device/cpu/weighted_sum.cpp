@@ -19,8 +19,37 @@ namespace byzccl::cpu::HWY_NAMESPACE {
 // Columns whose sums stay in the nearest cache while the rows pass.
 inline constexpr std::int64_t kSumBlock = 1024;
 
+/// One or two vectors times their weights, as each hop of a ring has them, with the bits of
+/// form_mix(). So few are written straight to `out`. Returns the column at which whole vectors of
+/// lanes end.
+template <std::size_t kRows, class T>
+std::int64_t sum_few(const Mix& mix, std::int64_t first, std::int64_t end, T* out) {
+  using C = Compute<T>;
+  const Lanes<C> tag;
+  constexpr auto kLanes = static_cast<std::int64_t>(lane_count<C>());
+  const T* rows[kRows];
+  Vector<C> weights[kRows];
+  for (std::size_t k = 0; k < kRows; ++k) {
+    rows[k] = static_cast<const T*>(mix.x[k]);
+    weights[k] = hn::Set(tag, static_cast<C>(mix.weights[k]));
+  }
+  for (; first + kLanes <= end; first += kLanes) {
+    Vector<C> sum = hn::Set(tag, C(-0.0));
+    for (std::size_t k = 0; k < kRows; ++k) {
+      fetch_ahead(rows[k] + first, bytes_ahead(kRows) / sizeof(T));
+      sum = fused_multiply_add<C>(weights[k], load(rows[k] + first), sum);
+    }
+    store(sum, out + first);
+  }
+  return first;
+}
+
 void sum_columns(const Mix& mix, DType dtype, std::int64_t first, std::int64_t end, void* out) {
   with_dtype(dtype, [&]<class T>(Type<T>) HWY_ATTR {
+    if (mix.divisor == 0 && mix.scale == 1) {
+      if (mix.x.size() == 1) first = sum_few<1>(mix, first, end, static_cast<T*>(out));
+      if (mix.x.size() == 2) first = sum_few<2>(mix, first, end, static_cast<T*>(out));
+    }
     using C = Compute<T>;
     const Lanes<C> tag;
     constexpr std::size_t kLanes = lane_count<C>();
