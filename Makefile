@@ -268,7 +268,7 @@ fuzz-quick: fuzz
 bench: package
 	$(call stage,Benchmarks)
 	@.ci/setup iproute2
-	@$(BIN)/cmake --build build --target byzccl_kernels_bench byzccl_selection_cost
+	@$(BIN)/cmake --build build --target byzccl_kernels_bench byzccl_selection_cost byzccl_sketch_rate
 	@benchmarks/run $(ARGS)
 
 mutants: setup

@@ -215,9 +215,9 @@ def _warn_of_rare_buckets(rule: RuleLike, communicator: Communicator) -> None:
     voters = communicator.size // communicator.ranks_per_voter
     if communicator.algorithm == "sketched" and core_rule(rule).is_separable(voters):
         warnings.warn(
-            f'with algorithm="sketched", {core_rule(rule).text} decides for each bucket, so a bucket '
-            "whose parameters only f ranks or fewer have used gets a zero gradient. If the model has "
-            'such buckets, use algorithm="sharded"',
+            f'with algorithm="sketched", {core_rule(rule).text} decides for each bucket, so a '
+            "bucket whose parameters only f ranks or fewer have used gets a zero gradient. If the "
+            'model has such buckets, use algorithm="sharded"',
             stacklevel=3,
         )
 
