@@ -64,6 +64,7 @@ Line parse_line(const std::vector<std::string_view>& words) {
                   parse_path(words[3])};
   BYZCCL_CHECK(line.algorithm != Algorithm::kRing || line.path != Path::kOneShot,
                "a ring has no path one-shot");
+  BYZCCL_CHECK(line.algorithm != Algorithm::kSketched, "the algorithm sketched has no fused path");
   return line;
 }
 

@@ -42,7 +42,7 @@ TEST_CASE("options are taken up to their bounds") {
   CHECK(accepts({.chunk_bytes = std::size_t{1} << 30}));
   CHECK_FALSE(accepts({.chunk_bytes = (std::size_t{1} << 30) + 1}));
   CHECK(accepts({.algorithm = Algorithm::kRing}));
-  CHECK_FALSE(accepts({.algorithm = static_cast<Algorithm>(2)}));
+  CHECK_FALSE(accepts({.algorithm = static_cast<Algorithm>(3)}));
   CHECK(accepts({.parts = 6}));
   for (const int parts : {-1, 0, 4, 12}) CHECK_FALSE(accepts({.parts = parts}));
   CHECK(accepts({.parts = 256}, 256));

@@ -68,7 +68,8 @@ TEST_CASE("a mistake is told with its line") {
   CHECK(mistake("0 sharded 0 kernel") ==
         "t, line 1: ranks must be a number from 1 to 256, got \"0\"");
   CHECK(mistake("8 star 0 kernel") ==
-        "t, line 1: unknown algorithm \"star\"; there are sharded and ring");
+        "t, line 1: unknown algorithm \"star\"; there are sharded, ring and sketched");
+  CHECK(mistake("8 sketched 0 kernel") == "t, line 1: the algorithm sketched has no fused path");
   CHECK(mistake("8 sharded 1k kernel") ==
         "t, line 1: bytes must be a number from 0 to 1152921504606846976, got \"1k\"");
   CHECK(mistake("8 sharded 0 " + std::string(100, '\x01')) ==

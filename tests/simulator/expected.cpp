@@ -22,6 +22,9 @@ std::vector<Reduction> reductions_of(const Call& call,
   const Simulation simulation(1);
   std::vector<std::vector<Bytes>> x = vectors;
   std::vector<Report> reports(x.size());
+  // Between nodes, a sketched reduce-scatter adds in another order than a sketched all-reduce.
+  const bool scatters = sketched && call.of == Call::Of::kReduceScatter;
+  Bytes gathered(x.front().front().size());
   auto ends = local_transports(static_cast<int>(x.size()));
   run(static_cast<int>(x.size()), [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);
@@ -32,12 +35,21 @@ std::vector<Reduction> reductions_of(const Call& call,
                                .first_step = step,
                                .ranks_per_voter = options.ranks_per_voter,
                                .sketch_seed = options.sketch_seed});
+    if (scatters) {
+      const std::size_t part = x[index].front().size() / x.size();
+      reports[index] = communicator
+                           .reduce_scatter(x[index].front().data(), gathered.data() + part * index,
+                                           call.adds.front(), call.dtype, rule)
+                           .report();
+      return;
+    }
     Exchange exchange = communicator.begin(rule);
     for (std::size_t add = 0; add < call.adds.size(); ++add) {
       exchange.add(x[index][add].data(), call.adds[add], call.dtype);
     }
     reports[index] = exchange.finish().report();
   });
+  if (scatters) return {{{std::move(gathered)}, std::move(reports.front())}};
   std::vector<Reduction> reductions;
   for (std::size_t part = 0; part < static_cast<std::size_t>(parts); ++part) {
     reductions.push_back({std::move(x[part]), std::move(reports[part])});

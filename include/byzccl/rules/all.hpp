@@ -29,6 +29,14 @@
 #include <byzccl/rules/trimmed_mean.hpp>
 #include <type_traits>
 
+// A function that holds the code of all rules is too long for nvcc to inline by itself, and a call
+// passes its arguments through local memory.
+#if defined(__CUDACC__)
+#define BYZCCL_ALWAYS_INLINE BYZCCL_HD __forceinline__
+#else
+#define BYZCCL_ALWAYS_INLINE inline
+#endif
+
 namespace byzccl {
 namespace rules {
 
@@ -59,13 +67,13 @@ static_assert(kind_of<rules::Mean> == Rule().kind);
 namespace rules {
 
 template <class F, class... R>
-BYZCCL_HD constexpr void with_rule_of(RuleKind kind, const F& f, List<R...>) {
+BYZCCL_ALWAYS_INLINE constexpr void with_rule_of(RuleKind kind, const F& f, List<R...>) {
   static_cast<void>(((kind == kind_of<R> && (f(Type<R>()), true)) || ...));
 }
 
 /// Calls f(Type<R>()) for the rule R of that kind.
 template <class F>
-BYZCCL_HD constexpr void with_rule(RuleKind kind, const F& f) {
+BYZCCL_ALWAYS_INLINE constexpr void with_rule(RuleKind kind, const F& f) {
   with_rule_of(kind, f, AllRules());
 }
 

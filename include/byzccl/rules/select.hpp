@@ -31,8 +31,9 @@ BYZCCL_HD inline std::size_t select_scratch_bytes(const Plan& plan) {
 
 /// Fills `decision` by a rule that reads D, as if nothing came before it.
 template <class Team>
-BYZCCL_HD void select_by_distance(Team team, const Plan& plan, const Distances& distances,
-                                  const Decision& decision, void* scratch) {
+BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
+                                             const Distances& distances, const Decision& decision,
+                                             void* scratch) {
   const int rows = plan.rows;
   team.for_each(rows * plan.n, [=](int k) { decision.weights[k] = 0; });
   team.once([=] {
@@ -61,8 +62,8 @@ BYZCCL_HD void select_by_distance(Team team, const Plan& plan, const Distances& 
 ///
 /// @param scratch  select_scratch_bytes(plan) bytes, 8-byte aligned
 template <class Team>
-BYZCCL_HD void select(Team team, const Plan& plan, const Distances& distances,
-                      const Decision& decision, void* scratch) {
+BYZCCL_ALWAYS_INLINE void select(Team team, const Plan& plan, const Distances& distances,
+                                 const Decision& decision, void* scratch) {
   if (plan.has_pre_aggregations()) {
     void* own = static_cast<std::uint8_t*>(scratch) + pre_aggregation_bytes(plan);
     const auto rule = [=](const Plan& inner, const Distances& mixed, const Decision& given) {

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/rules/all.hpp>
 #include <byzccl/rules/bucketing.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/nnm.hpp>
@@ -196,9 +197,9 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
 /// Decides behind the plan's pre-aggregations. rule(plan, distances, decision) decides without
 /// them; it is not called for rules that read no D. decision.scales is set if the plan needs norms.
 template <class Team, class Select>
-BYZCCL_HD void select_pre_aggregated(Team team, const Plan& plan, bool reads_distances,
-                                     Distances distances, const Decision& decision, void* memory,
-                                     Select&& rule) {
+BYZCCL_ALWAYS_INLINE void select_pre_aggregated(Team team, const Plan& plan, bool reads_distances,
+                                                Distances distances, const Decision& decision,
+                                                void* memory, Select&& rule) {
   const int n = plan.n;
   const PreAggregationScratch scratch = pre_aggregation_scratch_at(plan, memory);
   const Plan inner = without_pre_aggregations(plan);
