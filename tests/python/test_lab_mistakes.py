@@ -28,6 +28,8 @@ from lab_results import filled
         (["run", "--data", "mnist:/nowhere"], "/nowhere"),
         (["run", "--model", "vgg", "--data", "synthetic"], 'unknown model "vgg"'),
         (["run", "--attack", "sing_flip"], "sing_flip"),
+        (["run", "--attack", "flip_labels"], "the lab also has label_flip"),
+        (["run", "--system", "gossip", "--graph", "random(degree=4.5,seed=0)"], "integers"),
         (["run", "--no-such-flag"], "--no-such-flag"),
         (["run", "--config", "/nowhere.toml"], "/nowhere.toml"),
         (["sweep", "--rule", "mean", "kurm"], "kurm"),

@@ -62,7 +62,13 @@ def _check_attack(text: str, n: int, f: int) -> None:
         fault.parse(text)
         return
     if text not in ("none", LABEL_FLIP):
-        byzccl.attack.canonical(text)
+        try:
+            byzccl.attack.canonical(text)
+        except ValueError as error:
+            if text.partition("(")[0] in {info.name for info in byzccl.attack.attacks()}:
+                raise
+            own = ", ".join((LABEL_FLIP, *fault.FAULTS))
+            raise ValueError(f"{error}; the lab also has {own}") from None
     if f > 0 and on_gradient(text) and not asks_rule(text):
         byzccl.attack.Adversary(text).craft(torch.zeros(n - f, 64), n=n, f=f, rank=n - 1)
 

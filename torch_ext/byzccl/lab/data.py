@@ -17,6 +17,7 @@ from byzccl.lab.picture_files import read_cifar, read_idx
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 CLASSES = 10  # of every set of data here
 NAMES = ("auto", "fashion-mnist", "digits", "synthetic", "mnist:FOLDER", "cifar10:FOLDER")
+IN_FOLDERS = ("fashion-mnist", "mnist", "cifar10")
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     file that is missing, ModuleNotFoundError where scikit-learn is not installed.
     """
     kind, _, folder = name.partition(":")
-    if kind in ("fashion-mnist", "mnist", "cifar10"):
+    if kind in IN_FOLDERS:
         root = Path(folder).expanduser() if folder else root
     elif named.is_function(name):
         return of_user(name)

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
+from byzccl.lab import spelling
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
 
 HELP = {
@@ -77,16 +78,19 @@ def value_of(name: str, value: Any) -> Any:
     """The value, given as text or as TOML has it, in its field's type. Raises ValueError."""
     kind, optional = kinds()[name]
     if kind is str and isinstance(value, str):
-        return value  # "none" among them: a server_attack of none is one that is given
-    if optional and value in (None, "none"):
+        # "none" stays text: a server_attack of none is one that is given.
+        return spelling.of_field(name, value)
+    word = value.strip().lower() if isinstance(value, str) else value
+    if optional and (word in (None, "none") or (word == "all" and name.endswith("quorum"))):
         return None
     try:
         if kind is bool:
-            return value if isinstance(value, bool) else {"true": True, "false": False}[value]
-        taken = (str, int) if kind is int else (str, int, float)
-        if kind is not str and isinstance(value, taken) and not isinstance(value, bool):
-            number = kind(value)
-            if kind is int or math.isfinite(number):
+            return word if isinstance(word, bool) else {"true": True, "false": False}[word]
+        if kind is not str and isinstance(word, (str, int, float)) and not isinstance(word, bool):
+            number = float(word)
+            if kind is int and number.is_integer():
+                return int(word) if str(word).isdigit() else int(number)  # also 1e3
+            if kind is float and math.isfinite(number):
                 return number
     except (ValueError, KeyError, TypeError, OverflowError):
         pass
@@ -155,12 +159,20 @@ def tables(config: Given, flags: Given) -> list[dict[str, Any]]:
     parts = config.pop("runs", [{}])
     if not isinstance(parts, list) or not all(isinstance(part, dict) for part in parts):
         raise ValueError("runs must be tables: [[runs]]")
-    found = [{**config, **part, **flags} for part in parts]
-    known = {field.name for field in fields(Experiment)}
-    for table in found:
-        table.update({key.replace("-", "_"): table.pop(key) for key in list(table) if "-" in key})
-        if unknown := sorted(set(table) - known):
-            raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
+    shared = _by_field(config)
+    return [{**shared, **_by_field(part), **flags} for part in parts]
+
+
+def _by_field(table: Given) -> dict[str, Any]:
+    """The table with each key spelled as its field, so that a later value replaces an earlier."""
+    known, found = kinds(), {}
+    for key, value in table.items():
+        name = key if key in known else spelling.one_of(key, known)
+        if name in found:
+            raise ValueError(f"{name} is given twice in one table, in two spellings")
+        found[name] = value
+    if unknown := sorted(set(found) - set(known)):
+        raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
     return found
 
 

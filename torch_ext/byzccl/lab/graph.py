@@ -70,6 +70,8 @@ def parse(text: str, n: int) -> Graph:
         if name == "file":
             edges = _from_file(Path(text[5:]), n)
         elif name == "random":
+            if not all(number.is_integer() for number in numbers.values()):
+                raise ValueError("degree and seed must be integers")
             edges = _random_regular(n, int(numbers["degree"]), int(numbers["seed"]))
         else:
             edges = _MAKERS[name](n)

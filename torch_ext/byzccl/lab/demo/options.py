@@ -7,9 +7,10 @@ import argparse
 from pathlib import Path
 
 import byzccl
-from byzccl.lab import model
+from byzccl.lab import model, spelling
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.demo.runs import DemoSettings
+from byzccl.lab.experiment import ALL_REDUCES
 
 RULES = [
     "mean",
@@ -42,11 +43,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "attacks, with their defaults (formulas: docs/reference/attacks.md):\n"
     parser.epilog += "\n".join(f"  {name:36} {text}" for name, text in known_attacks())
     add = parser.add_argument
+
+    def choice(flag: str, known: tuple[str, ...], default: str) -> None:
+        add(flag, type=lambda text: spelling.one_of(text, known), choices=known, default=default)
+
     add("--workers", type=int, default=d.workers, help="processes, one rank each")
     add("--byzantine", type=int, default=d.byzantine, help="how many of them, the last ranks, lie")
     add(
         "--attack",
         nargs="+",
+        type=spelling.attack,
         default=ATTACKS,
         metavar="ATTACK",
         help="text such as alie(z=1.5); see the list below",
@@ -54,17 +60,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--rules",
         nargs="+",
+        type=spelling.rule,
         default=RULES,
         metavar="RULE",
         help="names, or text such as krum(f=1); mean is plain DDP",
     )
-    add("--algorithm", choices=("sharded", "ring", "sketched"), default=d.algorithm)
+    choice("--algorithm", ALL_REDUCES, d.algorithm)
     add("--steps", type=int, default=d.steps, help="training steps in each run")
     add("--batch", type=int, default=d.batch, help="pictures for each rank and step")
     add("--lr", type=float, default=d.lr, help="initial learning rate")
     add("--momentum", type=float, default=d.momentum)
-    add("--model", choices=model.MODELS, default=d.model)
-    add("--data", choices=("auto", "fashion-mnist", "digits", "synthetic"), default=d.data)
+    choice("--model", model.MODELS, d.model)
+    choice("--data", ("auto", "fashion-mnist", "digits", "synthetic"), d.data)
     add("--seed", type=int, default=d.seed)
     add("--out", type=Path, default=Path("demo-out"), help="folder for the results")
     add("--json", action="store_true", help="print results.json, and the rest to standard error")

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from byzccl.lab import spelling
 from byzccl.lab.environment import environment
 from byzccl.lab.recipes.command import markdown_table
 from byzccl.lab.resilience import matrix, tables
@@ -20,7 +21,7 @@ PICTURED = (11, 2)
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--rule", nargs="+", default=None, metavar="RULE",
+    add("--rule", nargs="+", type=spelling.rule, default=None, metavar="RULE",
         help="text such as krum or nnm+mda, without f= (default: every rule)")  # fmt: skip
     add("--workers", type=int, default=None, metavar="N", help="one size instead of nine: ranks")
     add("--byzantine", type=int, default=None, metavar="F", help="how many of them are Byzantine")
