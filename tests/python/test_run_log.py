@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: MIT
 """`python -m byzccl top` and `report`, which read what a watch has written."""
 
+import gzip
 import json
 import math
+import os
 import re
 from dataclasses import replace
 
@@ -167,3 +169,87 @@ def test_a_full_disk_ends_the_log_and_not_the_training(caplog):
     log.write("step")
     log.close()
     assert len(caplog.records) == 1 and "/dev/full is not written any further" in caplog.text
+
+
+@pytest.mark.parametrize("glued", [False, True])
+def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, called, glued):
+    path, second = tmp_path / "run.jsonl", tmp_path / "second.jsonl"
+    write(path, 10, bad=1)
+    path.write_bytes(path.read_bytes()[:-30])
+    write(second if glued else path, 3, bad=4, rule="mda(f=2)")
+    if glued:  # as earlier versions appended
+        path.write_bytes(path.read_bytes() + second.read_bytes())
+    else:
+        assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
+    found = json.loads(called("top", path, "--json")[1])
+    assert (found["rule"], found["step"]) == ("mda(f=2)", 2)
+    assert json.loads(called("report", path, "--json")[1])["steps"] == 3
+
+
+SAVED = {
+    "no final newline": lambda text: text.rstrip().encode(),
+    "byte order mark": lambda text: text.encode("utf-8-sig"),
+    "CR": lambda text: text.replace("\n", "\r").encode(),
+    "UTF-16": lambda text: text.encode("utf-16"),
+    "gzip": lambda text: gzip.compress(text.encode()),
+    "array": lambda text: f"[{','.join(text.splitlines())}]".encode(),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, called, monkeypatch, form):
+    path = tmp_path / "run.jsonl"
+    write(path, 7, bad=4)
+    clean = called("top", path, "--json")
+    path.write_bytes(SAVED[form](path.read_text()))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert called("top", "~/run.jsonl", "--json") == clean
+
+
+def test_a_log_may_come_through_a_pipe(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 3, bad=4)
+    reader, writer = os.pipe()
+    os.write(writer, path.read_bytes()[:-9])
+    os.close(writer)
+    _, out, _ = called("top", f"/dev/fd/{reader}", "--json")
+    os.close(reader)
+    assert json.loads(out)["step"] == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda text: text.partition("\n")[2], "the start entry, is missing"),
+        (lambda text: text.replace('farther":[', 'farther":[1,'), "8 ranks, but its run started"),
+        (lambda text: text + text.partition("\n")[0], "the newest run in"),
+        (lambda text: "[" * 100_000 + "\n", "has no step"),
+        (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
+    ],
+)
+def test_a_damaged_log_is_refused_with_the_cause(tmp_path, called, change, message):
+    path = tmp_path / "run.jsonl"
+    write(path, 3, bad=4)
+    path.write_text(change(path.read_text()))
+    code, _, said = called("report", path)
+    assert code == 2 and message in said
+
+
+def test_top_refuses_a_file_of_other_lines(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    path.write_text(json.dumps({"event": "start"}, indent=2))
+    code, _, said = called("top", path, "--once")
+    assert code == 2 and "one JSON object in each line" in said
+    path.write_text('{"event":"st')
+    assert called("top", path, "--json")[:2] == (0, "null\n")
+
+
+def test_report_does_not_replace_its_log(tmp_path, called):
+    path = tmp_path / "run.html"
+    write(path, 3, bad=4)
+    before = path.read_bytes()
+    (tmp_path / "link").symlink_to(path)
+    for flags in ([], ["--out", tmp_path / "link"]):
+        code, _, said = called("report", path, *flags)
+        assert code == 2 and "would replace the log" in said
+    assert path.read_bytes() == before

@@ -9,10 +9,10 @@ import os
 import shutil
 import sys
 import textwrap
-from pathlib import Path
 from typing import Any, NoReturn
 
 import byzccl
+from byzccl.user_input import user_path
 
 
 def _signature(name: str, parameters: tuple[byzccl.ParameterInfo, ...]) -> str:
@@ -130,11 +130,11 @@ def add_log_commands(commands: Any) -> None:
     top = commands.add_parser("top", help="show live which ranks of a run are bad or late")
     report = commands.add_parser("report", help="make a page about which ranks were bad, and when")
     for command in (top, report):
-        command.add_argument("log", type=Path, help="the file given to byzccl.watch(log=)")
+        command.add_argument("log", type=user_path, help="the file given to byzccl.watch(log=)")
         command.add_argument("--json", action="store_true", help="print JSON and nothing else")
     top.add_argument("--once", action="store_true", help="print it once, and end")
     report.add_argument(
-        "--out", type=Path, default=None, metavar="PAGE", help="default: beside the log, as .html"
+        "--out", type=user_path, metavar="PAGE", help="default: beside the log, as .html"
     )
 
 

@@ -7,14 +7,22 @@ import json
 import logging
 import math
 import os
+import re
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
+from byzccl.input_limits import MIB, MOST_LINE_BYTES
 from byzccl.machine import Machine
 from byzccl.suspicion import Limits, Reported, Sight, listed
+from byzccl.user_input import user_path
 
 _logger = logging.getLogger("byzccl")
+_DECODER = json.JSONDecoder()
+# This cannot match inside a JSON string, where quotes are escaped.
+_BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
 
 Entry = dict[str, Any]
 """`event` says what it is: "start", "step", "suspect", "well" (a suspect no more), "released",
@@ -32,11 +40,23 @@ def _plain(value: Any) -> Any:
     return value
 
 
+def _ends_in_mid_line(path: Path) -> bool:
+    with suppress(OSError):  # an empty file has no last byte
+        if path.is_file():
+            with path.open("rb") as file:
+                file.seek(-1, os.SEEK_END)
+                return file.read(1) != b"\n"
+    return False
+
+
 class RunLog:
     """Appends to a file. Each line is there for readers at once."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
+        path = user_path(path)
         self._file: TextIO | None = open(path, "a", encoding="utf-8")  # noqa: SIM115
+        if _ends_in_mid_line(path):  # the last job was cut off
+            self._file.write("\n")
 
     def start(
         self,
@@ -87,17 +107,29 @@ class RunLog:
 
 
 def entries(file: BinaryIO) -> Iterator[Entry]:
-    """Those from where the file stands on. A line that is still being written is left for the next
-    call; one that is no entry, as after a crash, is passed over."""
-    position = file.tell()
-    for line in iter(file.readline, b""):
+    """The entries from the file's position on. Raises ValueError for a line beyond the limit.
+
+    An entry that is still being written is left for the next call. One that a crash cut off is
+    skipped, but not the entry that earlier versions appended to the same line.
+    """
+    while line := file.readline(MOST_LINE_BYTES + 1):
+        if len(line) > MOST_LINE_BYTES:
+            raise ValueError(f"this is no run log: a line exceeds {MOST_LINE_BYTES // MIB} MiB")
+        pieces = _BEFORE_ENTRY.split(line)
+        for piece in pieces:
+            if (entry := _entry(piece)) is not None:
+                yield entry
         if not line.endswith(b"\n"):
-            file.seek(position)
+            if entry is None and file.seekable():
+                file.seek(-len(pieces[-1]), os.SEEK_CUR)
             return
-        position = file.tell()
-        try:
-            entry = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(entry, dict) and "event" in entry:
-            yield entry
+
+
+def _entry(piece: bytes) -> Entry | None:
+    if not piece:
+        return None
+    try:
+        found, _ = _DECODER.raw_decode(piece.decode(errors="replace").lstrip("\ufeff \t"))
+    except (ValueError, RecursionError):
+        return None
+    return found if isinstance(found, dict) and "event" in found else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import matplotlib
@@ -19,6 +20,7 @@ from byzccl.lab.tables import Cell, Table
 from byzccl.run_log import Entry, entries
 from byzccl.run_top import far
 from byzccl.run_view import RunView, follow
+from byzccl.user_input import open_lines
 
 COLUMNS = 400
 """Most of the heat map's; in a longer run several steps share one."""
@@ -28,10 +30,10 @@ FARTHEST = 100
 
 def distances(entry: Entry) -> list[float]:
     """Of a step, by rank: infinite if not finite, NaN if not measured."""
-    row = [math.nan if times is None else float(times) for times in entry["times_farther"]]
-    for rank in entry["not_finite"]:
-        row[rank] = math.inf
-    return row
+    return [
+        math.inf if rank in entry["not_finite"] else math.nan if times is None else float(times)
+        for rank, times in enumerate(entry["times_farther"])
+    ]
 
 
 def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Picture:
@@ -87,21 +89,31 @@ def rank_table(view: RunView) -> Table:
 def write(log: Path, out: Path) -> dict[str, object]:
     """Writes the page of the newest run in the log. Returns what is on it.
 
-    Raises ValueError if the log has no step.
+    Raises ValueError if that run has no step, or if `out` is the log itself.
     """
-    view: RunView | None = None
+    if out.exists() and out.samefile(log):
+        raise ValueError(f"the page would replace the log {log}: give another --out")
     steps: list[int] = []
     rows: list[list[float]] = []
-    with log.open("rb") as file:
-        for entry in entries(file):
-            view = follow([entry], view)
+
+    def noted(found: Iterable[Entry]) -> Iterator[Entry]:
+        started = False
+        for entry in found:
+            yield entry  # follow() checks it first
             if entry["event"] == "start":
-                steps, rows = [], []
-            elif entry["event"] == "step" and view is not None:
+                started = True
+                steps.clear()
+                rows.clear()
+            elif entry["event"] == "step" and started:
                 steps.append(entry["step"])
                 rows.append(distances(entry))
-    if view is None or not steps:
-        raise ValueError(f"{log} has no step of a run")
+
+    with open_lines(log) as file:
+        view = follow(noted(entries(file)))
+    if view is None:
+        raise ValueError(f"{log} has no step of a run: a log has one JSON object in each line")
+    if not steps:
+        raise ValueError(f"the newest run in {log} has no step yet")
     measured = not np.isnan(rows).all()
     said = [[Cell(line)] for line in view.said]
     sections = [

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from byzccl.run_log import entries
 from byzccl.run_view import RunView, follow
+from byzccl.user_input import open_lines
 
 REFRESH = 0.5
 """Seconds."""
@@ -66,8 +67,10 @@ def content(view: RunView) -> dict[str, Any]:
 
 def show(path: Path, once: bool, as_json: bool) -> int:
     """Goes on until the user ends it, unless `once` or `as_json` or in a pipe."""
-    with path.open("rb") as file:
+    with open_lines(path) as file:
         view = follow(entries(file))
+        if view is None and file.seekable() and file.tell() > 0:
+            raise ValueError(f"{path} is no run log, which has one JSON object in each line")
         if as_json:
             print(json.dumps(content(view) if view else None))
             return 0

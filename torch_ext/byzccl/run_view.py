@@ -78,6 +78,11 @@ class RunView:
                 self.ranks[entry["rank"]].state = ""
 
     def _add_step(self, entry: Entry) -> None:
+        if (count := len(entry["times_farther"])) != len(self.ranks):
+            raise ValueError(
+                f"step {entry['step']} has {count} ranks, but its run started with "
+                f"{len(self.ranks)}: a start entry is lost, or two jobs write to this log"
+            )
         self.steps += 1
         self.step = entry["step"]
         self.times.append(entry["time"])
@@ -94,9 +99,11 @@ def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | N
     """`view` with these entries, or the view of the run that begins among them; None before any.
 
     A file may have several runs, one after the other: the newest counts. Raises ValueError for
-    entries that no watch has written.
+    entries that no watch has written, and for steps without any start.
     """
+    has_steps = False
     for entry in entries:
+        has_steps |= entry["event"] == "step"
         try:
             if entry["event"] == "start":
                 machines = (Machine(rank["host"], rank["gpu"]) for rank in entry["ranks"])
@@ -107,4 +114,6 @@ def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | N
                 view.add(entry)
         except (KeyError, IndexError, TypeError) as error:
             raise ValueError(f"no entry of a watch: {str(entry)[:80]}") from error
+    if view is None and has_steps:
+        raise ValueError("the log has steps, but its first line, the start entry, is missing")
     return view
