@@ -4,7 +4,7 @@
 #include <byzccl/error.hpp>
 #include <cstdlib>
 #include <fstream>
-#include <sstream>
+#include <string_view>
 
 #include "csrc/communicator/path_table.hpp"
 
@@ -16,19 +16,39 @@ std::string value() {
   return text == nullptr ? "" : text;
 }
 
+/// The file's text without a byte order mark, and with "\n" for every line end.
+std::string table_in(const std::string& path) {
+  constexpr std::size_t kMostRead = std::size_t{1} << 20;  // PathTable has the exact limit
+  constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";
+  const char* const home = std::getenv("HOME");
+  std::ifstream file(home != nullptr && path.starts_with("~/") ? home + path.substr(1) : path);
+  std::string bytes(kMostRead, '\0');
+  file.read(bytes.data(), static_cast<std::streamsize>(bytes.size()));  // bad() for a folder
+  bytes.resize(static_cast<std::size_t>(file.gcount()));
+  if (bytes.starts_with(kByteOrderMark)) bytes.erase(0, kByteOrderMark.size());
+  const auto require = [&](bool holds, std::string_view otherwise) {
+    BYZCCL_CHECK(holds,
+                 "the environment variable BYZCCL_FUSED must be 0, 1 or the file of a table, ",
+                 "got \"", path, "\", which ", otherwise);
+  };
+  require(file.is_open() && !file.bad(), "cannot be read");
+  require(file.eof(), "is too large for one");
+  require(bytes.find_first_not_of(" \t\r\n") != std::string::npos, "is empty");
+  require(bytes.find('\0') == std::string::npos, "is not UTF-8 text");
+  std::string text;
+  for (std::size_t i = 0; i < bytes.size(); ++i) {
+    if (bytes.compare(i, 2, "\r\n") != 0) text += bytes[i] == '\r' ? '\n' : bytes[i];
+  }
+  return text;
+}
+
 }  // namespace
 
 FusedEnvironment read_fused_environment() {
   const std::string wish = value();
   if (wish.empty() || wish == "0") return {};
   if (wish == "1") return {.automatic = Fused::kAuto, .table = ""};
-  std::ifstream file(wish);
-  std::ostringstream text;
-  text << file.rdbuf();  // sets an error where an iterator would throw, as for a folder
-  FusedEnvironment found{Fused::kAuto, text.str()};
-  BYZCCL_CHECK(file.is_open() && !text.bad(),
-               "the environment variable BYZCCL_FUSED must be 0, 1 or the file of a table, got \"",
-               wish, "\", which cannot be read");
+  FusedEnvironment found{Fused::kAuto, table_in(wish)};
   PathTable::parse(found.table, wish);
   return found;
 }

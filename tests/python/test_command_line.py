@@ -124,6 +124,26 @@ def test_doctor_says_whether_gpus_reduce_by_one_kernel():
     by_itself(body)
 
 
+def test_the_fused_table_is_read_as_saved_or_refused(tmp_path):
+    def body():
+        os.environ["HOME"] = str(tmp_path)
+        os.environ["BYZCCL_FUSED"] = "~/paths.txt"
+        table = tmp_path / "paths.txt"
+        table.write_bytes("# paths\r8 ring 0 kernel\r\n2 ring 0 kernel".encode("utf-8-sig"))
+        assert "says for 2, 8 ranks" in doctor_cuda.fused().value
+        for content, cause in (
+            (b"\n", "is empty"),
+            ("8 ring 0 kernel".encode("utf-16"), "is not UTF-8"),
+            (b"#" * (2 << 20), "is too large"),
+        ):
+            table.write_bytes(content)
+            assert cause in doctor_cuda.fused().problem
+        os.environ["BYZCCL_FUSED"] = str(tmp_path)
+        assert "cannot be read" in doctor_cuda.fused().problem
+
+    by_itself(body)
+
+
 def test_doctor_names_a_wrong_build():
     def body():
         real = doctor._C.build_info()
