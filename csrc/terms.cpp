@@ -4,10 +4,13 @@
 #include <algorithm>
 #include <array>
 
+#include "csrc/spelling.hpp"
 #include "csrc/text_length.hpp"
 
 namespace byzccl {
 namespace {
+
+bool is_letter(char c) { return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z'); }
 
 class Scanner {
  public:
@@ -28,11 +31,11 @@ class Scanner {
     Term term{name(kind_.term), {}};
     if (!eat('(') || eat(')')) return term;
     do {
-      Argument argument{name("a parameter"), {}};
+      Argument argument{name("a parameter with its name (such as f=2)"), {}};
       if (!eat('=')) fail(concat("\"=\" and ", kind_.value));
       argument.value = value();
       for (const Argument& earlier : term.arguments) {
-        BYZCCL_CHECK(earlier.name != argument.name, "parameter \"", argument.name,
+        BYZCCL_CHECK(!same_name(earlier.name, argument.name), "parameter \"", argument.name,
                      "\" is given twice in \"", text_, "\"");
       }
       term.arguments.push_back(argument);
@@ -44,10 +47,11 @@ class Scanner {
   std::string_view name(std::string_view what) {
     skip_spaces();
     const std::size_t begin = at_;
-    while (at_ < text_.size() && ((text_[at_] >= 'a' && text_[at_] <= 'z') || text_[at_] == '_')) {
+    if (at_ == text_.size() || !is_letter(text_[at_])) fail(what);
+    while (at_ < text_.size() &&
+           (is_letter(text_[at_]) || text_[at_] == '_' || text_[at_] == '-')) {
       ++at_;
     }
-    if (at_ == begin) fail(what);
     return text_.substr(begin, at_ - begin);
   }
 

@@ -9,6 +9,7 @@
 #include <variant>
 
 #include "csrc/attack/table.hpp"
+#include "csrc/spelling.hpp"
 #include "csrc/terms.hpp"
 
 namespace byzccl {
@@ -54,13 +55,14 @@ Attack Attack::parse(std::string_view text) {
   const Term term = read_terms(text, kAttackText)[0];
   const auto table = attacks::table();
   const auto row = std::find_if(table.begin(), table.end(),
-                                [&](const Row& known) { return known.name == term.name; });
+                                [&](const Row& known) { return same_name(known.name, term.name); });
   BYZCCL_CHECK(row != table.end(), "unknown attack \"", term.name, "\"; known are ",
                names_of(table));
   Attack attack{.kind = row->kind};
   const auto parameters = row->parameters();
   for (const Argument& argument : term.arguments) {
-    const Parameter& parameter = parameter_named(argument.name, row->name, parameters);
+    const Parameter& parameter =
+        parameter_named(spelled_as_in(parameters, argument.name), row->name, parameters);
     std::visit(
         [&]<class T>(std::optional<T> Attack::*member) {
           attack.*member = read_value<T>(row->name, argument);

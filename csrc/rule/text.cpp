@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "csrc/rule/table.hpp"
+#include "csrc/spelling.hpp"
 #include "csrc/terms.hpp"
 
 namespace byzccl {
@@ -15,6 +16,18 @@ namespace {
 constexpr TextKind kRuleText{.whole = "a rule", .term = "a rule", .value = "a number"};
 constexpr TextKind kBeforeText{
     .whole = "pre-aggregations", .term = "a pre-aggregation", .value = "a number"};
+
+/// The terms of `text`, with each known name spelled as in the tables.
+std::vector<Term> read_spelled(std::string_view text, const TextKind& kind) {
+  std::vector<Term> terms = read_terms(text, kind);
+  for (Term& term : terms) {
+    term.name = spelled_as_in(pre_aggregation_table(), term.name);
+    for (const RuleInfo& row : rule_table()) {
+      if (same_name(term.name, row.name) || same_name(term.name, row.alias)) term.name = row.name;
+    }
+  }
+  return terms;
+}
 
 /// Insertions, deletions, substitutions and swaps of neighbours that turn a into b.
 std::size_t edit_distance(std::string_view a, std::string_view b) {
@@ -36,11 +49,12 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 }
 
 [[noreturn]] void throw_unknown_rule(std::string_view name) {
-  constexpr std::size_t kFarthestGuess = 2;
+  // Two edits turn a short name into that of an unrelated rule: geomed into meamed.
+  const std::size_t farthest_guess = name.size() < 8 ? 1 : 2;
   // No name of a rule is longer: what is far longer is not compared at all.
   constexpr std::size_t kLongestName = 32;
   std::string_view guess;
-  std::size_t best = kFarthestGuess + 1;
+  std::size_t best = farthest_guess + 1;
   for (const RuleInfo& row : rule_table()) {
     const std::size_t distance = name.size() > kLongestName ? best : edit_distance(name, row.name);
     if (distance < best && distance < row.name.size() - 1) {
@@ -56,7 +70,8 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 template <class Info, class Owner>
 void read_arguments(const Info& row, const Term& term, Owner& owner) {
   for (const Argument& argument : term.arguments) {
-    const auto& parameter = parameter_named(argument.name, row.name, row.parameters);
+    const auto& parameter =
+        parameter_named(spelled_as_in(row.parameters, argument.name), row.name, row.parameters);
     if (parameter.integer) {
       owner.*parameter.integer = read_number<std::int64_t>(row.name, argument);
     } else {
@@ -98,7 +113,7 @@ std::string write_term(const Info& row, const Owner& owner) {
 }  // namespace
 
 Rule Rule::parse(std::string_view text) {
-  const std::vector<Term> terms = read_terms(text, kRuleText);
+  const std::vector<Term> terms = read_spelled(text, kRuleText);
   Rule rule;
   const PreAggregationInfo* next = pre_aggregation_table().data();
   for (std::size_t i = 0; i + 1 < terms.size(); ++i) {
@@ -118,7 +133,7 @@ Rule Rule::parse(std::string_view text) {
 PreAggregations PreAggregations::parse(std::string_view text) {
   Rule read;  // mean
   const PreAggregationInfo* next = pre_aggregation_table().data();
-  for (const Term& term : read_terms(text, kBeforeText)) {
+  for (const Term& term : read_spelled(text, kBeforeText)) {
     BYZCCL_CHECK(!row_named(term.name), term.name, " is a rule, and pre_aggregate takes none: \"",
                  text, "\"");
     read_pre_aggregation(term, text, next, read.before);

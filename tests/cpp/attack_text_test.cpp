@@ -60,6 +60,7 @@ TEST_CASE("Text of attacks, both ways") {
   }
   CHECK(to_text(Attack::parse(" spike\t( target = 7 ,\tvalue = 1.50 ) ")) ==
         "spike(value=1.5,target=7)");
+  CHECK(to_text(Attack::parse("Sign-Flip(Scale=3)")) == "sign_flip(scale=3)");
   for (const char* text : {"",
                            "allie",
                            "alie(",
@@ -79,7 +80,7 @@ TEST_CASE("Text of attacks, both ways") {
                            "nan(z=1)",
                            "alie(z=1,)",
                            "alie(,)",
-                           "Alie",
+                           "-alie",
                            "alie()x",
                            "min_max(perturbation=)",
                            "min_max(perturbation=1)",
@@ -100,7 +101,7 @@ TEST_CASE("Text of attacks, both ways") {
 TEST_CASE("A mistake in a text is answered with what is known") {
   CHECK(message_of(std::string(401, 'a')) ==
         "the text of an attack has at most 400 characters, got 401");
-  CHECK(has(message_of("bitflip"), "known are none, sign_flip"));
+  CHECK(has(message_of("bit_flop"), "known are none, sign_flip"));
   CHECK(has(message_of("min_max(perturbation=mean)"),
             "perturbation must be unit, std or sign, got \"mean\""));
   CHECK(has(message_of("min_max(gamma=1)"), "it has perturbation"));

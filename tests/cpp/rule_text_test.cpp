@@ -44,7 +44,7 @@ TEST_CASE("text agrees with the conformance list") {
       ++agreed;
     }
   }
-  CHECK(agreed == 21);
+  CHECK(agreed == 22);
 }
 
 TEST_CASE("every rule of the table reads back, with every parameter") {
@@ -74,6 +74,16 @@ TEST_CASE("numbers are printed shortest and read exactly") {
   CHECK(to_text(Rule::parse("guarded_mean(threshold=1e+30, f=0)")) ==
         "guarded_mean(f=0,threshold=1e+30)");
   CHECK(Rule::parse("krum(f=9223372036854775807)").f == INT64_MAX);
+}
+
+TEST_CASE("names ignore letter case, hyphens and underscores") {
+  CHECK(to_text(Rule::parse("NNM+Multi-Krum(F=2)")) == "nnm+multi_krum(f=2)");
+  CHECK(to_text(Rule::parse("TrimmedMean(f=2)")) == "trimmed_mean(f=2)");
+  CHECK(to_text(Rule::parse("Brute(f=2)")) == "mda(f=2)");
+  CHECK(to_text(PreAggregations::parse("Clip(TAU=2)")) == "clip(tau=2)");
+  CHECK(starts_with(error_of("krum(f=1,F=2)"), "parameter \"F\" is given twice"));
+  CHECK(starts_with(error_of("geomed"), "unknown rule \"geomed\"; known: "));
+  CHECK(error_of("krum(2)").find("such as f=2") != std::string::npos);
 }
 
 TEST_CASE("errors say what is known, or which bound broke") {
