@@ -60,6 +60,18 @@ def test_cifar10_from_a_folder(tmp_path):
     assert (np.round(found.test_images[3, 2] * 64 + 113.9) == blue).all()
 
 
+@pytest.mark.parametrize("root", ["data", "data/MNIST", "~/data"])
+def test_the_folder_of_torchvision_is_found(call, tmp_path, monkeypatch, root):
+    (tmp_path / "data/MNIST/raw").mkdir(parents=True)
+    write_mnist(tmp_path / "data/MNIST/raw", packed=False)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    code, text, errors = call("plan", "--data", f"MNIST:{root}")
+    assert (code, errors) == (0, "") and "1 of 1 runs" in text
+    with pytest.raises(FileNotFoundError, match="FashionMNIST/raw"):
+        data.load("fashion-mnist:data")
+
+
 def test_a_pickle_is_not_read(tmp_path):
     for k in range(1, 6):
         (tmp_path / f"data_batch_{k}").write_bytes(b"cos\nsystem\n(S'false'\ntR.")
@@ -90,7 +102,8 @@ def test_a_broken_idx_file_is_told(tmp_path, content, packed):
 def test_a_torn_gzip_file_is_told(tmp_path):
     path = tmp_path / "x.gz"
     whole = gzip.compress(idx(np.zeros(1000, np.uint8)))
-    for torn in (whole[:-9], b"no gzip at all"):
+    damaged = whole[:10] + bytes([whole[10] | 6]) + whole[11:]
+    for torn in (whole[:-9], damaged, b"no gzip at all"):
         path.write_bytes(torn)
         with pytest.raises(ValueError, match="gzip"):
             picture_files.read_bytes(path)

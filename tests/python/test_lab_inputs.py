@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: MIT
 """The lab's text and files, as users type and save them."""
 
+import gzip
 import json
 
 import pytest
 
-from byzccl.lab import fields
+from byzccl.lab import fields, graph
 from lab_flags import QUICK
 
 
@@ -56,3 +57,73 @@ def test_the_later_value_wins_however_the_keys_are_spelled():
     ]
     with pytest.raises(ValueError, match="local_steps is given twice"):
         fields.tables({"local-steps": 3, "local_steps": 4}, {})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\r", "\r\n"])
+def test_a_toml_file_reads_as_editors_save_it(tmp_path, encoding, end):
+    path = tmp_path / "sweep.toml"
+    path.write_bytes(f"# café{end}steps = 3{end}lr = 0.5{end}".encode(encoding))
+    assert fields.read_toml(path) == {"steps": 3, "lr": 0.5}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("steps = 3\n# café".encode("cp1252"), "line 2: this is not UTF-8"),
+        ("steps\xa0= 3".encode(), r"'steps\\xa0= 3'"),
+        (b"#" * (5 << 20), "limit of 4 MiB"),
+    ],
+    ids=["cp1252", "no-break space", "too large"],
+)
+def test_a_toml_file_is_refused_with_the_cause(tmp_path, content, message):
+    path = tmp_path / "sweep.toml"
+    path.write_bytes(content)
+    with pytest.raises(ValueError, match=message):
+        fields.read_toml(path)
+
+
+@pytest.mark.parametrize(
+    ("head", "line"),
+    [
+        ("", "{} {} {{}}\n"),  # networkx
+        ("", "{} {} 1.0\n"),
+        ("", "{:.18e} {:.18e}\n"),  # numpy
+        ("\ufeff", "{},{}\r\n"),
+        ("source;target\r", '"{}";"{}"\r'),
+        ("% a ring\n", "{}\t{}\n"),
+    ],
+)
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_an_edge_list_reads_as_programs_write_it(tmp_path, monkeypatch, head, line, pack):
+    text = head + "".join(line.format(k, (k + 1) % 6) for k in range(6))
+    (tmp_path / "edges").write_bytes(pack(text.encode()))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert graph.parse("file:~/edges", 6).neighbours == graph.parse("ring", 6).neighbours
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("1 2\n2 3\n", "line 2: two nodes below 3 are wanted, numbered from 0"),
+        ("O 1\n1 2\n2 0\n", "line 1: two nodes"),
+        ("0 1\n1.5 2\n", "line 2: two nodes"),
+        ("0 1\nfrom to\n1 2\n", "line 2: two nodes"),
+        ("#DIV/0!,1\n1,2\n2,0\n", "line 1: two nodes"),
+        ("0 1 0.5\n", "without a weight"),
+        ("0 1 {'weight': 2}\n", "without a weight"),
+        ("0 1\n", "node 2 of the 3 workers has no edge"),
+        ("", "node 0 of the 3 workers has no edge"),
+    ],
+)
+def test_an_ambiguous_edge_list_is_refused(tmp_path, text, message):
+    (tmp_path / "edges").write_text(text)
+    with pytest.raises(ValueError, match=message):
+        graph.parse(f"file:{tmp_path}/edges", 3)
+
+
+def test_results_go_to_the_home_folder(call, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    assert call("run", *QUICK, "--out=~/results", "--json")[0] == 0
+    assert (tmp_path / "home/results/results.sqlite").is_file()

@@ -51,6 +51,15 @@ def open_lines(path: Path) -> Iterator[BinaryIO]:
             yield file
 
 
+def read_text(path: Path, most: int = MOST_TEXT_BYTES) -> str:
+    """A whole text file, without a byte order mark and with "\\n" for every line end.
+
+    Raises OSError, and ValueError if it has more than `most` bytes or is neither UTF-8 nor UTF-16.
+    """
+    with open_bytes(path) as file:
+        return _text(file, path, most)
+
+
 def read_at_most(file: BinaryIO, count: int) -> bytearray:
     """Takes memory only for the bytes that the file really has, which file.read(count) does not."""
     content = bytearray()

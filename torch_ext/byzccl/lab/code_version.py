@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 
-from byzccl.lab import named
+from byzccl.lab import data, named
+from byzccl.user_input import read_text, user_path
 
 PACKAGE = Path(__file__).parent.parent
 # They say what runs, keep or show results, and change none.
@@ -36,12 +37,15 @@ def version_of(settings: Mapping[str, Any]) -> str:
     Comments, docstrings and layout do not count. Raises ValueError for a module that is not there.
     """
     digest = hashlib.sha256(library().encode())
-    for _, value in sorted(settings.items()):
+    for name, value in sorted(settings.items()):
         if not isinstance(value, str):
             continue
-        if value.startswith("file:") and Path(value[5:]).is_file():
-            digest.update(Path(value[5:]).read_bytes())
-        elif named.is_function(value):
+        kind, _, place = value.partition(":")
+        if name == "graph":
+            if kind == "file" and user_path(place).is_file():
+                digest.update(read_text(user_path(place)).encode())
+        # mnist:data names a folder, although it looks like module:function.
+        elif named.is_function(value) and not (name == "data" and kind in data.IN_FOLDERS):
             digest.update(meaning(module_file(value)))
     return digest.hexdigest()[:16]
 

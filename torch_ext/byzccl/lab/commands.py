@@ -9,7 +9,6 @@ import os
 import signal
 import sys
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -22,6 +21,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
 from byzccl.lab.resilience import command as matrix
 from byzccl.lab.store import Store
+from byzccl.user_input import user_path
 
 STORE = "results.sqlite"
 
@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     def command(name: str, text: str) -> argparse.ArgumentParser:
         found: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
         found.add_argument(
-            "--out", type=Path, default=Path("lab-out"),
+            "--out", type=user_path, default="lab-out",
             help=f"folder of the results; those of runs are in its {STORE} (default: lab-out)",
         )  # fmt: skip
         found.add_argument("--json", action="store_true", help="print JSON and nothing else")
@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("plan", "say what lab sweep would run, and why", True),
     ):
         one = command(name, text)
-        one.add_argument("--config", type=Path, help="TOML file with fields; flags override it")
+        one.add_argument("--config", type=user_path, help="TOML file of fields; flags override it")
         if name == "sweep":
             one.add_argument(
                 "--parallel", type=int, default=cores(), metavar="N",

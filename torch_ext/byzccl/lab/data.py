@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from byzccl.lab import named
 from byzccl.lab.picture_files import read_cifar, read_idx
+from byzccl.user_input import user_path
 
 # Where Debian's package dataset-fashion-mnist puts its files.
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
@@ -58,7 +59,7 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     """
     kind, _, folder = name.partition(":")
     if kind in IN_FOLDERS:
-        root = Path(folder).expanduser() if folder else root
+        root = user_path(folder) if folder else root
     elif named.is_function(name):
         return of_user(name)
     if kind == "auto":
@@ -87,7 +88,7 @@ def fashion_mnist(root: Path) -> Dataset:
         )
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
-        pixels, labels = read_idx(root, part)
+        pixels, labels = read_idx(root, part, "FashionMNIST")
         count, height, width = pixels.shape
         pooled = pixels.reshape(count, height // 2, 2, width // 2, 2).mean((2, 4), np.float32)
         parts.append(((pooled - 72.9) / 80.0).astype(np.float32)[:, None])
@@ -100,7 +101,7 @@ def mnist(root: Path) -> Dataset:
     """The idx files of MNIST, packed or not: 60,000 and 10,000 pictures of 28 x 28 pixels."""
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
-        pixels, labels = read_idx(root, part)
+        pixels, labels = read_idx(root, part, "MNIST")
         parts.append(((pixels.astype(np.float32) - 33.3) / 78.6)[:, None])
         parts.append(labels)
     return Dataset(f"MNIST ({pixels.shape[1]} x {pixels.shape[2]})", *parts)  # type: ignore[arg-type]

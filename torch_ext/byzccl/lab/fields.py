@@ -6,6 +6,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
@@ -13,8 +14,10 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
+from byzccl.input_limits import MOST_TOML_BYTES
 from byzccl.lab import spelling
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.user_input import read_text
 
 HELP = {
     "system": " | ".join(SYSTEMS),
@@ -142,11 +145,21 @@ def read_toml(path: Path) -> dict[str, Any]:
             raise ModuleNotFoundError(
                 "reading TOML needs Python 3.11 or the package tomli: pip install tomli"
             ) from None
+    text = read_text(path, MOST_TOML_BYTES)
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    # No TOML, no UTF-8, a number of 5,000 digits; or lists in each other as deep.
+        return tomllib.loads(text)
+    # No TOML, a number of 5,000 digits; or lists in each other as deep.
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path}: {error}") from None
+        raise ValueError(f"{path}: {error}{_quoted_line(text, str(error))}") from None
+
+
+def _quoted_line(text: str, message: str) -> str:
+    """The line that tomllib's message names, with escapes that show a no-break space."""
+    found = re.search(r"at line (\d+)", message)
+    if found is None:
+        return ""
+    line = text.split("\n")[int(found[1]) - 1]
+    return f": {line[:80]!a}"
 
 
 def tables(config: Given, flags: Given) -> list[dict[str, Any]]:

@@ -4,12 +4,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from byzccl.lab.edge_list import read_edges
 from byzccl.lab.named import form
+from byzccl.user_input import user_path
 
 FORMS = {
     "complete": (), "ring": (), "torus": (), "random": ("degree", "seed"), "two_cliques": (),
@@ -68,7 +69,7 @@ def parse(text: str, n: int) -> Graph:
     name, numbers = ("file", {}) if text.startswith("file:") else form(text, "graph", FORMS)
     try:
         if name == "file":
-            edges = _from_file(Path(text[5:]), n)
+            edges = read_edges(user_path(text[5:]), n)
         elif name == "random":
             if not all(number.is_integer() for number in numbers.values()):
                 raise ValueError("degree and seed must be integers")
@@ -182,16 +183,3 @@ def _neighbours(edges: Edges, n: int) -> tuple[tuple[int, ...], ...]:
             found[a].add(b)
             found[b].add(a)
     return tuple(tuple(sorted(others)) for others in found)
-
-
-def _from_file(path: Path, n: int) -> Edges:
-    """Two numbers a line; what follows a # is a comment."""
-    edges = []
-    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
-        words = line.partition("#")[0].split()
-        if not words:
-            continue
-        if len(words) != 2 or not all(word.isdecimal() and int(word) < n for word in words):
-            raise ValueError(f"line {number}: two nodes below {n} are wanted, got {line!r}")
-        edges.append((int(words[0]), int(words[1])))
-    return edges

@@ -3,55 +3,65 @@
 
 from __future__ import annotations
 
-import gzip
 import math
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from byzccl.input_limits import MIB, MOST_PICTURE_BYTES
+from byzccl.user_input import open_bytes, read_at_most
+
 Pixels = NDArray[np.uint8]
 Labels = NDArray[np.int64]
 RECORD = 1 + 3 * 32 * 32  # of CIFAR-10: a label, then 32 x 32 bytes of red, of green, of blue
 
 
-def read_idx(root: Path, part: str) -> tuple[Pixels, Labels]:
-    """Pictures [count, height, width] and labels [count] of "train" or "t10k" in the folder.
+def read_idx(root: Path, part: str, dataset: str) -> tuple[Pixels, Labels]:
+    """Pictures [count, height, width] and labels [count] of "train" or "t10k".
 
-    Raises FileNotFoundError, or ValueError for a file that is not what its name says.
+    The files are in `root`, or where torchvision's class `dataset` puts them below it. Raises
+    FileNotFoundError, or ValueError for a file that is not what its name says.
     """
-    pixels = read_bytes(find(root, f"{part}-images-idx3-ubyte"))
-    labels = read_bytes(find(root, f"{part}-labels-idx1-ubyte"))
-    if pixels.ndim != 3 or labels.ndim != 1 or len(pixels) != len(labels):
+    folders = (root, root / "raw", root / dataset / "raw")
+    pixels = read_bytes(find(folders, f"{part}-images-idx3-ubyte"))
+    labels = read_bytes(find(folders, f"{part}-labels-idx1-ubyte"))
+    if pixels.ndim != 3 or labels.ndim != 1 or len(pixels) != len(labels) or not pixels.size:
         raise ValueError(
             f"{root}: {part} has pictures {list(pixels.shape)} and labels {list(labels.shape)}"
         )
     return pixels, labels.astype(np.int64)
 
 
-def find(root: Path, name: str) -> Path:
-    """The file, or its packed form."""
-    for path in (root / f"{name}.gz", root / name):
-        if path.is_file():
-            return path
-    raise FileNotFoundError(f"there is no {name} or {name}.gz in {root}")
+def find(folders: tuple[Path, ...], name: str) -> Path:
+    """The file or its packed form. Some tools unpack it as train-images.idx3-ubyte."""
+    for folder in folders:
+        for spelling in (f"{name}.gz", name, name.replace("-idx", ".idx")):
+            if (folder / spelling).is_file():
+                return folder / spelling
+    raise FileNotFoundError(f"there is no {name} or {name}.gz in {' or '.join(map(str, folders))}")
 
 
 def read_bytes(path: Path) -> Pixels:
     """An array of bytes in MNIST's idx format: two zeros, type 8, rank, big-endian sizes, data."""
-    try:
-        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-    except (EOFError, gzip.BadGzipFile) as error:
-        raise ValueError(f"{path} is not a whole gzip file: {error}") from None
-    if content[:3] != b"\0\0\x08" or len(content) < 4 or len(content) < 4 + 4 * content[3]:
-        raise ValueError(f"{path} is not an idx file of bytes")
-    rank = content[3]
-    shape = [int(size) for size in np.frombuffer(content, ">u4", rank, 4)]
-    if len(content) - 4 - 4 * rank != math.prod(shape):
-        raise ValueError(
-            f"{path} says {shape}, {math.prod(shape)} bytes, and has {len(content) - 4 - 4 * rank}"
-        )
-    return np.frombuffer(content, np.uint8, offset=4 + 4 * rank).reshape(shape)
+    with open_bytes(path) as file:
+        head = file.read(4)
+        sizes = file.read(4 * head[3]) if len(head) == 4 else b""
+        if head[:3] != b"\0\0\x08" or not 0 < len(sizes) == 4 * head[3] <= 12:
+            raise ValueError(f"{path} is not an idx file of bytes")
+        shape = [int(size) for size in np.frombuffer(sizes, ">u4")]
+        count = math.prod(shape)
+        check_size(f"{path} says {shape}", count)
+        content = read_at_most(file, count + 1)
+    if len(content) != count:
+        has = "more" if len(content) > count else len(content)
+        raise ValueError(f"{path} says {shape}, {count} bytes, and has {has}")
+    return np.frombuffer(content, np.uint8).reshape(shape)
+
+
+def check_size(what: str, count: int) -> None:
+    if count > MOST_PICTURE_BYTES:
+        raise ValueError(f"{what}: more than the limit of {MOST_PICTURE_BYTES // MIB} MiB")
 
 
 def read_cifar(root: Path, names: list[str]) -> tuple[Pixels, Labels]:
@@ -69,6 +79,7 @@ def read_cifar(root: Path, names: list[str]) -> tuple[Pixels, Labels]:
                 f"there is no {name} in {folder}: CIFAR-10 must be its binary version "
                 "(cifar-10-binary.tar.gz, unpacked)"
             )
+        check_size(str(path), path.stat().st_size)
         content = path.read_bytes()
         if len(content) == 0 or len(content) % RECORD:
             raise ValueError(f"{path} has {len(content)} bytes, not a multiple of {RECORD}")

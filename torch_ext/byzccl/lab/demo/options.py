@@ -4,13 +4,13 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
 import byzccl
 from byzccl.lab import model, spelling
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.demo.runs import DemoSettings
 from byzccl.lab.experiment import ALL_REDUCES
+from byzccl.user_input import user_path
 
 RULES = [
     "mean",
@@ -73,5 +73,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     choice("--model", model.MODELS, d.model)
     choice("--data", ("auto", "fashion-mnist", "digits", "synthetic"), d.data)
     add("--seed", type=int, default=d.seed)
-    add("--out", type=Path, default=Path("demo-out"), help="folder for the results")
+    add("--out", type=user_path, default="demo-out", help="folder for the results")
     add("--json", action="store_true", help="print results.json, and the rest to standard error")

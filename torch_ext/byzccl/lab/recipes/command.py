@@ -17,6 +17,7 @@ from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import done
 from byzccl.lab.store import Store
 from byzccl.lab.tables import Table
+from byzccl.user_input import user_path
 
 
 def add_arguments(parser: argparse.ArgumentParser, cores: int) -> None:
@@ -25,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser, cores: int) -> None:
         help="all, or some of: " + ", ".join(RECIPES))  # fmt: skip
     add("--quick", action="store_true", help="a few steps on synthetic data: shows that it runs")
     add("--parallel", type=int, default=cores, metavar="N", help="runs at a time")
-    add("--markdown", type=Path, metavar="FILE", help="write questions and tables there, too")
+    add("--markdown", type=user_path, metavar="FILE", help="write questions and tables there, too")
 
 
 def recipe(names: list[str], quick: bool, parallel: int, path: Path) -> dict[str, Any]:
