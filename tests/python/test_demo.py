@@ -173,6 +173,8 @@ def test_the_page_shows_what_is_there(out):
         (["--attack", "tamper(scale=x)"], "scale must be a finite number"),
         (["--workers", "3", "--byzantine", "3"], "byzantine < workers"),
         (["--data", "cifar"], "cifar"),
+        (["--workers", "257", "--rules", "kurm"], "workers must be at most 256"),
+        (["--steps", "1000001", "--rules", "kurm"], "steps must be at most 1000000"),
         (["--algorithm", "sketched", "--rules", "median"], "sketched cannot run median"),
     ],
 )

@@ -94,6 +94,7 @@ def test_a_rule_beyond_its_bound_fails_the_command(call, tmp_path, monkeypatch):
     [
         (["--workers", 7], "a size needs both"),
         (["--workers", 4, "--byzantine", 2], "n >= 2 f + 1, got n = 4, f = 2"),
+        (["--workers", 257, "--byzantine", 2], "workers must be at most 256"),
         (["--rule", "krm"], "did you mean krum"),
         (["--workers", 5, "--byzantine", 2, "--rule", "krum"], "none of krum allows"),
     ],

@@ -6,13 +6,11 @@ from __future__ import annotations
 import torch
 
 import byzccl
+from byzccl import input_limits as limits
 from byzccl.lab import fault, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
 from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
 from byzccl.lab.systems import system_of
-
-MOST_NODES = 1000
-"""A complete graph of them has half a million edges."""
 
 
 def checked(e: Experiment) -> Experiment:
@@ -28,9 +26,7 @@ def checked(e: Experiment) -> Experiment:
         )
     for name in ("workers", "servers", "steps", "batch", "local_steps", "evaluations"):
         _at_least(name, getattr(e, name), 1)
-    for name in ("workers", "servers"):
-        if getattr(e, name) > MOST_NODES:
-            raise ValueError(f"{name} must be at most {MOST_NODES}, got {getattr(e, name)}")
+    check_sizes(e)
     for name in ("byzantine", "byzantine_servers", "seed", "gather_every", "lr", "delays"):
         _at_least(name, getattr(e, name), 0)
     if not e.timeout > 0:
@@ -54,6 +50,17 @@ def checked(e: Experiment) -> Experiment:
         raise ValueError("servers have no labels to flip: give another server_attack")
     system_of(e).check(e)
     return e
+
+
+def check_sizes(e: Experiment) -> None:
+    """Raises ValueError for a number beyond its limit, before anything of that size is made."""
+    for name in ("workers", "servers"):
+        limits.check_at_most(name, getattr(e, name), limits.MOST_NODES)
+    for name in ("steps", "local_steps", "evaluations"):
+        limits.check_at_most(name, getattr(e, name), limits.MOST_STEPS)
+    limits.check_at_most("batch", e.batch, limits.MOST_BATCH)
+    limits.check_at_most("workers * batch", e.workers * e.batch, limits.MOST_BATCHES)
+    limits.check_at_most("seed", e.seed, limits.MOST_SEED)
 
 
 def _check_attack(text: str, n: int, f: int) -> None:

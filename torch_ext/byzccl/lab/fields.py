@@ -14,7 +14,13 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
-from byzccl.input_limits import MOST_TOML_BYTES
+from byzccl.input_limits import (
+    MOST_CHARACTERS,
+    MOST_NESTING,
+    MOST_RUNS,
+    MOST_TOML_BYTES,
+    check_at_most,
+)
 from byzccl.lab import spelling
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
 from byzccl.user_input import read_text
@@ -59,8 +65,7 @@ HELP = {
     "timeout": "seconds to wait for other nodes",
 }
 
-MOST_RUNS = 100_000
-"""Of one table: years of processor time. More are a mistake, and would fill the memory."""
+_STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")
 
 Given = Mapping[str, Any]
 """Fields as they are written: text, or what TOML has; in a sweep a list of such."""
@@ -80,6 +85,8 @@ def kinds() -> dict[str, tuple[type, bool]]:
 def value_of(name: str, value: Any) -> Any:
     """The value, given as text or as TOML has it, in its field's type. Raises ValueError."""
     kind, optional = kinds()[name]
+    if isinstance(value, str):
+        check_at_most(f"the length of {name}", len(value), MOST_CHARACTERS)
     if kind is str and isinstance(value, str):
         # "none" stays text: a server_attack of none is one that is given.
         return spelling.of_field(name, value)
@@ -146,11 +153,23 @@ def read_toml(path: Path) -> dict[str, Any]:
                 "reading TOML needs Python 3.11 or the package tomli: pip install tomli"
             ) from None
     text = read_text(path, MOST_TOML_BYTES)
+    if _nests_too_deeply(text):
+        raise ValueError(f"{path}: lists, tables or dotted keys nest more than {MOST_NESTING} deep")
     try:
         return tomllib.loads(text)
-    # No TOML, a number of 5,000 digits; or lists in each other as deep.
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}{_quoted_line(text, str(error))}") from None
+
+
+def _nests_too_deeply(text: str) -> bool:
+    """Checked before parsing, since tomllib's memory grows with the square of a key's dots."""
+    depth = dots = 0
+    for found in re.finditer(r"[][{}.,=\n]", _STRING_OR_COMMENT.sub("", text)):
+        depth += (found[0] in "[{") - (found[0] in "]}")
+        dots = dots + 1 if found[0] == "." else 0
+        if max(depth, dots) > MOST_NESTING:
+            return True
+    return False
 
 
 def _quoted_line(text: str, message: str) -> str:
@@ -166,14 +185,25 @@ def tables(config: Given, flags: Given) -> list[dict[str, Any]]:
     """The fields that are asked for, each with a value or a list. Flags count before the file.
 
     A file may have several [[runs]], each of which adds to what stands above them. Raises
-    ValueError for a name that is no field.
+    ValueError for a name that is no field, and for more runs than a sweep may have.
     """
     config = dict(config)
     parts = config.pop("runs", [{}])
     if not isinstance(parts, list) or not all(isinstance(part, dict) for part in parts):
         raise ValueError("runs must be tables: [[runs]]")
     shared = _by_field(config)
-    return [{**shared, **_by_field(part), **flags} for part in parts]
+    found: list[dict[str, Any]] = []
+    runs = 0
+    for part in parts:
+        table = {**shared, **_by_field(part), **flags}
+        counts = {name: len(value) for name, value in table.items() if isinstance(value, list)}
+        runs += math.prod(counts.values())
+        if runs > MOST_RUNS:
+            several = ", ".join(name for name, count in counts.items() if count > 1)
+            asking = f"{len(found) + 1} [[runs]] tables" if found else f"the values of {several}"
+            raise ValueError(f"{asking} ask for {runs} runs, at most {MOST_RUNS} fit")
+        found.append(table)
+    return found
 
 
 def _by_field(table: Given) -> dict[str, Any]:
@@ -206,9 +236,6 @@ def combinations(table: Given) -> list[Experiment]:
     for name, values in lists.items():
         if not values:
             raise ValueError(f"{name} has no value")
-    if (runs := math.prod(map(len, lists.values()))) > MOST_RUNS:
-        several = ", ".join(name for name, values in lists.items() if len(values) > 1)
-        raise ValueError(f"the values of {several} ask for {runs} runs, at most {MOST_RUNS} fit")
     return [
         Experiment(**dict(zip(lists, chosen, strict=True)))
         for chosen in itertools.product(*lists.values())

@@ -22,10 +22,13 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table as RichTable
 
 import byzccl
+from byzccl.input_limits import MOST_RANKS, check_at_most
 from byzccl.lab import adversary, data, model
+from byzccl.lab.checks import check_sizes
 from byzccl.lab.demo import page, plots, side_by_side, tables
 from byzccl.lab.demo.coordinator import WorkerFailed, team
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
+from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
 from byzccl.lab.tables import Table
 from byzccl.options import CommunicatorOptions
@@ -47,6 +50,10 @@ def main(args: argparse.Namespace) -> int:
         console.print("demo: seed, lr and momentum must not be negative", style="red")
         return 2
     try:
+        check_at_most("workers", settings.workers, MOST_RANKS)
+        check_sizes(
+            Experiment(workers=args.workers, steps=args.steps, batch=args.batch, seed=args.seed)
+        )
         dataset = data.load(settings.data)
         example = model.build(settings.model, dataset.side, settings.seed)
         d = sum(parameter.numel() for parameter in example.parameters())

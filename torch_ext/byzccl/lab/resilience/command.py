@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from byzccl.input_limits import MOST_RANKS, MOST_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.environment import environment
 from byzccl.lab.recipes.command import markdown_table
@@ -34,6 +35,7 @@ def sizes(workers: int | None, byzantine: int | None) -> tuple[tuple[int, int], 
         return matrix.SIZES
     if workers is None or byzantine is None:
         raise ValueError("a size needs both --workers and --byzantine")
+    check_at_most("workers", workers, MOST_RANKS)
     if not 1 <= byzantine <= (workers - 1) // 2:
         raise ValueError(
             f"every rule needs 1 <= f and n >= 2 f + 1, got n = {workers}, f = {byzantine}"
@@ -49,6 +51,7 @@ def resilience(
     Writes resilience.json and resilience.svg into `out`. Raises ValueError for a rule that cannot
     be read, and where no rule allows any of the sizes.
     """
+    check_at_most("seed", seed, MOST_SEED // 2)  # the matrix draws with 2 seed + 1
     names = rules or list(matrix.rules())
     cells = matrix.cells(names, where, seed)
     if not cells:
