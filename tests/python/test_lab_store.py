@@ -44,6 +44,15 @@ def test_what_goes_in_comes_out(path):
         assert row.begun <= row.ended
 
 
+def test_a_list_of_runs_leaves_out_who_was_heard(path):
+    whole = OUTCOME | {"heard": [{"0/gradient": [1, 2]}]}
+    with Store(path) as store:
+        store.finish(key := store.claim(SETTINGS, "c", {}), whole)
+        assert store.row(key).outcome == whole
+        assert [row.outcome for row in store.rows()] == [OUTCOME]
+        assert [row.outcome for row in store.rows(curves=False)] == [{"accuracy": 0.5}]
+
+
 def test_the_curves_can_be_asked_for_in_sql(path):
     with Store(path) as store:
         store.finish(key := store.claim(SETTINGS, "c", {}), OUTCOME)

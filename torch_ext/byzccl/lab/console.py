@@ -143,11 +143,11 @@ def refused_ones(plan: Plan) -> list[Content]:
 
 def swept(plan: Plan, store: Store) -> Content:
     names = names_of(run.settings for run in plan.runs)
-    rows = [row for run in plan.runs if (row := store.row(run.key)) is not None]
+    runs = [brief(row, names) for run in plan.runs if (row := store.row(run.key)) is not None]
     return {
-        "runs": [brief(row, names) for row in rows],
-        "done": sum(row.state == "done" for row in rows),
-        "failed": sum(row.state != "done" for row in rows),
+        "runs": runs,
+        "done": sum(run["state"] == "done" for run in runs),
+        "failed": sum(run["state"] != "done" for run in runs),
         "done_before": sum(run.why == DONE for run in plan.runs),
         "refused": refused_ones(plan),
     }
@@ -189,7 +189,7 @@ def planned_text(content: Content) -> str:
 
 
 def listed(store: Store) -> Content:
-    rows = store.rows()
+    rows = store.rows(curves=False)
     names = names_of(row.settings for row in rows)
     for must in ("system", "rule", "attack"):
         if rows and must not in names:

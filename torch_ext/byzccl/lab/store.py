@@ -9,6 +9,7 @@ import json
 import os
 import sqlite3
 import struct
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,6 +19,11 @@ from typing import Any
 
 FORMAT = 1
 FLOCK = "hhqqi"  # struct flock of 64-bit Linux: type, whence, start, length, process
+BRIEF_OUTCOME = "json_remove(outcome, '$.heard', '$.experiment', '$.versions')"
+"""No list or page shows who was heard, which is most of an outcome. Row has the other two."""
+FINAL_VALUES = (
+    f"json_remove({BRIEF_OUTCOME}, '$.curve', '$.spread', '$.node_accuracy', '$.node_spread')"
+)
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS runs (
   id INTEGER PRIMARY KEY,
@@ -187,20 +193,24 @@ class Store:
             fcntl.lockf(self._claims, fcntl.LOCK_UN, 1, row.id, os.SEEK_SET)
 
     def row(self, key: str) -> Row | None:
-        return next(iter(self._rows("WHERE key = ?", (key,))), None)
+        """The run with its whole outcome."""
+        return next(iter(self._rows("WHERE key = ?", (key,), "outcome")), None)
 
     def of_settings(self, settings: Mapping[str, Any]) -> list[Row]:
-        """The runs with these settings, whatever the code, oldest first."""
+        """The runs with these settings, whatever the code, oldest first, with BRIEF_OUTCOME."""
         return self._rows("WHERE settings_key = ?", (settings_key(settings),))
 
-    def rows(self) -> list[Row]:
-        """All runs, in the order in which they were first begun."""
-        return self._rows("", ())
+    def rows(self, curves: bool = True) -> list[Row]:
+        """All runs, in the order in which they were first begun, with BRIEF_OUTCOME.
 
-    def _rows(self, where: str, values: tuple[str, ...]) -> list[Row]:
+        Without `curves`, the outcomes also lack their values for each step and node.
+        """
+        return self._rows("", (), BRIEF_OUTCOME if curves else FINAL_VALUES)
+
+    def _rows(self, where: str, values: tuple[str, ...], shown: str = BRIEF_OUTCOME) -> list[Row]:
         found = self._base.execute(
-            "SELECT id, key, code, settings, environment, state, attempts, begun, ended, outcome, "
-            f"error FROM runs {where} ORDER BY id",
+            "SELECT id, key, code, settings, environment, state, attempts, begun, ended, "
+            f"{shown}, error FROM runs {where} ORDER BY id",
             values,
         )
         return [
@@ -215,5 +225,9 @@ class Store:
         ]  # fmt: skip
 
 
+# All runs share one copy of each key.
+_DECODER = json.JSONDecoder(object_pairs_hook=lambda pairs: {sys.intern(k): v for k, v in pairs})
+
+
 def parsed(text: str | None) -> Any:
-    return None if text is None else json.loads(text)
+    return None if text is None else _DECODER.decode(text)

@@ -36,7 +36,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     curves = [one for comparison in several[:MOST] for one in pictures.of_comparison(comparison)]
     throughput = Throughput(kept)
     paces = [one for some in several[:MOST] if (one := throughput.picture(some)) is not None]
-    trouble = tables.troubles(store.rows())
+    trouble = tables.troubles(store.rows(curves=False))
     sections = [
         Section("Runs", [tables.all_results(results)]),
         Section("Chosen hyper-parameters", present(tables.choices(found))),
@@ -81,7 +81,7 @@ def note_on(several: list[Comparison]) -> str:
 
 def summary(results: list[Result], several: list[Comparison], store: Store) -> list[str]:
     seeds = sorted({result.settings["seed"] for result in results})
-    rows = store.rows()
+    rows = store.rows(curves=False)
     newest = max(rows, key=lambda row: row.ended or 0).environment or {}
     codes = len({row.code for row in rows if row.state == "done"})
     lines = [
