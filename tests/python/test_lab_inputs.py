@@ -7,7 +7,9 @@ import json
 import pytest
 
 from byzccl.lab import fields, graph
+from byzccl.lab.store import Store
 from lab_flags import QUICK
+from lab_results import add
 
 
 @pytest.mark.parametrize(
@@ -127,3 +129,19 @@ def test_results_go_to_the_home_folder(call, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     assert call("run", *QUICK, "--out=~/results", "--json")[0] == 0
     assert (tmp_path / "home/results/results.sqlite").is_file()
+
+
+def test_names_stay_text_in_the_list_and_the_report(call, out):
+    out.mkdir()
+    with Store(out / "results.sqlite") as store:
+        for attack in ("none", "a$_$"):
+            add(store, 0.5, graph="file:g[old][/b]:smile:$_$\x1b", attack=attack)
+            add(store, 0.6, graph="ring", attack=attack)
+    assert r"file:g[old][/b]:smile:$_$\x1b" in call("list", "--out", out)[1]
+    assert call("report", "--out", out)[0] == 0
+
+
+def test_a_message_is_one_short_line_whatever_it_quotes(call):
+    code, _, errors = call("plan", "--system", "\x1b[2J\n" + "x" * 4000)
+    assert code == 2 and errors.count("\n") == 1 and len(errors) < 1100
+    assert r'unknown system "\x1b[2J' in errors and "known: parameter_server" in errors

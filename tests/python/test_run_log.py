@@ -6,7 +6,11 @@ import json
 import math
 import os
 import re
+import runpy
+import sys
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -253,3 +257,27 @@ def test_report_does_not_replace_its_log(tmp_path, called):
         code, _, said = called("report", path, *flags)
         assert code == 2 and "would replace the log" in said
     assert path.read_bytes() == before
+
+
+def with_host(path, host: str) -> None:
+    write(path, 3, bad=4)
+    path.write_text(path.read_text().replace('"node-0"', json.dumps(host)))
+
+
+def test_a_host_name_stays_text(tmp_path, called, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "140")
+    path = tmp_path / "run.jsonl"
+    with_host(path, "\x1b[2J[/b]$_$\udc80")
+    assert r"\x1b[2J[/b]$_$\udc80" in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
+
+
+def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):
+    board = SimpleNamespace(SummaryWriter=None)  # the real one starts threads
+    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
+    example = runpy.run_path(str(Path(__file__).parents[2] / "docs/examples/show_log.py"))
+    path, out = tmp_path / "run.jsonl", tmp_path / "byzccl.prom"
+    with_host(path, 'a"b\\c\nd')
+    path.write_text(path.read_text() + '{"event":"st')
+    example["to_prometheus"](path, out)
+    assert r'{rank="0",host="a\"b\\c\nd",gpu=' in out.read_text()

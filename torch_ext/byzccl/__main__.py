@@ -12,7 +12,7 @@ import textwrap
 from typing import Any, NoReturn
 
 import byzccl
-from byzccl.user_input import user_path
+from byzccl.user_input import error_line, printable, user_path
 
 
 def _signature(name: str, parameters: tuple[byzccl.ParameterInfo, ...]) -> str:
@@ -65,7 +65,7 @@ class Parser(argparse.ArgumentParser):
     """Tells a mistake in one line; so do the parsers of the commands, which are of its kind."""
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, f"{self.prog}: {message} (--help lists what there is)\n")
+        self.exit(2, f"{self.prog}: {printable(message)} (--help lists what there is)\n")
 
 
 def main() -> int:
@@ -150,7 +150,7 @@ def show_log(args: argparse.Namespace) -> int:
     except ModuleNotFoundError as error:
         return missing(args.command, error)
     except (ValueError, OSError) as error:
-        print(f"{args.command}: {error}", file=sys.stderr)
+        print(f"{args.command}: {error_line(error)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         return 130

@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 
 from byzccl.lab.report import page
 from byzccl.lab.report.page import Section
-from byzccl.lab.report.pictures import Picture, picture
+from byzccl.lab.report.pictures import Picture, literal, picture
 from byzccl.lab.tables import Cell, Table
 from byzccl.run_log import Entry, entries
 from byzccl.run_top import far
@@ -52,7 +52,7 @@ def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Pictur
         extent=(steps[0] - 0.5, steps[-1] + 0.5, n - 0.5, -0.5),
     )  # fmt: skip
     if n <= 64:
-        names = [f"{rank.machine}  {k}" for k, rank in enumerate(view.ranks)]
+        names = [literal(f"{rank.machine}  {k}") for k, rank in enumerate(view.ranks)]
         axes.set_yticks(range(n), names, fontsize=8)
     axes.set_xlabel("step")
     axes.spines[:].set_visible(False)
@@ -134,7 +134,8 @@ def write(log: Path, out: Path) -> dict[str, object]:
         sentences.append(f"Too many suspects in {view.exceeded}.")
     if not measured:
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
-    out.write_text(page.html(f"byzccl: {log.name}", sentences, sections), encoding="utf-8")
+    text = page.html(f"byzccl: {log.name}", sentences, sections)
+    out.write_text(text, encoding="utf-8", errors="backslashreplace")
     return {"page": str(out), "steps": len(steps), "suspects": view.said}
 
 

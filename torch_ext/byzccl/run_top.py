@@ -15,7 +15,7 @@ from rich.text import Text
 
 from byzccl.run_log import entries
 from byzccl.run_view import RunView, follow
-from byzccl.user_input import open_lines
+from byzccl.user_input import open_lines, printable
 
 REFRESH = 0.5
 """Seconds."""
@@ -26,9 +26,14 @@ def far(times: float | None) -> str:
     return "-" if times is None else f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
 
 
+def plain(text: str, style: str = "") -> Text:
+    """Each rank states its own host name, so neither rich nor the terminal may interpret it."""
+    return Text(printable(text), style=style)
+
+
 def table(view: RunView) -> Table:
     shown = Table(box=None, pad_edge=False)
-    shown.add_column(view.kind, justify="right")
+    shown.add_column(plain(str(view.kind)), justify="right")
     shown.add_column("machine")
     for head in ("times farther", "at most", "not finite", "left out", "flagged", "ms waited"):
         shown.add_column(head, justify="right", min_width=5)
@@ -36,10 +41,10 @@ def table(view: RunView) -> Table:
     steps = max(1, view.steps)
     for k, rank in enumerate(view.ranks):
         shown.add_row(
-            str(k), Text(str(rank.machine)), far(rank.times_farther), far(rank.farthest),
+            str(k), plain(str(rank.machine)), far(rank.times_farther), far(rank.farthest),
             str(rank.not_finite), f"{100 * rank.excluded / steps:.0f} %",
             f"{100 * rank.flagged / steps:.0f} %", f"{1e3 * rank.waited / steps:.1f}",
-            Text(rank.state),
+            plain(rank.state),
             style="bold red" if rank.state else None,
         )  # fmt: skip
     return shown
@@ -47,10 +52,10 @@ def table(view: RunView) -> Table:
 
 def screen(view: RunView | None, path: Path) -> Group:
     if view is None:
-        return Group(Text(f"{path} has no step yet"))
+        return Group(plain(f"{path} has no step yet"))
     head = f"{view.title}, step {view.step}, {view.pace:.1f} steps/s"
-    lines = [Text(line) for line in (*view.said[-LINES:], view.exceeded) if line]
-    return Group(Text(head, style="bold"), table(view), *lines)
+    lines = [plain(line) for line in (*view.said[-LINES:], view.exceeded) if line]
+    return Group(plain(head, style="bold"), table(view), *lines)
 
 
 def content(view: RunView) -> dict[str, Any]:

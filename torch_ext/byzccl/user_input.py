@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Paths and files as users bring them."""
+"""Paths, files and text as users bring them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import BinaryIO, cast
 
 from byzccl.input_limits import MIB, MOST_TEXT_BYTES
 
+_MOST_MESSAGE = 1000
 _GZIP = b"\x1f\x8b"
 _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
@@ -22,6 +23,19 @@ _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 def user_path(text: str | os.PathLike[str]) -> Path:
     """The path with its leading ~ expanded, which no shell does in --out=~/x or in a file."""
     return Path(os.path.expanduser(text))
+
+
+def printable(text: str) -> str:
+    """The text with escapes such as \\x1b for what a terminal would obey or hide."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def error_line(error: BaseException) -> str:
+    """The message as one short, printable line, although it may quote any input."""
+    text = " ".join(line.strip() for line in str(error).strip().split("\n"))
+    if len(text) > _MOST_MESSAGE:  # the cause is at its start or its end
+        text = f"{text[: _MOST_MESSAGE // 2]} ... {text[-_MOST_MESSAGE // 2 :]}"
+    return printable(text)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
 from byzccl.lab.resilience import command as matrix
 from byzccl.lab.store import Store
-from byzccl.user_input import user_path
+from byzccl.user_input import error_line, printable, user_path
 
 STORE = "results.sqlite"
 
@@ -81,8 +81,7 @@ def main(args: argparse.Namespace) -> int:
     try:
         return action(args)
     except (ValueError, OSError, ImportError) as error:
-        first = " ".join(str(error).split())
-        print(f"lab {args.lab}: {first}", file=sys.stderr)
+        print(f"lab {args.lab}: {error_line(error)}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print(f"lab {args.lab}: stopped", file=sys.stderr)
@@ -94,7 +93,7 @@ def tell(args: argparse.Namespace, content: dict[str, Any], text: str) -> None:
     if args.json:
         print(json.dumps(content, allow_nan=False))
     else:
-        print(text)
+        print("\n".join(map(printable, text.split("\n"))))
 
 
 def wanted(args: argparse.Namespace) -> list[dict[str, Any]]:

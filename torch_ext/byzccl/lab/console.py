@@ -20,11 +20,13 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 from rich.table import Table
+from rich.text import Text
 
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.plan import DONE, Plan, Planned
 from byzccl.lab.results import telling
 from byzccl.lab.store import Row, Store
+from byzccl.user_input import printable
 
 Content = dict[str, Any]
 
@@ -36,7 +38,7 @@ def names_of(settings: Iterable[Content]) -> list[str]:
 
 
 def label(settings: Content, names: list[str]) -> str:
-    return ", ".join(f"{name} {settings[name]}" for name in names) or "the run"
+    return printable(", ".join(f"{name} {settings[name]}" for name in names)) or "the run"
 
 
 class Bar:
@@ -89,7 +91,7 @@ class Bars:
             self._console.print(
                 f"{self._ended:4}/{self._count} {state} after {seconds:.1f} s: "
                 f"{label(run.settings, self._names)}",
-                markup=False, highlight=False, soft_wrap=True,
+                markup=False, emoji=False, highlight=False, soft_wrap=True,
             )  # fmt: skip
         self._progress.update(
             self._task, completed=sum(self._steps.values()),
@@ -213,7 +215,8 @@ def listed_table(content: Content) -> Table:
     for one in runs:
         accuracy, seconds = one["accuracy"], one["seconds"]
         table.add_row(
-            one["key"], one["state"], *(str(one["settings"][name]) for name in names),
+            one["key"], one["state"],
+            *(Text(printable(str(one["settings"][name]))) for name in names),
             "-" if accuracy is None else f"{100 * accuracy:.1f} %",
             "-" if seconds is None else f"{seconds:.1f}",
         )  # fmt: skip

@@ -33,11 +33,12 @@ from byzccl.lab.outcome import Outcome
 from byzccl.lab.tables import Table
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
+from byzccl.user_input import error_line, printable
 
 
 def main(args: argparse.Namespace) -> int:
     shown = sys.stderr if args.json else sys.stdout
-    console = Console(file=shown, width=None if shown.isatty() else 120)
+    console = Console(file=shown, emoji=False, width=None if shown.isatty() else 120)
     settings = DemoSettings(
         workers=args.workers, byzantine=args.byzantine, steps=args.steps, batch=args.batch,
         lr=args.lr, momentum=args.momentum, model=args.model, algorithm=args.algorithm,
@@ -61,7 +62,7 @@ def main(args: argparse.Namespace) -> int:
         args.out.mkdir(parents=True, exist_ok=True)
         (args.out / "index.html").touch()  # told now rather than after the training
     except (ValueError, ImportError, OSError) as error:
-        console.print(f"demo: {error}", style="red", markup=False)
+        console.print(f"demo: {error_line(error)}", style="red", markup=False)
         return 2
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # ends the workers
     console.print(page.describe(settings, dataset.name), highlight=False, markup=False)
@@ -87,7 +88,7 @@ def main(args: argparse.Namespace) -> int:
         console.print(sentence, markup=False)
     console.print(
         f"{len(results)} runs in {time.perf_counter() - start:.0f} s. "
-        f"Pictures and tables: {args.out / 'index.html'}", markup=False,
+        f"Pictures and tables: {printable(str(args.out / 'index.html'))}", markup=False,
     )  # fmt: skip
     expected = [r for r in results if not adversary.on_messages(r.attack)]
     if not all(result.replicas_identical for result in expected):

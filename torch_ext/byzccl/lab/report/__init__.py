@@ -55,7 +55,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     ]  # fmt: skip
     text = page.html("byzccl: experiments", summary(results, several, store), sections)
     new = path.with_suffix(".new")
-    new.write_text(text, encoding="utf-8")
+    size = new.write_bytes(text.encode(errors="backslashreplace"))
     os.replace(new, path)
     shown = [part for section in sections for part in section.parts]
     return {
@@ -64,7 +64,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
         "pictures": [part.title for part in shown if isinstance(part, Picture)],
         "tables": [part.title for part in shown if isinstance(part, Table)],
         "chosen": [{"setting": one.setting, "chosen": one.chosen} for one in found],
-        "bytes": len(text.encode()),
+        "bytes": size,
     }
 
 

@@ -7,7 +7,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.report.pictures import Picture, picture
+from byzccl.lab.report.pictures import Picture, literal, picture
 from byzccl.lab.results import Mean, grouped, heterogeneity, mean_of, worst_of
 
 Cells = dict[tuple[str, str], Mean]
@@ -31,8 +31,10 @@ def heat_map(
             ha="center", va="center", fontsize=8,
             color="white" if mean.value < 0.5 else "black",
         )  # fmt: skip
-    axes.set_xticks(range(len(columns)), columns, rotation=30, ha="right", fontsize=8)
-    axes.set_yticks(range(len(rows)), rows, fontsize=8)
+    axes.set_xticks(
+        range(len(columns)), [*map(literal, columns)], rotation=30, ha="right", fontsize=8
+    )
+    axes.set_yticks(range(len(rows)), [*map(literal, rows)], fontsize=8)
     axes.set_ylabel(axes_names[0])
     axes.set_xlabel(axes_names[1])
     axes.set_xticks(np.arange(-0.5, len(columns)), minor=True)

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.results import Mean, Result, finite, worst_of
 from byzccl.lab.style import COLOURS, MARKERS
+from byzccl.user_input import printable
 
 Points = tuple[NDArray[np.float64], NDArray[np.float64]]
 
@@ -33,6 +34,11 @@ def picture(figure: Figure, title: str, alt: str) -> Picture:
     buffer = io.BytesIO()
     figure.savefig(buffer, dpi=110, format="png")
     return Picture(title, alt, base64.b64encode(buffer.getvalue()).decode())
+
+
+def literal(text: str) -> str:
+    """The text so that matplotlib draws it as it is, and not as a formula between dollar signs."""
+    return printable(text).replace("$", r"\$")
 
 
 def styles(lines: list[str]) -> dict[str, dict[str, object]]:
@@ -85,7 +91,7 @@ def panels(
     for axes, attack in zip(grid.flat, attacks, strict=False):
         for line, results in lines.items():
             draw(axes, [points(r) for r in results if r.attack == attack], look[line], percent)
-        axes.set_title("no attack" if attack == "none" else attack, fontsize=10)
+        axes.set_title("no attack" if attack == "none" else literal(attack), fontsize=10)
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
         if percent:
@@ -98,8 +104,8 @@ def panels(
     for axes in grid[:, 0]:
         axes.set_ylabel(value)
     handles = [Axes.plot(grid[0][0], [], [], **look[line])[0] for line in lines]  # type: ignore[arg-type]
-    figure.legend(handles, list(lines), loc="outside lower center", ncols=beside, frameon=False,
-                  fontsize=9)  # fmt: skip
+    figure.legend(handles, [*map(literal, lines)], loc="outside lower center", ncols=beside,
+                  frameon=False, fontsize=9)  # fmt: skip
     return figure
 
 
@@ -131,10 +137,10 @@ def worst_bars(worst: dict[str, tuple[str, Mean]], counts: dict[str, int]) -> Fi
     axes = figure.subplots()
     values = [100 * worst[line][1].value for line in order]
     errors = [100 * worst[line][1].deviation for line in order]
-    axes.barh(order, values, xerr=errors, color=COLOURS[0], alpha=0.8, capsize=3)
+    axes.barh([*map(literal, order)], values, xerr=errors, color=COLOURS[0], alpha=0.8, capsize=3)
     for k, line in enumerate(order):
         attack = worst[line][0]
-        text = f"{'no attack' if attack == 'none' else attack}, of {counts[line]}"
+        text = f"{'no attack' if attack == 'none' else literal(attack)}, of {counts[line]}"
         axes.text(1, k, text, va="center", fontsize=8, color="black" if values[k] < 25 else "white")
     axes.set_xlim(0, 100)
     axes.set_xlabel("test accuracy under the worst attack (%)")

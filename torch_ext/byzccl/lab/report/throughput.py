@@ -6,7 +6,7 @@ from __future__ import annotations
 from matplotlib.figure import Figure
 
 from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.report.pictures import Picture, has_times, picture, styles
+from byzccl.lab.report.pictures import Picture, has_times, literal, picture, styles
 from byzccl.lab.report.tables import SEED, cells, names_of
 from byzccl.lab.results import Result, finite, grouped
 from byzccl.lab.tables import Cell, Table
@@ -86,7 +86,8 @@ def bars_against_plain(bars: dict[str, tuple[float, float]], comparison: Compari
     figure = Figure(figsize=(8.5, 1.2 + 0.34 * len(order)), layout="constrained")
     axes = figure.subplots()
     shares = [100 * bars[line][0] / bars[line][1] for line in order]
-    axes.barh(order, shares, color=[str(look[line]["color"]) for line in order], alpha=0.85)
+    colours = [str(look[line]["color"]) for line in order]
+    axes.barh([*map(literal, order)], shares, color=colours, alpha=0.85)
     axes.axvline(100, color="black", linewidth=1.2, linestyle=(0, (4, 2)))
     clear = {"facecolor": "white", "edgecolor": "none", "pad": 1.5}  # of the line behind the text
     for k, line in enumerate(order):
