@@ -12,11 +12,13 @@ from numpy.typing import NDArray
 
 from byzccl.lab import named
 from byzccl.lab.picture_files import read_cifar, read_idx
+from byzccl.user_input import user_path
 
 # Where Debian's package dataset-fashion-mnist puts its files.
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 CLASSES = 10  # of every set of data here
 NAMES = ("auto", "fashion-mnist", "digits", "synthetic", "mnist:FOLDER", "cifar10:FOLDER")
+IN_FOLDERS = ("fashion-mnist", "mnist", "cifar10")
 
 
 @dataclass(frozen=True)
@@ -56,8 +58,8 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     file that is missing, ModuleNotFoundError where scikit-learn is not installed.
     """
     kind, _, folder = name.partition(":")
-    if kind in ("fashion-mnist", "mnist", "cifar10"):
-        root = Path(folder).expanduser() if folder else root
+    if kind in IN_FOLDERS:
+        root = user_path(folder) if folder else root
     elif named.is_function(name):
         return of_user(name)
     if kind == "auto":
@@ -86,7 +88,7 @@ def fashion_mnist(root: Path) -> Dataset:
         )
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
-        pixels, labels = read_idx(root, part)
+        pixels, labels = read_idx(root, part, "FashionMNIST")
         count, height, width = pixels.shape
         pooled = pixels.reshape(count, height // 2, 2, width // 2, 2).mean((2, 4), np.float32)
         parts.append(((pooled - 72.9) / 80.0).astype(np.float32)[:, None])
@@ -99,7 +101,7 @@ def mnist(root: Path) -> Dataset:
     """The idx files of MNIST, packed or not: 60,000 and 10,000 pictures of 28 x 28 pixels."""
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
-        pixels, labels = read_idx(root, part)
+        pixels, labels = read_idx(root, part, "MNIST")
         parts.append(((pixels.astype(np.float32) - 33.3) / 78.6)[:, None])
         parts.append(labels)
     return Dataset(f"MNIST ({pixels.shape[1]} x {pixels.shape[2]})", *parts)  # type: ignore[arg-type]

@@ -6,6 +6,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
@@ -13,7 +14,16 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
+from byzccl.input_limits import (
+    MOST_CHARACTERS,
+    MOST_NESTING,
+    MOST_RUNS,
+    MOST_TOML_BYTES,
+    check_at_most,
+)
+from byzccl.lab import spelling
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.user_input import read_text
 
 HELP = {
     "system": " | ".join(SYSTEMS),
@@ -55,8 +65,7 @@ HELP = {
     "timeout": "seconds to wait for other nodes",
 }
 
-MOST_RUNS = 100_000
-"""Of one table: years of processor time. More are a mistake, and would fill the memory."""
+_STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")
 
 Given = Mapping[str, Any]
 """Fields as they are written: text, or what TOML has; in a sweep a list of such."""
@@ -76,17 +85,22 @@ def kinds() -> dict[str, tuple[type, bool]]:
 def value_of(name: str, value: Any) -> Any:
     """The value, given as text or as TOML has it, in its field's type. Raises ValueError."""
     kind, optional = kinds()[name]
+    if isinstance(value, str):
+        check_at_most(f"the length of {name}", len(value), MOST_CHARACTERS)
     if kind is str and isinstance(value, str):
-        return value  # "none" among them: a server_attack of none is one that is given
-    if optional and value in (None, "none"):
+        # "none" stays text: a server_attack of none is one that is given.
+        return spelling.of_field(name, value)
+    word = value.strip().lower() if isinstance(value, str) else value
+    if optional and (word in (None, "none") or (word == "all" and name.endswith("quorum"))):
         return None
     try:
         if kind is bool:
-            return value if isinstance(value, bool) else {"true": True, "false": False}[value]
-        taken = (str, int) if kind is int else (str, int, float)
-        if kind is not str and isinstance(value, taken) and not isinstance(value, bool):
-            number = kind(value)
-            if kind is int or math.isfinite(number):
+            return word if isinstance(word, bool) else {"true": True, "false": False}[word]
+        if kind is not str and isinstance(word, (str, int, float)) and not isinstance(word, bool):
+            number = float(word)
+            if kind is int and number.is_integer():
+                return int(word) if str(word).isdigit() else int(number)  # also 1e3
+            if kind is float and math.isfinite(number):
                 return number
     except (ValueError, KeyError, TypeError, OverflowError):
         pass
@@ -138,29 +152,70 @@ def read_toml(path: Path) -> dict[str, Any]:
             raise ModuleNotFoundError(
                 "reading TOML needs Python 3.11 or the package tomli: pip install tomli"
             ) from None
+    text = read_text(path, MOST_TOML_BYTES)
+    if _nests_too_deeply(text):
+        raise ValueError(f"{path}: lists, tables or dotted keys nest more than {MOST_NESTING} deep")
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    # No TOML, no UTF-8, a number of 5,000 digits; or lists in each other as deep.
+        return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path}: {error}") from None
+        raise ValueError(f"{path}: {error}{_quoted_line(text, str(error))}") from None
+
+
+def _nests_too_deeply(text: str) -> bool:
+    """Checked before parsing, since tomllib's memory grows with the square of a key's dots."""
+    depth = dots = 0
+    for found in re.finditer(r"[][{}.,=\n]", _STRING_OR_COMMENT.sub("", text)):
+        depth += (found[0] in "[{") - (found[0] in "]}")
+        dots = dots + 1 if found[0] == "." else 0
+        if max(depth, dots) > MOST_NESTING:
+            return True
+    return False
+
+
+def _quoted_line(text: str, message: str) -> str:
+    """The line that tomllib's message names, with escapes that show a no-break space."""
+    found = re.search(r"at line (\d+)", message)
+    if found is None:
+        return ""
+    line = text.split("\n")[int(found[1]) - 1]
+    return f": {line[:80]!a}"
 
 
 def tables(config: Given, flags: Given) -> list[dict[str, Any]]:
     """The fields that are asked for, each with a value or a list. Flags count before the file.
 
     A file may have several [[runs]], each of which adds to what stands above them. Raises
-    ValueError for a name that is no field.
+    ValueError for a name that is no field, and for more runs than a sweep may have.
     """
     config = dict(config)
     parts = config.pop("runs", [{}])
     if not isinstance(parts, list) or not all(isinstance(part, dict) for part in parts):
         raise ValueError("runs must be tables: [[runs]]")
-    found = [{**config, **part, **flags} for part in parts]
-    known = {field.name for field in fields(Experiment)}
-    for table in found:
-        table.update({key.replace("-", "_"): table.pop(key) for key in list(table) if "-" in key})
-        if unknown := sorted(set(table) - known):
-            raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
+    shared = _by_field(config)
+    found: list[dict[str, Any]] = []
+    runs = 0
+    for part in parts:
+        table = {**shared, **_by_field(part), **flags}
+        counts = {name: len(value) for name, value in table.items() if isinstance(value, list)}
+        runs += math.prod(counts.values())
+        if runs > MOST_RUNS:
+            several = ", ".join(name for name, count in counts.items() if count > 1)
+            asking = f"{len(found) + 1} [[runs]] tables" if found else f"the values of {several}"
+            raise ValueError(f"{asking} ask for {runs} runs, at most {MOST_RUNS} fit")
+        found.append(table)
+    return found
+
+
+def _by_field(table: Given) -> dict[str, Any]:
+    """The table with each key spelled as its field, so that a later value replaces an earlier."""
+    known, found = kinds(), {}
+    for key, value in table.items():
+        name = key if key in known else spelling.one_of(key, known)
+        if name in found:
+            raise ValueError(f"{name} is given twice in one table, in two spellings")
+        found[name] = value
+    if unknown := sorted(set(found) - set(known)):
+        raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
     return found
 
 
@@ -181,9 +236,6 @@ def combinations(table: Given) -> list[Experiment]:
     for name, values in lists.items():
         if not values:
             raise ValueError(f"{name} has no value")
-    if (runs := math.prod(map(len, lists.values()))) > MOST_RUNS:
-        several = ", ".join(name for name, values in lists.items() if len(values) > 1)
-        raise ValueError(f"the values of {several} ask for {runs} runs, at most {MOST_RUNS} fit")
     return [
         Experiment(**dict(zip(lists, chosen, strict=True)))
         for chosen in itertools.product(*lists.values())

@@ -36,7 +36,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     curves = [one for comparison in several[:MOST] for one in pictures.of_comparison(comparison)]
     throughput = Throughput(kept)
     paces = [one for some in several[:MOST] if (one := throughput.picture(some)) is not None]
-    trouble = tables.troubles(store.rows())
+    trouble = tables.troubles(store.rows(curves=False))
     sections = [
         Section("Runs", [tables.all_results(results)]),
         Section("Chosen hyper-parameters", present(tables.choices(found))),
@@ -55,7 +55,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     ]  # fmt: skip
     text = page.html("byzccl: experiments", summary(results, several, store), sections)
     new = path.with_suffix(".new")
-    new.write_text(text, encoding="utf-8")
+    size = new.write_bytes(text.encode(errors="backslashreplace"))
     os.replace(new, path)
     shown = [part for section in sections for part in section.parts]
     return {
@@ -64,7 +64,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
         "pictures": [part.title for part in shown if isinstance(part, Picture)],
         "tables": [part.title for part in shown if isinstance(part, Table)],
         "chosen": [{"setting": one.setting, "chosen": one.chosen} for one in found],
-        "bytes": len(text.encode()),
+        "bytes": size,
     }
 
 
@@ -81,7 +81,7 @@ def note_on(several: list[Comparison]) -> str:
 
 def summary(results: list[Result], several: list[Comparison], store: Store) -> list[str]:
     seeds = sorted({result.settings["seed"] for result in results})
-    rows = store.rows()
+    rows = store.rows(curves=False)
     newest = max(rows, key=lambda row: row.ended or 0).environment or {}
     codes = len({row.code for row in rows if row.state == "done"})
     lines = [
