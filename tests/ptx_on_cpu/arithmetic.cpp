@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cmath>
+#include <limits>
 
 #include "ptx_on_cpu/half.hpp"
 #include "ptx_on_cpu/lanes.hpp"
@@ -206,6 +207,12 @@ Table make_table() {
   };
   add_float(0.0f, "f32");
   add_float(0.0, "f64");
+  // PTX clamps to the range of the integer, and converts a NaN from f64 to the lowest one.
+  table["cvt.rzi.s32.f64"] = lanewise<double>([](double a) {
+    using Limits = std::numeric_limits<int32_t>;
+    if (std::isnan(a)) return Limits::min();
+    return static_cast<int32_t>(std::clamp<double>(a, Limits::min(), Limits::max()));
+  });
   const auto add_untyped = [&]<class T>(T, const std::string& type) {
     add_moves<T>(table, type);
     add_bits<T>(table, type);
