@@ -4,6 +4,8 @@ cmake_minimum_required(VERSION 3.28)
 file(STRINGS include/byzccl/version.hpp version_line REGEX "BYZCCL_VERSION \"")
 string(REGEX MATCH "[0-9]+\\.[0-9]+\\.[0-9]+" version "${version_line}")
 project(byzccl VERSION ${version} LANGUAGES CXX)
+# Source code keeps compiling from release to release, but the layout of structs changes.
+set(BYZCCL_SOVERSION ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR})
 
 # Each is AUTO (what is found is built), ON (required) or OFF.
 set(BYZCCL_CUDA AUTO CACHE STRING "Build the CUDA kernels: AUTO, ON or OFF")

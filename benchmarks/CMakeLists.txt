@@ -75,7 +75,7 @@ if(with_tests)
     --n 3,7 --d 300 --dtypes float32 --seconds 0 --rate-bytes 65536 --rate-rounds 10)
   set_tests_properties(gpu_bench_on_cpu PROPERTIES TIMEOUT 120)
   add_executable(all_reduce_perf_on_cpu ${all_reduce_perf_sources})
-  target_link_libraries(all_reduce_perf_on_cpu PRIVATE gpu_on_cpu bench_figures byzccl::attack
+  target_link_libraries(all_reduce_perf_on_cpu PRIVATE gpu_on_cpu bench_figures byzccl::byzccl
     byzccl_flags)
   foreach(algorithm sharded ring fused)
     add_test(NAME all_reduce_perf_on_cpu_${algorithm} COMMAND all_reduce_perf_on_cpu --as-threads

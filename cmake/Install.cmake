@@ -20,8 +20,8 @@ install(DIRECTORY include/ TYPE INCLUDE FILES_MATCHING PATTERN "*.hpp")
 install(EXPORT byzcclTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
 configure_package_config_file(cmake/byzcclConfig.cmake.in byzcclConfig.cmake
   INSTALL_DESTINATION ${package_dir} NO_SET_AND_CHECK_MACRO)
-# 0.x promises nothing between minor versions.
-write_basic_package_version_file(byzcclConfigVersion.cmake COMPATIBILITY SameMinorVersion)
+# A program that was written against an earlier release keeps compiling.
+write_basic_package_version_file(byzcclConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
 install(FILES ${PROJECT_BINARY_DIR}/byzcclConfig.cmake
   ${PROJECT_BINARY_DIR}/byzcclConfigVersion.cmake DESTINATION ${package_dir})
 

@@ -11,8 +11,8 @@ if(NOT CRYPTO_LIBRARY OR NOT CRYPTO_INCLUDE_DIR)
 endif()
 
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.cpp)
-# The CUDA files belong to byzccl_cuda, and to the CUDA double; attacks are a library of their own.
-list(FILTER sources EXCLUDE REGEX "/csrc/(attack|device/cuda|pipeline/cuda|transport/nccl)/")
+# The CUDA files belong to byzccl_cuda, and to the CUDA emulator.
+list(FILTER sources EXCLUDE REGEX "/csrc/(device/cuda|pipeline/cuda|transport/nccl)/")
 add_library(byzccl SHARED ${sources})
 add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl
@@ -25,22 +25,22 @@ target_link_libraries(byzccl
 target_link_options(byzccl PRIVATE LINKER:--exclude-libs,libcrypto.a)
 target_compile_features(byzccl PUBLIC cxx_std_20)
 # $ORIGIN: a wheel brings Highway's library, and puts it beside this one.
-set_target_properties(byzccl PROPERTIES SOVERSION ${PROJECT_VERSION_MAJOR}
+set_target_properties(byzccl PROPERTIES SOVERSION ${BYZCCL_SOVERSION}
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
-# Adversaries, for experiments and tests: programs that train do not link them.
-file(GLOB attack_sources CONFIGURE_DEPENDS attack/*.cpp)
-add_library(byzccl_attack SHARED ${attack_sources})
+# Programs of 0.1.0 find the attacks in byzccl, and those of 0.2.0 also link byzccl_attack. That
+# library is therefore empty.
+file(CONFIGURE OUTPUT empty.cpp CONTENT "")
+add_library(byzccl_attack SHARED ${CMAKE_CURRENT_BINARY_DIR}/empty.cpp)
 add_library(byzccl::attack ALIAS byzccl_attack)
-target_include_directories(byzccl_attack PRIVATE ${PROJECT_SOURCE_DIR})
-target_link_libraries(byzccl_attack PUBLIC byzccl::byzccl PRIVATE $<BUILD_INTERFACE:byzccl_flags>)
-set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${PROJECT_VERSION_MAJOR}
+target_link_libraries(byzccl_attack PUBLIC byzccl::byzccl)
+set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BYZCCL_SOVERSION}
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
 # One more build of the same files: read what they include once. Not those that Highway includes
 # anew for each instruction set. The ordinary build is the one that notices a missing #include.
 if(CMAKE_CROSSCOMPILING OR BYZCCL_SANITIZE)
-  set_target_properties(byzccl byzccl_attack PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 20)
+  set_target_properties(byzccl PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 20)
   set_source_files_properties(device/cpu/combine_columns.cpp device/cpu/pairwise_distances.cpp
     device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp
     PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

@@ -30,7 +30,7 @@ target_link_libraries(byzccl_cuda PUBLIC byzccl::byzccl PRIVATE
   ${CMAKE_DL_LIBS})
 # No device code calls that of another file, so the host's linker does. $ORIGIN: byzccl lies beside;
 # the runtime is the one that the program, or torch, has loaded.
-set_target_properties(byzccl_cuda PROPERTIES EXPORT_NAME cuda SOVERSION ${PROJECT_VERSION_MAJOR}
+set_target_properties(byzccl_cuda PROPERTIES EXPORT_NAME cuda SOVERSION ${BYZCCL_SOVERSION}
   LINKER_LANGUAGE CXX CUDA_RESOLVE_DEVICE_SYMBOLS OFF BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
 # NCCL's transport, against NCCL's own header. As with the runtime, a process has one NCCL: torch's,

@@ -24,7 +24,7 @@ file(GLOB test_sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS cp
 file(GLOB support_sources CONFIGURE_DEPENDS cpp/support/*.cpp)
 add_library(test_support STATIC ${support_sources})
 target_include_directories(test_support PUBLIC cpp ${PROJECT_SOURCE_DIR})
-target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl::attack byzccl_flags PRIVATE fibers)
+target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags PRIVATE fibers)
 if(Catch2_VERSION VERSION_LESS 3)
   target_link_libraries(test_support PUBLIC Catch2::Catch2)
 else()

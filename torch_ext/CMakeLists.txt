@@ -50,7 +50,7 @@ target_include_directories(byzccl_torch
   PRIVATE ${PROJECT_SOURCE_DIR})
 target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}/csrc/gloo_stub)
 target_link_libraries(byzccl_torch PUBLIC byzccl::byzccl wheel::torch_cpu
-  PRIVATE byzccl::attack byzccl_flags)
+  PRIVATE byzccl_flags)
 
 # CUDA tensors, where the kernels are built and torch has the same CUDA: its runtime serves both.
 if(TARGET byzccl_cuda)
@@ -95,26 +95,28 @@ set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .
 # Nine tenths of the time that a file here takes to compile go into torch's headers, so several are
 # compiled as one.
 set_target_properties(byzccl_torch byzccl_python PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 14)
-target_link_libraries(byzccl_python PRIVATE byzccl_torch byzccl::attack wheel::torch_python
+target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python
   byzccl_flags)
 if(BYZCCL_TORCH_WITH_CUDA)
   add_dependencies(byzccl_python byzccl_torch_cuda)  # whoever builds the module has both
 endif()
 
-# The core and the attacks lie beside them, in place (the copies below) and installed; a wheel lies
+# The core lies beside them, in place (the copies below) and installed; a wheel lies
 # beside torch.
 set_target_properties(byzccl_torch PROPERTIES EXPORT_NAME torch)
 set_target_properties(${libraries} byzccl_python PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${package_dir}
   BUILD_RPATH $ORIGIN INSTALL_RPATH "$ORIGIN;$ORIGIN/../torch/lib")
 
-# Removed first: a process that runs on the old file keeps it.
+# Removed first: a process that runs on the old file keeps it. Builds of 0.1.0 and 0.2.0 have left
+# the soname .so.0 in a checkout.
 set(beside byzccl byzccl_attack)
 if(BYZCCL_TORCH_WITH_CUDA)
   list(APPEND beside byzccl_cuda)
 endif()
 foreach(library ${beside})
   set(copy ${package_dir}/$<TARGET_SONAME_FILE_NAME:${library}>)
+  add_dependencies(byzccl_torch ${library})
   add_custom_command(TARGET byzccl_torch POST_BUILD
-    COMMAND ${CMAKE_COMMAND} -E rm -f ${copy}
+    COMMAND ${CMAKE_COMMAND} -E rm -f ${copy} ${package_dir}/lib${library}.so.0
     COMMAND ${CMAKE_COMMAND} -E copy $<TARGET_FILE:${library}> ${copy} VERBATIM)
 endforeach()

@@ -3,6 +3,6 @@
 # the doubles.
 add_executable(byzccl_all_reduce_perf ${all_reduce_perf_sources})
 target_link_libraries(byzccl_all_reduce_perf PRIVATE
-  byzccl_cuda CUDA::cudart NCCL::NCCL bench_figures byzccl::attack byzccl_flags)
+  byzccl_cuda CUDA::cudart NCCL::NCCL bench_figures byzccl_flags)
 set_target_properties(byzccl_all_reduce_perf PROPERTIES
   RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/benchmarks)

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: MIT
-// Everything public but the attacks, which have headers (attack.hpp, attack_transport.hpp) and a
-// library of their own.
+// Everything public that needs neither CUDA nor torch.
 
 #pragma once
 
 #include <byzccl/aggregate.hpp>
+#include <byzccl/attack.hpp>
+#include <byzccl/attack_transport.hpp>
 #include <byzccl/communicator.hpp>
+#include <byzccl/compatibility.hpp>
 #include <byzccl/cpu.hpp>
 #include <byzccl/digest.hpp>
 #include <byzccl/dtype.hpp>

@@ -5,6 +5,7 @@
 
 #include <byzccl/dtype.hpp>
 #include <byzccl/rules/team.hpp>
+#include <cfloat>
 #include <cstdint>
 #include <optional>
 #include <span>
@@ -17,7 +18,27 @@ namespace byzccl {
 inline constexpr int kMaxVectors = 256;
 
 /// Which rule: its place in the list of rules/all.hpp, which gives it as `kind_of<rules::Krum>`.
-enum class RuleKind : std::uint8_t {};
+/// The enumerators are the names of release 0.1.0; later rules have none.
+enum class RuleKind : std::uint8_t {
+  kMean,
+  kKrum,
+  kMultiKrum,
+  kMda,
+  kBulyan,
+  kMultiBulyan,
+  kGeometricMedian,
+  kCge = 9,
+  kMonna,
+  kSmea,
+  kCaf,
+  kFaba,
+  kCenteredClipping,
+  kGuardedMean,
+  kMedian,
+  kTrimmedMean,
+  kMeamed,
+  kPhocas,
+};
 
 enum class PreAggregationKind : std::uint8_t { kBucketing, kClip, kArc, kNnm };
 
@@ -100,6 +121,8 @@ struct Bound {
   int extra;
   std::int64_t most_sets = 0;  ///< C(n, f) is at most this; 0: whatever
   std::int64_t most_f = kMaxVectors;
+
+  constexpr operator std::string_view() const { return text; }  ///< for programs of 0.1.0
 };
 
 /// A rule's description in its header: `byzccl.rules()`, the command line and Python's classes show
@@ -205,6 +228,11 @@ struct Plan {
   /// The rule's error bound holds for any range of columns, so it may decide for each add.
   bool separable = false;
   bool scales_outliers = false;  ///< W need not add up to 1, because outliers are scaled down
+
+  // For programs of 0.1.0.
+  bool has_steps() const { return has_pre_aggregations(); }
+  /// A distance above this counts as infinite in a reach, in every dtype but float64.
+  static constexpr double infinite_above = static_cast<double>(FLT_MAX) / 8;
 };
 
 /// Describes `rule` for n vectors.

@@ -130,6 +130,7 @@ class Transport {
   /// unless it has `ranks_per_voter`.
   virtual bool reaches(int /*peer*/) const { return true; }
   virtual Store& store() = 0;
+  Store& board() { return store(); }  ///< for programs of 0.1.0
   /// Gives up: every pending and later Work fails, here and, once they notice, at the peers. Waits
   /// until no buffer is touched any more, where a device is to let go only so long: let_go() says
   /// whether it has. Never throws; again is a no-op, but for the wait.

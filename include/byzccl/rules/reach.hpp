@@ -19,7 +19,7 @@ inline constexpr double kFarOut = 1e8;
 /// float64 may overflow in float32.
 BYZCCL_HD constexpr double longest_reach(DType dtype) {
   if (dtype == DType::kFloat64) return DBL_MAX / (8 * kMaxVectors);
-  return static_cast<double>(FLT_MAX) / 8;
+  return Plan::infinite_above;
 }
 
 /// Every row is broken, nothing is selected, and the combiner writes NaN.
