@@ -108,7 +108,7 @@ class Pending::State {
     } catch (const MismatchError& error) {
       throw MismatchError(error.what());
     } catch (const TransportError& error) {
-      throw TransportError(error.what(), error.suspects());
+      throw TransportError(error.what(), error.suspects(), error.contested());
     }
   }
 

@@ -20,7 +20,8 @@ std::exception_ptr held_up(const std::exception_ptr& error) {
   try {
     std::rethrow_exception(error);
   } catch (const TransportError& known) {
-    return std::make_exception_ptr(TransportError(known.what() + more, known.suspects()));
+    return std::make_exception_ptr(
+        TransportError(known.what() + more, known.suspects(), known.contested()));
   } catch (const std::exception& other) {
     return std::make_exception_ptr(Error(other.what() + more));
   }

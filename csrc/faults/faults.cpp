@@ -97,7 +97,7 @@ std::optional<Verdict> standing_verdict(Transport& transport) {
 }
 
 TransportError error_of(const Verdict& verdict) {
-  return TransportError(verdict.message, verdict.suspects);
+  return TransportError(verdict.message, verdict.suspects, verdict.contested);
 }
 
 Verdict verdict_on(const Words& words, int n, milliseconds timeout, const std::string& context) {

@@ -131,6 +131,7 @@ bool agrees(const Verdict& verdict, const Words& words, int me, int n) {
 
 Verdict contested(const Verdict& standing, Verdict own, int me) {
   std::erase(own.suspects, me);
+  own.contested = true;
   own.message =
       concat("contested: the store says ", list(standing.suspects),
              "; this rank saw: ", own.message, "; in the words of the store: ", standing.message);

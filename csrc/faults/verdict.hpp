@@ -15,6 +15,7 @@ namespace byzccl::collective {
 struct Verdict {
   std::vector<int> suspects;  ///< ascending, each once
   std::string message;
+  bool contested = false;  ///< as in TransportError; never written to the store
 };
 
 std::string to_text(const Verdict& verdict);

@@ -34,17 +34,21 @@ class MismatchError : public Error {
 };
 
 /// Ranks died, fell silent or broke the protocol. All ranks that can still communicate name the
-/// same suspects. The exception is a message that begins with "contested:": the others' verdict
-/// contradicts what this rank saw. It shows both, and has this rank's own suspects, without itself.
+/// same suspects, unless the error is contested().
 class TransportError : public Error {
  public:
-  explicit TransportError(const std::string& message, std::vector<int> suspects = {})
-      : Error(message), suspects_(std::move(suspects)) {}
+  explicit TransportError(const std::string& message, std::vector<int> suspects = {},
+                          bool contested = false)
+      : Error(message), suspects_(std::move(suspects)), contested_(contested) {}
   /// Ranks held responsible, ascending; empty if nobody can be named.
   const std::vector<int>& suspects() const noexcept { return suspects_; }
+  /// Whether the verdict of the other ranks contradicts what this rank saw. The message then shows
+  /// both, and suspects() has the ranks that this rank blames, which never include itself.
+  bool contested() const noexcept { return contested_; }
 
  private:
   std::vector<int> suspects_;
+  bool contested_;
 };
 
 /// A node (node.hpp) did not get enough vectors of a step in time, or no longer can. The node

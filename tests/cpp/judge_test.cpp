@@ -146,7 +146,7 @@ TEST_CASE("a verdict that cannot be read is contested") {
   const auto ends = local_transports(3);
   ends[2]->store().put(kVerdictKey, "noise");
   const TransportError error = judge_as(*ends[0], saw({Kind::kGone, {2}}));
-  CHECK(std::string(error.what()).starts_with("contested: "));
+  CHECK(error.contested());
   CHECK(error.suspects() == Ranks{2});
 }
 

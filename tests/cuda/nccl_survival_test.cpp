@@ -159,10 +159,10 @@ TEST_CASE("a rank falls silent, and another one ends while the others connect an
 TEST_CASE("a rank goes on only with more than half of all, and if it agrees who is lost") {
   const auto [says, lost] =
       GENERATE(table<std::string, std::vector<int>>({{"half of the ranks are lost", {2, 3}},
-                                                     {"contested: the store says rank 2", {1}},
+                                                     {"the store says rank 2", {1}},
                                                      {"nobody knows who is lost", {}},
                                                      {"this rank is lost", {0}}}));
-  const TransportError loss(says, lost);
+  const TransportError loss(says, lost, /*contested=*/lost == std::vector{1});
   MeetingPlace place;
   place.before_end = [](const std::string&, int) { throw std::logic_error("it goes on"); };
   torch::Survival survival(

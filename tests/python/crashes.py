@@ -160,7 +160,7 @@ def play(case: Case) -> str:
         for call, (end, took) in enumerate(results[rank]):
             assert took < 3 * TIMEOUT.total_seconds(), f"{case}: rank {rank} took {took:.1f} s"
             if isinstance(end, byzccl.TransportError):
-                if not str(end).startswith("contested:"):
+                if not end.contested:
                     said.add(str(end).split(" (step")[0])
                 if end.suspects:
                     assert case.victim in end.suspects, f"{case}: rank {rank} got {end}"

@@ -129,6 +129,7 @@ def test_a_false_verdict_is_contested():
         with pytest.raises(byzccl.TransportError) as caught:
             communicator.all_reduce(torch.ones(3), "mean").wait()
         assert caught.value.suspects == (3,), str(caught.value)
+        assert caught.value.contested
         assert str(caught.value).startswith("contested: the store says rank 1; this rank saw: ")
         assert str(caught.value).isprintable()
 

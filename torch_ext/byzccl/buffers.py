@@ -107,7 +107,7 @@ class RobustBuffers:
         try:
             medians.run()
         except TransportError as error:
-            communicator.failure = TransportError(str(error), error.suspects)
+            communicator.failure = TransportError(str(error), error.suspects, error.contested)
             raise
         values = medians.land(buffers)
         self._agreed = {n: v for n, v in values.items() if v.is_floating_point() or v.is_complex()}

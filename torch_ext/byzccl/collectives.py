@@ -56,6 +56,7 @@ def communicator_of(
             "call byzccl.forget(group) and go on; else make a new group of the others. "
             f"It failed with: {failure}",
             failure.suspects,
+            failure.contested,
         )
     return of_group[key]
 

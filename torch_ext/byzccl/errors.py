@@ -117,13 +117,14 @@ class TransportError(Error, RuntimeError):
     """Ranks died, fell silent or broke the protocol.
 
     `suspects` are the ranks of the group held responsible, ascending, the same on all ranks that
-    can still communicate; empty if nobody can be named. If the message begins with "contested:",
-    this rank does not believe the others, and `suspects` are those that it would name itself.
+    can still communicate; empty if nobody can be named. If `contested` is True, the verdict of
+    the other ranks contradicts what this rank saw, and `suspects` are the ranks that it blames.
     """
 
-    def __init__(self, message: str, suspects: Sequence[int] = ()) -> None:
+    def __init__(self, message: str, suspects: Sequence[int] = (), contested: bool = False) -> None:
         super().__init__(message)
         self.suspects = tuple(suspects)
+        self.contested = contested
 
 
 class QuorumLostError(TransportError):

@@ -23,7 +23,7 @@ def _run(exchange: _C.WholeExchange, communicator: Communicator) -> None:
     except QuorumLostError:  # another rule may do with fewer ranks
         raise
     except TransportError as error:
-        communicator.failure = TransportError(str(error), error.suspects)
+        communicator.failure = TransportError(str(error), error.suspects, error.contested)
         raise
 
 

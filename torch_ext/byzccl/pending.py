@@ -57,7 +57,7 @@ class Pending:
             owner = self._owner
             if owner is not None:
                 # Without its traceback, which would keep alive what the caller had.
-                owner.failure = TransportError(str(error), error.suspects)
+                owner.failure = TransportError(str(error), error.suspects, error.contested)
             raise
         with self._landing:  # another thread may wait, too
             target, flat = self._target, self._flat

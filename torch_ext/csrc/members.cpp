@@ -88,7 +88,8 @@ Report Members::for_callers(Report report) const {
 }
 
 TransportError Members::for_callers(const TransportError& error) const {
-  return TransportError(for_callers(std::string(error.what())), named(error.suspects()));
+  return TransportError(for_callers(std::string(error.what())), named(error.suspects()),
+                        error.contested());
 }
 
 std::string Members::for_callers(const std::string& text) const {

@@ -24,7 +24,7 @@ void raise(const char* name, const Error& error) {
 
 void raise_with_suspects(const char* name, const TransportError& error) {
   const py::object type = py::module_::import("byzccl.errors").attr(name);
-  py::set_error(type, type(words_of(error), error.suspects()));
+  py::set_error(type, type(words_of(error), error.suspects(), error.contested()));
 }
 
 void raise_with_drifts(const DriftError& error) {

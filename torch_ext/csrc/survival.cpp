@@ -7,7 +7,6 @@
 #include <cstddef>
 #include <exception>
 #include <string>
-#include <string_view>
 #include <utility>
 
 #include "byzccl_quorum.hpp"
@@ -159,8 +158,7 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
     const std::vector<int>& lost = loss.suspects();
     std::erase_if(
         left, [&](int rank) { return std::find(lost.begin(), lost.end(), rank) != lost.end(); });
-    const bool is_contested = std::string_view(loss.what()).starts_with("contested:");
-    if (lost.empty() || is_contested) throw loss;
+    if (lost.empty() || loss.contested()) throw loss;
     // Of two halves that cannot reach each other only one may go on.
     if (2 * static_cast<int>(left.size()) <= job_size_) {
       throw QuorumLostError(concat("more than half of ", job_size_, " ranks must be left, got ",
