@@ -19,6 +19,7 @@
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
+#include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 
@@ -125,6 +126,21 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     hang_aborts(false);
   });
   CHECK(comes([&] { return nccl_communicators() == 0 && counted.memory->out == 0; }));
+}
+
+TEST_CASE("work that is enqueued after an abort still counts as using the buffers") {
+  const WorldScope scope;
+  test::run_nccl(1, [&](NcclRank& rank) {
+    rank.transport->abort();
+    expect(comes([&] { return rank.transport->let_go(); }), "the first abort has ended");
+    const cuda::Stream stream;
+    test::Gate gate(stream.get());
+    rank.device->wait_event(*rank.device->record_caller_event(stream.get()));
+    const bool let_go_early = rank.transport->let_go();
+    expect(gate.open() && !let_go_early, "the device has not let go");
+    rank.transport->abort();
+    expect(rank.transport->let_go(), "the second abort has waited for the device");
+  });
 }
 
 TEST_CASE("a communicator whose device does not let go raises in time and says so") {

@@ -149,11 +149,13 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
 TEST_CASE("a rank that fails between its sketch and NCCL's sum is named") {
   CommunicatorOptions options = kSketched;
   options.timeout = std::chrono::seconds(20);
+  // The vectors outlive the ranks, because a slow emulated kernel may use one beyond the error.
+  std::vector<Bytes> x = test::random_vectors(3, 100, kFloat);
   run_nccl(3, [&](NcclRank& end) {
     const auto summing = std::make_shared<Summing>(end.transport);
     if (summing->rank() == 1) summing->before_sum = [] { throw Error("its device has failed"); };
     Communicator communicator(summing, options);
-    Bytes own = test::random_vector(communicator.rank(), 100, kFloat);
+    Bytes& own = x[communicator.rank()];
     try {
       communicator.all_reduce(own.data(), 100, kFloat, Rule::parse("mda(f=1)")).report();
       expect(false, "the call has succeeded");

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/transport/nccl/ending.hpp"
 
+#include <byzccl/pause.hpp>
 #include <exception>
 
 namespace byzccl::nccl {
@@ -31,12 +32,16 @@ void Ending::end(ncclComm_t comm) noexcept {
 
 void Ending::wait() noexcept {
   std::unique_lock lock(mutex_);
-  changed_.wait_until(lock, deadline_, [&] { return over_; });
+  if (!changed_.wait_until(lock, deadline_, [&] { return over_; })) return;
+  lock.unlock();
+  // If another thread began the abort, the communicator's own may have enqueued more kernels since.
+  const Deadline deadline = Clock::now() + patience_;
+  while (!streams_->is_idle() && Clock::now() < deadline) pause_for(std::chrono::milliseconds(1));
 }
 
 bool Ending::over() const noexcept {
   const std::lock_guard lock(mutex_);
-  return over_;
+  return over_ && streams_->is_idle();
 }
 
 }  // namespace byzccl::nccl

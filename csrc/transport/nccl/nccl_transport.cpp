@@ -78,10 +78,7 @@ class NcclTransport final : public Transport {
     if (const auto kernels = link_->streams->peer_kernels()) kernels->abort();
     link_->comm->abort();
   }
-  /// A call of peer kernels may have been enqueued after the communicator began to end.
-  bool let_go() const noexcept override {
-    return link_->comm->let_go() && (!link_->streams->peer_kernels() || link_->streams->is_idle());
-  }
+  bool let_go() const noexcept override { return link_->comm->let_go(); }
 
  private:
   std::shared_ptr<Device> make_device() override { return cuda::make_device(link_->streams); }
