@@ -29,8 +29,9 @@ class Scanner {
  private:
   Term term() {
     Term term{name(kind_.term), {}};
-    if (!eat('(') || eat(')')) return term;
+    if (!eat('(')) return term;
     do {
+      if (eat(')')) return term;  // after no argument, or after a trailing comma as in Python
       Argument argument{name("a parameter with its name (such as f=2)"), {}};
       if (!eat('=')) fail(concat("\"=\" and ", kind_.value));
       argument.value = value();

@@ -78,7 +78,7 @@ TEST_CASE("Text of attacks, both ways") {
                            "mimic(target=99999999999999999999)",
                            "gaussian(sigma=-1)",
                            "nan(z=1)",
-                           "alie(z=1,)",
+                           "alie(z=1,,)",
                            "alie(,)",
                            "-alie",
                            "alie()x",

@@ -79,6 +79,7 @@ TEST_CASE("numbers are printed shortest and read exactly") {
 TEST_CASE("names ignore letter case, hyphens and underscores") {
   CHECK(to_text(Rule::parse("NNM+Multi-Krum(F=2)")) == "nnm+multi_krum(f=2)");
   CHECK(to_text(Rule::parse("TrimmedMean(f=2)")) == "trimmed_mean(f=2)");
+  CHECK(to_text(Rule::parse("Krum(f=2, )")) == "krum(f=2)");
   CHECK(to_text(Rule::parse("Brute(f=2)")) == "mda(f=2)");
   CHECK(to_text(PreAggregations::parse("Clip(TAU=2)")) == "clip(tau=2)");
   CHECK(starts_with(error_of("krum(f=1,F=2)"), "parameter \"F\" is given twice"));

@@ -7,6 +7,8 @@ import json
 import pytest
 
 from byzccl.lab import fields, graph
+from byzccl.lab.checks import checked
+from byzccl.lab.experiment import Experiment
 from byzccl.lab.store import Store
 from lab_flags import QUICK
 from lab_results import add
@@ -145,3 +147,8 @@ def test_a_message_is_one_short_line_whatever_it_quotes(call):
     code, _, errors = call("plan", "--system", "\x1b[2J\n" + "x" * 4000)
     assert code == 2 and errors.count("\n") == 1 and len(errors) < 1100
     assert r'unknown system "\x1b[2J' in errors and "known: parameter_server" in errors
+
+
+def test_an_unknown_graph_is_refused_by_a_system_that_uses_none():
+    with pytest.raises(ValueError, match='unknown graph "nonsense"'):
+        checked(Experiment(system="ring", graph="nonsense"))

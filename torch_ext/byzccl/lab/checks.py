@@ -7,9 +7,10 @@ import torch
 
 import byzccl
 from byzccl import input_limits as limits
-from byzccl.lab import fault, partition
+from byzccl.lab import fault, graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
 from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.lab.named import form
 from byzccl.lab.systems import system_of
 
 
@@ -38,6 +39,8 @@ def checked(e: Experiment) -> Experiment:
     if e.byzantine_servers >= e.servers:
         raise ValueError(f"of {e.servers} servers {e.byzantine_servers} cannot be Byzantine")
     partition.parse(e.partition)
+    if not e.graph.startswith("file:"):  # other systems ignore it, but a typing error is reported
+        form(e.graph, "graph", graph.FORMS)
     for text, n, f in (
         (e.attack, e.workers, e.byzantine),
         (e.attack_of_servers, e.servers, e.byzantine_servers),
