@@ -40,7 +40,7 @@ FUZZ_SECONDS := 120
 PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
          simulate-losses battery soak stalls fuzz mutants tidy
 
-.PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest install-test \
+.PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test \
         simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy wheel bench \
         mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
@@ -84,7 +84,7 @@ demo: package
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
 # Style and docs come first: they fail within minutes.
-test: setup lint docs build ctest pytest install-test fuzz-quick sanitize
+test: setup lint docs build ctest pytest released install-test fuzz-quick sanitize
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
@@ -136,6 +136,11 @@ ctest: build
 pytest: build
 	$(call stage,Python tests)
 	@$(BIN)/python .ci/pytest -q --durations=5 tests/python
+
+# The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.
+released: package
+	$(call stage,Earlier releases)
+	@PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py $(ARGS)
 
 # The library as others get it: installed for CMake projects, and as a wheel.
 install-test: build

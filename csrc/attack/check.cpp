@@ -30,8 +30,6 @@ void check_weights(const AttackContext& context, std::int64_t h) {
 
 /// Of attacks that try vectors on a rule. The rule's own bound is checked where it is asked.
 void check_trial(const Row& row, const AttackContext& context, std::int64_t h) {
-  BYZCCL_CHECK(!row.asks_rule || context.rule, row.name,
-               " tries its vectors on the receivers' rule: it needs one, and got none");
   BYZCCL_CHECK(context.f >= 1, row.name, " needs f >= 1, got f = ", context.f);
   BYZCCL_CHECK(context.receiver >= 0 && context.receiver < h, row.name,
                " needs a receiver below the ", h,

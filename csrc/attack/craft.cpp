@@ -153,7 +153,8 @@ class Crafter {
   /// Sends what send(factor) writes to out_, with the factor that does the rule most harm.
   template <class Send>
   void search(Send&& send) {
-    attacks::Trial trial(honest_, d_, dtype_, context_, *context_.rule);
+    const Rule fallback{.kind = kind_of<rules::GuardedMean>, .f = context_.f};
+    attacks::Trial trial(honest_, d_, dtype_, context_, context_.rule.value_or(fallback));
     void* const out = std::exchange(out_, trial.crafted());
     const double factor = attacks::most_harmful([&](double tried) {
       send(tried);

@@ -152,7 +152,7 @@ struct AttackContext {
   int f = 0;              ///< Byzantine ranks among them, 0 <= f < n
   std::int64_t step = 0;  ///< with `rank`, seeds what is random
   int rank = 0;           ///< the Byzantine rank that sends, 0 <= rank < n
-  /// The receivers' rule, for the attacks that ask it: optimal_alie, optimal_ipm.
+  /// The receivers' rule, for optimal_alie and optimal_ipm. None means guarded_mean(f).
   std::optional<Rule> rule = std::nullopt;
   /// The honest vector that is the receiver's own, 0 <= receiver < h: dissensus, and monna's `own`
   /// where the rule is asked.
@@ -208,7 +208,7 @@ struct AttackInfo {
   std::string_view name;
   std::string_view description;  ///< one line
   bool on_messages;              ///< it alters messages, and is not for craft()
-  bool asks_rule;                ///< craft() needs AttackContext::rule
+  bool asks_rule;                ///< craft() reads AttackContext::rule
   std::vector<AttackParameter> parameters;
 };
 

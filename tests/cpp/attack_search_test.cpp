@@ -242,8 +242,8 @@ TEST_CASE("What cannot be tried on a rule is refused, and says why") {
     return std::string();
   };
   for (const std::string attack : {"optimal_alie", "optimal_ipm"}) {
-    CHECK(message(attack, against("")) ==
-          attack + " tries its vectors on the receivers' rule: it needs one, and got none");
+    CHECK(sent(attack, x, DType::kFloat32, against("")) ==
+          sent(attack, x, DType::kFloat32, against("guarded_mean(f=2)")));
     auto context = against("krum(f=3)");
     CHECK(message(attack, context) == "krum needs n >= 2 f + 3, got n = 7, f = 3");
     context.receiver = 5;

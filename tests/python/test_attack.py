@@ -65,8 +65,7 @@ def test_a_rule_is_asked():
         Adversary("optimal_ipm").craft,
         lambda x, **given: craft(x, "optimal_ipm", **given),
     ):
-        with pytest.raises(byzccl.InvalidArgument, match=r"optimal_ipm .* got none"):
-            call(honest, **who)
+        assert torch.equal(call(honest, **who), call(honest, rule="guarded_mean(f=2)", **who))
         with pytest.raises(
             byzccl.InvalidArgument, match=r"krum needs n >= 2 f \+ 3, got n = 8, f ="
         ):

@@ -2,6 +2,7 @@
 """The store of results: kills, other writers, claims."""
 
 import contextlib
+import dataclasses
 import multiprocessing
 import os
 import signal
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from byzccl.lab.experiment import Experiment
 from byzccl.lab.store import FORMAT, Store, key_of
 
 FORK = multiprocessing.get_context("fork")
@@ -29,6 +31,21 @@ def in_child(work, *arguments) -> int:
     child.join(180)
     assert child.exitcode is not None
     return child.exitcode
+
+
+def test_stored_runs_survive_a_new_field_of_the_experiment(path, monkeypatch):
+    with Store(path) as store:
+        key = store.claim(dataclasses.asdict(Experiment()), "c1", {})
+        store.finish(key, OUTCOME)
+    later = dataclasses.make_dataclass(
+        "Later", [("warm_up", int, 0)], bases=(Experiment,), frozen=True
+    )
+    monkeypatch.setattr("byzccl.lab.store.Experiment", later)
+    with Store(path) as store:
+        (row,) = store.of_settings(dataclasses.asdict(later()))
+        assert row.key == key and row.settings == dataclasses.asdict(later())
+        assert store.claim(row.settings, "c1", {}) is None
+        assert store.of_settings(dataclasses.asdict(later(warm_up=5))) == []
 
 
 def test_what_goes_in_comes_out(path):

@@ -117,6 +117,12 @@ def test_each_form_of_the_vectors():
     assert byzccl.pre_aggregate(torch.empty(5, 0), "nnm").shape == (5, 0)
 
 
+def test_an_empty_entry_stays_empty():
+    states = [{"w": torch.full((2,), float(k)), "empty": torch.empty(0)} for k in range(3)]
+    rows = byzccl.pre_aggregate(states, "nnm(f=1)")
+    assert rows["w"].shape == (3, 2) and rows["empty"].shape == (3, 0)
+
+
 def test_what_is_absent_or_failed_is_nan():
     x = torch.randn(5, 4)
     x[1, 2] = torch.inf

@@ -8,6 +8,7 @@
 `byzccl.rules()` lists the rules, `python -m byzccl doctor` says whether all is well here.
 """
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 import torch  # its libraries must be there before ours
@@ -21,7 +22,16 @@ except ImportError as error:
         f"--force-reinstall --no-deps . ({error})"
     ) from error
 
-from byzccl import attack, backend, column_rules, ddp, distance_rules, functional, pre_aggregations
+from byzccl import (
+    attack,
+    backend,
+    column_rules,
+    compatibility,
+    ddp,
+    distance_rules,
+    functional,
+    pre_aggregations,
+)
 from byzccl._C import version as __version__
 from byzccl.backend import Options
 from byzccl.catalog import ParameterInfo, RuleInfo, StepInfo, rules, steps
@@ -110,6 +120,7 @@ __all__ += distance_rules.__all__
 __all__ += pre_aggregations.__all__
 
 backend.register()
+compatibility.add_old_modules(sys.modules[__name__])
 
 
 def __getattr__(name: str) -> Any:

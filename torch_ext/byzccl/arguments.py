@@ -11,6 +11,7 @@ import operator
 import torch
 import torch.distributed as dist
 
+from byzccl.compatibility import WrongType
 from byzccl.errors import InvalidArgument
 
 _MOST_LETTERS = 80
@@ -37,7 +38,7 @@ def shortened(text: str) -> str:
 def tensor_of(value: object, name: str) -> torch.Tensor:
     """`value`, which must be a tensor. Raises InvalidArgument."""
     if not isinstance(value, torch.Tensor):
-        raise InvalidArgument(f"{name} must be a torch.Tensor, got {type_name(value)}")
+        raise WrongType(f"{name} must be a torch.Tensor, got {type_name(value)}")
     return value
 
 
@@ -67,7 +68,7 @@ def contiguous(tensor: torch.Tensor) -> torch.Tensor:
 def text_of(value: object, name: str) -> str:
     """`value`, which must be printable ASCII text. Raises InvalidArgument."""
     if not isinstance(value, str):
-        raise InvalidArgument(f"{name} must be text, got {type_name(value)}")
+        raise WrongType(f"{name} must be text, got {type_name(value)}")
     if not value.isascii() or not value.isprintable():
         raise InvalidArgument(f"{name} must be printable ASCII text, got {shortened(ascii(value))}")
     return value
@@ -76,7 +77,7 @@ def text_of(value: object, name: str) -> str:
 def words_of(value: object, name: str) -> str:
     """`value`, which must be text, in any language. Raises InvalidArgument."""
     if not isinstance(value, str):
-        raise InvalidArgument(f"{name} must be text, got {type_name(value)}")
+        raise WrongType(f"{name} must be text, got {type_name(value)}")
     return value.encode(errors="replace").decode()
 
 
@@ -86,7 +87,7 @@ def integer_of(value: object, name: str, bits: int = 64) -> int:
         try:
             value = operator.index(value)  # type: ignore[arg-type]
         except (TypeError, ValueError, RuntimeError):
-            raise InvalidArgument(f"{name} must be an integer, got {type_name(value)}") from None
+            raise WrongType(f"{name} must be an integer, got {type_name(value)}") from None
     most = 1 << (bits - 1)
     if isinstance(value, int) and not -most <= value < most:
         raise InvalidArgument(f"{name} must be an integer of {bits} bits, got a larger one")

@@ -45,7 +45,7 @@ class AttackInfo:
     on_messages: bool
     """It alters messages, by `inject(deceit=...)`; craft() refuses it."""
     asks_rule: bool
-    """It tries its vectors on the receivers' rule: craft() needs `rule=`."""
+    """It tries its vectors on the receivers' rule, which craft() takes as `rule=`."""
     parameters: tuple[ParameterInfo, ...]
 
     @property
@@ -80,8 +80,7 @@ def craft(
     `honest` is a tensor or an array, or a list of h vectors, as aggregate() takes them. `attack` is
     text such as "alie(z=1.5)". The same arguments give the same bits.
 
-    Raises InvalidArgument for an unknown attack, a bad parameter, or an attack that needs a rule
-    and got none.
+    Raises InvalidArgument for an unknown attack or a bad parameter.
 
     Args:
         n: all ranks, or in gossip the receiver's neighbourhood, h + f.
@@ -89,7 +88,7 @@ def craft(
         rank: with `step`, seeds random values.
         rule: the receivers' rule, for optimal_alie and optimal_ipm. They try 24 vectors on it, f
             copies of each behind the honest ones, and send the one that takes its output farthest
-            from the honest mean. So h + f vectors must keep its bound.
+            from the honest mean. So h + f vectors must keep its bound. None means guarded_mean(f).
         receiver: dissensus only: the number of the honest vector that is the receiver's own.
         weights: dissensus only: the receiver's mixing weights [h + f], first of the honest vectors
             in their order, its own among them, then of its f Byzantine neighbours. None means equal

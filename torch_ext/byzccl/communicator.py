@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
-from byzccl import _C, injection, launch_order
+from byzccl import _C, compatibility, injection, launch_order
 from byzccl.arguments import (
     contiguous,
     group_of,
@@ -74,6 +74,8 @@ class Communicator:
         audit_rate: float | None = CommunicatorOptions.audit_rate,
         sketch_seed: int | None = CommunicatorOptions.sketch_seed,
         ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+        delay_ms: int = 0,
+        deceit: str = "none",
     ) -> None:
         """Meets the other ranks. byzccl.options.CommunicatorOptions describes the other arguments.
 
@@ -81,11 +83,14 @@ class Communicator:
             group: None for the default one; the caller must be a member.
             device: where the tensors are: on the CPU for all ranks, or on a CUDA device for each
                 rank.
+            delay_ms: deprecated; use byzccl.attack.inject.
+            deceit: deprecated; use byzccl.attack.inject.
         """
         options = collect(CommunicatorOptions, locals())
         group = group_of(group)
         timeout = resolve(options.timeout, group)
-        faults = injection.current()
+        with compatibility.injecting(delay_ms=delay_ms, deceit=deceit):
+            faults = injection.current()
         count = next(_count.setdefault(group, itertools.count()))
         store = PrefixStore(
             f"byzccl/{group.group_name}/{count}", c10d._get_process_group_store(group)

@@ -10,10 +10,11 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl import _C, buffers, injection, jobs, report, robust_state, votes
+from byzccl import _C, buffers, compatibility, injection, jobs, report, robust_state, votes
 from byzccl.communicator import Communicator
 from byzccl.copies import Copied, connect, release
 from byzccl.errors import Drift, QuorumLostError, TransportError
+from byzccl.injection import Tamper
 from byzccl.managed import managed_device
 from byzccl.options import (
     DEFAULT_RULE,
@@ -59,6 +60,7 @@ class Robust:
         model: DistributedDataParallel,
         rule: RuleLike,
         communicator: Communicator,
+        tamper: Tamper | None = None,
         *,
         compress: torch.dtype | None = None,
         weights: float | None = StepOptions.weights,
@@ -71,13 +73,16 @@ class Robust:
         self.communicator = communicator
         self._rule = core_rule(rule)
         self._enforce = step.enforce
+        self._assigned_error: tuple[int, BaseException | None] | None = None
+        with compatibility.injecting(tamper=tamper):
+            tamper = injection.current().tamper
         self._hook = _C.ReducerHook(
             model.reducer,
             communicator._open(),
             self._rule,
             list(model.module.named_parameters()),
             bool(getattr(model, "skip_all_reduce_unused_params", False)),
-            injection.current().tamper,
+            tamper,
             compress=compress,
             weight_cap=step.weight_cap,
             momentum=step.momentum,
@@ -135,11 +140,20 @@ class Robust:
 
     @property
     def error(self) -> BaseException | None:
-        """The exception of the last step; None if it went well."""
+        """The exception of the last step; None if it went well.
+
+        A value that is assigned holds until the next step begins.
+        """
         error = self._hook.error()
         if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
             self.communicator.failure = error
+        if self._assigned_error is not None and self._assigned_error[0] == self._hook.begun:
+            return self._assigned_error[1]
         return error
+
+    @error.setter
+    def error(self, error: BaseException | None) -> None:
+        self._assigned_error = (self._hook.begun, error)
 
     def report(self) -> report.Report | None:
         """Returns the last step's report; None before the first. Waits for a CUDA device."""
@@ -240,13 +254,17 @@ def robustify(
     momentum: float = StepOptions.momentum,
     compress: str | None = StepOptions.compress,
     robust_buffers: bool = StepOptions.robust_buffers,
+    tamper: Tamper | None = None,
+    delay_ms: int = 0,
+    deceit: str = "none",
     **unsupported: object,
 ) -> Robust:
     """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
 
     `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
     torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
-    first backward pass. To try an adversary, see byzccl.attack.inject.
+    first backward pass. To try an adversary, use byzccl.attack.inject; `tamper`, `delay_ms` and
+    `deceit` are deprecated forms of it.
 
     byzccl.options describes the keywords. If `weights` or `participating` change, set the
     attributes of the result before each backward pass.
@@ -279,7 +297,9 @@ def robustify(
     if step.survive:
         check_rule(rule)
         check_survival(ddp, step.robust_buffers)
-    communicator = Communicator(group, device=device, **vars(options))
+    with compatibility.injecting(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
+        faults = injection.current()
+        communicator = Communicator(group, device=device, **vars(options))
     core_rule(rule).check_ranks(group.size(), communicator._options._core())  # "node" is known now
     if step.enforce and ddp.find_unused_parameters:
         _warn_of_rare_buckets(rule, communicator)
@@ -288,17 +308,18 @@ def robustify(
     of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
     release(ddp)
     buffers.detach(ddp)
-    robust = Robust(
-        ddp,
-        rule,
-        communicator,
-        compress=compressed_dtype(step.compress),
-        weights=step.weights,
-        participating=step.participating,
-        weight_cap=step.weight_cap,
-        momentum=step.momentum,
-        enforce=step.enforce,
-    )
+    with injection.inject(**vars(faults)):
+        robust = Robust(
+            ddp,
+            rule,
+            communicator,
+            compress=compressed_dtype(step.compress),
+            weights=step.weights,
+            participating=step.participating,
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
+        )
     connect(ddp, robust._before_forward)
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers

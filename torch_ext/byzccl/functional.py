@@ -13,6 +13,7 @@ from torch.distributed.distributed_c10d import GroupName
 
 from byzccl import _C, collectives
 from byzccl.arguments import dense_of, group_of, shortened, tensor_of
+from byzccl.compatibility import UnknownGroup
 from byzccl.errors import InvalidArgument
 from byzccl.options import (
     CommunicatorOptions,
@@ -104,7 +105,7 @@ def _group_named(name: str) -> dist.ProcessGroup:
     try:
         return _resolve_process_group(GroupName(name))
     except RuntimeError:
-        raise InvalidArgument(f'there is no process group named "{shortened(name)}"') from None
+        raise UnknownGroup(f'there is no process group named "{shortened(name)}"') from None
 
 
 @torch.library.impl("byzccl::all_reduce", ["CPU", "CUDA"])

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl import _C
+from byzccl import _C, compatibility
 
 _NO_NORMS = torch.empty(0, dtype=torch.float64, device="cpu")
 
@@ -105,6 +105,9 @@ class Report:
     """[n * ranks_per_voter] the Euclidean norm of each rank's vector; empty if not measured."""
     zeros: tuple[int, ...] = ()
     """Rows known to be exactly zero, ascending. A voter is listed if one of its ranks is zero."""
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(compatibility.report_fields(state))
 
     @property
     def excluded(self) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl.arguments import text_of, type_name
+from byzccl.compatibility import WrongType
 from byzccl.errors import InvalidArgument
 
 R = TypeVar("R", bound="Rule")
@@ -31,7 +32,7 @@ def _canonical(
     given = [(key, value) for key, value in arguments if value is not None]
     for key, value in given:
         if not isinstance(value, Real) or isinstance(value, bool):
-            raise InvalidArgument(f"{name}: {key} must be a number, got {type_name(value)}")
+            raise WrongType(f"{name}: {key} must be a number, got {type_name(value)}")
     try:
         term = f"{name}({','.join(f'{key}={value!s}' for key, value in given)})"
     except ValueError:  # an integer of more digits than Python writes

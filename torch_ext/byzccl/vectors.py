@@ -11,6 +11,7 @@ import torch
 from torch.utils.dlpack import from_dlpack
 
 from byzccl.arguments import dense_of, shortened, type_name
+from byzccl.compatibility import WrongType
 from byzccl.errors import InvalidArgument
 
 
@@ -72,7 +73,7 @@ class Stacked(NamedTuple):
             return made
         parts = made.split([entry.shape.numel() for entry in self.entries], 1)
         return {  # each in memory of its own
-            entry.key: part.reshape(-1, *entry.shape).to(entry.dtype, copy=True)
+            entry.key: part.reshape(len(made), *entry.shape).to(entry.dtype, copy=True)
             for entry, part in zip(self.entries, parts, strict=True)
         }
 
@@ -119,7 +120,7 @@ def _tensor(given: object, name: str, wanted: str = _VECTOR) -> torch.Tensor:
         raise InvalidArgument(
             f"{name}: torch cannot read this {type_name(given)}: {shortened(str(error))}"
         ) from None
-    raise InvalidArgument(f"{name} must be {wanted}, got {type_name(given)}")
+    raise WrongType(f"{name} must be {wanted}, got {type_name(given)}")
 
 
 def _of_numpy(numpy: Any, array: Any, name: str) -> torch.Tensor:

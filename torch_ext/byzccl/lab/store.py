@@ -13,11 +13,21 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
+from byzccl.lab.experiment import Experiment
+
 FORMAT = 1
+FIRST_FIELDS = frozenset({
+    "system", "engine", "workers", "byzantine", "servers", "byzantine_servers", "graph", "rule",
+    "f", "f_servers", "attack", "server_attack", "steps", "seed", "data", "model", "partition",
+    "batch", "lr", "schedule", "momentum", "local_steps", "quorum", "server_quorum",
+    "gather_every", "filters", "learn", "integrity", "evaluations", "exact", "delays", "timeout",
+})  # fmt: skip
+"""The fields that every stored experiment has. The default of a later field must never change, and
+must mean what the lab did before it had that field."""
 FLOCK = "hhqqi"  # struct flock of 64-bit Linux: type, whence, start, length, process
 BRIEF_OUTCOME = "json_remove(outcome, '$.heard', '$.experiment', '$.versions')"
 """No list or page shows who was heard, which is most of an outcome. Row has the other two."""
@@ -67,13 +77,23 @@ def text_of(settings: Mapping[str, Any]) -> str:
     return json.dumps(settings, sort_keys=True, separators=(",", ":"), allow_nan=False)
 
 
+def _later_defaults() -> dict[str, Any]:
+    return {one.name: one.default for one in fields(Experiment) if one.name not in FIRST_FIELDS}
+
+
+def _identity(settings: Mapping[str, Any]) -> str:
+    """Leaves out later fields that have their default, so that a new field changes no key."""
+    later = _later_defaults().items()
+    return text_of(dict(item for item in settings.items() if item not in later))
+
+
 def settings_key(settings: Mapping[str, Any]) -> str:
-    return hashlib.sha256(text_of(settings).encode()).hexdigest()[:16]
+    return hashlib.sha256(_identity(settings).encode()).hexdigest()[:16]
 
 
 def key_of(settings: Mapping[str, Any], code: str) -> str:
     """The key of a run: the same settings on the same code are the same run."""
-    return hashlib.sha256(f"{text_of(settings)}\n{code}".encode()).hexdigest()[:16]
+    return hashlib.sha256(f"{_identity(settings)}\n{code}".encode()).hexdigest()[:16]
 
 
 class Store:
@@ -213,10 +233,11 @@ class Store:
             f"{shown}, error FROM runs {where} ORDER BY id",
             values,
         )
+        later = _later_defaults()
         return [
             Row(
-                number, key, code, parsed(settings), parsed(environment), state, attempts, begun,
-                ended, parsed(outcome), error,
+                number, key, code, later | parsed(settings), parsed(environment), state, attempts,
+                begun, ended, parsed(outcome), error,
             )
             for (
                 number, key, code, settings, environment, state, attempts, begun, ended, outcome,

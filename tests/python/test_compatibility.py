@@ -1,0 +1,66 @@
+# SPDX-License-Identifier: MIT
+"""The forms of release 0.1.0 still have their effect. tests/released checks that they exist."""
+
+import pickle
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import byzccl
+from ranks import run
+from replicas import gradients, model, train
+
+
+def test_pre_aggregations_have_their_old_module():
+    from byzccl.before import Nnm
+
+    assert Nnm is byzccl.Nnm and byzccl.before.Clip is byzccl.Clip
+
+
+@pytest.mark.parametrize("handled", [TypeError, AttributeError, byzccl.InvalidArgument])
+def test_a_wrong_type_reaches_the_handlers_of_both_releases(handled):
+    with pytest.raises(handled, match="got None") as caught:
+        byzccl.aggregate(None, "median")
+    assert isinstance(pickle.loads(pickle.dumps(caught.value)), handled)
+
+
+def test_the_tamper_argument_warns_and_alters_the_gradient():
+    def body(rank):
+        ddp = model(broadcast_buffers=False)
+        with pytest.warns(DeprecationWarning, match="byzccl.attack.inject") as caught:
+            robust = byzccl.ddp.robustify(
+                ddp, "guarded_mean(f=1)", tamper=lambda x: x.mul_(1e6 if rank == 1 else 1)
+            )
+        assert [one.filename for one in caught if one.category is DeprecationWarning] == [__file__]
+        train(ddp, rank, 2)
+        assert robust.excluded[1] == 2 and gradients(ddp).abs().max() < 1e3
+
+    run(3, body)
+
+
+def test_the_deceit_argument_warns_and_alters_messages():
+    def body(rank):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", DeprecationWarning)
+            communicator = byzccl.Communicator(deceit="tamper" if rank == 0 else "none")
+        assert any("deceit=" in str(one.message) for one in caught) == (rank == 0)
+        x = torch.ones(3000)
+        communicator.all_reduce(x, "median").wait()
+        dist.barrier()
+        return float(x.min())
+
+    assert run(3, body) == [1, -1, -1]
+
+
+def test_an_assigned_error_holds_until_the_next_step():
+    def body(rank):
+        ddp = model(broadcast_buffers=False)
+        robust = byzccl.ddp.robustify(ddp, "median")
+        robust.error = own = RuntimeError("the program's own")
+        assert robust.error is own
+        train(ddp, rank, 1)
+        assert robust.error is None
+
+    run(3, body)
