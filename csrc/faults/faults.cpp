@@ -206,6 +206,15 @@ bool somebody_failed(Transport& transport) noexcept {
   return look_for_failure(transport).value_or(false);
 }
 
+std::vector<std::string> failure_keys(int n) {
+  std::vector<std::string> keys{kVerdictKey, kAlarmKey};
+  for (int rank = 0; rank < n; ++rank) {
+    keys.push_back(fault_report_key(rank));
+    keys.push_back(presence_key(rank));
+  }
+  return keys;
+}
+
 Answer answer(Transport& transport, Answer own, const Answer& before) noexcept {
   try {
     Store& store = transport.store();

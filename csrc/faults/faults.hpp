@@ -52,6 +52,9 @@ std::optional<bool> look_for_failure(Transport& transport) noexcept;
 /// The same, and false if the store is out of reach: who is near enough to it will say so.
 bool somebody_failed(Transport& transport) noexcept;
 
+/// Every key that `n` ranks write while they agree on a verdict.
+std::vector<std::string> failure_keys(int n);
+
 /// Tells those who judge that this rank is alive, and for which one it has waited long.
 /// @param before  its last answer. Once a verdict stands, it names the same ranks as then
 /// @return        what it has said

@@ -37,4 +37,9 @@ void announce_failure(Transport& transport, const std::string& reason) noexcept 
   collective::announce(transport, reason);
 }
 
+std::vector<std::string> keys_of_failure(Transport& transport) {
+  if (!collective::somebody_failed(transport)) return {};
+  return collective::failure_keys(transport.size());
+}
+
 }  // namespace byzccl

@@ -37,4 +37,8 @@ TransportError agree_on_failure(Transport& transport, const MeetingFailure& seen
 /// Leaves a word for the others before this rank stops.
 void announce_failure(Transport& transport, const std::string& reason) noexcept;
 
+/// The keys that an earlier failure among the ranks of `transport` may have left on its store.
+/// Empty if no rank has reported a failure there.
+std::vector<std::string> keys_of_failure(Transport& transport);
+
 }  // namespace byzccl
