@@ -124,6 +124,59 @@ def test_a_checkpoint_of_accelerate_has_the_counts(tmp_path):
     assert torchrun(body) == [1] * N
 
 
+def test_lightning_restores_the_momentum_of_each_rank(tmp_path):
+    def body(rank):
+        example = load("lightning_trainer")
+        momenta = []
+        for path in (None, tmp_path / "checkpoint"):
+            strategy = example.RobustDDPStrategy("mda(f=1)", {"momentum": 0.9})
+            trainer = lightning.Trainer(
+                strategy=strategy,
+                accelerator="cpu",
+                devices=N,
+                max_steps=2,  # so the second run only loads
+                enable_checkpointing=False,
+                logger=False,
+                enable_progress_bar=False,
+            )
+            trainer.fit(example.Regression(), DataLoader(example.data(), 16), ckpt_path=path)
+            momenta.append(strategy.robust.state_dict()["momentum"])
+            trainer.save_checkpoint(tmp_path / "checkpoint")
+        assert all(momentum.any() for momentum in momenta[0].values())
+        torch.testing.assert_close(*momenta, rtol=0, atol=0)
+        strategy.remove_checkpoint(tmp_path / "checkpoint")
+
+    torchrun(body)
+    assert not list(tmp_path.glob("checkpoint*"))
+
+
+def test_accelerate_restores_the_momentum_of_each_rank_and_loads_older_checkpoints(tmp_path):
+    def body(rank):
+        accelerator = Accelerator(cpu=True)
+        model = accelerator.prepare(torch.nn.Linear(1, 1, bias=False))
+        accelerator.save_state(tmp_path / "without")
+        accelerator.wait_for_everyone()
+        robust = byzccl.integrations.accelerate.robustify(accelerator, model, "mean", momentum=0.5)
+        accelerator.load_state(tmp_path / "without")
+        model(torch.tensor([1.0 + rank])).backward()
+        accelerator.save_state(tmp_path / "with")
+        accelerator.wait_for_everyone()
+        model(torch.tensor([100.0])).backward()
+        accelerator.load_state(tmp_path / "with")
+        restored = robust.state_dict()["momentum"]["weight"].item()
+        accelerator.wait_for_everyone()
+
+        if rank == 0:  # as release 0.2.0 saved it
+            state = robust.state_dict()
+            del state["momentum_by_rank"]
+            torch.save(state, tmp_path / "with" / "custom_checkpoint_0.pkl")
+        accelerator.wait_for_everyone()
+        accelerator.load_state(tmp_path / "with")
+        return restored, len(robust.state_dict()["momentum"])
+
+    assert torchrun(body) == [(1 + rank, rank == 0) for rank in range(N)]
+
+
 def test_a_second_training_of_the_trainer_goes_on(tmp_path):
     def body(rank):
         example = load("transformers_trainer")
@@ -136,6 +189,22 @@ def test_a_second_training_of_the_trainer_goes_on(tmp_path):
         return callback.robust.excluded
 
     assert torchrun(body) == [(0, 0, 0, 4)] * N
+
+
+def test_a_resumed_trainer_says_that_momentum_restarts(tmp_path, caplog):
+    def body(rank):
+        example = load("transformers_trainer")
+        said = []
+        for steps, checkpoint in ((1, None), (2, str(tmp_path / "checkpoint-1"))):
+            args = TrainingArguments(tmp_path, use_cpu=True, max_steps=steps, report_to="none")
+            trainer = Trainer(example.Regression(), args, train_dataset=example.data())
+            trainer.add_callback(example.RobustCallback(trainer, "mda(f=1)", momentum=0.9))
+            trainer.train(resume_from_checkpoint=checkpoint)
+            trainer.accelerator.wait_for_everyone()
+            said.append("restart at step 1" in caplog.text)
+        return said
+
+    assert torchrun(body) == [[False, True]] * N
 
 
 def test_byzccl_imports_none_of_them():

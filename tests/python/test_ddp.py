@@ -79,7 +79,8 @@ def test_state_dict(tmp_path):
             other.load_state_dict({**state, "version": 99})
         with pytest.raises(byzccl.InvalidArgument, match="3 ranks"):
             other.load_state_dict({**state, "excluded": [0, 0, 0]})
-        some = {"layers.0.weight": {"previous": torch.zeros(1)}}
+        unused = {"layers.0.weight": {"previous": torch.zeros(1)}}  # of another rule and model
+        other.load_state_dict({**state, "parameters": unused})
         for wrong, said in (
             (None, "state must be a dict from state_dict.., got None"),
             ([state], "got list"),
@@ -101,7 +102,6 @@ def test_state_dict(tmp_path):
                 {**state, "parameters": {"a": {"previous": [1.0]}}},
                 "previous must be a torch.Tensor",
             ),
-            ({**state, "parameters": some}, "layers.0.weight"),
         ):
             with pytest.raises(byzccl.InvalidArgument, match=said):
                 other.load_state_dict(wrong)

@@ -2,6 +2,7 @@
 """Robust.check_replicas: the replicas of a DDP are compared every so many steps, and only then."""
 
 import copy
+import math
 import pickle
 import sys
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed._composable import replicate
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
@@ -116,6 +118,43 @@ def test_ignored_parameters_and_uneven_inputs():
                 ddp(torch.ones(2, 3)).sum().backward()
         assert found == [()]
         assert robust.check_replicas() == byzccl.check_replicas(ddp) == ()
+
+    run(3, body)
+
+
+@pytest.mark.parametrize("replicated", [True, False], ids=["replicate", "forward"])
+def test_checks_and_the_watch_need_no_forward_hook(replicated):
+    def body(rank):
+        net = torch.nn.Linear(2, 1)
+        wrapped = replicate(net) if replicated else DistributedDataParallel(net)
+        forward = wrapped if replicated else wrapped.forward
+        robust = byzccl.robustify(wrapped, timeout=SECONDS)
+        byzccl.watch(robust, policy="raise")
+        robust.check_replicas(every=2)
+        agreed = net.bias.item()
+        net.bias.data += rank == 1
+        for _ in range(3):
+            net.zero_grad()
+            forward(torch.full((1, 2), 1000.0 if rank == 2 else 1.0 + rank)).sum().backward()
+        assert net.bias.item() == agreed
+        with pytest.raises(byzccl.SuspectError, match="rank 2"):
+            forward(torch.ones(1, 2))
+
+    run(3, body)
+
+
+def test_healed_numbers_are_exact():
+    agreed = {"weight_decay": 0.01, "seed": 2**62 + 1, "pair": [0.9, 2], "limit": math.inf}
+    drifted = {"weight_decay": 0, "seed": 2**62, "pair": [True, 1], "limit": 3}
+
+    def body(rank):
+        ddp = DistributedDataParallel(torch.nn.Linear(2, 1))
+        robust = robustified(ddp)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+        (group,) = optimizer.param_groups
+        group.update(drifted if rank == 2 else agreed)
+        assert [found.rank for found in robust.check_replicas(optimizer)] == [2]
+        assert repr({key: group[key] for key in agreed}) == repr(agreed)
 
     run(3, body)
 

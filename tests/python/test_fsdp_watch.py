@@ -10,13 +10,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import register_fsdp_forward_method
 
 import byzccl
 from byzccl.attack import inject
 from byzccl.fsdp_watch import WatchedSelections
 from byzccl.hsdp import Replicas
 from ranks import run
-from shards import sharded, train
+from shard_modes import Recomputed
+from shards import batch, net, sharded, train
 
 SECONDS = 20.0
 RULE = "guarded_mean(f=1)"
@@ -61,6 +63,33 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
     farther += "" if replicated else r"(, and deviates most in \S+)?"  # The root has no name.
     assert len(said) == 1 and re.fullmatch(f"step 2: {name} {farther}", said[0]), said
     assert not any(others)
+
+
+@pytest.mark.parametrize("hooked", [True, False], ids=["inner module", "forward method"])
+def test_steps_are_counted_whichever_forward_is_called(hooked):
+    """Trainers call an inner module. A registered forward method runs no forward hook at all."""
+
+    def body(rank):
+        inner = net()
+        inner[2] = Recomputed(inner[2], reentrant=True)  # its inner backward pass is no step
+        task = torch.nn.ModuleDict({"net": sharded(inner)})
+        inner.run = inner.forward
+        register_fsdp_forward_method(inner, "run")
+        robust = byzccl.robustify(task, RULE, timeout=SECONDS)
+        byzccl.watch(robust, policy="raise")
+
+        def step(number):
+            loss = (inner if hooked else inner.run)(batch(rank, number)).square().mean()
+            (loss * (1000 if rank == 1 else 1)).backward()
+
+        for number in range(3):
+            step(number)
+            assert len(robust.watch.source._kept) == 3  # the parameter groups of one step
+        with pytest.raises(byzccl.SuspectError, match="rank 1"):
+            step(3)
+        step(4)
+
+    run(3, body)
 
 
 def test_the_module_whose_gradient_is_not_finite():

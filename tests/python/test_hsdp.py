@@ -16,7 +16,7 @@ import byzccl
 from byzccl.attack import inject
 from byzccl.hsdp import Replicas
 from ranks import run
-from shard_modes import MODES, compare
+from shard_modes import MODES, compare, model_of
 from shards import batch, gradients, net, once, sharded, shards, train
 
 SECONDS = 20.0
@@ -103,7 +103,37 @@ def test_replicate_without_shards():
     run(3, body)
 
 
-def test_gradients_that_cannot_wait_are_selected_by_parameter_group():
+def test_one_selection_despite_reentrant_checkpoints_and_frozen_dtypes():
+    def body(rank):
+        mesh = mesh_of(2, 1)
+        mixed = net()
+        mixed[0].base = torch.nn.Parameter(torch.zeros(4).bfloat16(), requires_grad=False)
+        for model in (
+            model_of(MODES["recomputed by a reentrant pass"], mesh),
+            sharded(mixed, mesh=mesh),
+        ):
+            robust = byzccl.robustify(model, "mean", timeout=SECONDS)
+            train(model, rank, 2)
+            assert robust.state_dict()["steps"] == 2
+
+    run(2, body)
+
+
+def test_a_mesh_whose_ranks_do_not_ascend():
+    def body(rank):
+        mesh = DeviceMesh("cpu", [[0, 3], [1, 4], [2, 5]], mesh_dim_names=("replicate", "shard"))
+        compare("plain", rank, mesh)
+        model = sharded(mesh=mesh)
+        with inject(tamper=(lambda gradient: gradient.mul_(-50)) if rank == 4 else None):
+            robust = byzccl.robustify(model, timeout=SECONDS)
+        train(model, rank, 3)
+        assert robust.excluded == (0, 3, 0)
+        assert str(*robust.suspects()).startswith("replica 1 (ranks 1, 4 on ")
+
+    run(6, body, limit=60)
+
+
+def test_gradients_that_cannot_wait_are_selected_by_parameter_group(caplog):
     """An optimizer in the backward pass reads each gradient at once."""
 
     def body(rank):
@@ -116,6 +146,7 @@ def test_gradients_that_cannot_wait_are_selected_by_parameter_group():
                 )
             once(each, rank, 0)
         assert robust.reports().keys() == {"", "0", "2"}
+        assert caplog.text.count("because a post-accumulate-grad hook") == 1
         torch.testing.assert_close(list(model.parameters()), list(plain.parameters()))
 
     run(3, body)

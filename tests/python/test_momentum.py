@@ -5,6 +5,8 @@ from datetime import timedelta
 
 import pytest
 import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 
 import byzccl
 from ranks import run
@@ -105,3 +107,48 @@ def test_a_checkpoint_has_it(tmp_path):
                 other.load_state_dict({**state, "momentum": wrong})
 
     run(N, body)
+
+
+def step(ddp, rank: int, number: int) -> torch.Tensor:
+    ddp.zero_grad()
+    once(ddp, rank, number)
+    return gradients(ddp)
+
+
+def test_no_rank_loads_the_momentum_of_another(tmp_path, caplog):
+    def body(rank):
+        ddp, again, fresh = model(), model(), model()
+        robust, other, _ = (
+            byzccl.robustify(each, "mean", timeout=SECONDS, momentum=BETA)
+            for each in (ddp, again, fresh)
+        )
+        step(ddp, rank, 0)
+        torch.save(robust.state_dict(), tmp_path / f"{rank}")
+        dist.barrier()
+        other.load_state_dict(torch.load(tmp_path / f"{(rank + 1) % N}", weights_only=True))
+        assert f"no momentum of rank {rank}" in caplog.text
+        assert other.state_dict()["steps"] == 1
+        assert torch.equal(step(again, rank, 1), step(fresh, rank, 1))
+
+    run(N, body)
+
+
+@pytest.mark.parametrize(
+    ("rule", "momentum"), [("mean", BETA), ("centered_clipping(tau=0.01)", 0)], ids=["m", "memory"]
+)
+def test_dcp_restores_a_new_job_and_rolls_back_an_old_one(rule, momentum, tmp_path):
+    def body(rank):
+        def build():
+            ddp = model()
+            return ddp, byzccl.robustify(ddp, rule, timeout=SECONDS, momentum=momentum)
+
+        ddp, robust = build()
+        straight = []
+        for number in range(3):
+            dcp.save({"robust": robust}, checkpoint_id=tmp_path / f"{number}")
+            straight.append(step(ddp, rank, number))
+        for (resumed, state), number in ((build(), 2), (build(), 0), ((ddp, robust), 0)):
+            dcp.load({"robust": state}, checkpoint_id=tmp_path / f"{number}")
+            torch.testing.assert_close(step(resumed, rank, number), straight[number])
+
+    run(N, body, limit=60)

@@ -24,6 +24,7 @@ from byzccl.report import Healed
 from byzccl.run_log import RunLog, entries
 from byzccl.suspicion import Limits, Suspicion
 from byzccl.voters import Voters
+from ranks import run
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
@@ -281,3 +282,26 @@ def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):
     path.write_text(path.read_text() + '{"event":"st')
     example["to_prometheus"](path, out)
     assert r'{rank="0",host="a\"b\\c\nd",gpu=' in out.read_text()
+
+
+@pytest.mark.parametrize("shared", [True, False], ids=["one file", "a file on each host"])
+def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
+    def body(rank):
+        ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+        robust = byzccl.robustify(ddp, "guarded_mean(f=1)", survive=True, timeout=20)
+        byzccl.watch(robust, log=tmp_path / f"{1 if shared else rank}.jsonl")
+        for step in range(8):
+            if (rank, step) == (0, 5):
+                os._exit(1)
+            ddp.zero_grad()
+            ddp(torch.full((1, 2), 1000.0 if rank == 3 else 1.0 + rank)).sum().backward()
+        robust.watch.close()
+
+    run(5, body, lost={0}, limit=60)
+    with (tmp_path / "1.jsonl").open("rb") as file:
+        logged = list(entries(file))
+    steps = [entry["step"] for entry in logged if entry["event"] == "step"]
+    before = [0, 1, 2, 3] if shared else []
+    assert [step for step in steps if step != 4] == [*before, 5, 6, 7]  # nobody may have logged 4
+    others = [(entry["event"], entry.get("rank")) for entry in logged if entry["event"] != "step"]
+    assert others == [("start", None), ("suspect", 3)]

@@ -7,6 +7,7 @@ the running statistics of every replica NaN for good.
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections import OrderedDict, defaultdict
 
@@ -169,6 +170,18 @@ def detach(model: DistributedDataParallel) -> None:
         # A new one: a shallow copy shares it with the original.
         model._forward_hooks = OrderedDict(
             (key, hook) for key, hook in model._forward_hooks.items() if not _is_ours(hook)
+        )
+
+
+def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Module]) -> None:
+    """Logs a warning if `holders` have buffers outside of the DDP, as under replicate()."""
+    inside = {id(buffer) for buffer in model.module.buffers()}
+    outside = [name for h in holders for name, b in h.named_buffers() if id(b) not in inside]
+    if outside:
+        logging.getLogger("byzccl").warning(
+            "robust_buffers does not cover %s or any other buffer outside of the "
+            "DistributedDataParallel module, so each rank keeps its own",
+            outside[0],
         )
 
 

@@ -90,7 +90,7 @@ class Communicator:
         store = PrefixStore(
             f"byzccl/{group.group_name}/{count}", c10d._get_process_group_store(group)
         )
-        rank, size = dist.get_rank(group), dist.get_world_size(group)
+        rank, size = self._renumber(dist.get_rank(group)), dist.get_world_size(group)
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda":
             launch_order.warn()
@@ -100,7 +100,7 @@ class Communicator:
             size,
             timeout // timedelta(milliseconds=1),
             self.device,
-            store_host=store_host_of(group),
+            store_host=self._renumber(store_host_of(group)),
             machine=this_machine(self.device).text,
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
@@ -128,6 +128,10 @@ class Communicator:
         """The TransportError that ended it, once a wait() has raised it."""
         self._maker = os.getpid()
         _alive.add(self)
+
+    def _renumber(self, rank: int) -> int:
+        """The rank here of a rank of the group. HSDP numbers ranks by their place in the mesh."""
+        return rank
 
     def all_reduce(
         self,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from typing import NoReturn
 
 import torch
@@ -44,19 +45,34 @@ def _refuse(state: object, bucket: GradBucket) -> torch.futures.Future[torch.Ten
     return refused
 
 
+class _PreForward:
+    """Replaces the method by which a DDP prepares each forward pass and its reduction.
+
+    A forward pre-hook would not do: replicate() and a direct call of forward() skip those.
+    """
+
+    def __init__(self, model: DistributedDataParallel, before: Callable[[], None]) -> None:
+        self._model = weakref.ref(model)
+        self._method = type(model)._pre_forward
+        self._before = before
+
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        return partial, (self._method, self._model())
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, /, *inputs: object, **keywords: object) -> object:
+        self._before()
+        return self._method(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
+
+
 class Connection:
-    """A forward pre-hook that knows the DDP that was robustified, and calls `before_forward` there.
+    """A forward pre-hook that knows the DDP that was robustified.
 
     Called by another one, which is a copy, it makes each reduction of that one raise.
     """
 
-    def __init__(
-        self,
-        model: DistributedDataParallel | None = None,
-        before_forward: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, model: DistributedDataParallel | None = None) -> None:
         self._model = None if model is None else weakref.ref(model)
-        self._before_forward = before_forward
         self._refusing: weakref.WeakSet[Reducer] = weakref.WeakSet()
 
     def __reduce__(self) -> tuple[type[Connection], tuple[()]]:
@@ -69,26 +85,26 @@ class Connection:
         return model.reducer in self._refusing
 
     def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
-        if self.is_of(model):
-            self._before_forward()
         # Only now: while a copy is made, it has no Reducer yet.
-        elif not self.refuses(model):
+        if not self.is_of(model) and not self.refuses(model):
             _begin_anew(model)
             self._refusing.add(model.reducer)
             _register_comm_hook(model.reducer, None, _refuse)
 
 
 def _begin_anew(model: DistributedDataParallel) -> None:
-    """Else a copy with static_graph takes its first step for a later one, and reduces nothing."""
+    vars(model).pop("_pre_forward", None)  # a shallow copy has that of the original
+    # Else a copy with static_graph takes its first step for a later one, and reduces nothing.
     model._static_graph_delay_allreduce_enqueued = False
 
 
 def connect(model: DistributedDataParallel, before_forward: Callable[[], None]) -> None:
     """Remembers that `model` is the one that was robustified.
 
-    `before_forward` is called then, and lives as long as the model, with what it is bound to.
+    `before_forward` is called before each of its forward passes, and lives as long as the model.
     """
-    model.register_forward_pre_hook(Connection(model, before_forward))
+    vars(model)["_pre_forward"] = _PreForward(model, before_forward)
+    model.register_forward_pre_hook(Connection(model))
     # Copies take this hook along, and DDP would register it with another Reducer.
     model._comm_hooks = [(_refuse, None)]
 

@@ -4,17 +4,19 @@
 from __future__ import annotations
 
 import warnings
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl import _C, buffers, injection, jobs, report, robust_state, votes
+from byzccl import _C, buffers, coverage, injection, jobs, report, robust_state, votes
 from byzccl.communicator import Communicator
 from byzccl.copies import Copied, connect, release
-from byzccl.errors import Drift, QuorumLostError, TransportError
-from byzccl.managed import managed_device
+from byzccl.errors import Drift, Error, QuorumLostError, TransportError
+from byzccl.managed import check_not_split, managed_device, managed_parameters
 from byzccl.options import (
     DEFAULT_RULE,
     CommunicatorOptions,
@@ -31,7 +33,7 @@ from byzccl.survival import check_rule, check_start, check_survival
 from byzccl.suspicion import RankRecord
 from byzccl.timeouts import Timeout
 from byzccl.voters import ranks
-from byzccl.wrappers import ddp_of
+from byzccl.wrappers import ddp_of, modules_of
 
 _UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
 
@@ -71,18 +73,29 @@ class Robust:
         self.communicator = communicator
         self._rule = core_rule(rule)
         self._enforce = step.enforce
+        self._voters = communicator.size // communicator.ranks_per_voter
+        self._has_momentum = step.momentum > 0
+        self._global_rank = dist.get_rank()
+        parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
+        self._shapes = {name: parameter.shape for name, parameter in parameters}
+        ids = set(map(id, managed))
+        self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
+        """Of the parameters whose gradients are reduced."""
         self._hook = _C.ReducerHook(
             model.reducer,
             communicator._open(),
             self._rule,
-            list(model.module.named_parameters()),
-            bool(getattr(model, "skip_all_reduce_unused_params", False)),
+            parameters,
+            bool(model.skip_all_reduce_unused_params),
             injection.current().tamper,
             compress=compress,
             weight_cap=step.weight_cap,
             momentum=step.momentum,
             enforce=step.enforce,
         )
+        self._reducer = weakref.ref(model.reducer)
+        coverage.guard(model.reducer, managed)
+        self._coverage = coverage.Coverage([model.module])
         self._replicas = Replicas(model, communicator, self._hook)
         self._participating = True
         self.weights = weights
@@ -92,6 +105,7 @@ class Robust:
         voters = ranks(communicator, self._replicas.model)
         self.watch = Watch(self, self._hook, voters, on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
+        connect(model, self._before_forward)
 
     @property
     def rule(self) -> str:
@@ -187,27 +201,65 @@ class Robust:
         return self.watch.suspects()
 
     def _before_forward(self) -> None:
+        model = self._replicas.model()
+        assert model is not None  # it is the caller
+        if model.reducer is not self._reducer():
+            raise Error(
+                "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
+                "gradients: build a new DistributedDataParallel, and call robustify on that"
+            )
         if self.communicator.survives:
-            check_start(self.lost, self._hook.begun, self._replicas.model())
+            check_start(self.lost, self._hook.begun, model)
+        if torch.is_grad_enabled():
+            self._coverage.check()
         self.watch.look()
+        self._replicas.check_if_due(model)
 
     def __reduce__(self) -> tuple[type[Copied], tuple[()]]:
         return Copied, ()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what a checkpoint needs to go on, by parameter name where it concerns one.
+        """Returns the counts, the memory of the rule and this rank's momentum, for a checkpoint.
 
-        It is the same on every rank, but for the momentum, which is each rank's own.
+        Only the momentum differs between ranks. The keys are complete before the first step, so
+        torch.distributed.checkpoint can load into a new job.
         """
-        hook = self._hook
-        return robust_state.write(
-            self.rule, hook.counts(), hook.previous_outputs(), hook.momentum()
-        )
+        outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
+        if self._rule.needs_previous(self._voters):
+            outputs = self._or_zeros(outputs)  # the rule starts from zero
+        own = {}
+        if self._has_momentum:
+            own = robust_state.owned_by(self._global_rank, momentum)
+            if self._hook.begun == 0:
+                momentum = self._or_zeros(momentum)
+        state = robust_state.State(self._hook.counts(), outputs, momentum)
+        return robust_state.write(self.rule, state) | own
+
+    def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
+        """Adds zeros for the reduced parameters that have no tensor yet."""
+        known, device = dict(tensors), self.communicator.device
+        for name, dtype in self._dtypes.items():
+            if name not in known:
+                known[name] = torch.zeros(self._shapes[name], dtype=dtype, device=device)
+        return list(known.items())
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes a state_dict(). Raises InvalidArgument if its version, size or model differ."""
-        voters = self.communicator.size // self.communicator.ranks_per_voter
-        self._hook.load(*robust_state.read(state, voters))
+        """Takes a state_dict(). Raises InvalidArgument if its version, size or model differ.
+
+        The momentum of another rank is never loaded: this rank then logs a warning, and restarts
+        its momentum from its next gradient. Memory that the rule does not use may be of any model.
+        """
+        counts, outputs, shown = robust_state.read(state, self._voters)
+        if error := robust_state.misfit(outputs, self._shapes):
+            if self._rule.needs_previous(self._voters):
+                raise error
+            outputs = []
+        momentum = []
+        if self._has_momentum:
+            if error := robust_state.misfit(shown, self._shapes):
+                raise error
+            momentum = robust_state.momentum_of(self._global_rank, state)
+        self._hook.load(counts, outputs, momentum)
         self.watch.begin_anew()
 
 
@@ -246,7 +298,8 @@ def robustify(
 
     `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
     torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
-    first backward pass. To try an adversary, see byzccl.attack.inject.
+    first backward pass. To try an adversary, see byzccl.attack.inject. If `model` has trainable
+    parameters that no rule guards, now or later, the next step logs a warning that names them.
 
     byzccl.options describes the keywords. If `weights` or `participating` change, set the
     attributes of the result before each backward pass.
@@ -263,6 +316,7 @@ def robustify(
       precision, an optimizer in the backward pass
     - a gradient is sparse, complex or on another device
     - the model has another hook
+    - tensor parallelism splits a parameter, unless `enforce` is False
     - `robust_buffers` are wanted and a buffer is sparse or quantized
     - `survive` is wanted and the rule has no f, or DDP needs all ranks in every step: it broadcasts
       buffers, or looks for unused parameters
@@ -274,6 +328,8 @@ def robustify(
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group
     core_rule(rule).check_ranks(group.size(), options._core())
+    if step.enforce:
+        check_not_split(ddp)
     if step.robust_buffers:
         buffers.check_buffers(ddp)
     if step.survive:
@@ -299,10 +355,12 @@ def robustify(
         momentum=step.momentum,
         enforce=step.enforce,
     )
-    connect(ddp, robust._before_forward)
+    holders = modules_of(model)
+    robust._coverage = coverage.Coverage([ddp.module, *holders])
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers
         buffers.attach(ddp, of_buffers, robust._hook)
+        buffers.warn_of_unreached(ddp, holders)
     else:
         buffers.warn_of_broadcasts(ddp)
     return robust

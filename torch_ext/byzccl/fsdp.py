@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
@@ -14,11 +14,11 @@ from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
-from byzccl import robust_state
+from byzccl import coverage, robust_state
 from byzccl.communicator import Communicator
-from byzccl.errors import InvalidArgument
-from byzccl.fsdp_groups import ParameterGroup, groups_of, ranks_of
-from byzccl.hsdp import Replicas, Unreduced, communicator_of
+from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp_groups import ParameterGroup, groups_of, outermost, ranks_of
+from byzccl.hsdp import MeshCommunicator, Replicas, Unreduced
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
 from byzccl.pending import Pending
 from byzccl.rank_watch import Watch
@@ -198,20 +198,71 @@ class Robust:
         """The ranks, or replicas, that seem to be bad now, as `watch.suspects()`."""
         return self.watch.suspects()
 
-    def _before_forward(self, *_: object) -> None:
-        if self._watch is not None and not is_in_backward():  # where activations are recomputed
+    def _look(self) -> None:
+        if self._watch is not None:
             self._watch.look()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what a checkpoint needs to go on with the counts. The same on every rank."""
-        return robust_state.write(self.rule, self._selections.tally.counts(), [], [])
+        counts = self._selections.tally.counts()
+        return robust_state.write(self.rule, robust_state.State(counts, [], []))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes a state_dict(). Raises InvalidArgument if its version or size differ."""
-        counts, _, _ = robust_state.read(state, self._selections.n)
-        self._selections.tally.load(counts)
+        self._selections.tally.load(robust_state.read(state, self._selections.n).counts)
         if self._watch is not None:
             self._watch.begin_anew()
+
+
+class _Steps:
+    """What happens between the steps of one model. The model keeps it, and `robust`, alive.
+
+    The reductions drive it, so it does not depend on which forward method the program calls.
+    """
+
+    def __init__(
+        self, model: torch.nn.Module, groups: list[ParameterGroup], robust: Robust,
+        replicas: Replicas | None,
+    ) -> None:  # fmt: skip
+        self._robust = robust
+        self._replicas = replicas
+        self._selections = robust._selections
+        self._coverage = coverage.Coverage([model])
+        for group in groups:
+            for module, name in group.places():
+                coverage.guard_by_name(module, name)
+            group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
+        self._selections.before_step = self._before_step
+        for module in {model, *outermost(model)}:
+            # Before FSDP's own hook, which an error would interrupt.
+            hook: Callable[..., None] = torch.compiler.disable(self._before_forward)
+            module.register_forward_pre_hook(hook, prepend=True)
+
+    def _reduction(self, group: ParameterGroup) -> object:
+        return group.reduce_scatter if self._replicas is None else group.all_reduce_hook
+
+    def _before_reduction(self, group: ParameterGroup, ours: object) -> None:
+        self._selections.enter()
+        if self._reduction(group) is not ours:
+            what = "reduce-scatter" if self._replicas is None else "all-reduce hook"
+            self._selections.fail_later(
+                Error(
+                    f'the {what} of "{group.name}" was replaced after robustify, so no rule '
+                    "reduces its gradients: byzccl needs it for itself"
+                )
+            )
+
+    def _before_forward(self, *_: object) -> None:
+        """Lets the watch raise before the work of a step is done."""
+        if not is_in_backward():  # where activations are recomputed
+            self._selections.abandon_step()
+            self._robust._look()
+
+    def _before_step(self) -> None:
+        if self._replicas is not None:
+            self._replicas.forget()
+        self._coverage.check()
+        self._robust._look()
 
 
 def _over_shards(
@@ -255,13 +306,14 @@ def _over_replicas(
     own = (meshes[0] == dist.get_rank()).any(dim=1).nonzero().item()
     options = replace(options, parts=shards)
     selections = Selections(rule, n, int(own), options, step)
-    communicator = communicator_of(meshes[0], groups[0], options)
+    communicator = MeshCommunicator(meshes[0], groups[0], options)
     reduction = Replicas(communicator, selections)
     for group in groups:
         if group.replicate_group is not None:
             group.mesh.replicate_process_group = Unreduced(group.replicate_group)
         group.module.set_all_reduce_hook(partial(reduction.reduce, group))
-    return Robust(selections, [communicator], replicas(communicator, shards)), reduction
+    voters = replicas(communicator, shards, communicator.global_ranks)
+    return Robust(selections, [communicator], voters), reduction
 
 
 def robustify(
@@ -284,7 +336,8 @@ def robustify(
 
     `model` is what fully_shard was applied to, wholly or in parts, or a module that holds it, such
     as torch.compile(model). Call this once, on every rank, after the last fully_shard and before
-    the first forward pass.
+    the first forward pass. If `model` has trainable parameters that no rule guards, now or later,
+    the next backward pass logs a warning that names them.
 
     If the parameters are sharded over all ranks (FSDP), each rank is one vote, and n is the number
     of ranks. If there are several replicas (HSDP), each replica is one, and n is their number: one
@@ -327,10 +380,8 @@ def robustify(
     if len(replicated) != 1:
         raise InvalidArgument("some parameters have replicas and some have none")
     if mesh is None and replicated == {False}:
-        robust = _over_shards(groups, rule, options, step)
+        robust, reduction = _over_shards(groups, rule, options, step), None
     else:
         robust, reduction = _over_replicas(groups, rule, options, step, mesh)
-        model.register_forward_pre_hook(torch.compiler.disable(reduction.forget))
-    # Before FSDP's own, which an error would interrupt. It keeps `robust` alive, too.
-    model.register_forward_pre_hook(torch.compiler.disable(robust._before_forward), prepend=True)
+    _Steps(model, groups, robust, reduction)
     return robust

@@ -6,6 +6,7 @@ torch has no public way to ask for them: all that is private in FSDP2 is read he
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +38,33 @@ class ParameterGroup:
         """DTensors, of which this rank has its shards."""
         return [parameter.sharded_param for parameter in self._inner.fsdp_params]
 
+    def places(self) -> Iterator[tuple[torch.nn.Module, str]]:
+        """Each module and name under which one of its parameters is registered."""
+        for parameter in self._inner.fsdp_params:
+            info = parameter._module_info
+            yield info.module, info.param_name
+            yield from zip(info.shared_modules, info.shared_param_names, strict=True)
+
+    def before_reduction(self, call: Callable[[], None]) -> None:
+        """Lets FSDP call this in each backward pass, whatever then reduces the gradients."""
+        reduce = self._inner.post_backward
+
+        def post_backward(*unused: object) -> None:
+            call()
+            reduce(*unused)
+
+        self._inner.post_backward = torch.compiler.disable(post_backward)
+
+    @property
+    def reduce_scatter(self) -> object:
+        """As set_custom_reduce_scatter() sets it."""
+        return self._inner._reduce_scatter_comm
+
+    @property
+    def all_reduce_hook(self) -> object:
+        """As set_all_reduce_hook() sets it."""
+        return self._inner._all_reduce_hook
+
     @property
     def mesh(self) -> Any:
         """The groups of ranks, as FSDP keeps them."""
@@ -45,18 +73,18 @@ class ParameterGroup:
     @property
     def shard_group(self) -> dist.ProcessGroup | None:
         """The ranks that hold one replica; None where each holds a whole one."""
-        return getattr(self.mesh, "shard_process_group", None)
+        return None if self.mesh.shard_mesh_dim is None else self.mesh.shard_process_group
 
     @property
     def replicate_group(self) -> dist.ProcessGroup | None:
         """The ranks that hold this shard of other replicas; None where there is one replica."""
-        return getattr(self.mesh, "replicate_process_group", None)
+        return None if self.mesh.replicate_mesh_dim is None else self.mesh.replicate_process_group
 
     @property
     def reduces_by_torch(self) -> bool:
         """Whether nobody has changed how its gradients are reduced."""
-        comm = self._inner._reduce_scatter_comm
-        return type(comm).__module__.startswith("torch.") and self._inner._all_reduce_hook is None
+        is_torchs = type(self.reduce_scatter).__module__.startswith("torch.")
+        return is_torchs and self.all_reduce_hook is None
 
     @property
     def is_split_further(self) -> bool:
@@ -80,8 +108,8 @@ def groups_of(model: object) -> list[ParameterGroup]:
         if not isinstance(module, FSDPModule):
             continue
         state: Any = module._get_fsdp_state()
-        several = getattr(state, "_fsdp_param_groups", None)  # of torch 2.15
-        found = [state._fsdp_param_group] if several is None else several
+        has_list = torch.__version__ >= "2.15" or hasattr(state, "_fsdp_param_groups")
+        found = state._fsdp_param_groups if has_list else [state._fsdp_param_group]
         if len(found) > 1:
             raise InvalidArgument(
                 f"{name or 'the model'} has parameters on several meshes; torch takes a reduction "
@@ -91,6 +119,15 @@ def groups_of(model: object) -> list[ParameterGroup]:
             if inner is not None:
                 groups.setdefault(id(inner), ParameterGroup(name, module, inner))
     return list(groups.values())
+
+
+def outermost(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
+    """The modules under fully_shard that are inside no other one."""
+    if isinstance(module, FSDPModule):
+        yield module
+    else:
+        for child in module.children():
+            yield from outermost(child)
 
 
 def ranks_of(mesh: Any) -> torch.Tensor:

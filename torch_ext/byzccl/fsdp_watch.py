@@ -122,7 +122,7 @@ class Selected:
 
 
 class WatchedSelections:
-    """A step is all that is reduced before somebody looks: at the latest the next forward pass."""
+    """A step is all that is reduced before somebody looks: at the latest the next backward pass."""
 
     def __init__(self, voter: int) -> None:
         self._voter = voter

@@ -7,6 +7,7 @@ here the rule stands in its place.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +22,8 @@ from byzccl.fsdp_groups import ParameterGroup
 from byzccl.options import CommunicatorOptions
 from byzccl.pending import Exchange, Pending
 from byzccl.selections import Selections, at_end_of_backward, is_in_backward
+
+_logger = logging.getLogger("byzccl")
 
 
 class Unreduced(dist.ProcessGroup):
@@ -79,14 +82,20 @@ class _Reduced:
                 parameter.grad = earlier
 
 
-def _can_wait(group: ParameterGroup) -> bool:
-    """Whether nobody reads the gradient before the backward pass is over."""
-    if not is_in_backward() or group.is_offloaded:
-        return False
-    if group.device.type == "cuda" and launch_order.serial():
-        return False  # FSDP's all-gathers would run beside it, in another order on each rank
-    hooked = any(getattr(p, "_post_accumulate_grad_hooks", None) for p in group.parameters)
-    return not hooked and len({p.dtype for p in group.parameters}) == 1
+def _why_not_wait(group: ParameterGroup) -> str:
+    """Why the gradient is needed before the backward pass is over; empty if it is not."""
+    if not is_in_backward():
+        return "FSDP reduces it outside of the backward pass"
+    if group.is_offloaded:
+        return "FSDP offloads its gradients at once"
+    if group.device.type == "cuda" and (settings := launch_order.serial()):
+        # FSDP's all-gathers would run beside the exchange, in another order on each rank.
+        return f"{settings[0]} forbids overlapping collectives"
+    if any(p._post_accumulate_grad_hooks for p in group.parameters):
+        return "a post-accumulate-grad hook reads its gradients at once"
+    if len({p.dtype for p in group.parameters if p.requires_grad}) > 1:
+        return "its trainable parameters differ in dtype"
+    return ""
 
 
 class Replicas:
@@ -99,6 +108,8 @@ class Replicas:
         self._reduced: list[_Reduced] = []
         self._copies: list[torch.Tensor] = []
         """Of the gradients that were sent, in a step whose distances a watch wants."""
+        self._reasons: set[str] = set()
+        """Those for selecting by parameter group that were logged."""
 
     def reduce(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
         """The rule selects once a backward pass; here, if the gradient cannot wait for its end."""
@@ -107,11 +118,20 @@ class Replicas:
             # the next reduction would write over it.
             buffer.record_stream(torch.cuda.current_stream(buffer.device))
         self._selections.begin(buffer)
-        if _can_wait(group):
+        reason = _why_not_wait(group)
+        if not reason:
             self._send()
             self._reduced.append(_Reduced(group, buffer))
             at_end_of_backward(self._finish)
         else:
+            if reason not in self._reasons:
+                self._reasons.add(reason)
+                _logger.warning(
+                    "HSDP selects separately for the parameter group %r and others like it, not "
+                    "once for the whole model, because %s",
+                    group.name,
+                    reason,
+                )
             self._finish()
             self._copy(buffer)
             ballot = self._selections.ballot()
@@ -164,29 +184,35 @@ class Replicas:
         for each in reversed(reduced):  # a group may be reduced twice
             each.accumulate()
 
-    def forget(self, *_: object) -> None:
-        """Before a forward pass: what is still here is of a backward pass that did not end."""
-        if not is_in_backward():
-            self._exchange, self._reduced, self._copies = None, [], []
+    def forget(self) -> None:
+        """Before a step: what is still here is of a backward pass that did not end."""
+        self._exchange, self._reduced, self._copies = None, [], []
 
 
-def communicator_of(
-    ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
-) -> Communicator:
-    """Over all ranks [replicas, shards], for the gradients of groups such as `like`."""
-    shards = like.shard_group
-    if shards is not None:
-        own = dist.get_process_group_ranks(shards)
-        if own not in ranks.tolist():
+class MeshCommunicator(Communicator):
+    """Numbers the ranks replica by replica, whatever their order in the job is."""
+
+    def __init__(
+        self, ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
+    ) -> None:
+        """Over all `ranks` [replicas, shards], for the gradients of groups such as `like`."""
+        shards = like.shard_group
+        own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
+        # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.
+        rows = (ranks.sort().values if own == sorted(own) else ranks).tolist()
+        if own not in rows:
             raise InvalidArgument(
                 f"a replica lies on ranks {own}, but the mesh has replicas on {ranks.tolist()}"
             )
-    everybody = ranks.flatten().tolist()
-    if everybody != sorted(everybody):
-        raise InvalidArgument(f"the mesh must have its ranks in ascending order, got {everybody}")
-    group = dist.group.WORLD
-    if everybody != list(range(dist.get_world_size())):
-        group = dist.new_group(everybody, backend="gloo", use_local_synchronization=True)
-    own_group = like.replicate_group if shards is None else shards
-    assert own_group is not None
-    return Communicator(group, device=like.device, **vars(options._for_group(own_group)))
+        self.global_ranks = [rank for row in rows for rank in row]
+        """Of each of its ranks."""
+        everybody = sorted(self.global_ranks)
+        group = dist.group.WORLD
+        if everybody != list(range(dist.get_world_size())):
+            group = dist.new_group(everybody, backend="gloo", use_local_synchronization=True)
+        own_group = like.replicate_group if shards is None else shards
+        assert own_group is not None
+        super().__init__(group, device=like.device, **vars(options._for_group(own_group)))
+
+    def _renumber(self, rank: int) -> int:
+        return rank if rank < 0 else self.global_ranks.index(sorted(self.global_ranks)[rank])

@@ -41,16 +41,30 @@ def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
     return [parameter for bucket in buckets for parameter in bucket.parameters()]
 
 
+def check_not_split(model: DistributedDataParallel) -> None:
+    """Raises InvalidArgument if tensor parallelism has split a parameter that DDP manages."""
+    managed = {id(parameter) for parameter in managed_parameters(model)}
+    for name, parameter in model.module.named_parameters():
+        # For DDP, torch turns a DTensor into its local part and notes the mesh in _st_info.
+        mesh = getattr(getattr(parameter, "_st_info", parameter), "device_mesh", None)
+        if id(parameter) in managed and mesh is not None and mesh.size() > 1:
+            raise InvalidArgument(
+                f"the parameter {name} is split by tensor parallelism: the ranks of one replica "
+                "would select independently, and their copies of unsplit parameters would drift "
+                "apart. enforce=False only reports, and is accepted"
+            )
+
+
 def managed_device(model: DistributedDataParallel) -> torch.device:
     """Where the gradients that DDP manages lie.
 
     Raises InvalidArgument where the hook would not see every gradient, or the library reduce none.
     """
-    if getattr(model, "_use_python_reducer", False):
+    if model._use_python_reducer:
         raise InvalidArgument("optimize_ddp='python_reducer' ignores what a hook returns")
-    if getattr(model, "_delay_all_reduce_params", None):
+    if model._delay_all_reduce_params:
         raise InvalidArgument("delay_all_reduce_named_params averages those past the hook")
-    if getattr(model, "mixed_precision", None) is not None:
+    if model.mixed_precision is not None:
         raise InvalidArgument("DDP's mixed_precision needs the hook for itself")
     if any(hasattr(p, "_in_backward_optimizers") for p in model._module_parameters):
         raise InvalidArgument("an optimizer in the backward pass needs the hook for itself")

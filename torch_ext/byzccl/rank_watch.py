@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,6 +23,7 @@ from byzccl.rule_traits import blindness, protects, tolerated
 from byzccl.run_log import RunLog
 from byzccl.suspicion import Limits, RankRecord, Reported, Sight, Suspicion, badness, see
 from byzccl.testimony import Testimonies, Testimony
+from byzccl.user_input import user_path
 from byzccl.voters import Voters
 
 _PATIENCE = 1.0
@@ -96,6 +98,9 @@ class Watch:
         witness = voters.own if voters.member is None else voters.member
         self._testimonies = Testimonies(voters.store, witness)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
+        self._spare_log = None if log is None or self._log else user_path(log).absolute()
+        """The file that this rank continues if all lower ranks are lost."""
+        self._began = time.time()
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
@@ -116,7 +121,7 @@ class Watch:
     def look(self) -> None:
         """Takes in the steps since the last call. For between steps, on every rank.
 
-        `robustify` calls it before each forward pass. It waits for nothing, but for up to a second
+        `robustify` calls it before each step. It waits for nothing, but for up to a second
         when a rank has become a suspect and has yet to name the parameter. Raises SuspectError, on
         all ranks alike, if the policy or `on_exceed` says so.
         """
@@ -197,14 +202,13 @@ class Watch:
         for step, several in groupby(steps, key=lambda reduction: reduction.step):
             reductions = list(several)
             reports = [reduction.report for reduction in reductions]
+            if self._spare_log and self.voters.speaks():
+                self._take_over_log(step, reports[0])
             sights = self._suspicion.observe(step, reports, self._ignored, self.voters.may_join())
             self._testify(step, sights[self.voters.own], reductions)
             if self._log:
                 if not self._rule:
-                    self._log.start(
-                        reports[0].rule, self.policy, self.limits, self.voters.machines,
-                        self.voters.kind, reports[0].enforced,
-                    )  # fmt: skip
+                    self._start(self._log, reports[0])
                 self._log.step(step, sights, reports)
                 for owner, ranks in (healed for report in reports for healed in report.healed):
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
@@ -213,6 +217,30 @@ class Watch:
             self._count_lasting()
             for ranks in self._equal_gradients.observe(reports):
                 self._tell_equal(step, ranks)
+
+    def _start(self, log: RunLog, report: Reported) -> None:
+        voters = self.voters
+        log.start(
+            report.rule, self.policy, self.limits, voters.machines, voters.kind, report.enforced
+        )
+
+    def _take_over_log(self, step: int, report: Reported) -> None:
+        """Continues the lost rank's file, or starts one if this host does not share it."""
+        path, self._spare_log = self._spare_log, None
+        assert path is not None
+        try:
+            is_shared = path.exists() and path.stat().st_size and path.stat().st_mtime > self._began
+            self._log = RunLog(path)
+        except OSError as error:  # it must not end the training
+            _logger.warning("%s is not written any further: %s", path, error)
+            return
+        if self._rule and not is_shared:
+            self._start(self._log, report)
+        for record in self._told.values():
+            # The lost rank has not logged its last step.
+            if not is_shared or record.suspect_since == step - 1:
+                said = f"{record} {record.reason}"
+                self._log.write("suspect", step=record.suspect_since, said=said, **asdict(record))
 
     def _testify(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
         """Tells the others what only this rank knows, before it waits for any of them."""

@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
 
 from byzccl import _C, drift
 from byzccl.arguments import group_of, integer_of, is_no_member, type_name
@@ -65,7 +64,7 @@ def check_replicas(
         raise InvalidArgument(f"module must be a torch.nn.Module, got {type_name(module)}")
     ignored: Collection[str] = ()
     if isinstance(module, DistributedDataParallel):
-        ignored = getattr(module, "parameters_to_ignore", ())
+        ignored = module.parameters_to_ignore
         module = module.module
     first = next(module.parameters(), torch.empty(0, device="cpu"))
     # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
@@ -84,34 +83,27 @@ def _check(
 
 
 class _EveryFewSteps:
-    """A forward pre-hook of one DDP: checks its replicas when enough reductions have begun.
+    """Checks the replicas of one DDP when enough reductions have begun.
 
-    All ranks find it due before the same forward pass: the next one that leads to a reduction. In a
-    copy of the DDP it does nothing. A signal's handler may end it between any two lines; the
-    forward pass is then made again, and the check goes on.
+    All ranks find it due before the same forward pass: the next one that leads to a reduction. A
+    signal's handler may end it between any two lines; the forward pass is then made again, and the
+    check goes on.
     """
 
     def __init__(self, replicas: Replicas, every: int, run: Callable[[Exchanges], object]) -> None:
-        self._replicas = replicas
         self._every = every
         self._run = run
         self._due = replicas.begun() + every
         self._last: tuple[int, Exchanges] | None = None
 
-    def __reduce__(self) -> tuple[type[_InACopy], tuple[()]]:
-        return _InACopy, ()
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
-        begun = self._replicas.begun()
+    def __call__(self, replicas: Replicas, model: DistributedDataParallel) -> None:
+        begun = replicas.begun()
         reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
         # Ranks that have joined take no steps. Nothing tells when the context ends.
         if begun < self._due or not reduces or model._join_config.enable:
             return
-        if model is not self._replicas.model():
-            return
         if self._last is None or self._last[0] != begun:
-            self._last = (begun, Exchanges(self._replicas.communicator))
+            self._last = (begun, Exchanges(replicas.communicator))
         try:
             self._run(self._last[1])
         except Error:  # all ranks have it, and none goes on with this check
@@ -121,6 +113,8 @@ class _EveryFewSteps:
 
 
 class _InACopy:
+    """A forward pre-hook in models that release 0.2.0 pickled."""
+
     def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
         pass
 
@@ -153,7 +147,7 @@ class Replicas:
         self.model = weakref.ref(model)
         self.communicator = communicator
         self._hook = hook
-        self._checks: RemovableHandle | None = None
+        self._checks: _EveryFewSteps | None = None
 
     def begun(self) -> int:
         """Reductions of gradients so far, the same on all ranks between two steps."""
@@ -177,9 +171,11 @@ class Replicas:
             return _check(exchanges, lambda: parts_of(module, optimizer, ignored), heal)
 
         drifts = run(Exchanges(self.communicator))
-        if steps is not None and self._checks is not None:
-            self._checks.remove()
-        if steps:
-            hook = _EveryFewSteps(self, steps, run)
-            self._checks = model.register_forward_pre_hook(hook)
+        if steps is not None:
+            self._checks = _EveryFewSteps(self, steps, run) if steps else None
         return drifts
+
+    def check_if_due(self, model: DistributedDataParallel) -> None:
+        """Before each forward pass."""
+        if self._checks is not None:
+            self._checks(self, model)

@@ -44,18 +44,39 @@ def _of_module(module: torch.nn.Module, ignored: Collection[str]) -> Iterator[Pa
             yield Part(name, dense_of(_local(buffer.detach()), name), is_buffer=True)
 
 
+def _split(number: float) -> tuple[float, float]:
+    """Two floats whose sum is exactly `number`: one alone would round integers above 2^53."""
+    rounded = float(number)
+    return rounded, float(number - int(rounded)) if isinstance(number, int) else 0.0
+
+
+def _joined(old: float, rounded: float, rest: float) -> float:
+    """The number that _split() was given, in the type of `old` if that type can hold it."""
+    if not rounded.is_integer():
+        return rounded
+    if isinstance(old, float) and not rest:
+        return rounded
+    whole = int(rounded) + int(rest)
+    return bool(whole) if isinstance(old, bool) and whole in (0, 1) else whole
+
+
 def _numbers(name: str, holder: MutableMapping[Any, Any], key: object) -> Part | None:
-    """A number or a tuple of them. None for anything else, such as a flag that is None."""
+    """A number, or a tuple or list of them. None for anything else, such as None."""
     value = holder[key]
-    numbers = value if isinstance(value, tuple) else (value,)
-    if not all(isinstance(number, (int, float)) for number in numbers):
+    numbers = value if isinstance(value, (tuple, list)) else (value,)
+    if not numbers or not all(isinstance(number, (int, float)) for number in numbers):
         return None
 
     def put(tensor: torch.Tensor) -> None:
-        new = tuple(type(old)(x) for old, x in zip(numbers, tensor.tolist(), strict=True))
-        holder[key] = new if isinstance(value, tuple) else new[0]
+        pairs = tensor.view(-1, 2).tolist()
+        new = [_joined(old, *pair) for old, pair in zip(numbers, pairs, strict=True)]
+        if isinstance(value, tuple):
+            holder[key] = tuple(new)
+        else:
+            holder[key] = new if isinstance(value, list) else new[0]
 
-    return Part(name, torch.tensor(numbers, dtype=torch.float64, device="cpu"), put)
+    halves = [half for number in numbers for half in _split(number)]
+    return Part(name, torch.tensor(halves, dtype=torch.float64, device="cpu"), put)
 
 
 def _of_mapping(holder: MutableMapping[Any, Any], whose: str) -> Iterator[Part]:

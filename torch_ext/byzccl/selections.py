@@ -21,8 +21,29 @@ def is_in_backward() -> bool:
 
 
 def at_end_of_backward(call: Callable[[], None]) -> None:
-    """Behind what FSDP does there. Only in a backward pass."""
-    Variable._execution_engine.queue_callback(call)
+    """Calls it after what FSDP does at the end of the user's backward pass. Only in such a pass.
+
+    Reentrant activation checkpointing runs an inner pass within a node of the outer one. That node
+    is still the current one when the inner pass ends, and hands the call on to its own pass.
+    """
+
+    def at_end() -> None:
+        outer = torch._C._current_autograd_node()
+        if outer is None:
+            call()
+            return
+
+        def hand_on(*_: object) -> None:
+            handle.remove()
+            at_end_of_backward(call)
+
+        handle = outer.register_hook(hand_on)
+
+    Variable._execution_engine.queue_callback(at_end)
+
+
+def _nothing() -> None:
+    pass
 
 
 class Selections:
@@ -43,7 +64,11 @@ class Selections:
         self.error: Exception | None = None
         self._tamper = injection.current().tamper
         self._pending: dict[str, _C.Pending] = {}
-        self._backward = -1
+        self.before_step: Callable[[], None] = _nothing
+        """Called before the first reduction of each backward pass."""
+        self._task = -1
+        """The autograd graph task that was seen last."""
+        self._in_step = False
 
     def use(self, rule: RuleLike) -> None:
         """From the next selection on. Raises InvalidArgument if n votes cannot be reduced by it."""
@@ -69,11 +94,32 @@ class Selections:
         """Returns this rank's ballot for the next selection."""
         return self.step._ballot(finds_zeros=True)
 
+    def enter(self) -> None:
+        """Before FSDP reduces a parameter group. Begins a step if this is a new backward pass."""
+        task = torch._C._current_graph_task_id()
+        if task == -1:  # finalize_backward() completes the last pass, and errors are raised at once
+            self.error = None
+        elif task != self._task:
+            self._task = task
+            at_end_of_backward(self._end_step)
+            if not self._in_step:
+                self._in_step, self.error = True, None
+                try:
+                    self.before_step()
+                except Exception as error:
+                    self.fail_later(error)
+
+    def _end_step(self) -> None:
+        # FSDP may reduce more groups in later callbacks of this task.
+        self._task, self._in_step = torch._C._current_graph_task_id(), False
+
+    def abandon_step(self) -> None:
+        """Outside of a backward pass: the last one is over, even if an exception ended it."""
+        self._in_step = False
+
     def begin(self, gradient: torch.Tensor) -> None:
         """Before `gradient` is sent. An injected fault changes it here."""
-        backward = torch._C._current_graph_task_id()
-        if backward != self._backward or backward == -1:
-            self._backward, self.error = backward, None
+        self.enter()
         if self._tamper is not None:
             try:
                 self._tamper(gradient)
@@ -116,9 +162,8 @@ class Selections:
         FSDP does not recover from an exception in the middle of one: later passes would leave out
         what it does at their end.
         """
-        if self.error is not None:
-            return
-        self.error = error
+        if self.error is None:
+            self.error = error
         if not is_in_backward():
             raise error
         at_end_of_backward(self._raise)

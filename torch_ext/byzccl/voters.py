@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from torch._C._distributed_c10d import Store
@@ -62,13 +62,22 @@ def ranks(
     return Voters(rank, True, lambda: communicator.left, machines, store, "rank", may_join=may_join)
 
 
-def replicas(communicator: Communicator, shards: int) -> Voters:
-    """Each on so many neighbouring ranks."""
+def _numbers(ranks: list[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    if ranks == list(range(ranks[0], ranks[-1] + 1)):
+        return f"ranks {ranks[0]} to {ranks[-1]}"
+    return f"ranks {', '.join(map(str, ranks))}"
+
+
+def replicas(communicator: Communicator, shards: int, names: Sequence[int] = ()) -> Voters:
+    """Each on so many neighbouring ranks. `names` are the ranks' numbers in messages, if others."""
+    names = names or range(communicator.size)
     machines = []
     for first in range(0, communicator.size, shards):
         several = communicator.machines[first : first + shards]
         hosts = ", ".join(dict.fromkeys(machine.host for machine in several))
-        numbers = f"ranks {first} to {first + shards - 1}" if shards > 1 else f"rank {first}"
+        numbers = _numbers(list(names[first : first + shards]))
         machines.append(Machine(f"{numbers} on {hosts}", several[0].gpu if shards == 1 else ""))
     own, place = divmod(communicator.rank, shards)
     rows = range(len(machines))

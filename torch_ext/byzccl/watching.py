@@ -57,7 +57,8 @@ def watch(
 
     Args:
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
-            `python -m byzccl top FILE` and `python -m byzccl report FILE` show it.
+            `python -m byzccl top FILE` and `python -m byzccl report FILE` show it. If rank 0 is
+            lost, the lowest surviving rank continues the file.
         policy: "warn" only says so. "ignore" leaves the suspect's gradient out from the next step
             on, until `Watch.release(rank)`. "raise" raises SuspectError.
         on_exceed: for more suspects than the rule tolerates. With "raise" every forward pass from

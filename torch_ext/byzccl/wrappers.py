@@ -57,6 +57,15 @@ def _in_object(holder: object) -> _Found:
     return found
 
 
+def modules_of(model: object) -> list[torch.nn.Module]:
+    """`model` if it is a module, or else the modules that it keeps where trainers do."""
+    if isinstance(model, torch.nn.Module):
+        return [model]
+    holders = (model, _part(model, "strategy"))
+    parts = [_part(holder, place) for holder in holders for place in _PLACES]
+    return [part for part in parts if isinstance(part, torch.nn.Module)]
+
+
 def ddp_of(model: object) -> DistributedDataParallel:
     """`model`, or the one DistributedDataParallel that it holds.
 

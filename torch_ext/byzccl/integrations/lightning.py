@@ -3,10 +3,13 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
+from byzccl import robust_state
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs
@@ -16,6 +19,7 @@ with needs("lightning"):
     from lightning.pytorch.strategies import DDPStrategy
 
 _KEY = "byzccl"
+_Path = str | os.PathLike[str]
 
 
 class RobustDDPStrategy(DDPStrategy):
@@ -24,7 +28,8 @@ class RobustDDPStrategy(DDPStrategy):
         trainer = Trainer(strategy=RobustDDPStrategy("krum(f=1)"), devices=8)
 
     Lightning itself drops communication hooks on the CPU; this one works there too. Checkpoints of
-    the Trainer hold what `robust` has to remember.
+    the Trainer hold the state of `robust`. With `momentum`, every rank but the first keeps its own
+    in a file beside the checkpoint.
     """
 
     robust: Robust | None = None
@@ -41,23 +46,45 @@ class RobustDDPStrategy(DDPStrategy):
         self._rule = rule
         self._options = dict(options or {})
         self._state: Mapping[str, Any] | None = None
+        self._own: Mapping[str, Any] | None = None
 
     def configure_ddp(self) -> None:
         super().configure_ddp()
         self.robust = robustify(self.model, self._rule, **self._options)
-        state, self._state = self._state, None
+        state, own, self._state, self._own = self._state, self._own, None, None
         if state is not None:
             try:
-                self.robust.load_state_dict(state)
+                self.robust.load_state_dict(robust_state.with_own_part(state, own))
             except InvalidArgument as error:  # Lightning goes on with another number of ranks
                 warnings.warn(f"byzccl begins anew: {error}", UserWarning, stacklevel=2)
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: _Path, *more: Any, **options: Any
+    ) -> None:
         if self.robust is not None:
-            checkpoint[_KEY] = self.robust.state_dict()
-        super().save_checkpoint(checkpoint, *where, **options)
+            state = checkpoint[_KEY] = self.robust.state_dict()
+            if self._has_own_file():
+                own = robust_state.own_part(state)
+                self.checkpoint_io.save_checkpoint(own, self._own_file(filepath), *more, **options)
+        super().save_checkpoint(checkpoint, filepath, *more, **options)
 
-    def load_checkpoint(self, *where: Any, **options: Any) -> dict[str, Any]:
-        checkpoint: dict[str, Any] = super().load_checkpoint(*where, **options)
-        self._state = checkpoint.get(_KEY)  # the model is not wrapped yet
+    def load_checkpoint(self, checkpoint_path: _Path, *more: Any, **options: Any) -> dict[str, Any]:
+        checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *more, **options)
+        self._state, self._own = checkpoint.get(_KEY), None  # the model is not wrapped yet
+        if self._state is not None and self._has_own_file():
+            if os.path.islink(checkpoint_path):  # as with save_last="link"
+                checkpoint_path = os.path.realpath(checkpoint_path)
+            with suppress(FileNotFoundError):  # load_state_dict() then warns
+                self._own = self.checkpoint_io.load_checkpoint(self._own_file(checkpoint_path))
         return checkpoint
+
+    def remove_checkpoint(self, filepath: _Path) -> None:
+        if self._has_own_file():
+            self.checkpoint_io.remove_checkpoint(self._own_file(filepath))
+        super().remove_checkpoint(filepath)
+
+    def _has_own_file(self) -> bool:
+        return bool(self._options.get("momentum")) and not self.is_global_zero
+
+    def _own_file(self, checkpoint: _Path) -> str:
+        return f"{checkpoint}.byzccl_rank_{self.global_rank}"

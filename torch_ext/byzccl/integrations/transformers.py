@@ -3,8 +3,10 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
+from byzccl import robust_state
 from byzccl.ddp import Robust, robustify
 from byzccl.integrations import needs
 from byzccl.rule import RuleLike
@@ -37,8 +39,15 @@ class RobustCallback(TrainerCallback):
         self._options = options
         self._model: object = None
 
-    def on_train_begin(self, args: object, state: object, control: object, **event: Any) -> None:
+    def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = ddp_of(self._trainer)
         if model is not self._model:  # a second train() goes on with the same one
             self.robust = robustify(model, self._rule, **self._options)
             self._model = model
+            fresh = self.robust.state_dict() if state.global_step > 0 else None
+            if fresh and (fresh["parameters"] or robust_state.has_momentum(fresh)):
+                logging.getLogger("byzccl").warning(
+                    "the Trainer's checkpoints hold no state of byzccl, so momentum and the memory "
+                    "of the rule restart at step %d",
+                    state.global_step,
+                )

@@ -1,0 +1,134 @@
+# SPDX-License-Identifier: MIT
+"""byzccl guards the gradient of every trainable parameter, or says that it does not."""
+
+import re
+
+import pytest
+import torch
+from torch.distributed._composable import replicate
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.distributed.tensor.parallel.ddp import _pre_dp_module_transform
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from ranks import run
+from shards import net, once, sharded
+
+
+def unguarded(caplog) -> list[str]:
+    return re.findall(r"no rule guards the gradients of (.*?)\. Call", caplog.text)
+
+
+def test_a_head_beside_a_sharded_body(caplog):
+    def body(rank):
+        for guards_head in (True, False):
+            model = torch.nn.Sequential(sharded(), DistributedDataParallel(torch.nn.Linear(3, 1)))
+            byzccl.robustify(model, "mean")
+            if guards_head:
+                byzccl.robustify(model[1], "mean")
+            for step in range(2):
+                once(model, rank, step)
+            assert unguarded(caplog) == ([] if guards_head else ["1.module.weight, 1.module.bias"])
+
+    run(2, body)
+
+
+def test_a_part_that_is_sharded_later(caplog):
+    def body(rank):
+        model = net()
+        fully_shard(model[0])
+        byzccl.robustify(model, "mean")
+        once(fully_shard(model), rank, 0)
+        assert unguarded(caplog) == ["2.weight, 2.bias, 3.weight and 1 more"]
+
+    run(2, body)
+
+
+def test_parameters_that_ddp_does_not_reduce(caplog):
+    def body(rank):
+        inner = net()
+        inner[0].bias.requires_grad_(False)
+        model = torch.nn.Sequential(DistributedDataParallel(inner))
+        byzccl.robustify(model, "mean")
+        once(model, rank, 0)
+        assert unguarded(caplog) == []
+        inner[0].bias.requires_grad_(True)
+        once(model, rank, 1)
+        model.append(torch.nn.Linear(3, 1, bias=False))
+        once(model, rank, 2)
+        assert unguarded(caplog) == ["0.bias", "1.weight"]
+
+    run(2, body)
+
+
+def test_buffers_under_replicate(caplog):
+    def body(rank):
+        byzccl.robustify(replicate(torch.nn.BatchNorm1d(2)), "mean", robust_buffers=True)
+        assert "robust_buffers does not cover running_mean" in caplog.text
+
+    run(1, body)
+
+
+def test_a_reduction_that_is_replaced_later():
+    def body(rank):
+        replicated, plain = (
+            sharded(mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("r", "s"))),
+            sharded(),
+        )
+        for model in (replicated, plain):
+            byzccl.robustify(model, "mean")
+        replicated[2].set_all_reduce_hook(lambda gradient: None)
+        plain[2].set_custom_reduce_scatter(DefaultReduceScatter())
+        for model, what in ((replicated, "all-reduce hook"), (plain, "reduce-scatter")):
+            for step in range(2):
+                with pytest.raises(byzccl.Error, match=f'the {what} of "2" was replaced'):
+                    once(model, rank, step)
+
+        ddp = DistributedDataParallel(net())
+        byzccl.robustify(ddp, "mean")
+        ddp.__setstate__(ddp.__getstate__())
+        with pytest.raises(byzccl.Error, match="rebuilt its Reducer"):
+            once(ddp, rank, 0)
+
+    run(2, body)
+
+
+def test_tensor_parallelism_beside_ddp():
+    def body(rank):
+        mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
+        first, second = (
+            parallelize_module(net(), mesh["tp"], {"0": ColwiseParallel()}) for _ in range(2)
+        )
+        _pre_dp_module_transform(first)
+        ddp = DistributedDataParallel(first, process_group=mesh["dp"].get_group())
+        for model in (ddp, replicate(second, process_group=mesh["dp"].get_group())):
+            with pytest.raises(byzccl.InvalidArgument, match="split by tensor parallelism"):
+                byzccl.robustify(model, "mean")
+        assert not byzccl.robustify(ddp, "mean", enforce=False).enforce
+
+    run(2, body)
+
+
+def test_a_private_name_that_torch_lacks_is_an_error():
+    def body(rank):
+        for name in (
+            "_use_python_reducer",
+            "_delay_all_reduce_params",
+            "mixed_precision",
+            "skip_all_reduce_unused_params",
+        ):
+            ddp = DistributedDataParallel(net())
+            delattr(ddp, name)
+            with pytest.raises(AttributeError, match=name):
+                byzccl.robustify(ddp, "mean")
+        mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
+        for name in ("replicate_process_group", "shard_process_group"):
+            model = fully_shard(net(), mesh=mesh)
+            delattr(model._get_fsdp_state()._fsdp_param_group.mesh_info, name)
+            with pytest.raises(AttributeError, match=name):
+                byzccl.robustify(model, "mean")
+
+    run(1, body)
