@@ -22,14 +22,17 @@ Calling::Calling(KeyStore& store, int rank, std::string name)
         std::mutex mutex;
         std::unique_lock lock(mutex);
         std::condition_variable_any stopped;
-        try {
-          for (std::int64_t count = 0; !stop.stop_requested(); ++count) {
-            store.put(key, concat(name, " ", count));
-            stopped.wait_for(lock, stop, kWordPause, [] { return false; });
+        const auto put = [&](const std::string& word) {
+          try {
+            store.put(key, word);
+          } catch (const Error&) {  // the store may only have paused
           }
-          store.put(key, "");     // not removed: others read it
-        } catch (const Error&) {  // the store is gone: whoever looks there learns it
+        };
+        for (std::int64_t count = 0; !stop.stop_requested(); ++count) {
+          put(concat(name, " ", count));
+          stopped.wait_for(lock, stop, kWordPause, [] { return false; });
         }
+        put("");  // not removed: others read it
       }) {}
 
 Callers::Callers(KeyStore& store, int size)

@@ -82,7 +82,9 @@ void TimedStore::start(std::shared_ptr<Lines> lines, bool own, std::shared_ptr<C
 }
 
 TimedStore::Answer TimedStore::ask(Question question) {
-  if (silent_) throw Error(concat(lines_->name, " did not answer before and was given up"));
+  if (const std::lock_guard lock(mutex_); unanswered_ && !unanswered_->await(Clock::now())) {
+    throw Error(concat(lines_->name, " did not answer before, and has not answered since"));
+  }
   const auto call = std::make_shared<Call>();
   call->question = std::move(question);
   const Deadline begin = Clock::now();
@@ -102,7 +104,8 @@ TimedStore::Answer TimedStore::ask(Question question) {
     throw Error(concat("no thread could be started to ask ", lines_->name, ": ", error.what()));
   }
   if (!settled) {
-    silent_ = true;
+    const std::lock_guard lock(mutex_);
+    unanswered_ = call;
     throw Error(concat(lines_->name, " did not answer within ", limit_.count(), " ms"));
   }
   const std::lock_guard lock(call->mutex);

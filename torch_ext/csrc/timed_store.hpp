@@ -8,6 +8,7 @@
 #include <chrono>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <torch/csrc/distributed/c10d/Store.hpp>
@@ -18,8 +19,8 @@
 namespace byzccl::torch {
 
 /// Every call ends within `limit`: a TCPStore whose host is stopped answers nothing and has no time
-/// limit of its own. After one call without an answer the store is given up, and later calls throw
-/// at once. Calls may come from any thread.
+/// limit of its own. After a call without an answer, later calls throw at once until that answer
+/// has come. Calls may come from any thread.
 ///
 /// It asks over the connection that `store` has. Another one would cost a descriptor, and both ends
 /// of a TCPStore look up the name of the other when they connect: where the name server is slow,
@@ -58,7 +59,8 @@ class TimedStore : public KeyStore {
   std::chrono::milliseconds limit_;
   const int host_;
   std::atomic<bool> busy_ = false;
-  std::atomic<bool> silent_ = false;
+  std::mutex mutex_;
+  std::shared_ptr<Call> unanswered_;  ///< the last call that timed out; guarded by mutex_
 };
 
 }  // namespace byzccl::torch
