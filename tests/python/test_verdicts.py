@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import await_events, await_loss, mark, run
+from ranks import await_events, await_loss, hosted_store, mark, run
 
 TIMEOUT = timedelta(seconds=3)
 
@@ -113,6 +113,30 @@ def board_of(communicator: int = 0):
     return dist.PrefixStore(
         f"byzccl/{group.group_name}/{communicator}", dist.distributed_c10d._get_default_store()
     )
+
+
+def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch):
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # or torch itself would read old addresses
+
+    def suspects_if(dead: int) -> list[tuple[int, ...] | None]:
+        def body(rank):
+            store = dist.TCPStore("127.0.0.1", port)
+            dist.init_process_group("gloo", store=store, rank=rank, world_size=4)
+            communicator = byzccl.Communicator(timeout=20)
+            mark(f"met{rank}")
+            await_events(*(f"met{peer}" for peer in range(4)))
+            if rank == dead:
+                os.kill(os.getpid(), signal.SIGKILL)
+            with pytest.raises(byzccl.TransportError) as caught:
+                communicator.all_reduce(torch.ones(3), "mean").wait()
+            assert not caught.value.contested
+            return caught.value.suspects
+
+        return run(4, body, lost={dead}, init=False, limit=40)
+
+    with hosted_store() as port:
+        assert suspects_if(3) == [(3,), (3,), (3,), None]
+        assert suspects_if(1) == [(1,), None, (1,), (1,)]
 
 
 def test_a_false_verdict_is_contested():

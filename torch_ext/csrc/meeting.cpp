@@ -63,6 +63,7 @@ class Meeting {
     tell_host();
     timed_->put(key(kCome, party_.rank), to_text({party_.device, party_.machine, own_voter()}));
     await(kCome, "each must create the " + party_.what);
+    if (party_.rank == 0) remove_old_verdict();
     if (host_ < 0) host_ = store_host();
     check_devices();
     const int ranks_per_voter = agree_on_voters();
@@ -282,6 +283,14 @@ class Meeting {
     if (!timed_->has(keys(kLeft))) return;
     for (const std::string_view stage : {kCome, kMet, kLeft}) timed_->remove(keys(stage));
     timed_->remove({kHost, kOutcome});
+  }
+
+  /// A store that outlives the ranks may still hold the verdict of an earlier run under the same
+  /// keys. All ranks have arrived, so none reads it, and none can use the store before this one has
+  /// connected. A failure of this meeting sets kFailing first, and is kept.
+  void remove_old_verdict() {
+    const std::vector<std::string> old = keys_of_failure(seat_);
+    if (!old.empty() && !timed_->has({kFailing})) timed_->remove(old);
   }
 
   /// Before this rank has come: then all know when all have.

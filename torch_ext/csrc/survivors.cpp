@@ -14,6 +14,7 @@
 #include "byzccl_torch.hpp"
 #include "meeting.hpp"
 #include "newcomers.hpp"
+#include "progress.hpp"
 #include "survival.hpp"
 #include "timed_store.hpp"
 
@@ -83,6 +84,8 @@ void survive(const std::shared_ptr<Communicator>& communicator,
   BYZCCL_CHECK(communicator->options().ranks_per_voter == 1,
                "survive cannot be combined with ranks_per_voter: a voter that has lost a rank has "
                "nobody to carry that rank's part");
+  // An earlier run on this store may have left it. A rank that has ended is not waited for.
+  TimedStore(store, communicator->options().timeout).remove({ended_key(communicator->rank())});
   const int job_size = job ? job->size : communicator->size();
   communicator->set_survival(std::make_shared<Survival>(
       std::make_unique<MetSurvivors>(communicator, store, std::move(job)), *communicator->members(),
