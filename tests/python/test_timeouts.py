@@ -5,6 +5,7 @@ import contextlib
 import math
 import time
 from datetime import timedelta
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import collectives, functional, timeouts
+from byzccl.store_host import store_host_of
 from ranks import run
 
 GROUPS_OWN = timedelta(seconds=77)
@@ -117,6 +119,20 @@ def test_a_group_that_does_not_say():
             raise RuntimeError("no options")
 
     assert timeouts.of_group(Silent()) == c10d.default_pg_timeout
+
+
+def test_a_private_name_that_torch_lacks_is_not_taken_for_a_default(monkeypatch):
+    class Renamed:
+        _device_types = (torch.device("cpu"),)
+
+        def _get_backend(self, device):
+            return mock.Mock(options=object())
+
+    with pytest.raises(AttributeError, match="_timeout"):
+        timeouts.of_group(Renamed())
+    monkeypatch.delattr(c10d, "_default_pg_init_method")
+    with pytest.raises(AttributeError, match="_default_pg_init_method"):
+        store_host_of(Renamed())
 
 
 def uses(timeout):

@@ -15,7 +15,7 @@ def store_host_of(group: dist.ProcessGroup) -> int:
     init_process_group lets rank 0 host the store, unless torchrun's agent hosts it or the caller
     gave a store or a file.
     """
-    scheme = str(getattr(c10d, "_default_pg_init_method", None)).partition("://")[0]
+    scheme = str(c10d._default_pg_init_method).partition("://")[0]
     if scheme not in ("env", "tcp") or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         return -1
     ranks = dist.get_process_group_ranks(group)

@@ -23,18 +23,19 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 
 def of_group(group: dist.ProcessGroup) -> timedelta:
-    """The timeout that the group was made with, or got since; torch's default if unknown.
+    """The timeout that the group was made with, or got since; torch's default without options.
 
     With backends of several devices the CPU's counts.
     """
     devices = sorted(group._device_types, key=lambda device: device.type != "cpu")
     for device in devices:
         try:
-            said = group._get_backend(device).options._timeout
-        except (AttributeError, RuntimeError):  # a backend without options
+            options = getattr(group._get_backend(device), "options", None)
+        except RuntimeError:  # a backend that does not implement them
             continue
-        if isinstance(said, timedelta):
-            return said
+        if options is not None:
+            timeout: timedelta = options._timeout
+            return timeout
     return c10d.default_pg_timeout
 
 
