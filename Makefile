@@ -246,6 +246,8 @@ battery: package models
 soak: package
 	$(call stage,Small steps with faults)
 	@$(BIN)/python tests/python/soak.py $(ARGS)
+	$(call stage,Random kills of the recovery example)
+	@$(BIN)/python tests/python/soak.py --kills 200
 
 stalls: build
 	$(call stage,Tests with stalled threads)

@@ -135,7 +135,7 @@ set_tests_properties(simulate_${ranges} PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=
 file(GLOB losses_sources CONFIGURE_DEPENDS simulator/losses/*.cpp c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
 set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp progress.cpp
-  rendezvous_store.cpp survival.cpp)
+  rendezvous_store.cpp state_sources.cpp survival.cpp)
 list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})
 target_link_libraries(losses PUBLIC simulator)
@@ -155,6 +155,7 @@ foreach(source ${simulator_tests})
 endforeach()
 add_test_program(simulator/losses/losses_test.cpp LIBRARIES losses)
 add_test_program(simulator/losses/progress_test.cpp LIBRARIES losses)
+add_test_program(simulator/losses/state_sources_test.cpp LIBRARIES losses)
 
 # Tests of the CUDA code, on the device double. Its lanes are fibers, which ASan is told of, or threads
 # under TSan. support/sanitizers.hpp lets tests run fewer cases under both.

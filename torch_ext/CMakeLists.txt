@@ -43,7 +43,7 @@ target_sources(byzccl_torch PRIVATE csrc/joined_work.cpp csrc/reduction.cpp csrc
   csrc/reduction_work.cpp csrc/robust_backend.cpp)
 # Replicas that are compared, and processes that come back.
 target_sources(byzccl_torch PRIVATE csrc/assembly.cpp csrc/callers.cpp csrc/drift.cpp
-  csrc/exchanges.cpp csrc/rendezvous.cpp csrc/replica_parts.cpp)
+  csrc/exchanges.cpp csrc/rendezvous.cpp csrc/replica_parts.cpp csrc/state_sources.cpp)
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch
   PUBLIC $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/csrc> $<INSTALL_INTERFACE:include>

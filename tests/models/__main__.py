@@ -11,6 +11,10 @@ aborts, each other rank that fails names that one, and stores nothing in later c
 survival.pml models how ranks go on without lost ones. What must hold: whoever finishes an exchange
 has the same result, all leave after the same one to let a newcomer in, and all end.
 
+rejoining.pml models whose state a new group takes. What must hold: no state comes from a restarted
+process while a survivor lives, and the job goes back by one committed step at most, and by none
+unless a survivor was left behind.
+
 checked.pml models the checked exchange. What must hold: all that get a result have the same, and
 the right one if its owner is honest; all end; a failure names the liar, or the link.
 
@@ -41,6 +45,7 @@ FATES = {
     "one_shot": ("all come", "one stops", "a host aborts"),
     "adds": ("all come", "one stops", "a host aborts"),
     "survival": ("none dies", "1 may die", "2 may die"),
+    "rejoining": tuple(f"{deaths} may die" for deaths in range(5)),
     "checked": ("links alter 3 messages", "one lies", "one sends wrong bytes"),
     "verdict": ("one dies", "one stops", "one gives up", "one lies"),
 }
@@ -91,6 +96,8 @@ QUICK = [
     *(Case("survival", ranks, 1) for ranks in (3, 4)),
     Case("survival", 3, 1, calls=3, newcomers=1),
     Case("survival", 3, 1, calls=1, liar=1),
+    Case("rejoining", 3, 2, calls=3),
+    Case("rejoining", 5, 3, calls=3),
     *(Case("checked", 3, fate) for fate in range(3)),
     *(Case("verdict", 3, fate) for fate in range(4)),
 ]
@@ -108,6 +115,8 @@ WHOLE = [
     Case("survival", 4, 1, calls=3, newcomers=1),
     Case("survival", 5, 2, calls=1),
     Case("survival", 4, 1, liar=1),
+    Case("rejoining", 4, 3, calls=4),
+    Case("rejoining", 5, 4, calls=4),
     *(Case("checked", 4, fate) for fate in range(3)),
     *(Case("verdict", 4, fate) for fate in range(4)),
 ]

@@ -4,28 +4,40 @@
     python tests/python/soak.py                                 # `make soak`
     python tests/python/soak.py --minutes 600 --steps 10000000  # a night
     python tests/python/soak.py --integrity none                # "audited" unless you say so
+    python tests/python/soak.py --kills 200                     # of docs/examples/recover.py
 
 In each period one rank, which a seed draws, goes wrong in one of many ways. If the others lose it,
 they train on without it until it is back: a process that was killed is started anew. The lower half
 of the ranks is never killed. Their memory, descriptors and threads, and the keys on the store, must
 stay as they are.
+
+With --kills the job is the example of the recovery guide instead, and its processes are killed at
+random moments. No step may be lost or applied twice.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
+import math
 import os
 import random
+import runpy
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
+from multiprocessing import RawArray, RawValue
+from pathlib import Path
 from typing import IO
+from unittest import mock
 
 import torch
+import torch._dynamo  # Optimizers import it, which is slow: once, before the forks.
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
@@ -35,6 +47,7 @@ from footprint import SIZES, growth, sizes
 from ranks import hosted_store
 
 TIMEOUT = timedelta(minutes=5)
+EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "recover.py"
 
 
 class Model(torch.nn.Module):
@@ -179,6 +192,15 @@ WAYS = (
 
 def start(rank: int, port: int, options: argparse.Namespace) -> int:
     """Its process."""
+
+    def train() -> None:
+        with tempfile.TemporaryFile("w+") as kept:
+            Trainer(rank, port, options, kept).run()
+
+    return fork(train)
+
+
+def fork(work: Callable[[], None]) -> int:
     sys.stdout.flush()
     pid = os.fork()
     if pid:
@@ -188,8 +210,7 @@ def start(rank: int, port: int, options: argparse.Namespace) -> int:
         torch.set_num_threads(1)
         # Torch would keep its last 2,000 collectives, which looks like a leak for a long time.
         os.environ["TORCH_FR_BUFFER_SIZE"] = "0"
-        with tempfile.TemporaryFile("w+") as kept:
-            Trainer(rank, port, options, kept).run()
+        work()
         status = 0
     except SystemExit as error:
         print(error)
@@ -229,6 +250,118 @@ def stop(running: dict[int, int], why: str) -> int:
     return 1
 
 
+class KilledExample:
+    """One job of the example. A random process is killed in every period of steps, and restarted.
+
+    Every fourth kill follows the one before it within a second, and so often hits a recovery. Two
+    processes that have trained are always left alive.
+    """
+
+    SIZE, PERIOD = 5, 12
+
+    def __init__(self, port: int, folder: Path, options: argparse.Namespace) -> None:
+        self.port, self.folder, self.options = port, folder, options
+        self.example = runpy.run_path(str(EXAMPLE))
+        self.steps = (options.kills + 1) * self.PERIOD
+        self.running: dict[int, int] = {}
+        self.ended: list[int] = []
+        # Shared with the processes.
+        self.allowed = RawValue("q", 0)
+        self.begun = RawArray("q", [-1] * self.SIZE)
+        self.has_trained = RawArray("b", self.SIZE)
+
+    def train(self, rank: int) -> None:
+        train = byzccl.Rendezvous.train
+
+        def checked_train(rendezvous, model, optimizer, take_step, *arguments, **options):
+            checked = partial(self.take_step, rank, take_step, optimizer.defaults["lr"])
+            train(rendezvous, model, optimizer, checked, *arguments, **options)
+            self.check_count(optimizer, self.steps)
+            values = [parameter.tolist() for parameter in model.parameters()]
+            (self.folder / f"result{rank}").write_text(repr(values))
+
+        arguments = {"rank": rank, "port": self.port, "steps": self.steps}
+        arguments |= {"timeout": self.options.timeout, "checkpoint": self.folder / "checkpoint.pt"}
+        with (
+            mock.patch.object(byzccl.Rendezvous, "train", checked_train),
+            contextlib.redirect_stdout(None),
+        ):
+            self.example["train"](
+                self.example["parse"]([f"--{k}={v}" for k, v in arguments.items()])
+            )
+
+    def check_count(self, optimizer: torch.optim.Optimizer, step: int) -> None:
+        counts = {int(state["step"]) for state in optimizer.state.values()} or {0}
+        assert counts == {step}, f"the optimizer has taken {counts} steps before step {step}"
+
+    def take_step(self, rank, take_step, first_rate, ddp, optimizer, step) -> None:
+        self.check_count(optimizer, step)
+        rate = first_rate * (1 + math.cos(math.pi * step / self.steps)) / 2
+        assert math.isclose(optimizer.param_groups[0]["lr"], rate, rel_tol=1e-6), step
+        # Some ranks may have completed the step that failed on the others.
+        assert step >= max(self.begun) - 1, f"back from step {max(self.begun)} to step {step}"
+        self.begun[rank], self.has_trained[rank] = max(step, self.begun[rank]), True
+        while step >= self.allowed.value:
+            time.sleep(0.002)
+        take_step(ddp, optimizer, step)
+
+    def restart(self, rank: int) -> None:
+        self.has_trained[rank] = False
+        self.running[fork(partial(self.train, rank))] = rank
+
+    def wait_until(self, is_so: Callable[[], bool]) -> None:
+        end = time.monotonic() + 20 * self.options.timeout
+        while not is_so():
+            for pid, rank in list(self.running.items()):
+                done, status = os.waitpid(pid, os.WNOHANG)
+                if done:
+                    del self.running[pid]
+                    assert status == 0, f"process {rank} failed with wait status {status}"
+                    self.ended.append(rank)
+            assert time.monotonic() < end, f"the job is stuck at step {max(self.begun)}"
+            time.sleep(0.002)
+
+    def kill(self, number: int, draw: random.Random) -> None:
+        self.allowed.value = (number + 1) * self.PERIOD
+        follows = number % 4 == 3
+        if not follows:
+            step = number * self.PERIOD + draw.randrange(self.PERIOD)
+            self.wait_until(lambda: max(self.begun) >= step and sum(self.has_trained) > 2)
+        time.sleep(draw.uniform(0, 1 if follows else 0.02))
+        may_die = [
+            pid
+            for pid, rank in self.running.items()
+            if (sum(self.has_trained) > 2 if self.has_trained[rank] else follows)
+        ]
+        pid = draw.choice(may_die)
+        os.kill(pid, signal.SIGKILL)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
+        rank = self.running.pop(pid)
+        print(f"kill {number + 1}: process {rank} at step {max(self.begun)}", flush=True)
+        self.restart(rank)
+
+    def run(self) -> None:
+        draw = random.Random(self.options.seed)
+        try:
+            for rank in range(self.SIZE):
+                self.restart(rank)
+            for number in range(self.options.kills):
+                self.kill(number, draw)
+            self.allowed.value = self.steps
+            # A restarted process may not be back before the end.
+            self.wait_until(lambda: 2 * len(self.ended) > self.SIZE)
+        finally:
+            for pid in self.running:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+        results = {path.read_text() for path in map(self.result_of, self.ended) if path.exists()}
+        assert len(results) == 1, results
+        print(f"soak: {self.options.kills} kills survived, {self.steps} steps")
+
+    def result_of(self, rank: int) -> Path:
+        return self.folder / f"result{rank}"
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=8)
@@ -238,9 +371,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--faults", nargs="+", choices=WAYS, default=WAYS, help="only these")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--integrity", choices=("none", "checked", "audited"), default="audited")
+    parser.add_argument("--kills", type=int, default=0, help="of the example's processes")
+    parser.add_argument("--timeout", type=float, default=10, help="of the example, in seconds")
     options = parser.parse_args(arguments)
-    with hosted_store() as port:
-        return supervise(port, options)
+    with hosted_store() as port, tempfile.TemporaryDirectory() as folder:
+        if not options.kills:
+            return supervise(port, options)
+        KilledExample(port, Path(folder), options).run()
+        return 0
 
 
 if __name__ == "__main__":

@@ -150,7 +150,8 @@ def test_a_rank_that_was_started_anew_trains_on(page):
                 die()
             if ddp not in models:
                 models.append(ddp)
-                last = step + 5 if step > 3 else steps  # five steps after all are back
+                all_are_back = step > 0 and len(rendezvous.ranks) == size
+                last = step + 5 if all_are_back else steps
             if step == last:
                 raise SystemExit
             optimizer.zero_grad()

@@ -6,6 +6,7 @@ import signal
 import time
 from datetime import timedelta
 from typing import NamedTuple
+from unittest import mock
 
 import pytest
 import torch
@@ -13,7 +14,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import await_loss, hosted_store, run
+from byzccl.gloo_failures import is_connection_error
+from byzccl.replica_parts import parts_of
+from ranks import await_events, await_loss, hosted_store, mark, run
 
 TIMEOUT = timedelta(seconds=20)
 STEPS = 10  # in the last group
@@ -186,6 +189,148 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one():
         ends = run(size + 1, body, lost={3}, init=False, limit=60)
     check_alike([ends[process] for process in (0, 1, 2, 4)])
     assert ends[0].groups == [(0, 1, 2, 3)] * 2
+
+
+def small_replica(steps: int = 0) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    """Its head never gets a gradient, and so the optimizer has no state for it."""
+    torch.manual_seed(0)
+    model = torch.nn.ModuleDict({"body": torch.nn.Linear(4, 1), "head": torch.nn.Linear(4, 1)})
+    optimizer = torch.optim.AdamW(model.parameters())
+    advance(model, optimizer, steps)
+    return model, optimizer
+
+
+def advance(model, optimizer, steps: int) -> None:
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model["body"](torch.ones(4)).backward()
+        optimizer.step()
+
+
+def values(model, optimizer) -> list:
+    return [(part.name, part.tensor.tolist()) for part in parts_of(model, optimizer)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "agreed"),
+    [((7, 7, 7), 7), ((7,), 7), ((6, 7), 7), ((2, 7, 7), 7), ((6, 6, 7, 7), 7), ((6, 6, 6, 7), 6)],
+    ids=str,
+)
+def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
+    """The other processes restart. Survivor 0 calls at once, and the rest a while after all."""
+    size, restarted = 5, range(len(steps), 5)
+
+    def body(process):
+        rank = process if process < size else restarted[process - size]
+        if process >= size:
+            await_loss(rank)
+        model, optimizer = small_replica()
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT)
+        step = 0
+        if process < size:
+            rendezvous.join(model, optimizer)
+            mark(f"joined{rank}")
+            await_events(*(f"joined{peer}" for peer in range(size)))
+            if rank in restarted:
+                os.kill(os.getpid(), signal.SIGKILL)
+            step = steps[rank]
+            advance(model, optimizer, step)
+            if rank > 0 and steps == (7, 7, 7):
+                time.sleep(TIMEOUT.total_seconds() / 10 + 1)  # longer than a quorum would wait
+        assert rendezvous.join(model, optimizer, step) == agreed
+        assert values(model, optimizer) == values(*small_replica(agreed))
+
+    with hosted_store() as port:
+        run(size + len(restarted), body, lost=set(restarted), init=False, limit=60)
+
+
+def test_a_job_does_not_start_over_if_two_processes_have_loaded_a_checkpoint():
+    def body(rank):
+        step = 5 if rank < 2 else 0
+        with pytest.raises(byzccl.DriftError, match="process 1 at 5, process 2 at 0"):
+            byzccl.Rendezvous(store_at(port), rank, 5, TIMEOUT).join(*small_replica(step), step)
+
+    with hosted_store() as port:
+        run(5, body, init=False)
+
+
+def test_a_process_that_dies_while_the_group_connects_comes_back():
+    size = 3
+
+    def fail_to_connect(*arguments, **options):
+        """As init_process_group does after the timeout: it has used up the group's name."""
+        patch.stop()
+        dist.distributed_c10d._world.group_count += 1
+        raise RuntimeError("Gloo connectFullMesh failed")
+
+    patch = mock.patch.object(dist, "init_process_group", fail_to_connect)
+
+    def body(process):
+        if process == size:
+            await_loss(2)
+        elif process == 2:
+            dist.init_process_group = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
+        else:
+            patch.start()
+        rendezvous = byzccl.Rendezvous(store_at(port), min(process, 2), size, TIMEOUT, least=size)
+        assert rendezvous.join(*small_replica()) == 0
+        assert dist.group.WORLD.group_name == "0"
+
+    with hosted_store() as port:
+        run(size + 1, body, lost={2}, init=False)
+
+
+def test_a_rank_that_joins_again_releases_those_that_wait_for_it():
+    def body(rank):
+        replica = small_replica()
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, timedelta(minutes=5))
+        rendezvous.join(*replica)
+        kept = [dist.group.WORLD, dist.new_group([0, 2])]  # as a DDP module keeps its group
+        mark(f"joined{rank}")
+        await_events("joined0", "joined1", "joined2")
+        if rank > 0:
+            with pytest.raises(RuntimeError) as caught:
+                dist.recv(torch.ones(1), 0, kept[rank - 1])
+            assert is_connection_error(caught.value)
+        rendezvous.join(*replica)
+
+    with hosted_store() as port:
+        run(3, body, init=False)
+
+
+def test_a_process_comes_back_after_the_store_has_paused():
+    size, timeout = 5, 8
+
+    def host(port):
+        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        store.set("pid", str(os.getpid()))
+        return store
+
+    def body(process):
+        if process == size:
+            await_events("resumed")
+        store, (model, _) = store_at(port), small_replica()
+        host_pid = int(store.get("pid"))
+        rendezvous = byzccl.Rendezvous(store, process % size, size, timeout)
+        step = rendezvous.join(model)
+        while process < size and not rendezvous.waiting:
+            if (process, step) == (0, 1):
+                os.kill(os.getpid(), signal.SIGKILL)
+            if (process, step) == (1, 4):
+                os.kill(host_pid, signal.SIGSTOP)
+            if step == 5:
+                time.sleep(1.1)  # so that every rank looks for newcomers in this step
+            if (process, step) == (1, 6):
+                os.kill(host_pid, signal.SIGCONT)
+                mark("resumed")
+            byzccl.all_reduce(torch.ones(4), "mda(f=1)", survive=True)
+            step += 1
+        if process < size:
+            step = rendezvous.join(model, step=step)
+        assert step > 6 and len(rendezvous.ranks) == size
+
+    with hosted_store(host) as port:
+        run(size + 1, body, lost={0}, init=False, limit=60)
 
 
 def test_nothing_is_formed_of_half_of_the_ranks():

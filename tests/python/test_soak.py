@@ -13,6 +13,10 @@ def test_a_job_outlives_each_fault():
     assert soak.main(["--ranks", "4", "--every", "10", "--steps", str(steps)]) == 0
 
 
+def test_the_example_of_the_recovery_guide_outlives_random_kills():
+    assert soak.main(["--kills", "4"]) == 0
+
+
 @pytest.mark.parametrize(
     ("name", "each_period", "found"),
     [

@@ -49,8 +49,10 @@ class Exchanges:
     Flags, tables and votes are made of them in C++: exchanges.hpp says what a liar can do to each.
     """
 
-    def __init__(self, communicator: Communicator) -> None:
+    def __init__(self, communicator: Communicator, votes: bool = True) -> None:
+        """Without `votes` this rank abstains from majority(), and only gets its result."""
         self.communicator = communicator
+        self._votes = votes
         self._made: list[tuple[_C.WholeExchange | None, Any]] = []
         self._next = 0
 
@@ -61,7 +63,9 @@ class Exchanges:
         """Returns what `land` makes of the aggregate. It may be called twice with the same one."""
         if self._next == len(self._made):
             core = self.communicator._open()
-            made = _C.WholeExchange(core, core_rule(rule), [tensor], _C.Ballot(exact=True))
+            # Flags are reduced by the mean, and those of every rank count.
+            ballot = _C.Ballot(participates=self._votes or rule == "mean", exact=True)
+            made = _C.WholeExchange(core, core_rule(rule), [tensor], ballot)
             self._made.append((made, tensor))
         exchange, value = self._made[self._next]
         if exchange is not None:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A replica for those who join: the model, the optimizer's state and the step of most ranks."""
+"""A replica for those who join: the model, the optimizer's state and the step of the survivors."""
 
 from __future__ import annotations
 
@@ -11,12 +11,23 @@ from byzccl.exchanges import Exchanges
 from byzccl.replica_parts import parts_of
 
 
-def _begin_state(optimizer: torch.optim.Optimizer) -> None:
-    """Makes the tensors that an optimizer has after its first step. Their values, and what becomes
-    of the parameters, do not matter: they are those of a rank that joins."""
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
+def _match_state(
+    optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], wanted: list[bool]
+) -> None:
+    """Gives the optimizer a state for exactly the `wanted` parameters.
+
+    A state is created by a step, so the caller must overwrite it and its parameter afterwards.
+    """
+    missing = set()
+    for parameter, is_wanted in zip(parameters, wanted, strict=True):
+        if not is_wanted:
+            optimizer.state.pop(parameter, None)
+        elif not optimizer.state.get(parameter):
+            missing.add(parameter)
+    if not missing:
+        return
+    for parameter in parameters:
+        parameter.grad = torch.zeros_like(parameter) if parameter in missing else None
     optimizer.step()
     optimizer.zero_grad()
 
@@ -26,15 +37,19 @@ def catch_up(
     module: torch.nn.Module,
     optimizer: torch.optim.Optimizer | None,
     step: int,
+    votes: bool,
 ) -> int:
-    """Compares the replicas of all ranks, and gives those that differ what most ranks hold.
+    """Gives every rank the replica that most of the voting ranks hold, and returns their step.
 
-    Returns the step that most ranks are at. Raises DriftError on all of them if no majority agrees.
+    Raises DriftError on all ranks if no majority of the voting ones agrees.
     """
-    has_state = optimizer is not None and len(optimizer.state) > 0
-    agreed, lacks_state = _C.agree_on_step(Exchanges(communicator), step, has_state)
-    if optimizer is not None and lacks_state:
-        _begin_state(optimizer)
+    parameters, has_state = [], []
+    if optimizer is not None:
+        parameters = [each for group in optimizer.param_groups for each in group["params"]]
+        has_state = [bool(optimizer.state.get(each)) for each in parameters]
+    agreed, wanted = _C.agree_on_step(Exchanges(communicator, votes), step, has_state)
+    if optimizer is not None:
+        _match_state(optimizer, parameters, wanted)
     with torch.no_grad():
-        drift.check(Exchanges(communicator), parts_of(module, optimizer), heal=True)
+        drift.check(Exchanges(communicator, votes), parts_of(module, optimizer), heal=True)
     return agreed

@@ -5,35 +5,39 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
+from torch.distributed import distributed_c10d as c10d
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LRScheduler
 
 from byzccl import _C, jobs
 from byzccl.arguments import group_of, integer_of, type_name
 from byzccl.collectives import forget
 from byzccl.communicator import Communicator
+from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
+from byzccl.gloo_failures import disconnect
 from byzccl.joining import catch_up
+from byzccl.options import DEFAULT_RULE
+from byzccl.rule import RuleLike
 from byzccl.timeouts import in_milliseconds
+from byzccl.training_loop import Loop, Progress
 
 
 class Rendezvous:
     """Where the processes of a training job meet: at first, and whenever a lost one is back.
 
         rendezvous = byzccl.Rendezvous(store, rank, size)
-        while step < steps:
-            step = rendezvous.join(model, optimizer, step)
-            ddp = DistributedDataParallel(model, broadcast_buffers=False, init_sync=False)
-            byzccl.robustify(ddp, "krum(f=1)", survive=True)
-            while step < steps and not rendezvous.waiting:
-                ...  # one step
-                step += 1
+        rendezvous.train(model, optimizer, take_step, steps, "guarded_mean(f=1)")
 
-    A process that is started anew does the same. docs/guide/recovering.md has the whole program,
-    and the limits.
+    A restarted process runs the same program. A program with a loop of its own calls join()
+    instead. docs/guide/recovering.md has a complete example, and the limits.
     """
 
     def __init__(
@@ -81,19 +85,77 @@ class Rendezvous:
         cores = [communicator._core for communicator in self._communicators]  # None: closed
         return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
 
+    def train(
+        self,
+        module: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object],
+        steps: int,
+        rule: RuleLike = DEFAULT_RULE,
+        *,
+        step: int = 0,
+        scheduler: LRScheduler | None = None,
+        on_join: Callable[[Robust, int], object] | None = None,
+        ddp_options: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> None:
+        """Calls `take_step(ddp, optimizer, step)` for each step from `step` to `steps` - 1.
+
+        It joins the other processes, wraps `module` in DDP and robustifies it. It does so again
+        when a process fails or returns. `take_step` calls `optimizer.step()` at most once, and may
+        use the collectives of torch.distributed. If a failure interrupts it before the optimizer's
+        step, it is called again for the same step. Otherwise the step counts, and the rest of
+        `take_step` is skipped.
+
+        Args:
+            step: how many steps `module` has taken, if it comes from a checkpoint.
+            scheduler: a new learning rate scheduler. It is advanced to the job's step, and then
+                after each step of the optimizer. Do not step it or load its state yourself.
+            on_join: called as `on_join(robust, step)` in each new group, before its first step.
+                Build samplers and call byzccl.watch() there.
+            ddp_options: keywords for DistributedDataParallel. `init_sync` and `broadcast_buffers`
+                are False by default, because they would copy rank 0's values to all ranks.
+            options: keywords for byzccl.ddp.robustify, except `survive`.
+
+        Raises
+
+        - InvalidArgument for `survive`, a scheduler that has been stepped, and ReduceLROnPlateau
+        - any exception of the callbacks that is not a communication failure, unchanged
+        - the last communication failure, if ten groups in a row fail without completing a step
+        - the errors of join() and robustify
+        """
+        if "survive" in options:
+            raise InvalidArgument(
+                "train() takes no `survive`: it forms a new group after a failure"
+            )
+        steps, step = integer_of(steps, "steps"), integer_of(step, "step")
+        defaults = {"init_sync": False, "broadcast_buffers": False}
+
+        def wrap() -> tuple[DistributedDataParallel, Robust]:
+            ddp = DistributedDataParallel(module, **(defaults | dict(ddp_options or {})))
+            return ddp, robustify(ddp, rule, **options)
+
+        def join(step: int, expected: Sequence[int]) -> int:
+            return self._join(module, optimizer, step, (), expected)
+
+        loop = Loop(self, optimizer, Progress(optimizer, scheduler), take_step, on_join, wrap)
+        loop.run(join, step, steps)
+
     def join(
         self,
         module: torch.nn.Module,
         optimizer: torch.optim.Optimizer | None = None,
         step: int = 0,
     ) -> int:
-        """Forms a group with the other processes, and takes over what most of them hold.
+        """Forms a group with the other processes, and takes over the state of the survivors.
 
-        Call it at the start, when `waiting` is not empty after a step, and when a step has failed
-        with a RuntimeError other than SuspectError. It makes a new default group of
-        torch.distributed, over Gloo, and ends what used the old one: build the model's DDP anew.
-        Parameters, buffers, the optimizer's state and the step are compared bit for bit; whoever
-        differs gets those of the majority, as in check_replicas.
+        Call it at the start, when `waiting` is not empty after a step, and after a communication
+        failure. It makes a new default group of torch.distributed, over Gloo, and ends what used
+        the old one: build the model's DDP again. `step` counts the optimizer's steps so far.
+
+        The survivors at the latest step vote on the parameters, the buffers and the optimizer's
+        state, bit for bit, and every process gets the majority's values, as in check_replicas.
+        Restarted processes vote only if no process has survived.
 
         The first group has all processes. Later ones may lack some, but have more than half.
 
@@ -102,30 +164,49 @@ class Rendezvous:
         Raises
 
         - TransportError if no such group can be formed: nobody came for twice the timeout
-        - DriftError if no majority holds the same, and the other errors of check_replicas
+        - DriftError if no majority holds the same or too few processes hold the latest step, and
+          the other errors of check_replicas
         """
         step = integer_of(step, "step")
+        left = [rank for each in self._communicators for rank in each.left]
+        return self._join(module, optimizer, step, left, self.waiting)
 
-        def enter(store: Store, rank: int, size: int, job: _C.Job) -> int:
+    def _join(
+        self,
+        module: torch.nn.Module,
+        optimizer: torch.optim.Optimizer | None,
+        step: int,
+        left: Sequence[int],
+        expected: Sequence[int],
+    ) -> int:
+        """Waits for the ranks `left` and the processes `expected`; for all if none is expected."""
+
+        def enter(store: Store, rank: int, size: int, job: _C.Job, votes: bool) -> int:
             self._excepthook = sys.excepthook  # torch wraps it each time
             dist.init_process_group(
                 "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
             )
             jobs.form(group_of(None), job, self._communicators)
-            return self._catch_up(module, optimizer, step)
+            # A store that hangs must not make this rank late for the others.
+            self._newcomers = _C.Newcomers(job, self._timeout / 4 // timedelta(milliseconds=1))
+            # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+            communicator = Communicator(
+                algorithm="ring", timeout=self._timeout, integrity="checked"
+            )
+            try:
+                return catch_up(communicator, module, optimizer, step, votes)
+            finally:
+                communicator.close()
 
-        left = [rank for each in self._communicators for rank in each.left]
-        return self._assembly.join(left, self.waiting, self._leave, enter)
+        return self._assembly.join(left, expected, step, self._leave, enter)
 
-    def _catch_up(
-        self, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None, step: int
-    ) -> int:
-        # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
-        communicator = Communicator(algorithm="ring", timeout=self._timeout, integrity="checked")
-        try:
-            return catch_up(communicator, module, optimizer, step)
-        finally:
-            communicator.close()
+    def _returned(self) -> list[int]:
+        """The processes that want to join. A collective, unless the group has all processes."""
+        if len(self.ranks) == self.size:
+            return []
+        seen = self._newcomers.look(range(len(self.ranks)))
+        dist.all_reduce(seen, dist.ReduceOp.MAX)
+        return [rank for rank, calls in enumerate(seen.tolist()) if calls]
 
     def _leave(self) -> None:
         """Ends what this process has in the old group."""
@@ -134,5 +215,11 @@ class Rendezvous:
         self._communicators.clear()
         if dist.is_initialized():
             forget()
+            for group in list(c10d._world.pg_map):
+                disconnect(group)
             dist.destroy_process_group()
             sys.excepthook = self._excepthook
+        # torch names the default group by this count, and keeps it if init_process_group fails.
+        # A restarted process begins at 0, and would look for the others under another name.
+        if c10d._world.group_count:
+            c10d._world.group_count = 0

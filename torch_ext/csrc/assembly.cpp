@@ -5,6 +5,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/pause.hpp>
 #include <charconv>
+#include <optional>
 #include <random>
 #include <sstream>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
@@ -18,7 +19,7 @@ namespace {
 
 /// Stands for the group before the first one.
 const std::string kBeforeFirst = "first";
-/// Twice as much must fit the clock.
+/// Six times as much must fit the clock.
 constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
 /// Between two looks, for each four ranks. So all together ask the store 40 times a second and
 /// rank.
@@ -28,6 +29,27 @@ constexpr int kRanksPerPause = 4;
 std::string fresh_name() {
   std::random_device random;
   return concat(std::hex, random(), "-", random(), "-", random(), "-", random());
+}
+
+/// "<random>/<step>", and "+" behind that for a survivor. It is new for every attempt to join, so a
+/// process never enters a group that was listed for an earlier attempt.
+std::string caller_name(Claim claim) {
+  return concat(fresh_name(), "/", claim.step, claim.is_survivor ? "+" : "");
+}
+
+/// Anybody may have written the names. An unreadable step counts as 0.
+Claims claims_of(const CallerNames& names) {
+  Claims claims;
+  for (const auto& [rank, name] : names) {
+    Claim& claim = claims[rank] = {.is_survivor = name.ends_with('+')};
+    std::from_chars(name.data() + (name.find('/') + 1), name.data() + name.size(), claim.step);
+  }
+  return claims;
+}
+
+bool lists(const CallerNames& names, int rank, const std::string& name) {
+  const auto found = names.find(rank);
+  return found != names.end() && found->second == name;
 }
 
 /// The words of a text that has a space after each.
@@ -58,7 +80,6 @@ Assembly::Assembly(const c10::intrusive_ptr<c10d::Store>& store, int rank, int s
       size_(size),
       least_(std::max(least, size / 2 + 1)),
       timeout_(std::min(timeout, kLongestWait)),
-      name_(fresh_name()),
       words_(store_, timeout_) {
   BYZCCL_CHECK(0 <= rank && rank < size, "rank must be in 0 .. size-1, got ", rank, " of ", size);
   BYZCCL_CHECK(least <= size, "least must be at most size, got ", least, " of ", size);
@@ -71,16 +92,24 @@ std::vector<int> Assembly::ranks() const {
 }
 
 std::int64_t Assembly::join(const std::vector<int>& left, const std::vector<int>& waiting,
-                            const Process& process) {
+                            std::int64_t step, const Process& process) {
   const std::vector<int> all = Members::all(size_).ranks;
   std::set<int> wanted(waiting.begin(), waiting.end());
   for (const int rank : left) wanted.insert(ranks_.at(static_cast<std::size_t>(rank)));
   if (waiting.empty()) wanted.insert(all.begin(), all.end());
   for (int losses = 1;; ++losses) {
     process.leave();
-    const Formation formation = gather(wanted, process);
+    // A process may hang in an old group for the timeout. While Gloo connects to one that has died,
+    // it waits five times as long.
+    const auto patience = (losses == 1 ? 2 : 6) * timeout_;
+    const std::string name = caller_name({step, is_survivor_});
+    const Formation formation = gather(wanted, name, patience, process);
     try {
-      return process.enter(form(formation, process));
+      const Group group = form(formation, process);
+      is_survivor_ = group.votes;  // the state of the others is incomplete until they have entered
+      const std::int64_t agreed = process.enter(group);
+      is_survivor_ = true;
+      return agreed;
     } catch (const TransportError& loss) {
       if (losses == size_) throw;
       if (process.warn) process.warn(concat("the ranks of the job meet again: ", loss.what()));
@@ -89,26 +118,22 @@ std::int64_t Assembly::join(const std::vector<int>& left, const std::vector<int>
   }
 }
 
-/// The next group with this process. It is formed when all that are `wanted` are there, or a tenth
-/// of the timeout after the last one came. The first group needs all.
-Assembly::Formation Assembly::gather(const std::set<int>& wanted, const Process& process) {
-  const Calling calling(words_, rank_, name_);
+/// The next group with this process. The first group needs all processes.
+Assembly::Formation Assembly::gather(const std::set<int>& wanted, const std::string& name,
+                                     std::chrono::milliseconds patience, const Process& process) {
+  const Calling calling(words_, rank_, name);
   Callers callers(words_, size_);
   CallerNames here;
-  const auto is_here = [&](int rank) { return here.contains(rank); };
-  // A process may hang in an old group for the timeout, and come then.
-  while (callers.quiet() < 2 * timeout_) {
+  while (callers.quiet() < patience) {
     if (process.interrupt) process.interrupt();
-    const auto [last, formation] = newest();
-    if (formation) {
-      tried_.insert(formation->id);
-      return *formation;
-    }
+    const Formation last = newest(name);
+    if (lists(last.names, rank_, name)) return last;
     here = callers.look();
-    const bool is_complete = std::all_of(wanted.begin(), wanted.end(), is_here);
-    const bool may_lack_some = last != kBeforeFirst && callers.quiet() > timeout_ / 10;
-    if (std::ssize(here) >= least_ && (is_complete || may_lack_some)) {
-      words_.put_first(last + "/next", new_formation(here));
+    // Members of the last group still call until they have read its list.
+    std::erase_if(here, [&](const auto& one) { return lists(last.names, one.first, one.second); });
+    const bool is_first = last.id == kBeforeFirst;
+    if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, callers.quiet()))) {
+      words_.put_first(last.id + "/next", new_formation(here));
       continue;
     }
     for (int ranks = 0; ranks < size_; ranks += kRanksPerPause) {
@@ -117,25 +142,47 @@ Assembly::Formation Assembly::gather(const std::set<int>& wanted, const Process&
     }
   }
   std::vector<int> missing = Members::all(size_).ranks;
-  std::erase_if(missing, is_here);
+  std::erase_if(missing, [&](int rank) { return here.contains(rank); });
   throw TransportError(concat("process ", rank_, " of the job found no group to join in ",
-                              std::chrono::duration<double>(2 * timeout_).count(),
+                              std::chrono::duration<double>(patience).count(),
                               " s; of these it heard nothing: ", listed(missing)));
 }
 
-/// The last group that was written down, and the one that waits for this process.
-std::pair<std::string, std::optional<Assembly::Formation>> Assembly::newest() {
-  std::string last = words_.get("formed").value_or(kBeforeFirst);
-  std::set<std::string> seen{last};
-  while (const std::optional<std::string> text = words_.get(last + "/next")) {
-    const Formation formation = read(*text);
-    if (!seen.insert(formation.id).second) throw no_formation();
-    const auto own = formation.names.find(rank_);
-    const bool is_member = own != formation.names.end() && own->second == name_;
-    if (is_member && !tried_.contains(formation.id)) return {last, formation};
-    last = formation.id;
+/// With a quorum of survivors, a group is formed when all that are `wanted` are there, or a tenth
+/// of the timeout after the last one came. Fewer survivors wait until any that hung in an old group
+/// would have come. Without survivors a group needs all processes.
+bool Assembly::may_lack_some(const CallerNames& here, const std::set<int>& wanted,
+                             Clock::duration quiet) const {
+  if (std::ssize(here) < least_) return false;
+  const Claims claims = claims_of(here);
+  if (!has_quorum(claims, size_)) return has_survivor(claims) && quiet > 3 * timeout_ / 2;
+  return quiet > timeout_ / 10 ||
+         std::ranges::all_of(wanted, [&](int rank) { return here.contains(rank); });
+}
+
+/// The group that lists this process under `name`, or else the last one that was written down. The
+/// last one has no names once it has met.
+Assembly::Formation Assembly::newest(const std::string& name) {
+  Formation last{words_.get("formed").value_or(kBeforeFirst), {}};
+  std::set<std::string> seen{last.id};
+  while (const std::optional<std::string> text = words_.get(last.id + "/next")) {
+    const bool is_first = last.id == kBeforeFirst;
+    last = read(*text);
+    last.is_first = is_first;
+    if (!seen.insert(last.id).second) throw no_formation();
+    if (lists(last.names, rank_, name)) break;
   }
-  return {last, std::nullopt};
+  return last;
+}
+
+/// A member that calls under another name was restarted or has given up, and will never arrive.
+void Assembly::check_members(const Formation& formation) {
+  for (const auto& [rank, name] : formation.names) {
+    const std::string word = words_.get(calling_key(rank)).value_or("");
+    if (!word.empty() && !word.starts_with(name + " ")) {
+      throw TransportError(concat("process ", rank, " has left the group that was being formed"));
+    }
+  }
 }
 
 /// Anybody may have written it.
@@ -160,13 +207,25 @@ Assembly::Group Assembly::form(const Formation& formation, const Process& proces
   const auto part = [&](const char* name) {
     return c10::make_intrusive<c10d::PrefixStore>(concat(formation.id, "/", name), store_);
   };
-  meet({part("meeting"), place, size, timeout_, "cpu", process.interrupt, "group"});
+  const auto pause = kPause * (1 + size_ / kRanksPerPause);
+  Deadline next_look = Clock::now() + pause;
+  const auto interrupt = [&] {
+    if (process.interrupt) process.interrupt();
+    if (Clock::now() < next_look) return;
+    check_members(formation);
+    next_look = Clock::now() + pause;
+  };
+  meet({part("meeting"), place, size, timeout_, "cpu", interrupt, "group"});
   words_.put("formed", formation.id);
-  tried_ = {formation.id};
   if (place == 0) clean(formation.id);
+  Claims claims = claims_of(formation.names);
+  if (formation.is_first) {
+    for (auto& [rank, claim] : claims) claim.is_survivor = false;  // only a liar says otherwise
+  }
+  const bool votes = std::ranges::binary_search(state_sources(claims, size_), rank_);
   const std::lock_guard lock(mutex_);
   ranks_ = ranks;
-  return {part("group"), place, size, Job(store_, size_, ranks)};
+  return {part("group"), place, size, Job(store_, size_, ranks), votes};
 }
 
 /// Removes what older groups left. Another process may read at this moment which group came next:

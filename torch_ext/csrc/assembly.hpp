@@ -7,14 +7,13 @@
 #include <cstdint>
 #include <functional>
 #include <mutex>
-#include <optional>
 #include <set>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "byzccl_torch.hpp"
 #include "callers.hpp"
+#include "state_sources.hpp"
 #include "timed_store.hpp"
 
 namespace byzccl::torch {
@@ -24,6 +23,9 @@ namespace byzccl::torch {
 /// Each group has one successor at most, which whoever first sees all that it waits for writes on
 /// the store. At least `least` must call, more than half of the job's processes. So no group can be
 /// formed beside one that still trains: that has more than half as well.
+///
+/// Each process calls under a name that contains its Claim, so the list of a group's members also
+/// says which of them provide the state.
 class Assembly {
  public:
   /// Processes that have just met.
@@ -32,13 +34,14 @@ class Assembly {
     int rank;
     int size;
     Job job;
+    bool votes;  ///< whether this process is one of the state_sources()
   };
 
   /// The steps that differ between C++ and Python programs.
   struct Process {
     /// Ends what this process has in its group.
     std::function<void()> leave;
-    /// Connects, and takes over what most ranks hold. Returns their step.
+    /// Connects, and takes over what most of the voting ranks hold. Returns their step.
     /// @throws TransportError if a rank is lost meanwhile
     std::function<std::int64_t(const Group&)> enter;
     std::function<void(const std::string&)> warn;  ///< may be null
@@ -55,19 +58,26 @@ class Assembly {
   /// Leaves the present group and enters the next one; a further one if a rank is lost meanwhile.
   /// @param left     the ranks of the present group that are not lost
   /// @param waiting  the processes that these have seen calling
-  /// @throws TransportError if nobody comes for twice the timeout; what else `process` throws
+  /// @param step     the step that this process holds
+  /// @throws TransportError if nobody comes for twice the timeout; DriftError as state_sources();
+  ///         what else `process` throws
   std::int64_t join(const std::vector<int>& left, const std::vector<int>& waiting,
-                    const Process& process);
+                    std::int64_t step, const Process& process);
 
  private:
   /// A group that is to be formed.
   struct Formation {
     std::string id;
     CallerNames names;
+    bool is_first = false;
   };
 
-  Formation gather(const std::set<int>& wanted, const Process& process);
-  std::pair<std::string, std::optional<Formation>> newest();
+  Formation gather(const std::set<int>& wanted, const std::string& name,
+                   std::chrono::milliseconds patience, const Process& process);
+  bool may_lack_some(const CallerNames& here, const std::set<int>& wanted,
+                     Clock::duration quiet) const;
+  Formation newest(const std::string& name);
+  void check_members(const Formation& formation);
   Formation read(const std::string& text) const;
   Group form(const Formation& formation, const Process& process);
   void clean(const std::string& present);
@@ -77,10 +87,9 @@ class Assembly {
   const int size_;
   const int least_;
   const std::chrono::milliseconds timeout_;
-  const std::string name_;
   TimedStore words_;
-  std::set<std::string> tried_;  ///< formations
-  mutable std::mutex mutex_;     // for threads that read ranks_ while join() sets it
+  bool is_survivor_ = false;
+  mutable std::mutex mutex_;  // for threads that read ranks_ while join() sets it
   std::vector<int> ranks_;
 };
 

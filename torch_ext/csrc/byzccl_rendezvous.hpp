@@ -54,8 +54,9 @@ class Rendezvous {
   Rendezvous(const Rendezvous&) = delete;
   Rendezvous& operator=(const Rendezvous&) = delete;
 
-  /// Forms a group with the other processes, and takes over what more than half of them hold:
-  /// parameters, buffers, the optimizer's state and learning rates, and the step. Returns that.
+  /// Forms a group with the other processes, and takes over what most survivors at the latest step
+  /// hold: parameters, buffers, the optimizer's state and learning rates, and the step. Returns the
+  /// step. Restarted processes vote only if no process has survived.
   ///
   /// Call it at the start, when waiting() is not empty after a step, and after a TransportError.
   /// Destroy the replicas and communicators of the old group first. The first group has all
@@ -65,7 +66,7 @@ class Rendezvous {
   /// @param optimizer  torch's SGD, Adam, AdamW, Adagrad or RMSprop
   /// @throws InvalidArgument  another optimizer, or a tensor that is not dense; before it waits
   /// @throws TransportError   no such group can be formed: nobody came for twice the timeout
-  /// @throws DriftError       no majority holds the same
+  /// @throws DriftError       no majority holds the same, or too few hold the latest step
   /// @throws MismatchError    the ranks hold tensors of other names, shapes or dtypes
   template <class Module>
   std::int64_t join(const Module& module, ::torch::optim::Optimizer& optimizer,

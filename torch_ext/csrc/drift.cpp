@@ -181,13 +181,17 @@ void confirm_healed(Exchanges& exchanges, const ReplicaParts& parts, const Diffe
   }
 }
 
-CommonStep agree_on_step(Exchanges& exchanges, std::int64_t step, bool has_state) {
-  const at::Tensor own = as_words({step, has_state});
-  const Exchanges::Majority most = exchanges.majority(own.unsqueeze(0));
+CommonStep agree_on_step(Exchanges& exchanges, std::int64_t step,
+                         const std::vector<bool>& has_state) {
+  std::vector<std::int64_t> own{step};
+  own.insert(own.end(), has_state.begin(), has_state.end());
+  const Exchanges::Majority most = exchanges.majority(as_words(own).unsqueeze(0));
   if (most.held.item<bool>()) {
-    return {most.rows[0][0].item<std::int64_t>(), most.rows[0][1].item<bool>() && !has_state};
+    const at::Tensor row = most.rows[0].contiguous();
+    const auto* const words = row.const_data_ptr<std::int64_t>();
+    return {words[0], std::vector<bool>(words + 1, words + own.size())};
   }
-  const Exchanges::Table table = exchanges.gather(own);
+  const Exchanges::Table table = exchanges.gather(as_words({step}));
   throw DriftError("no majority of the ranks is at the same step: " +
                    said_of(table.ranks, ", ", [&](int rank) {
                      return concat("rank ", rank, " at ", word_at(table, rank, 0));

@@ -53,10 +53,11 @@ void confirm_healed(Exchanges& exchanges, const std::vector<ReplicaPart>& parts,
 /// How far most ranks have come.
 struct CommonStep {
   std::int64_t step = 0;
-  bool lacks_state = false;  ///< most optimizers have a state, and that of this rank has none
+  std::vector<bool> has_state;  ///< by parameter: whether their optimizers have a state for it
 };
 
 /// @throws DriftError if no majority is at the same step
-CommonStep agree_on_step(Exchanges& exchanges, std::int64_t step, bool has_state);
+CommonStep agree_on_step(Exchanges& exchanges, std::int64_t step,
+                         const std::vector<bool>& has_state);
 
 }  // namespace byzccl::torch

@@ -33,14 +33,16 @@ at::Tensor bits_of(const at::Tensor& tensor) {
   return tensor.view(tensor.element_size() == 1 ? at::kByte : at::kShort);
 }
 
-Exchanges::Exchanges(Communicator& communicator) : communicator_(communicator) {
+Exchanges::Exchanges(Communicator& communicator, bool votes)
+    : communicator_(communicator), votes_(votes) {
   BYZCCL_CHECK(
       communicator.options().ranks_per_voter == 1,
       "replicas are compared rank by rank, which needs a communicator without ranks_per_voter");
 }
 
 at::Tensor Exchanges::reduce(const at::Tensor& tensor, const std::string& rule, const Land& land) {
-  reduce_whole(communicator_, Rule::parse(rule), {tensor}, {.exact = true});
+  const Vote vote{.participates = votes_ || rule == "mean"};  // the flags of every rank count
+  reduce_whole(communicator_, Rule::parse(rule), {tensor}, {.vote = vote, .exact = true});
   return land(tensor);
 }
 

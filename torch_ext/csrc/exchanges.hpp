@@ -33,8 +33,9 @@ class Exchanges {
     at::Tensor held;  ///< [k] bool, on the CPU: whether more than half of the ranks hold each
   };
 
+  /// @param votes  if false, this rank abstains from majority(), and only gets its result
   /// @throws InvalidArgument if the communicator has several ranks in each voter
-  explicit Exchanges(Communicator& communicator);
+  explicit Exchanges(Communicator& communicator, bool votes = true);
   virtual ~Exchanges() = default;
   Exchanges(const Exchanges&) = delete;
   Exchanges& operator=(const Exchanges&) = delete;
@@ -75,6 +76,7 @@ class Exchanges {
 
  private:
   Communicator& communicator_;
+  const bool votes_;
 };
 
 /// The places at which `flags` [k] are set.

@@ -8,6 +8,7 @@
 
 #include "assembly.hpp"
 #include "drift.hpp"
+#include "newcomers.hpp"
 #include "python_errors.hpp"
 #include "python_holder.hpp"
 #include "python_waiting.hpp"
@@ -89,10 +90,10 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("own"));
   m.def(
       "agree_on_step",
-      [](const py::object& exchanges, std::int64_t step, bool has_state) {
+      [](const py::object& exchanges, std::int64_t step, const std::vector<bool>& has_state) {
         const CommonStep common = over_exchanges(
             exchanges, [&](Exchanges& e) { return agree_on_step(e, step, has_state); });
-        return std::tuple(common.step, common.lacks_state);
+        return std::tuple(common.step, common.has_state);
       },
       py::arg("exchanges"), py::arg("step"), py::arg("has_state"));
 
@@ -132,11 +133,11 @@ struct PythonLoss : TransportError {
   py::error_already_set original;
 };
 
-/// Calls enter(store, rank, size, job). Gloo tells of a lost rank by a plain RuntimeError.
+/// Calls enter(store, rank, size, job, votes). Gloo tells of a lost rank by a plain RuntimeError.
 std::int64_t enter_group(const py::function& enter, const Assembly::Group& group) {
   const py::gil_scoped_acquire gil;
   try {
-    return enter(group.store, group.rank, group.size, group.job).cast<std::int64_t>();
+    return enter(group.store, group.rank, group.size, group.job, group.votes).cast<std::int64_t>();
   } catch (const py::error_already_set& error) {
     const py::module_ errors = py::module_::import("byzccl.errors");
     if (!error.matches(PyExc_RuntimeError) || error.matches(errors.attr("DriftError"))) throw;
@@ -157,18 +158,24 @@ void bind_assembly(py::module_& m) {
       .def(
           "join",
           [](Assembly& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
-             const std::function<void()>& leave, const py::function& enter) {
+             std::int64_t step, const std::function<void()>& leave, const py::function& enter) {
             const Assembly::Process process{
                 leave, [&](const Assembly::Group& group) { return enter_group(enter, group); },
                 log_warning, see_signals};
             try {
               const py::gil_scoped_release release;
-              return assembly.join(left, waiting, process);
+              return assembly.join(left, waiting, step, process);
             } catch (const PythonLoss& loss) {
               throw loss.original;
             }
           },
-          py::arg("left"), py::arg("waiting"), py::arg("leave"), py::arg("enter"));
+          py::arg("left"), py::arg("waiting"), py::arg("step"), py::arg("leave"), py::arg("enter"));
+  py::class_<Newcomers, Holder<Newcomers>>(m, "Newcomers")
+      .def(py::init([](const Job& job, std::int64_t limit_ms) {
+             return Holder<Newcomers>(new Newcomers(job, std::chrono::milliseconds(limit_ms)));
+           }),
+           py::arg("job"), py::arg("limit_ms"))
+      .def("look", &Newcomers::look, py::arg("left"), NoGil());
 }
 
 }  // namespace

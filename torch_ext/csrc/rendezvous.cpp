@@ -16,12 +16,12 @@
 namespace byzccl::torch {
 namespace {
 
-std::int64_t catch_up(Communicator& communicator, const NamedTensors& parameters,
+std::int64_t catch_up(Exchanges& exchanges, const NamedTensors& parameters,
                       const NamedTensors& buffers, ::torch::optim::Optimizer* optimizer,
                       std::int64_t step) {
-  Exchanges exchanges(communicator);
-  const CommonStep common = agree_on_step(exchanges, step, optimizer && has_state(*optimizer));
-  if (optimizer && common.lacks_state) begin_state(*optimizer);
+  const CommonStep common =
+      agree_on_step(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{});
+  if (optimizer) match_state(*optimizer, common.has_state);
   const std::vector<ReplicaPart> parts = parts_of(parameters, buffers, optimizer);
   const Differences found = compare_replicas(exchanges, parts, /*heal=*/true);
   for (const int place : found.places) outvote(exchanges, parts[static_cast<std::size_t>(place)]);
@@ -71,13 +71,14 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
                                                         .integrity = Integrity::kChecked,
                                                         .timeout = options.timeout,
                                                         .warn = options.warn});
-    const std::int64_t common = catch_up(*communicator, parameters, buffers, optimizer, step);
+    Exchanges exchanges(*communicator, met.votes);
+    const std::int64_t common = catch_up(exchanges, parameters, buffers, optimizer, step);
     state_->group = group;
     return common;
   };
   const std::vector<int> left =
       of_communicators(state_->group, [](const Communicator& each) { return each.left(); });
-  return state_->assembly.join(left, waiting(),
+  return state_->assembly.join(left, waiting(), step,
                                {[this] { state_->leave(); }, enter, options.warn, nullptr});
 }
 

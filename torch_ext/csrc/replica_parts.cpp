@@ -106,12 +106,25 @@ std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTen
   return parts;
 }
 
-bool has_state(const optim::Optimizer& optimizer) { return !optimizer.state().empty(); }
+std::vector<bool> has_state(const optim::Optimizer& optimizer) {
+  std::vector<bool> found;
+  for (const optim::OptimizerParamGroup& group : optimizer.param_groups()) {
+    for (const at::Tensor& parameter : group.params()) {
+      found.push_back(optimizer.state().count(parameter.unsafeGetTensorImpl()) > 0);
+    }
+  }
+  return found;
+}
 
-void begin_state(optim::Optimizer& optimizer) {
+void match_state(optim::Optimizer& optimizer, const std::vector<bool>& wanted) {
+  const std::vector<bool> present = has_state(optimizer);
+  if (present == wanted) return;
+  std::size_t place = 0;
   for (optim::OptimizerParamGroup& group : optimizer.param_groups()) {
     for (at::Tensor& parameter : group.params()) {
-      if (parameter.requires_grad()) parameter.mutable_grad() = at::zeros_like(parameter);
+      const bool is_missing = wanted.at(place) && !present[place];
+      parameter.mutable_grad() = is_missing ? at::zeros_like(parameter) : at::Tensor();
+      if (!wanted[place++]) optimizer.state().erase(parameter.unsafeGetTensorImpl());
     }
   }
   optimizer.step();

@@ -16,10 +16,11 @@ namespace byzccl::torch {
 std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTensors& buffers,
                                   ::torch::optim::Optimizer* optimizer);
 
-bool has_state(const ::torch::optim::Optimizer& optimizer);
+/// For each parameter, in the order of the groups: whether the optimizer has a state for it.
+std::vector<bool> has_state(const ::torch::optim::Optimizer& optimizer);
 
-/// Makes the tensors that an optimizer has after its first step. Their values, and what becomes of
-/// the parameters, do not matter: they are those of a rank that joins.
-void begin_state(::torch::optim::Optimizer& optimizer);
+/// Creates and removes states until has_state() equals `wanted`. A state is created by a step, so
+/// the caller must overwrite it and its parameter afterwards.
+void match_state(::torch::optim::Optimizer& optimizer, const std::vector<bool>& wanted);
 
 }  // namespace byzccl::torch
