@@ -96,6 +96,18 @@ def test_a_reduction_that_is_replaced_later():
     run(2, body)
 
 
+def test_an_all_reduce_hook_behind_the_rule(caplog):
+    def body(rank):
+        model = sharded()
+        byzccl.robustify(model, "mean")
+        model[2].set_all_reduce_hook(torch.distributed.all_reduce)
+        for step in range(2):
+            once(model, rank, step)
+        assert caplog.text.count('an all-reduce hook was set on "2" after robustify') == 1
+
+    run(2, body)
+
+
 def test_tensor_parallelism_beside_ddp():
     def body(rank):
         mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -228,6 +229,7 @@ class _Steps:
         self._replicas = replicas
         self._selections = robust._selections
         self._coverage = coverage.Coverage([model])
+        self._warned = False
         for group in groups:
             for module, name in group.places():
                 coverage.guard_by_name(module, name)
@@ -250,6 +252,13 @@ class _Steps:
                     f'the {what} of "{group.name}" was replaced after robustify, so no rule '
                     "reduces its gradients: byzccl needs it for itself"
                 )
+            )
+        elif self._replicas is None and group.all_reduce_hook is not None and not self._warned:
+            self._warned = True
+            logging.getLogger("byzccl").warning(
+                'an all-reduce hook was set on "%s" after robustify, and no rule guards what it '
+                "adds to the gradients. To reduce over replicas, give robustify the whole mesh",
+                group.name,
             )
 
     def _before_forward(self, *_: object) -> None:
