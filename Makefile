@@ -14,6 +14,9 @@ BIN := $(BYZCCL_VENV)/bin
 CORES := $(shell nproc)
 CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.hpp' '*.cpp' '*.cu' '*.cuh'
+TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build --quiet --extra-arg=-fbracket-depth=1024 \
+       --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
+       --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
 # gcc's TSan cannot start under more address randomisation than it knows; where the machine lets
 # us, it runs without any.
 NO_ASLR := $(shell setarch $$(uname -m) -R true 2>/dev/null && echo setarch $$(uname -m) -R)
@@ -41,7 +44,7 @@ PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-w
          simulate-losses battery soak stalls fuzz mutants tidy
 
 .PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test \
-        simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy wheel bench \
+        simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy tidy-new tidy-setup wheel bench \
         mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
 help:
@@ -84,7 +87,7 @@ demo: package
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
 # Style and docs come first: they fail within minutes.
-test: setup lint docs build ctest pytest released install-test fuzz-quick sanitize
+test: setup lint docs build tidy-new ctest pytest released install-test fuzz-quick sanitize
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
@@ -162,13 +165,23 @@ lint: setup
 	@PYTHONPATH=tests $(BIN)/python -m mutants --list >/dev/null
 	@$(BIN)/python -m pytest -q --noconftest tests/python/test_docs_text.py
 
-tidy: setup
-	$(call stage,clang-tidy)
+tidy-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
-	@$(CONFIGURE) --preset default
-	@git ls-files 'csrc/*.cpp' | grep -vE 'device/cuda|transport/nccl' | \
-	  xargs -P $(CORES) -n 4 $(BIN)/clang-tidy -p build --quiet --extra-arg=-fbracket-depth=1024 \
-	  --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations
+	@$(CONFIGURE) --preset default >/dev/null
+
+tidy: tidy-setup
+	$(call stage,clang-tidy)
+	@git ls-files 'csrc/*.cpp' | grep -vE 'device/cuda|transport/nccl' | $(TIDY)
+
+# The C++ files that were added after release 0.2.0, tests included. Without CUDA the build lacks some.
+tidy-new: tidy-setup
+	$(call stage,clang-tidy on new files)
+	@git cat-file -e 735ef5b 2>/dev/null || { echo 'Skipped: this clone lacks release 0.2.0.'; exit 0; }; \
+	new() { git diff --name-only --diff-filter=A 735ef5b -- "$$1" ':!tests/released'; }; \
+	for file in $$(new '*.cpp'); do \
+	  if grep -q "/$$file\"" build/compile_commands.json; then echo $$file; \
+	  else echo "Skipped: $$file is not in this build." >&2; fi; \
+	done | $(TIDY) --header-filter="$$(new '*.hpp' | paste -sd '|')"
 
 wheel: setup
 	$(call stage,Wheel)

@@ -32,6 +32,8 @@ jobs:
           - { name: docs, targets: docs }
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # `make tidy-new` compares with release 0.2.0
       - uses: actions/cache@v4
         with:
           path: ~/.cache/byzccl/ccache

@@ -350,6 +350,7 @@ class Sketched final : public Exchange {
     const double allowed = allowed_error(add.bucket, size);
     if (error <= allowed) return;
     std::vector<int> all;
+    all.reserve(static_cast<std::size_t>(votes_.ranks));
     for (int rank = 0; rank < votes_.ranks; ++rank) all.push_back(tools_.messenger.rank_of(rank));
     throw ContradictionError(std::move(all), concat("a rank or a link has altered the sum of add ",
                                                     add.index, ": its sketch is off by ", error,

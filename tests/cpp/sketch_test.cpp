@@ -74,7 +74,7 @@ TEST_CASE("a vector that is not finite, or whose squares overflow, has an infini
 }
 
 TEST_CASE("two huge elements that cancel in the sketch still make it long") {
-  const std::int64_t d = 2 * kSketchValues;
+  const std::int64_t d = std::int64_t{2} * kSketchValues;
   const std::uint64_t seed = 12;
   const int other =
       (kSketchValues + rules::row_offset(seed, 0) - rules::row_offset(seed, 1)) % kSketchValues;

@@ -99,6 +99,7 @@ Report decide_with_errors(const std::vector<Bytes>& x, const Rule& rule, double 
   const std::unique_ptr<Device> device = make_cpu_device();
   const Plan planned = plan(rule, static_cast<int>(x.size()));
   std::vector<const void*> vectors;
+  vectors.reserve(x.size());
   for (const Bytes& row : x) vectors.push_back(row.data());
   const Rows rows{vectors, std::ssize(x[0]) / 4, kFloat};
   const auto measure = [&](Squares squares, const rules::Decision& decision) -> Sums {
@@ -197,6 +198,7 @@ TEST_CASE("a decision with a margin above the sketch's error is the exact one, f
   constexpr double kError = 0.16;  // of a squared distance: five standard deviations
   const auto chosen = [](const Report& report) {
     std::vector<bool> used;
+    used.reserve(report.weights.size());
     for (const double weight : report.weights) used.push_back(weight > 0);
     return std::pair(used, report.flagged);
   };
@@ -375,9 +377,9 @@ TEST_CASE("a rank sends what a plain all-reduce sends, and one summary to each p
   const Report report = reduce_together(test::random_vectors(4, 400'000, kFloat), kFloat,
                                         Rule::parse("mda(f=1)"), sketched())
                             .report;
-  const std::int64_t plain = 2 * 3 * 400'000;
-  CHECK(report.bytes_sent >= plain + 3 * 8192);
-  CHECK(report.bytes_sent <= plain + 3 * 10'000);
+  const std::int64_t plain = 2L * 3 * 400'000;
+  CHECK(report.bytes_sent >= plain + 3L * 8192);
+  CHECK(report.bytes_sent <= plain + 3L * 10'000);
 }
 
 TEST_CASE("the ranks of a node add up their vectors before these cross the network") {
