@@ -219,3 +219,65 @@ def test_works_behave_as_those_of_torch():
         assert "byzccl:all_reduce" in {event.name for event in profile.events()}
 
     run(N, body)
+
+
+def test_a_reduce_scatter_may_write_to_any_part_of_its_input():
+    x = rows(40)
+    wanted = (N * byzccl.aggregate(x, RULE)).view(N, -1)
+
+    def body(rank):
+        group = robust_group()
+        for start in (0, 5, 10 * rank):
+            mine = x[rank].clone()
+            dist.reduce_scatter_tensor(mine[start : start + 10], mine, group=group)
+            assert torch.equal(mine[start : start + 10], wanted[rank])
+
+    run(N, body)
+
+
+BARRIERS = {
+    "barrier": dist.barrier,
+    "work": lambda group: dist.barrier(group, async_op=True).wait(),
+    "future": lambda group: dist.barrier(group, async_op=True).get_future().wait(),
+    "monitored": lambda group: group.monitored_barrier(timedelta(seconds=20)),
+}
+
+
+@pytest.mark.parametrize("barrier", BARRIERS)
+def test_a_barrier_waits_for_pending_sums(barrier):
+    """The first sum of a group also connects its ranks, which takes longer than a barrier."""
+    x = rows(100_000)
+    wanted = N * byzccl.aggregate(x, RULE)
+
+    def body(rank):
+        group = robust_group()
+        mine = [x[rank].clone() for _ in range(4)]
+        for one in mine:
+            dist.all_reduce(one, group=group, async_op=True)
+        BARRIERS[barrier](group)
+        assert all(torch.equal(one, wanted) for one in reversed(mine))
+
+    run(N, body)
+
+
+def test_a_forwarded_call_waits_for_a_pending_sum_of_its_tensors():
+    x = rows(100_000)
+    wanted = N * byzccl.aggregate(x, RULE)
+
+    def body(rank):
+        group = robust_group()
+        # The gather reads the sum's output, and overwrites the sum's input.
+        whole, part = x[rank].clone(), torch.empty(25_000)
+        dist.reduce_scatter_tensor(part, whole, group=group, async_op=True)
+        dist.all_gather_into_tensor(whole, part, group=group)
+        assert torch.equal(whole, wanted)
+
+        # A callback runs on the thread of the sums, and so must not wait for the next one.
+        halves = x[rank].repeat(2).view(2, -1)
+        first = dist.all_reduce(halves[0], group=group, async_op=True).get_future()
+        second = dist.all_reduce(halves[1], group=group, async_op=True)
+        first.then(lambda _: dist.broadcast(halves[0], 0, group)).wait()
+        second.wait()
+        assert torch.equal(halves, wanted.expand(2, -1))
+
+    run(N, body)

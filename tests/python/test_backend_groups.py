@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import byzccl
-from ranks import run
+from ranks import await_events, mark, run
 
 N = 3
 ROWS = torch.tensor([[1.0], [2.0], [torch.nan]]).expand(N, 20)
@@ -186,6 +186,77 @@ def test_a_rank_that_never_comes_is_named():
     run(N, body, tcp=True)
 
 
+def median_group(**given) -> dist.ProcessGroup:
+    return dist.new_group(backend="byzccl", pg_options=byzccl.Options("median(f=1)"), **given)
+
+
+def summed_within(seconds: float, how: str, rank: int, group: dist.ProcessGroup) -> torch.Tensor:
+    options = dist.AllreduceOptions()
+    if how == "set_timeout":
+        group.set_timeout(timedelta(seconds=seconds))
+    else:
+        options.timeout = timedelta(seconds=seconds)
+    mine = ROWS[rank].clone()
+    group.allreduce([mine], options).wait()
+    return mine
+
+
+@pytest.mark.parametrize("how", ["set_timeout", "in the call"])
+def test_a_shorter_timeout_applies_after_the_first_sum(how):
+    def body(rank):
+        group = median_group(timeout=timedelta(minutes=5))
+        summed(rank, group)
+        if rank == 2:
+            return await_events("failed0", "failed1")
+        with pytest.raises(byzccl.TransportError, match="within 2 s") as raised:
+            summed_within(2, how, rank, group)
+        assert raised.value.suspects == (2,)
+        mark(f"failed{rank}")
+
+    run(N, body)
+
+
+@pytest.mark.parametrize("how", ["set_timeout", "in the call"])
+def test_a_longer_timeout_applies_after_the_first_sum(how):
+    def body(rank):
+        group = median_group()
+        summed(rank, group)
+        group.set_timeout(timedelta(seconds=0.3))
+        if rank == 2:
+            time.sleep(1)
+        assert is_robust(summed_within(25, how, rank, group))
+
+    run(N, body)
+
+
+@pytest.mark.parametrize(
+    "given", [{}, {"algorithm": "ring", "integrity": "checked"}, {"algorithm": "sketched"}], ids=str
+)
+def test_ranks_may_change_their_timeouts_at_different_calls(given):
+    def body(rank):
+        options = byzccl.Options("guarded_mean(f=1)", **given)
+        group = dist.new_group(backend="byzccl", pg_options=options)
+        for step in range(6):
+            total = summed_within(20 + step // (rank + 1), "in the call", rank, group)
+            assert torch.equal(total, torch.full((20,), 1.5 * N))
+            with pytest.raises(byzccl.MismatchError, match="20 from ranks 0, 1; 21 from rank 2"):
+                dist.all_reduce(torch.ones(21 if rank == 2 else 20), group=group)
+
+    run(N, body)
+
+
+def test_the_first_sum_is_completed_when_its_group_is_destroyed():
+    def body(rank):
+        group = median_group()
+        dist.barrier()  # Gloo has connected all ranks
+        mine = ROWS[rank].clone()
+        work = dist.all_reduce(mine, group=group, async_op=True)
+        dist.destroy_process_group(group)
+        assert work.is_completed() and torch.equal(mine, torch.full((20,), 2.0 * N))
+
+    run(N, body)
+
+
 @pytest.mark.parametrize("end", ["destroy", "abort"])
 def test_a_group_ends_whatever_is_under_way(end):
     """The first call waits for ranks that never make it, and the program gives up."""
@@ -197,11 +268,9 @@ def test_a_group_ends_whatever_is_under_way(end):
         if rank == 0:
             work = dist.all_reduce(torch.ones(20), group=group, async_op=True)
             time.sleep(0.5)
-        start = time.monotonic()
         if end == "abort":
             group.abort()
         dist.destroy_process_group(group)
-        assert time.monotonic() - start < 5
         if work is not None:
             with pytest.raises(byzccl.Error, match="ended before all its ranks had met"):
                 work.wait()

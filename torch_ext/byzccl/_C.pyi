@@ -350,6 +350,7 @@ class BackendOptions(Backend.Options):
         min_numel: int,
         collectives: list[str],
         communicator: CommunicatorOptions,
+        assume_gradients: bool,
     ) -> None: ...
     @property
     def communicator(self) -> CommunicatorOptions: ...
@@ -359,6 +360,8 @@ class BackendOptions(Backend.Options):
     def min_numel(self) -> int: ...
     @property
     def collectives(self) -> list[str]: ...
+    @property
+    def assume_gradients(self) -> bool: ...
 
 class RobustBackend(Backend):
     @property

@@ -43,6 +43,10 @@ class Options(_C.BackendOptions):
     the tensors are float16, bfloat16, float32 or float64. Each call selects by itself. Everything
     else works as without byzccl.
 
+    Sums of torch that are not gradients, such as the norms in clip_grad_norm_, are exact. Other
+    sums of Partial DTensors are exact too, and a sum that is not recognized gets the rule; in both
+    cases the logger "byzccl" warns once for each call site.
+
     Args:
         rule: computes the sums. With None all sums are plain.
         inner: the backends that do everything else, in the notation of torch.distributed. The
@@ -50,6 +54,8 @@ class Options(_C.BackendOptions):
         min_numel: a sum of fewer elements is plain. By default that is a single number, such as a
             loss.
         collectives: those with robust sums. The other sums are plain.
+        assume_gradients: declares that those Partial DTensors and unrecognized sums are gradients.
+            They get the rule without a warning.
 
     byzccl.options.CommunicatorOptions describes the other keywords. With `ranks_per_voter`, a
     robust reduce or reduce_scatter raises InvalidArgument; `collectives` can make them plain.
@@ -65,6 +71,7 @@ class Options(_C.BackendOptions):
         inner: str | None = None,
         min_numel: int = 2,
         collectives: Collection[str] = COLLECTIVES,
+        assume_gradients: bool = False,
         algorithm: str = CommunicatorOptions.algorithm,
         integrity: str = CommunicatorOptions.integrity,
         audit_rate: float | None = CommunicatorOptions.audit_rate,
@@ -79,11 +86,16 @@ class Options(_C.BackendOptions):
             raise InvalidArgument(
                 f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
             )
+        if not isinstance(assume_gradients, bool):
+            raise InvalidArgument(
+                f"assume_gradients must be True or False, got {type_name(assume_gradients)}"
+            )
         super().__init__(
             None if rule is None else core_rule(rule),
             integer_of(min_numel, "min_numel"),
             list(collectives),
             options._core(),
+            assume_gradients,
         )
         self.inner = None if inner is None else text_of(inner, "inner")
 
@@ -106,7 +118,9 @@ def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
         launch_order.warn()
     if not opts.global_ranks_in_group:  # of the default group; Gloo needs them for a split
         opts.global_ranks_in_group = list(range(opts.group_size))
-    options = _C.BackendOptions(rule, chosen.min_numel, chosen.collectives, chosen.communicator)
+    options = _C.BackendOptions(
+        rule, chosen.min_numel, chosen.collectives, chosen.communicator, chosen.assume_gradients
+    )
     options._timeout = opts.timeout
     options.group_name = GroupName(opts.group_id)
     options.global_ranks_in_group = opts.global_ranks_in_group

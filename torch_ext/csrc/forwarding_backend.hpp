@@ -48,46 +48,48 @@ class ForwardingBackend : public c10d::Backend {
     return on(tensors, [&](auto& inner) { return inner.reduce(tensors, options); });
   }
   WorkPtr allgather(TensorLists& out, Tensors& in, const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.allgather(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.allgather(out, in, options); });
   }
   WorkPtr _allgather_base(at::Tensor& out, at::Tensor& in,
                           const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner._allgather_base(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner._allgather_base(out, in, options); });
   }
   WorkPtr allgather_coalesced(TensorLists& out, Tensors& in,
                               const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.allgather_coalesced(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.allgather_coalesced(out, in, options); });
   }
   WorkPtr allgather_into_tensor_coalesced(Tensors& out, Tensors& in,
                                           const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& i) { return i.allgather_into_tensor_coalesced(out, in, options); });
+    return on(in, out,
+              [&](auto& i) { return i.allgather_into_tensor_coalesced(out, in, options); });
   }
   WorkPtr gather(TensorLists& out, Tensors& in, const c10d::GatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.gather(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.gather(out, in, options); });
   }
   WorkPtr scatter(Tensors& out, TensorLists& in, const c10d::ScatterOptions& options) override {
-    return on(out, [&](auto& inner) { return inner.scatter(out, in, options); });
+    return on(out, in, [&](auto& inner) { return inner.scatter(out, in, options); });
   }
   WorkPtr reduce_scatter(Tensors& out, TensorLists& in,
                          const c10d::ReduceScatterOptions& options) override {
-    return on(out, [&](auto& inner) { return inner.reduce_scatter(out, in, options); });
+    return on(out, in, [&](auto& inner) { return inner.reduce_scatter(out, in, options); });
   }
   WorkPtr _reduce_scatter_base(at::Tensor& out, at::Tensor& in,
                                const c10d::ReduceScatterOptions& options) override {
-    return on(in, [&](auto& inner) { return inner._reduce_scatter_base(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner._reduce_scatter_base(out, in, options); });
   }
   WorkPtr reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in,
                                           const c10d::ReduceScatterOptions& options) override {
-    return on(in, [&](auto& i) { return i.reduce_scatter_tensor_coalesced(out, in, options); });
+    return on(in, out,
+              [&](auto& i) { return i.reduce_scatter_tensor_coalesced(out, in, options); });
   }
   WorkPtr alltoall_base(at::Tensor& out, at::Tensor& in, Sizes& out_sizes, Sizes& in_sizes,
                         const c10d::AllToAllOptions& options) override {
-    return on(in, [&](auto& inner) {
+    return on(in, out, [&](auto& inner) {
       return inner.alltoall_base(out, in, out_sizes, in_sizes, options);
     });
   }
   WorkPtr alltoall(Tensors& out, Tensors& in, const c10d::AllToAllOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.alltoall(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.alltoall(out, in, options); });
   }
   WorkPtr send(Tensors& tensors, int to, int tag) override {
     return on(tensors, [&](auto& inner) { return inner.send(tensors, to, tag); });
@@ -108,19 +110,20 @@ class ForwardingBackend : public c10d::Backend {
 #if BYZCCL_TORCH_SINCE(14)
   WorkPtr all_gather_single(at::Tensor& out, at::Tensor& in,
                             const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.all_gather_single(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.all_gather_single(out, in, options); });
   }
   WorkPtr all_gather_single_coalesced(Tensors& out, Tensors& in,
                                       const c10d::AllgatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.all_gather_single_coalesced(out, in, options); });
+    return on(in, out,
+              [&](auto& inner) { return inner.all_gather_single_coalesced(out, in, options); });
   }
   WorkPtr gather_single(at::Tensor& out, at::Tensor& in,
                         const c10d::GatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.gather_single(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.gather_single(out, in, options); });
   }
   WorkPtr gather_into_tensor(at::Tensor& out, at::Tensor& in,
                              const c10d::GatherOptions& options) override {
-    return on(in, [&](auto& inner) { return inner.gather_into_tensor(out, in, options); });
+    return on(in, out, [&](auto& inner) { return inner.gather_into_tensor(out, in, options); });
   }
   WorkPtr reduce_scatter_single(at::Tensor& out, at::Tensor& in,
                                 const c10d::ReduceScatterOptions& options) override {
@@ -269,6 +272,8 @@ class ForwardingBackend : public c10d::Backend {
     if (region_) region_->push_back(work);
     return work;
   }
+  /// Called before a call that reads or writes `tensors` is forwarded.
+  virtual void before_forwarding(const Tensors& tensors) = 0;
   void drop_inner() { inner_.clear(); }
 
  private:
@@ -277,9 +282,24 @@ class ForwardingBackend : public c10d::Backend {
     return tensors.empty() ? inner_.rbegin()->first : tensors.front().device().type();
   }
 
-  template <class Where, class Call>
-  WorkPtr on(const Where& where, const Call& call) {
+  static void append(Tensors& all, const at::Tensor& tensor) { all.push_back(tensor); }
+  template <class Item>
+  static void append(Tensors& all, const std::vector<Item>& items) {
+    for (const Item& item : items) append(all, item);
+  }
+
+  template <class Call>
+  WorkPtr on(const Tensors& where, const Call& call) {
+    return on(where, Tensors(), call);
+  }
+  /// Forwards a call to the backend for the device of `where`. `others` are its other tensors.
+  template <class Where, class Others, class Call>
+  WorkPtr on(const Where& where, const Others& others, const Call& call) {
     c10d::Backend& inner = of(type_of(where));
+    Tensors all;
+    append(all, where);
+    append(all, others);
+    before_forwarding(all);
     WorkPtr work = call(inner);
     return &inner == &main() ? work : begun(std::move(work));
   }

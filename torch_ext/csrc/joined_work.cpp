@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 #include "joined_work.hpp"
 
+#include <ATen/core/jit_type.h>
+
 #include <algorithm>
 #include <chrono>
 #include <utility>
@@ -35,6 +37,17 @@ class JoinedWork final : public c10d::Work {
       for (at::Tensor& tensor : work->result()) all.push_back(std::move(tensor));
     }
     return all;
+  }
+
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
+    const auto tensors = c10::ListType::create(c10::TensorType::get());
+    c10::List<c10::intrusive_ptr<c10::ivalue::Future>> all(c10::FutureType::create(tensors));
+    for (const WorkPtr& work : works_) all.push_back(work->getFuture());
+    const auto no_tensors = [](c10::ivalue::Future& done) {
+      done.value();  // throws the error of any of them
+      return c10::IValue(std::vector<at::Tensor>());
+    };
+    return c10::collectAll(all)->then(no_tensors, tensors);
   }
 
   void synchronize() override {

@@ -26,6 +26,18 @@ std::shared_ptr<void> release_gil() {
   return PyGILState_Check() != 0 ? std::make_shared<py::gil_scoped_release>() : nullptr;
 }
 
+/// Tensors are not handed to Python, where other threads would then need the GIL to drop them.
+bool review_sum(const SumCall& call) {
+  if (Py_IsInitialized() == 0) return true;
+  const py::gil_scoped_acquire gil;
+  PyObject* const frame = reinterpret_cast<PyObject*>(PyEval_GetFrame());
+  const void* const data = call.first.has_storage() ? call.first.const_data_ptr() : nullptr;
+  return py::module_::import("byzccl.backend_sums")
+      .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.first.sizes().vec(),
+                      reinterpret_cast<std::uintptr_t>(data), call.obstacle, call.assume_gradients)
+      .cast<bool>();
+}
+
 /// Since torch 2.16 a backend may be written in Python. Its object then lives as long as C++ uses
 /// it.
 c10::intrusive_ptr<c10d::Backend> backend_of(const py::object& given) {
@@ -49,9 +61,9 @@ c10::intrusive_ptr<RobustBackend> make(c10::intrusive_ptr<c10d::Store> store, in
   const auto global_rank =
       static_cast<int>(options->global_ranks_in_group.at(static_cast<std::size_t>(rank)));
   const py::gil_scoped_release release;
-  return c10::make_intrusive<RobustBackend>(std::move(store), rank, size, std::move(by_type),
-                                            std::move(options),
-                                            Host{log_warning, release_gil, global_rank});
+  return c10::make_intrusive<RobustBackend>(
+      std::move(store), rank, size, std::move(by_type), std::move(options),
+      Host{log_warning, release_gil, global_rank, review_sum});
 }
 
 }  // namespace
@@ -60,15 +72,18 @@ void bind_backend(py::module_& m) {
   py::class_<BackendOptions, c10d::Backend::Options, c10::intrusive_ptr<BackendOptions>>(
       m, "BackendOptions")
       .def(py::init([](std::optional<Rule> rule, std::int64_t min_numel,
-                       std::vector<std::string> collectives, CommunicatorOptions communicator) {
+                       std::vector<std::string> collectives, CommunicatorOptions communicator,
+                       bool assume_gradients) {
              auto options = c10::make_intrusive<BackendOptions>();
              options->rule = std::move(rule);
              options->min_numel = min_numel;
              options->collectives = std::move(collectives);
              options->communicator = std::move(communicator);
+             options->assume_gradients = assume_gradients;
              return options;
            }),
-           py::arg("rule"), py::arg("min_numel"), py::arg("collectives"), py::arg("communicator"))
+           py::arg("rule"), py::arg("min_numel"), py::arg("collectives"), py::arg("communicator"),
+           py::arg("assume_gradients"))
       .def_property_readonly("rule",
                              [](const BackendOptions& options) -> std::optional<std::string> {
                                if (!options.rule) return std::nullopt;
@@ -76,6 +91,7 @@ void bind_backend(py::module_& m) {
                              })
       .def_readonly("min_numel", &BackendOptions::min_numel)
       .def_readonly("collectives", &BackendOptions::collectives)
+      .def_readonly("assume_gradients", &BackendOptions::assume_gradients)
       .def_readonly("communicator", &BackendOptions::communicator);
   py::class_<RobustBackend, c10d::Backend, c10::intrusive_ptr<RobustBackend>>(m, "RobustBackend")
       .def_property_readonly("options", &RobustBackend::getBackendOptions);

@@ -2,6 +2,7 @@
 #include "reduction.hpp"
 
 #include <ATen/ATen.h>
+#include <ATen/MemoryOverlap.h>
 
 #include <algorithm>
 #include <cstddef>
@@ -88,8 +89,12 @@ class ScatterReduction final : public Reduction {
     const at::Tensor sent = contribution(sum_, input_(communicator));
     const std::int64_t own = sent.numel() / communicator.size();
     const at::Tensor& output = outputs_.front();
+    // The only part of its input that a communicator may write to is this rank's own.
+    const at::Tensor own_part = sent.view(-1).narrow(0, communicator.rank() * own, own);
     const bool fits = output.is_contiguous() && output.numel() == own &&
-                      output.scalar_type() == sent.scalar_type();
+                      output.scalar_type() == sent.scalar_type() &&
+                      (at::get_overlap_status(output, sent) == at::MemOverlapStatus::No ||
+                       output.const_data_ptr() == own_part.const_data_ptr());
     row_ = fits ? output : at::empty({own}, sent.options());
     return communicator.reduce_scatter(row_, sent, sum_.rule);
   }

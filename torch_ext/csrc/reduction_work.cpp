@@ -3,6 +3,7 @@
 
 #include <ATen/core/jit_type.h>
 
+#include <algorithm>
 #include <utility>
 
 #include "reducer_errors.hpp"
@@ -25,7 +26,18 @@ ReductionWork::ReductionWork(int rank, c10d::OpType type, const char* title,
       results_(std::move(results)),
       number_(number),
       future_(c10::make_intrusive<c10::ivalue::Future>(
-          c10::ListType::create(c10::TensorType::get()), devices_of(results_))) {}
+          c10::ListType::create(c10::TensorType::get()), devices_of(results_))) {
+  for (const auto* tensors : {&inputs, &results_}) {
+    for (const at::Tensor& tensor : *tensors) {
+      if (tensor.has_storage()) storages_.push_back(tensor.storage().unsafeGetStorageImpl());
+    }
+  }
+}
+
+bool ReductionWork::uses(const at::Tensor& tensor) const {
+  return tensor.has_storage() && std::count(storages_.begin(), storages_.end(),
+                                            tensor.storage().unsafeGetStorageImpl()) > 0;
+}
 
 /// The future comes first, as in torch's own Works: after wait() it is always completed.
 void ReductionWork::end(const std::exception_ptr& error) noexcept {

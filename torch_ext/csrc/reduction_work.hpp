@@ -26,12 +26,18 @@ class ReductionWork final : public c10d::Work {
   /// this thread's current stream.
   void end(const std::exception_ptr& error) noexcept;
 
+  /// Unlike isCompleted(), this is already true while the callbacks of the future run.
+  bool has_ended() const { return future_->completed(); }
+  /// Whether the reduction reads or writes the storage of `tensor`.
+  bool uses(const at::Tensor& tensor) const;
+
   void synchronize() override { future_->wait(); }
   std::vector<at::Tensor> result() override { return results_; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override { return future_; }
   std::uint64_t getSequencenumber() const override { return number_; }
 
  private:
+  std::vector<const c10::StorageImpl*> storages_;  // only compared, so no input is kept alive
   const std::vector<at::Tensor> results_;
   const std::uint64_t number_;
   const c10::intrusive_ptr<c10::ivalue::Future> future_;

@@ -27,8 +27,7 @@ constexpr std::string_view kReduce = "reduce";
 constexpr std::string_view kReduceScatter = "reduce_scatter";
 
 bool is_summed(const at::Tensor& tensor) {
-  return (tensor.is_cpu() || tensor.is_cuda()) && tensor.layout() == at::kStrided &&
-         find_dtype(tensor.scalar_type());
+  return (tensor.is_cpu() || tensor.is_cuda()) && find_dtype(tensor.scalar_type());
 }
 
 /// Calls `make` once for each backend, with the name of a device that it serves, and returns the
@@ -76,26 +75,37 @@ RobustBackend::~RobustBackend() {
 
 std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Tensors& tensors,
                                           const c10d::ReduceOp& operation) const {
-  const std::vector<std::string>& robust = options_->collectives;
-  if (!options_->rule || std::find(robust.begin(), robust.end(), collective) == robust.end() ||
-      !std::all_of(tensors.begin(), tensors.end(), is_summed)) {
-    return {};
-  }
+  if (!options_->rule || !std::all_of(tensors.begin(), tensors.end(), is_summed)) return {};
+  std::optional<Sum> sum = sum_of(operation, *options_->rule, getSize());
   std::int64_t numel = 0;
   for (const at::Tensor& tensor : tensors) numel += tensor.numel();
-  if (numel < std::max<std::int64_t>(options_->min_numel, 1)) return {};
-  return sum_of(operation, *options_->rule, getSize());
+  if (!sum || numel == 0) return {};
+
+  const std::vector<std::string>& robust = options_->collectives;
+  const auto is_dense = [](const at::Tensor& tensor) { return tensor.layout() == at::kStrided; };
+  std::string_view obstacle;
+  if (std::find(robust.begin(), robust.end(), collective) == robust.end()) {
+    obstacle = "collectives";
+  } else if (!std::all_of(tensors.begin(), tensors.end(), is_dense)) {
+    obstacle = "sparse";
+  } else if (numel < options_->min_numel) {
+    obstacle = "min_numel";
+  }
+  // Also with an obstacle: the host warns of a gradient that is not protected.
+  const bool takes_rule =
+      !host_.review || host_.review({tensors.front(), obstacle, options_->assume_gradients});
+  return takes_rule && obstacle.empty() ? sum : std::nullopt;
 }
 
 WorkPtr RobustBackend::submit(std::unique_ptr<Reduction> reduction, OpType type, const char* title,
-                              const Tensors& inputs, const Tensors& results) {
+                              const Tensors& inputs, const Tensors& results, milliseconds timeout) {
   const at::Device device = inputs.front().device();
   const std::lock_guard lock(mutex_);
   if (is_over_) throw Error("the process group has been shut down");
+  if (timeout == c10d::kUnsetTimeout) timeout = options_->timeout;
   auto& queue = queues_[device];
   if (!queue) {
     CommunicatorOptions options = options_->communicator;
-    options.timeout = std::clamp(options_->timeout, milliseconds(1), kLongest);
     options.warn = host_.warn;
     const auto store =
         c10::make_intrusive<c10d::PrefixStore>(concat("sums", queues_.size()), store_);
@@ -103,15 +113,60 @@ WorkPtr RobustBackend::submit(std::unique_ptr<Reduction> reduction, OpType type,
                                              options, device);
   }
   auto work = c10::make_intrusive<ReductionWork>(getRank(), type, title, inputs, results, ++sums_);
-  queue->push(std::move(reduction), work);
+  queue->push(std::move(reduction), work, std::clamp(timeout, milliseconds(1), kLongest));
   return begun(std::move(work));
+}
+
+std::vector<c10::intrusive_ptr<ReductionWork>> RobustBackend::pending_sums() {
+  std::vector<c10::intrusive_ptr<ReductionWork>> all;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [device, queue] : queues_) {
+    for (auto& work : queue->pending()) all.push_back(std::move(work));
+  }
+  return all;
+}
+
+void RobustBackend::before_forwarding(const Tensors& tensors) {
+  for (const auto& sum : pending_sums()) {
+    const auto is_used = [&](const at::Tensor& tensor) { return sum->uses(tensor); };
+    if (std::none_of(tensors.begin(), tensors.end(), is_used)) continue;
+    const auto without_lock = release_lock();
+    // This does not throw the sum's error: ranks on which the sum has ended already make the
+    // forwarded call, so this one must make it too.
+    sum->getFuture()->wait();
+  }
+}
+
+/// The inner barrier begins at once, so that it keeps its place among the forwarded calls. It is
+/// waited for first, so that its timeout applies if a rank is missing.
+WorkPtr RobustBackend::barrier(const c10d::BarrierOptions& options) {
+  const auto sums = pending_sums();
+  std::vector<WorkPtr> works{ForwardingBackend::barrier(options)};
+  works.insert(works.end(), sums.begin(), sums.end());
+  return join(std::move(works));
+}
+
+void RobustBackend::monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) {
+  const auto sums = pending_sums();
+  ForwardingBackend::monitoredBarrier(options, wait_all_ranks);
+  for (const auto& sum : sums) sum->wait();
+}
+
+void RobustBackend::waitForPendingWorks() {
+  for (const auto& sum : pending_sums()) sum->wait();
+  ForwardingBackend::waitForPendingWorks();
 }
 
 WorkPtr RobustBackend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) {
   auto sum = tensors.size() == 1 ? sum_for(kAllReduce, tensors, options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::allreduce(tensors, options);
   return submit(all_reduction(std::move(*sum), tensors), OpType::ALLREDUCE, "byzccl:all_reduce",
-                tensors, tensors);
+                tensors, tensors, options.timeout);
+}
+
+WorkPtr RobustBackend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
+  sum_for(kAllReduce, tensors, options.reduceOp);  // for its warning
+  return ForwardingBackend::allreduce_sparse(tensors, options);
 }
 
 WorkPtr RobustBackend::allreduce_coalesced(Tensors& tensors,
@@ -119,7 +174,7 @@ WorkPtr RobustBackend::allreduce_coalesced(Tensors& tensors,
   auto sum = sum_for(kAllReduce, tensors, options.reduceOp);
   if (!sum) return ForwardingBackend::allreduce_coalesced(tensors, options);
   return submit(all_reduction(std::move(*sum), tensors), OpType::ALLREDUCE_COALESCED,
-                "byzccl:all_reduce", tensors, tensors);
+                "byzccl:all_reduce", tensors, tensors, options.timeout);
 }
 
 WorkPtr RobustBackend::reduce(Tensors& tensors, const c10d::ReduceOptions& options) {
@@ -127,7 +182,7 @@ WorkPtr RobustBackend::reduce(Tensors& tensors, const c10d::ReduceOptions& optio
   if (!sum) return ForwardingBackend::reduce(tensors, options);
   const int root = static_cast<int>(options.rootRank);
   return submit(root_reduction(std::move(*sum), tensors.front(), root), OpType::REDUCE,
-                "byzccl:reduce", tensors, tensors);
+                "byzccl:reduce", tensors, tensors, options.timeout);
 }
 
 WorkPtr RobustBackend::reduce_scatter(Tensors& out, TensorLists& in,
@@ -136,7 +191,7 @@ WorkPtr RobustBackend::reduce_scatter(Tensors& out, TensorLists& in,
   auto sum = one ? sum_for(kReduceScatter, in.front(), options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::reduce_scatter(out, in, options);
   return submit(parts_reduction(std::move(*sum), out.front(), in.front()), OpType::REDUCE_SCATTER,
-                "byzccl:reduce_scatter", in.front(), out);
+                "byzccl:reduce_scatter", in.front(), out, options.timeout);
 }
 
 WorkPtr RobustBackend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in,
@@ -144,7 +199,7 @@ WorkPtr RobustBackend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in,
   auto sum = sum_for(kReduceScatter, {in}, options.reduceOp);
   if (!sum) return ForwardingBackend::_reduce_scatter_base(out, in, options);
   return submit(scatter_reduction(std::move(*sum), {out}, {in}), OpType::_REDUCE_SCATTER_BASE,
-                "byzccl:reduce_scatter", {in}, {out});
+                "byzccl:reduce_scatter", {in}, {out}, options.timeout);
 }
 
 WorkPtr RobustBackend::reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in,
@@ -153,7 +208,7 @@ WorkPtr RobustBackend::reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in
   auto sum = paired ? sum_for(kReduceScatter, in, options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::reduce_scatter_tensor_coalesced(out, in, options);
   return submit(scatter_reduction(std::move(*sum), out, in), OpType::COALESCED,
-                "byzccl:reduce_scatter", in, out);
+                "byzccl:reduce_scatter", in, out, options.timeout);
 }
 
 c10::intrusive_ptr<c10d::Backend> RobustBackend::around(
@@ -211,7 +266,10 @@ c10::intrusive_ptr<c10d::Backend> RobustBackend::shrink(
 }
 
 void RobustBackend::setTimeout(milliseconds timeout) {
-  options_->timeout = timeout;
+  {
+    const std::lock_guard lock(mutex_);
+    options_->timeout = timeout;
+  }
   ForwardingBackend::setTimeout(timeout);
 }
 

@@ -32,8 +32,17 @@ struct BackendOptions : c10d::Backend::Options {
   std::optional<Rule> rule;              ///< without one, every call is forwarded
   std::int64_t min_numel = 0;            ///< sums of fewer elements are forwarded
   std::vector<std::string> collectives;  ///< those with robust sums; others are forwarded
+  bool assume_gradients = false;         ///< for Host::review
   /// For the robust sums. The group's timeout and the host's `warn` replace those in here.
   CommunicatorOptions communicator;
+};
+
+/// A floating-point sum that a group with a rule is asked for.
+struct SumCall {
+  const at::Tensor& first;  ///< of its tensors
+  /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
+  std::string_view obstacle;
+  bool assume_gradients;
 };
 
 /// The program around a backend: callbacks into its language, such as Python, and its rank.
@@ -45,13 +54,17 @@ struct Host {
   std::function<std::shared_ptr<void>()> release_lock = {};
   /// This process's rank in the default group, by which `kRanksOfNode` finds its node.
   int global_rank = -1;
+  /// Called on the thread that asks for a sum. If it returns false, the sum is forwarded. It must
+  /// return the same on all ranks.
+  std::function<bool(const SumCall&)> review = {};
 };
 
 /// Computes sums of floating-point tensors by a rule, and forwards every other call. SUM gives n
 /// times the aggregate, AVG the aggregate, PREMUL_SUM n times the aggregate of the multiplied
 /// tensors. Each call selects by itself.
 ///
-/// Robust sums have connections of their own, which the first one opens.
+/// Robust sums have connections of their own, which the first one opens. A barrier waits for
+/// those that are pending, and another forwarded call for those that use the same storage.
 class RobustBackend final : public ForwardingBackend {
  public:
   /// @param store  shared by the backends of all ranks, and used by nobody else
@@ -60,6 +73,7 @@ class RobustBackend final : public ForwardingBackend {
   ~RobustBackend() override;
 
   WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override;
+  WorkPtr allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override;
   WorkPtr allreduce_coalesced(Tensors& tensors,
                               const c10d::AllreduceCoalescedOptions& options) override;
   WorkPtr reduce(Tensors& tensors, const c10d::ReduceOptions& options) override;
@@ -70,8 +84,13 @@ class RobustBackend final : public ForwardingBackend {
   WorkPtr reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in,
                                           const c10d::ReduceScatterOptions& options) override;
 
+  WorkPtr barrier(const c10d::BarrierOptions& options) override;
+  void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override;
+  void waitForPendingWorks() override;
+
   /// A copy, because torch writes to it before a split.
   c10::intrusive_ptr<Options> getBackendOptions() override {
+    const std::lock_guard lock(mutex_);
     return c10::make_intrusive<BackendOptions>(*options_);
   }
   c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
@@ -107,8 +126,11 @@ class RobustBackend final : public ForwardingBackend {
   /// The robust sum that this call gets; nothing if the call is to be forwarded.
   std::optional<Sum> sum_for(std::string_view collective, const Tensors& tensors,
                              const c10d::ReduceOp& operation) const;
+  /// @param timeout  of the call; c10d::kUnsetTimeout stands for the group's
   WorkPtr submit(std::unique_ptr<Reduction> reduction, c10d::OpType type, const char* title,
-                 const Tensors& inputs, const Tensors& results);
+                 const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
+  std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
+  void before_forwarding(const Tensors& tensors) override;
   void end_queues();
   std::shared_ptr<void> release_lock() const {
     return host_.release_lock ? host_.release_lock() : nullptr;
@@ -122,7 +144,7 @@ class RobustBackend final : public ForwardingBackend {
   const c10::intrusive_ptr<BackendOptions> options_;
   const Host host_;
 
-  std::mutex mutex_;  // guards the next three
+  std::mutex mutex_;  // guards the next three, and the timeout in `options_`
   std::unordered_map<at::Device, std::unique_ptr<ReductionQueue>> queues_;
   std::uint64_t sums_ = 0;
   bool is_over_ = false;

@@ -1,0 +1,196 @@
+# SPDX-License-Identifier: MIT
+"""Which sums the backend "byzccl" takes for gradients, and what it says about the others."""
+
+import contextlib
+import inspect
+import logging
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from ranks import run
+
+N = 3
+PARTS = torch.tensor([[200.0, 100.0], [240.0, 120.0], [1800.0, 900.0]])
+EXACT = PARTS.sum(0)
+ROBUST = N * PARTS[1]
+
+
+def median_group(**given) -> dist.ProcessGroup:
+    return dist.new_group(backend="byzccl", pg_options=byzccl.Options("median(f=1)", **given))
+
+
+def median_mesh(**given) -> DeviceMesh:
+    return DeviceMesh.from_group(median_group(**given), "cpu")
+
+
+def listen() -> list[str]:
+    """Returns a list that receives byzccl's warnings, apart from those about late ranks."""
+    said = []
+    handler = logging.Handler()
+    handler.emit = lambda record: said.append(record.getMessage())
+    handler.addFilter(lambda record: " late (" not in record.getMessage())
+    logging.getLogger("byzccl").addHandler(handler)
+    return said
+
+
+def next_line() -> str:
+    return f"{__file__}:{inspect.currentframe().f_back.f_lineno + 1}: "
+
+
+def model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 1))
+
+
+def batch(seed: int) -> torch.Tensor:
+    return torch.randn(8, 6, generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.mark.parametrize("assume_gradients", [False, True])
+def test_norms_of_sharded_gradients_are_exact(assume_gradients):
+    def body(rank):
+        said = listen()
+        net = fully_shard(model(), mesh=median_mesh(assume_gradients=assume_gradients))
+        (net(batch(rank)) - 3).square().mean().backward()
+        whole = torch.cat([p.grad.full_tensor().flatten() for p in net.parameters()])
+        for order in (1, 2):
+            norm = nn.utils.clip_grad_norm_(net.parameters(), 1e9, order)
+            torch.testing.assert_close(norm.full_tensor(), whole.norm(order))
+        grad = net[0].weight.grad
+        columns = torch.linalg.vector_norm(grad, dim=0).full_tensor()
+        torch.testing.assert_close(columns, grad.full_tensor().norm(dim=0))
+        assert said == []
+
+    run(N, body)
+
+
+def test_partial_sums_are_exact_unless_they_are_declared_gradients():
+    def body(rank):
+        said = listen()
+        parts = DTensor.from_local(PARTS[rank].repeat(N), median_mesh(), [Partial()])
+        for _ in range(2):
+            site = next_line()
+            assert torch.equal(parts.full_tensor(), EXACT.repeat(N))
+        assert len(said) == 1 and said[0].startswith(site) and "not protected" in said[0]
+        assert torch.equal(parts.redistribute(placements=[Shard(0)]).to_local(), EXACT)
+
+        said.clear()
+        parts = DTensor.from_local(PARTS[rank], median_mesh(assume_gradients=True), [Partial()])
+        assert torch.equal(parts.full_tensor(), ROBUST)
+        assert said == []
+
+    run(N, body)
+
+
+def test_tensor_parallelism_is_exact_in_both_passes():
+    def body(rank):
+        plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+        results = []
+        for net in (model(), parallelize_module(model(), median_mesh(), plan)):
+            x = batch(0).requires_grad_()
+            y = net(x)
+            y.square().sum().backward()
+            results.append((y + 0, x.grad + 0))
+        torch.testing.assert_close(*results)
+
+    run(N, body)
+
+
+def test_the_gradient_of_a_redistributed_parameter_gets_the_rule():
+    def body(rank):
+        said = listen()
+        weight = nn.Parameter(distribute_tensor(torch.ones(2 * N), median_mesh(), [Shard(0)]))
+        whole = weight.redistribute(placements=[Replicate()]).to_local(grad_placements=[Partial()])
+        (whole * PARTS[rank].repeat(N)).sum().backward()
+        assert torch.equal(weight.grad.to_local(), ROBUST)
+        assert said == []
+
+    run(N, body)
+
+
+def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
+    def body(rank):
+        said = listen()
+        group = median_group()
+        for _ in range(2):
+            mine = PARTS[rank].clone()
+            sites = [next_line()]
+            dist.all_reduce(mine, group=group)
+            sites.append(next_line())
+            total = functional.all_reduce(PARTS[rank], "sum", group)
+            assert torch.equal(mine, ROBUST) and torch.equal(total, ROBUST)
+        assert len(said) == 2
+        for text, site in zip(said, sites, strict=True):
+            assert text.startswith(site) and "byzccl.Options(None)" in text
+
+        mine = PARTS[rank].clone()
+        dist.all_reduce(mine, group=median_group(assume_gradients=True))
+        assert torch.equal(mine, ROBUST) and len(said) == 2
+
+    run(N, body)
+    with pytest.raises(byzccl.InvalidArgument, match="assume_gradients must be True or False"):
+        byzccl.Options(assume_gradients="no")
+
+
+@pytest.mark.parametrize("mode", ["default", "static_graph", "hook", "join"])
+def test_the_gradients_of_ddp_get_the_rule_without_a_warning(mode):
+    """With min_numel=1, the counters of Join are exact only because they are recognized."""
+
+    def body(rank):
+        said = listen()
+        group = median_group(min_numel=1)
+        ddp = DistributedDataParallel(
+            model(), process_group=group, static_graph=mode == "static_graph"
+        )
+        if mode == "hook":
+            ddp.register_comm_hook(group, fp16_compress_hook)
+        with ddp.join() if mode == "join" else contextlib.nullcontext():
+            for _ in range(2 + (rank if mode == "join" else 0)):
+                ddp(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
+        assert all(p.grad.isfinite().all() for p in ddp.parameters())
+        assert said == []
+
+    run(N, body)
+
+
+def test_a_gradient_that_is_summed_plainly_causes_a_warning():
+    def body(rank):
+        said = listen()
+        group = median_group(assume_gradients=True)
+        net = model()
+        loss = net(batch(rank)).sum()
+        loss.backward()
+        dist.all_reduce(loss.detach(), group=group)
+        assert said == []
+
+        for parameter in net.parameters():  # The last bias has one element.
+            site = next_line()
+            dist.all_reduce(parameter.grad, group=group)
+        assert len(said) == 1 and said.pop().startswith(site)
+        dist.all_reduce(net[2].bias.grad / N, group=group)
+        assert "min_numel=1" in said.pop()
+        dist.all_reduce(net[2].bias.grad.view(()), group=group)
+        assert "min_numel=1" in said.pop()
+
+        embedding = nn.Embedding(4, 4, sparse=True)
+        for module, x, given, reason in (
+            (nn.Linear(1, 1, bias=False), torch.ones(1), {}, "min_numel=1"),
+            (embedding, torch.tensor([rank]), {}, "it is sparse"),
+            (model(), batch(rank), {"collectives": ["reduce_scatter"]}, "`collectives`"),
+        ):
+            ddp = DistributedDataParallel(module, process_group=median_group(**given))
+            ddp(x).sum().backward()
+            assert len(said) == 1 and reason in said.pop()
+
+    run(N, body)
