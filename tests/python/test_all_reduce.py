@@ -238,8 +238,9 @@ def test_a_group_that_is_made_again(tmp_path):
     def body(rank):
         for turn in range(3):
             join_world(rank, 2, f"file://{tmp_path}/turn{turn}")
-            x = vector(rank, 10)
+            x = torch.full((10,), 10.0 * turn + 2 * rank)
             byzccl.all_reduce(x, "mean")
+            assert torch.equal(x, torch.full((10,), 10.0 * turn + 1))
             dist.destroy_process_group()
 
     run(2, body, init=False)
