@@ -38,9 +38,9 @@ SEEDS :=
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
-         simulate-losses battery soak stalls fuzz mutants tidy
+         source-install-test simulate-losses battery soak stalls fuzz mutants tidy
 
-.PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test \
+.PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test source-install-test \
         simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy wheel bench \
         mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
@@ -66,7 +66,9 @@ help:
 	@echo 'make build      the library and the PyTorch extension, into build/ and torch_ext/byzccl/'
 	@echo 'make docs       the documentation as a site, build/site/index.html; its links are checked'
 	@echo 'make lint       ruff, clang-format, codespell, mypy; the lists of mutants; links and widths of pages'
-	@echo 'make wheel      the Python package for the installed torch, into out/wheel/'
+	@echo 'make source-install-test'
+	@echo '                installs from a source distribution and from a git URL, and runs an example'
+	@echo 'make wheel      a manylinux wheel for the installed torch, into out/wheel/'
 	@echo 'make wheel-aarch64'
 	@echo '                the same for Arm, built on Debian for x86-64'
 	@echo 'make sanitize   quick C++ tests under ASan and UBSan, the parallel ones under TSan'
@@ -147,6 +149,10 @@ install-test: build
 	$(call stage,Installed library and wheel)
 	@$(BIN)/python -m pytest -q --durations=5 tests/install
 
+source-install-test: package
+	$(call stage,Installs from a source distribution and from git)
+	@$(BIN)/python -m pytest -q --durations=5 tests/install/from_sources.py
+
 docs: setup
 	$(call stage,Docs)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt
@@ -172,7 +178,9 @@ tidy: setup
 
 wheel: setup
 	$(call stage,Wheel)
-	@PATH="$(BIN):$$PATH" $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/wheel .
+	@rm -rf out/plain-wheel
+	@PATH="$(BIN):$$PATH" $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/plain-wheel .
+	@PATH="$(BIN):$$PATH" .ci/manylinux out/plain-wheel/*.whl out/wheel
 	@ls out/wheel
 
 wheel-aarch64: package

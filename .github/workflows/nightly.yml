@@ -23,6 +23,7 @@ jobs:
           - test-torch
           - torch-suite
           - test-integrations
+          - source-install-test
           - asan-whole
           - tsan-whole
           - schedules

@@ -3,8 +3,11 @@
 
 import os
 import re
+import shutil
+import socket
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -33,6 +36,48 @@ def cached(name: str) -> str:
     found = re.search(rf"^{name}:\w+=(.*)$", text, re.MULTILINE)
     assert found, f"{name} is not in the cache of {BUILD}"
     return found[1]
+
+
+def pip_settings(build: str) -> list[str]:
+    """pip's arguments for a build with the flags of the default one, in a folder of that name."""
+    settings = {"build-dir": build}
+    for name in ("BYZCCL_WERROR", "BYZCCL_CUDA"):
+        settings[f"cmake.define.{name}"] = cached(name)
+    return [f"--config-settings={name}={value}" for name, value in settings.items()]
+
+
+def build_sdist(folder: Path) -> Path:
+    program = "import sys, scikit_build_core.build as backend; backend.build_sdist(sys.argv[1])"
+    run(sys.executable, "-c", program, folder, cwd=ROOT)
+    [path] = folder.glob("byzccl-*.tar.gz")
+    return path
+
+
+def new_environment(folder: Path) -> Path:
+    """Returns the Python of a new environment that has the packages of this one, but not byzccl."""
+    run(sys.executable, "-m", "venv", "--without-pip", folder)
+    [site] = folder.glob("lib/python*/site-packages")
+    (site / "shared.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    return folder / "bin" / "python"
+
+
+def check_installation(python: Path) -> None:
+    """Runs the command `byzccl` and a few steps of the README's example, away from the sources."""
+    folder = python.parents[1]
+    there = {"cwd": folder, "PYTHONPATH": ""}
+    program = "import byzccl, torch; print(byzccl.__file__, torch.__file__, sep='\\n')"
+    ours, torch = run(python, "-c", program, **there).splitlines()[-2:]
+    assert Path(ours).is_relative_to(folder)
+    assert Path(torch).is_relative_to(sysconfig.get_path("purelib")), "pip has replaced torch"
+    assert run(folder / "bin" / "byzccl", "--help", **there).startswith("usage: byzccl ")
+
+    [line] = re.findall(r"^torchrun ([^#\n]+)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    words = [shutil.copy(ROOT / w, folder) if w.endswith(".py") else w for w in line.split()]
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    torchrun = [python, "-m", "torch.distributed.run", f"--master-port={port}"]
+    said = run(*torchrun, *words, "--steps=20", "--batch=4", **there)
+    assert "step 20/20" in said and "suspects: rank 1 " in said, said
 
 
 def dynamic_section(library: Path) -> dict[str, list[str]]:

@@ -11,7 +11,17 @@ from pathlib import Path
 import pytest
 import torch
 
-from installed import BUILD, ROOT, cached, dynamic_section, extension_has_cuda, run
+from installed import (
+    BUILD,
+    ROOT,
+    cached,
+    check_installation,
+    dynamic_section,
+    extension_has_cuda,
+    new_environment,
+    pip_settings,
+    run,
+)
 
 LIBRARIES = {"_C.so", "libbyzccl.so.0.2", "libbyzccl_attack.so.0.2", "libbyzccl_torch.so"}
 if extension_has_cuda():
@@ -32,7 +42,7 @@ def project_version() -> str:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built as `pip wheel` does, but in a copy of the default build: its objects are up to date.
+    """Built as `make wheel` does, but in a copy of the default build: its objects are up to date.
 
     For ninja to see that, the copy lies beside the original and is compiled with its flags.
     """
@@ -42,15 +52,14 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(BUILD, build, symlinks=True, ignore=shutil.ignore_patterns("tests", "examples"))
     (build / "CMakeCache.txt").unlink()
     command = [sys.executable, "-m", "pip", "wheel", "--no-build-isolation", "--no-deps"]
-    settings = {"build-dir": build.name}
-    for name in ("BYZCCL_WERROR", "BYZCCL_CUDA"):
-        settings[f"cmake.define.{name}"] = cached(name)
-    arguments = [f"--config-settings={name}={value}" for name, value in settings.items()]
+    arguments = pip_settings(build.name)
     try:
         run(*command, *arguments, "-w", folder, ".", cwd=ROOT, CXX=cached("CMAKE_CXX_COMPILER"))
     finally:
         shutil.rmtree(build)
-    [path] = folder.glob("*.whl")
+    [plain] = folder.glob("*.whl")
+    run(ROOT / ".ci" / "manylinux", plain, folder / "repaired")
+    [path] = folder.glob("repaired/*.whl")
     return path
 
 
@@ -71,7 +80,8 @@ def test_holds_the_package_and_its_libraries(wheel: Path) -> None:
     assert f"\nRequires-Dist: torch=={torch_minor}.*\n" in metadata.decode()
     entry_points = zipfile.ZipFile(wheel).read(f"{info}/entry_points.txt").decode()
     assert "[torch.distributed.backends]\nbyzccl = byzccl.backend:register" in entry_points
-    assert wheel.name.endswith(f"-cp{major}{minor}-cp{major}{minor}-linux_{platform.machine()}.whl")
+    python = f"cp{major}{minor}"
+    assert re.search(rf"-{python}-{python}-manylinux_2_\d+_{platform.machine()}\.", wheel.name)
     names = zipfile.ZipFile(wheel).namelist()
     tracked = run("git", "ls-files", "torch_ext/byzccl", cwd=ROOT).split()
     assert {name.removeprefix("torch_ext/") for name in tracked} <= set(names)
@@ -106,7 +116,8 @@ print(byzccl.__file__)
 print(byzccl.aggregate(torch.tensor([[1.0], [2.0], [2.0], [3.0], [9.0]]), "krum(f=1)").item())
 sources = sys.argv[1]
 maps = open("/proc/self/maps").read()
-print(sorted({line.split("/")[-1] for line in maps.splitlines() if "libbyzccl" in line}))
+loaded = {line.split("/")[-1] for line in maps.splitlines() if "libbyzccl" in line}
+print(sorted(name for name in loaded if "attack" not in name))  # The linker may drop that one.
 assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
 """
     run_there = {"cwd": tmp_path, "PYTHONPATH": str(site)}
@@ -114,8 +125,14 @@ assert sources + "/torch_ext" not in maps and sources + "/build" not in maps
     assert said == [
         str(site / "byzccl" / "__init__.py"),
         "2.0",
-        str(sorted(LIBRARIES - ON_CUDA - {"_C.so"})),
+        str(sorted(name for name in LIBRARIES - ON_CUDA - {"_C.so"} if "attack" not in name)),
     ]
+
+
+def test_runs_the_example_of_the_readme(wheel: Path, tmp_path: Path) -> None:
+    python = new_environment(tmp_path)
+    run(python, "-m", "pip", "install", "--no-index", wheel, PYTHONPATH="")
+    check_installation(python)
 
 
 def hide_cuda_from(library: Path) -> None:

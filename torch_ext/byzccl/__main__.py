@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl`: the command line."""
+"""The command line: `byzccl`, or `python -m byzccl`."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"{self.prog}: {printable(message)} (--help lists what there is)\n")
 
 
-def main() -> int:
-    parser = Parser(prog="python -m byzccl", description="byzccl's command line")
+def main(prog: str = "python -m byzccl") -> int:
+    parser = Parser(prog=prog, description="byzccl's command line")
     commands = parser.add_subparsers(dest="command", required=True)
     demo = commands.add_parser(
         "demo",
@@ -163,11 +163,16 @@ def missing(command: str, error: ModuleNotFoundError) -> int:
     return 2
 
 
-if __name__ == "__main__":
+def run(prog: str = "byzccl") -> NoReturn:
+    """The entry point of the installed command."""
     try:
-        code = main()
+        code = main(prog)
         sys.stdout.flush()
     except BrokenPipeError:  # the reader, such as head, has seen enough
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for Python's own flush
         code = 1
     sys.exit(code)
+
+
+if __name__ == "__main__":
+    run("python -m byzccl")
