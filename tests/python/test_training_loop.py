@@ -28,8 +28,8 @@ def descend(ddp, optimizer) -> None:
     optimizer.zero_grad()
 
 
-def rendezvous_at(port: int, rank: int, size: int = SIZE) -> byzccl.Rendezvous:
-    return byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, TIMEOUT)
+def rendezvous_at(port: int, rank: int, size: int = SIZE, least: int = 1) -> byzccl.Rendezvous:
+    return byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, TIMEOUT, least=least)
 
 
 @pytest.mark.parametrize("moment", ["backward", "collective before", "collective after"])
@@ -92,7 +92,7 @@ def test_too_few_survivors_wait_for_the_restarted_processes():
             taken.append(step)
             dist.barrier()
 
-        rendezvous_at(port, rank, 3).train(model, optimizer, take_step, STEPS)
+        rendezvous_at(port, rank, 3, least=3).train(model, optimizer, take_step, STEPS)
         return taken, int(optimizer.state[model.weight]["step"])
 
     with hosted_store() as port:
