@@ -18,7 +18,7 @@ namespace byzccl {
 inline constexpr int kMaxVectors = 256;
 
 /// Which rule: its place in the list of rules/all.hpp, which gives it as `kind_of<rules::Krum>`.
-/// The enumerators are the names of release 0.1.0; later rules have none.
+/// The enumerators are in the order of that list.
 enum class RuleKind : std::uint8_t {
   kMean,
   kKrum,
@@ -27,7 +27,9 @@ enum class RuleKind : std::uint8_t {
   kBulyan,
   kMultiBulyan,
   kGeometricMedian,
-  kCge = 9,
+  kMedoid,
+  kAksel,
+  kCge,
   kMonna,
   kSmea,
   kCaf,
@@ -38,6 +40,8 @@ enum class RuleKind : std::uint8_t {
   kTrimmedMean,
   kMeamed,
   kPhocas,
+  kSignMajority,
+  kClippedMean,
 };
 
 enum class PreAggregationKind : std::uint8_t { kBucketing, kClip, kArc, kNnm };

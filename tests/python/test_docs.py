@@ -109,7 +109,7 @@ def test_examples_give_what_is_written(page):
     example = doctest.DocTestParser().get_doctest(shown, {}, page.name, str(page), 0)
     flags = doctest.NORMALIZE_WHITESPACE
     told = io.StringIO()
-    doctest.DocTestRunner(optionflags=flags).run(example, out=told.write)
+    doctest.DocTestRunner(verbose=False, optionflags=flags).run(example, out=told.write)
     assert not told.getvalue(), told.getvalue()
 
 

@@ -64,8 +64,7 @@ inline constexpr RuleKind kind_of = rules::place_in<R>(rules::AllRules());
 
 static_assert(kind_of<rules::Mean> == Rule().kind);
 // RuleKind's enumerators are places in the list, so a new rule goes to its end.
-static_assert(kind_of<rules::GeometricMedian> == RuleKind::kGeometricMedian &&
-              kind_of<rules::Cge> == RuleKind::kCge && kind_of<rules::Phocas> == RuleKind::kPhocas);
+static_assert(kind_of<rules::ClippedMean> == RuleKind::kClippedMean);
 
 namespace rules {
 
