@@ -204,7 +204,33 @@ TEST_CASE("a rank that reveals another number than it had committed itself to is
             "rank 1 broke the protocol: it reveals other numbers than it had committed itself to");
 }
 
+// The last rank owns all columns of so short a vector. Rank 1 accuses whichever rank it audits, and
+// the error names that rank.
 TEST_CASE("ranks that own no columns are audited as well") {
+  const std::int64_t d = GENERATE(1, 2);
+  std::set<std::string> audited;
+  for (std::uint64_t seed = 0; seed < 30; ++seed) {
+    const test::Simulation simulation(seed);
+    auto ends = local_transports(kRanks);
+    Bytes none;
+    ends[1] = std::make_shared<WrongWork>(ends[1], none, Content::kHeld, accuse(3));
+    test::run(kRanks, [&](int rank) {
+      Communicator communicator(ends[static_cast<std::size_t>(rank)],
+                                {.integrity = Integrity::kAudited, .audit_rate = 1});
+      Bytes x = test::constant_vector(rank, 4, DType::kFloat32);
+      try {
+        communicator.all_reduce(x.data(), d, DType::kFloat32, Rule::parse("median")).wait();
+      } catch (const TransportError& error) {
+        const std::string said = error.what();
+        if (rank == 0) audited.insert(said.substr(0, said.find(" combined")));
+      }
+    });
+  }
+  const std::string finds = "rank 1 finds a fault in what rank ";
+  CHECK(audited == std::set<std::string>{finds + "0", finds + "2", finds + "3"});
+}
+
+TEST_CASE("an audit accuses no honest rank that owns no columns") {
   const test::Simulation simulation(1);
   auto ends = local_transports(kRanks);
   test::run(kRanks, [&](int rank) {
