@@ -6,14 +6,27 @@ Each test compiles everything, and pip downloads its build tools. So only `make 
 
 from pathlib import Path
 
-from installed import ROOT, build_sdist, check_installation, new_environment, pip_settings, run
+from installed import (
+    ROOT,
+    build_sdist,
+    cached,
+    check_installation,
+    new_environment,
+    pip_settings,
+    run,
+)
 
 
 def check_install(folder: Path, *what: str | Path) -> None:
     python = new_environment(folder / "environment")
     command = [python, "-m", "pip", "install", "--no-cache-dir", *pip_settings("build"), *what]
-    # pip builds below TMPDIR, where ccache then finds the objects of the default build.
-    run(*command, cwd=folder, PYTHONPATH="", TMPDIR=str(folder), CCACHE_BASEDIR=str(folder))
+    # With these, ccache finds the objects of the default build. pip builds below TMPDIR.
+    reuse = {
+        "CXX": cached("CMAKE_CXX_COMPILER"),
+        "TMPDIR": str(folder),
+        "CCACHE_BASEDIR": str(folder),
+    }
+    run(*command, cwd=folder, PYTHONPATH="", **reuse)
     check_installation(python)
 
 
@@ -23,4 +36,4 @@ def test_from_a_source_distribution(tmp_path: Path) -> None:
 
 def test_from_a_git_url_with_the_demo(tmp_path: Path) -> None:
     """This installs the last commit, without the changes of the working tree."""
-    check_install(tmp_path, f"byzccl[demo] @ git+{ROOT.as_uri()}")
+    check_install(tmp_path, f"byzccl[demo] @ git+file://localhost{ROOT}")
