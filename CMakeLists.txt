@@ -44,6 +44,12 @@ if(BYZCCL_SANITIZE)
   target_link_options(byzccl_flags INTERFACE -fsanitize=${BYZCCL_SANITIZE})
 endif()
 
+# A wheel is built against the torch that its metadata names, which pip may have hidden from Python.
+if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)
+  execute_process(COMMAND ${Python_EXECUTABLE} ${PROJECT_SOURCE_DIR}/cmake/wheel_metadata.py
+    OUTPUT_VARIABLE BYZCCL_TORCH_ROOT OUTPUT_STRIP_TRAILING_WHITESPACE)
+endif()
+
 add_subdirectory(csrc)
 if(BYZCCL_SANITIZE)
   # Only one instruction set of the vector code: each takes gcc up to half a minute a file, and a

@@ -10,6 +10,9 @@ if(Python_EXECUTABLE)
       "import importlib.util as u; s = u.find_spec('nvidia'); print(next(iter(s.submodule_search_locations)) + '/nccl' if s else '', end='')"
     OUTPUT_VARIABLE wheel ERROR_QUIET)
 endif()
+if(NOT wheel AND BYZCCL_TORCH_ROOT)
+  cmake_path(REPLACE_FILENAME BYZCCL_TORCH_ROOT nvidia/nccl OUTPUT_VARIABLE wheel)
+endif()
 set(places ${NCCL_ROOT} $ENV{NCCL_ROOT} $ENV{NCCL_HOME} ${wheel} ${CUDAToolkit_TARGET_DIR}
   ${CUDAToolkit_LIBRARY_ROOT} ${CUDAToolkit_BIN_DIR}/..)
 

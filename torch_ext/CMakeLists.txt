@@ -7,10 +7,6 @@ if(NOT Python_EXECUTABLE AND EXISTS ${PROJECT_SOURCE_DIR}/.venv/bin/python3)
 endif()
 find_package(Python 3.10 COMPONENTS Interpreter Development.Module)
 if(Python_FOUND)
-  if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)  # the torch that the wheel's metadata names
-    execute_process(COMMAND ${Python_EXECUTABLE} ${PROJECT_SOURCE_DIR}/cmake/wheel_metadata.py
-      OUTPUT_VARIABLE BYZCCL_TORCH_ROOT OUTPUT_STRIP_TRAILING_WHITESPACE)
-  endif()
   include(${PROJECT_SOURCE_DIR}/cmake/TorchWheel.cmake)
   byzccl_find_torch_wheel()
 endif()
