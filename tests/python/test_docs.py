@@ -126,4 +126,5 @@ def test_the_table_of_options_has_every_option():
     listed = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
     entry_points = byzccl.ddp.robustify, byzccl.robustify, byzccl.all_reduce, byzccl.Communicator
     taken = {name for entry in entry_points for name in inspect.signature(entry).parameters}
-    assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"}
+    deprecated = {"tamper", "delay_ms", "deceit"}
+    assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"} | deprecated
