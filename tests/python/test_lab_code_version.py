@@ -27,7 +27,8 @@ def test_every_pattern_names_a_file():
 def test_what_a_run_goes_through_counts():
     wanted = {"attack.py", "lab/experiment.py", "lab/learner.py", "lab/partition.py", "lab/data.py",
               "lab/model.py", "lab/observer.py", "lab/engines/simulated.py", "lab/adversary.py",
-              "lab/systems/byzsgd.py", "lab/systems/aggregator.py"}  # fmt: skip
+              "lab/systems/byzsgd.py", "lab/systems/aggregator.py",
+              "lab/systems/momentum.py"}  # fmt: skip
     assert wanted <= counted()
     assert not {"lab/report/page.py", "lab/store.py", "lab/demo.py"} & counted()
 

@@ -10,12 +10,14 @@ import pytest
 import torch
 
 import byzccl
+import ranks
 from byzccl.lab.checks import checked
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.simulated import Simulation
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.graph import parse
 from byzccl.lab.outcome import Outcome
+from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient
 
 SMALL: dict[str, Any] = {
@@ -57,7 +59,8 @@ class Workers:
         e = self.e
         for k, learner in enumerate(self.learners):
             found = learner.gradient(Gradient(models[k], step))
-            self.memory[k] = e.momentum * self.memory[k] + (1 - e.momentum) * found
+            kept = e.momentum if step > 0 else 0.0
+            self.memory[k] = kept * self.memory[k] + (1 - kept) * found
         return torch.stack(self.memory + self.lies(torch.stack(self.memory)))
 
     def lies(self, honest: torch.Tensor) -> list[torch.Tensor]:
@@ -230,3 +233,22 @@ def test_attacks_that_know_the_rule(system: str, attack: str) -> None:
         ]
         model = model - 0.1 * byzccl.aggregate(torch.stack([*honest, *lies]), rule)
         close(models[step + 1][0], model)
+
+
+def test_a_worker_has_the_momentum_of_robustify() -> None:
+    def body(rank: int) -> None:
+        layer = torch.nn.Linear(2, 1, bias=False)
+        ddp = torch.nn.parallel.DistributedDataParallel(layer)
+        robust = byzccl.ddp.robustify(ddp, "mean", momentum=0.9)
+        momentum = Momentum(0.9)
+        for values in ([1.0, 2.0], [3.0, -1.0], [torch.inf, 0.5], [0.3, 7.0]):
+            gradient = torch.tensor([values])
+            ddp.zero_grad()
+            ddp(gradient).sum().backward()
+            sent = momentum.add(gradient)
+            (kept,) = robust.state_dict()["momentum"].values()
+            close(momentum.value, kept.view(1, 2))
+            if gradient.isfinite().all():
+                close(sent, layer.weight.grad)
+
+    ranks.run(2, body)

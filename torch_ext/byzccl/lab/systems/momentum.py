@@ -7,7 +7,11 @@ import torch
 
 
 class Momentum:
-    """m = beta m + (1 - beta) g; beta = 0 is g itself."""
+    """m = beta m + (1 - beta) g, and the first m is g, as with robustify(momentum=beta).
+
+    An element that is not finite is sent but not kept. torch_ext/csrc/worker_momentum.cpp has the
+    same operations for DDP's buckets.
+    """
 
     def __init__(self, beta: float) -> None:
         self.beta = beta
@@ -16,6 +20,9 @@ class Momentum:
     def add(self, gradient: torch.Tensor) -> torch.Tensor:
         if self.beta == 0:
             return gradient
-        before = torch.zeros_like(gradient) if self.value is None else self.value
-        self.value = self.beta * before + (1 - self.beta) * gradient
-        return self.value
+        if self.value is None:
+            before, sent = torch.zeros_like(gradient), gradient
+        else:
+            before, sent = self.value, torch.lerp(self.value, gradient, 1 - self.beta)
+        self.value = torch.where(sent.isfinite(), sent, before)
+        return sent
