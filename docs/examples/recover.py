@@ -29,7 +29,9 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--port", type=int, default=29500)
     parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--timeout", type=float, default=60, help="in seconds")
-    parser.add_argument("--checkpoint", type=Path, default=Path("checkpoint.pt"))
+    parser.add_argument(
+        "--checkpoint", type=Path, default="checkpoint.pt", help="on shared storage"
+    )
     return parser.parse_args(arguments)
 
 

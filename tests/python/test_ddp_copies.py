@@ -84,6 +84,17 @@ def test_a_copy_refuses_to_be_trained_until_it_is_robustified(how, options):
     assert all(torch.equal(results[0], g) for g in results)
 
 
+def test_a_copy_refuses_a_direct_call_of_forward():
+    def body(rank):
+        ddp = model()
+        byzccl.ddp.robustify(ddp, "mean")
+        other = copy.deepcopy(ddp)
+        with pytest.raises(RuntimeError, match=NOT_CONNECTED):
+            other.forward(batch(rank, 0)).sum().backward()
+
+    run(2, body)
+
+
 def test_a_failed_robustify_leaves_the_copy_refusing():
     def body(rank):
         ddp = model()

@@ -225,7 +225,8 @@ def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
         if process >= size:
             await_loss(rank)
         model, optimizer = small_replica()
-        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT)
+        least = size if len(steps) == 4 else 1  # a quorum would not wait for a slow restart
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT, least=least)
         step = 0
         if process < size:
             rendezvous.join(model, optimizer)
@@ -252,6 +253,17 @@ def test_a_job_does_not_start_over_if_two_processes_have_loaded_a_checkpoint():
 
     with hosted_store() as port:
         run(5, body, init=False)
+
+
+def test_a_process_whose_checkpoint_is_outvoted_says_so(caplog):
+    def body(rank):
+        step = 5 if rank == 0 else 0
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
+        assert rendezvous.join(*small_replica(step), step) == 0
+        return "was at step 5, but most of the job is at step 0" in caplog.text
+
+    with hosted_store() as port:
+        assert run(3, body, init=False) == [True, False, False]
 
 
 def test_a_process_that_dies_while_the_group_connects_comes_back():

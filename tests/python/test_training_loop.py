@@ -3,6 +3,7 @@
 
 import os
 import signal
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,7 +11,8 @@ import torch.distributed as dist
 from torch.optim import lr_scheduler
 
 import byzccl
-from byzccl.training_loop import Progress
+from byzccl import jobs
+from byzccl.training_loop import Loop, Progress, _GroupFailed
 from ranks import await_loss, hosted_store, run
 
 SIZE, STEPS, TIMEOUT = 4, 6, 20
@@ -59,6 +61,7 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
 
         def on_join(robust, step):
             groups.append((step, rendezvous.ranks, robust.rule))
+            assert jobs.own_rank() == rank  # which keys the momentum
 
         store = dist.TCPStore("127.0.0.1", port)
         rendezvous.train(
@@ -141,6 +144,37 @@ def test_a_failure_that_returns_in_every_group_ends_the_loop():
         with pytest.raises(byzccl.TransportError, match="the link is down"):
             alone(take_step, step=2)
         assert tried == [2] * 10
+
+    run(1, body, init=False)
+
+
+def test_failures_between_which_the_job_trains_do_not_add_up():
+    """A process returns after each step of the others, and dies before it completes one."""
+    _, optimizer = replica()
+    progress, groups = Progress(optimizer, None), []
+    loop = Loop(SimpleNamespace(ranks=(0, 1)), optimizer, progress, None, None, None)
+
+    def train_in_group(steps):
+        groups.append(progress.step)
+        if len(groups) % 2 == 0:
+            raise _GroupFailed(RuntimeError("it has died again"), ())
+        progress.complete(progress.step)
+        return [2] if progress.step < steps else []
+
+    loop._train_in_group = train_in_group
+    loop.run(lambda step, expected: step, 0, 15)
+    assert progress.step == 15
+
+
+def test_running_statistics_that_are_not_shared_cause_a_warning(caplog):
+    def body(rank):
+        for shared in (True, False):
+            model = torch.nn.BatchNorm1d(3)
+            optimizer = torch.optim.SGD(model.parameters())
+            rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
+            rendezvous.train(model, optimizer, print, 0, "mean", robust_buffers=shared)
+            assert ("running statistics" in caplog.text) != shared
+            dist.destroy_process_group()
 
     run(1, body, init=False)
 

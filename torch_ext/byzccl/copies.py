@@ -45,6 +45,15 @@ def _refuse(state: object, bucket: GradBucket) -> torch.futures.Future[torch.Ten
     return refused
 
 
+def _pre_forward_of_copy(
+    model: DistributedDataParallel, /, *inputs: object, **keywords: object
+) -> object:
+    """Calls the copy's Connection, which a direct call of forward() has skipped."""
+    if connection := _connection(model):
+        connection(model, inputs)
+    return type(model)._pre_forward(model, *inputs, **keywords)
+
+
 class _PreForward:
     """Replaces the method by which a DDP prepares each forward pass and its reduction.
 
@@ -57,7 +66,7 @@ class _PreForward:
         self._before = before
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
-        return partial, (self._method, self._model())
+        return partial, (_pre_forward_of_copy, self._model())
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, /, *inputs: object, **keywords: object) -> object:

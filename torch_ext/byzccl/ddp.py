@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import (
@@ -90,7 +89,7 @@ class Robust:
             tamper = injection.current().tamper
         self._voters = communicator.size // communicator.ranks_per_voter
         self._has_momentum = step.momentum > 0
-        self._global_rank = dist.get_rank()
+        self._global_rank = jobs.own_rank()
         parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
         self._shapes = {name: parameter.shape for name, parameter in parameters}
         ids = set(map(id, managed))

@@ -9,11 +9,13 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl.arguments import group_of
 from byzccl.communicator import Communicator
 
 
 class _Job(NamedTuple):
     core: _C.Job
+    rank: int
     communicators: weakref.WeakSet[Communicator]
 
 
@@ -21,10 +23,16 @@ _of_group: weakref.WeakKeyDictionary[dist.ProcessGroup, _Job] = weakref.WeakKeyD
 
 
 def form(
-    group: dist.ProcessGroup, job: _C.Job, communicators: weakref.WeakSet[Communicator]
+    group: dist.ProcessGroup, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
 ) -> None:
     """The group is part of a job. Communicators of it that survive() gets are added to these."""
-    _of_group[group] = _Job(job, communicators)
+    _of_group[group] = _Job(job, rank, communicators)
+
+
+def own_rank() -> int:
+    """Returns this process's global rank, or its rank in the job, which no loss renumbers."""
+    job = _of_group.get(group_of(None))
+    return dist.get_rank() if job is None else job.rank
 
 
 def survive(communicator: Communicator, group: dist.ProcessGroup) -> None:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -28,6 +29,12 @@ from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 from byzccl.timeouts import in_milliseconds
 from byzccl.training_loop import Loop, Progress
+
+_logger = logging.getLogger("byzccl")
+
+
+def _keeps_statistics(module: torch.nn.Module) -> bool:
+    return getattr(module, "track_running_stats", False) is True
 
 
 class Rendezvous:
@@ -130,6 +137,12 @@ class Rendezvous:
             )
         steps, step = integer_of(steps, "steps"), integer_of(step, "step")
         defaults = {"init_sync": False, "broadcast_buffers": False}
+        is_shared = options.get("robust_buffers") or (ddp_options or {}).get("broadcast_buffers")
+        if not is_shared and any(_keeps_statistics(part) for part in module.modules()):
+            _logger.warning(
+                "each rank keeps running statistics of its own, so a restarted process does not "
+                "get them from the others. Pass robust_buffers=True to share them"
+            )
 
         def wrap() -> tuple[DistributedDataParallel, Robust]:
             ddp = DistributedDataParallel(module, **(defaults | dict(ddp_options or {})))
@@ -186,7 +199,7 @@ class Rendezvous:
             dist.init_process_group(
                 "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
             )
-            jobs.form(group_of(None), job, self._communicators)
+            jobs.form(group_of(None), job, self.rank, self._communicators)
             # A store that hangs must not make this rank late for the others.
             self._newcomers = _C.Newcomers(job, self._timeout / 4 // timedelta(milliseconds=1))
             # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
@@ -198,7 +211,16 @@ class Rendezvous:
             finally:
                 communicator.close()
 
-        return self._assembly.join(left, expected, step, self._leave, enter)
+        agreed = self._assembly.join(left, expected, step, self._leave, enter)
+        if agreed < step - 1:  # One step is lost whenever only a few ranks have completed it.
+            _logger.warning(
+                "process %d was at step %d, but most of the job is at step %d, where it continues. "
+                "If that step came from a checkpoint, stop the job and give it to all processes",
+                self.rank,
+                step,
+                agreed,
+            )
+        return agreed
 
     def _returned(self) -> list[int]:
         """The processes that want to join. A collective, unless the group has all processes."""

@@ -101,7 +101,7 @@ class Loop:
                 returned = self._train_in_group(steps)
                 if not returned:
                     return
-                expected = [*ranks, *returned]
+                failures, expected = 0, [*ranks, *returned]
             except _GroupFailed as failed:
                 failures = failures + 1 if self.progress.step == began else 0
                 if failures == _MOST_FAILURES:

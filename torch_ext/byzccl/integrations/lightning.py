@@ -29,7 +29,7 @@ class RobustDDPStrategy(DDPStrategy):
 
     Lightning itself drops communication hooks on the CPU; this one works there too. Checkpoints of
     the Trainer hold the state of `robust`. With `momentum`, every rank but the first keeps its own
-    in a file beside the checkpoint.
+    in a folder `byzccl_rank_N` beside the checkpoint.
     """
 
     robust: Robust | None = None
@@ -58,9 +58,8 @@ class RobustDDPStrategy(DDPStrategy):
             except InvalidArgument as error:  # Lightning goes on with another number of ranks
                 warnings.warn(f"byzccl begins anew: {error}", UserWarning, stacklevel=2)
 
-    def save_checkpoint(
-        self, checkpoint: dict[str, Any], filepath: _Path, *more: Any, **options: Any
-    ) -> None:
+    def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
+        filepath, *more = where or (options.pop("filepath"),)
         if self.robust is not None:
             state = checkpoint[_KEY] = self.robust.state_dict()
             if self._has_own_file():
@@ -68,7 +67,8 @@ class RobustDDPStrategy(DDPStrategy):
                 self.checkpoint_io.save_checkpoint(own, self._own_file(filepath), *more, **options)
         super().save_checkpoint(checkpoint, filepath, *more, **options)
 
-    def load_checkpoint(self, checkpoint_path: _Path, *more: Any, **options: Any) -> dict[str, Any]:
+    def load_checkpoint(self, *where: Any, **options: Any) -> dict[str, Any]:
+        checkpoint_path, *more = where or (options.pop("checkpoint_path"),)
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *more, **options)
         self._state, self._own = checkpoint.get(_KEY), None  # the model is not wrapped yet
         if self._state is not None and self._has_own_file():
@@ -87,4 +87,6 @@ class RobustDDPStrategy(DDPStrategy):
         return bool(self._options.get("momentum")) and not self.is_global_zero
 
     def _own_file(self, checkpoint: _Path) -> str:
-        return f"{checkpoint}.byzccl_rank_{self.global_rank}"
+        # Not beside the checkpoint: under SLURM, Lightning would take it for a newer one.
+        folder, name = os.path.split(checkpoint)
+        return os.path.join(folder, f"byzccl_rank_{self.global_rank}", name)
