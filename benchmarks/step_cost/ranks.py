@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch._dynamo  # DDP imports it, which is slow: once, before the forks.
 import torch.distributed as dist
 import torch.multiprocessing
 

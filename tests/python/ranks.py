@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch._dynamo  # DDP imports it, which is slow: once, before the forks.
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 

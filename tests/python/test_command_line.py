@@ -306,3 +306,8 @@ def test_doctor_tries_a_rule_on_each_gpu():
         assert not exchange.broken, exchange
 
     by_itself(body)
+
+
+def test_the_commands_do_not_load_the_compiler_of_torch():
+    program = "import sys, byzccl.lab.commands; print('torch._dynamo' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"

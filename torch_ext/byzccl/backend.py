@@ -107,6 +107,8 @@ def register() -> None:
 
 def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
     """Creates a group's backend for torch.distributed. `given` is the group's `pg_options`."""
+    import byzccl.backend_sums  # noqa: F401  # This is slow, so it must not wait for the first sum.
+
     chosen = _unless_given(opts) if given is None else given
     if not isinstance(chosen, _C.BackendOptions):
         raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")

@@ -18,6 +18,7 @@ from torch.nn.parallel.distributed import _BufferCommHookLocation
 from byzccl import _C
 from byzccl.buffer_values import exchanged_dtype, from_median, to_exchange
 from byzccl.communicator import Communicator
+from byzccl.compiler import outside_compiler
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.rule import core_rule
 
@@ -92,7 +93,7 @@ class RobustBuffers:
     def __reduce__(self) -> tuple[type[RobustBuffers], tuple[()]]:
         return RobustBuffers, ()
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @outside_compiler
     def exchange(self, state: object, buffers: dict[str, torch.Tensor]) -> None:
         """DDP calls this where it would broadcast, on every rank: `buffers` become the medians.
 
@@ -113,7 +114,7 @@ class RobustBuffers:
         values = medians.land(buffers)
         self._agreed = {n: v for n, v in values.items() if v.is_floating_point() or v.is_complex()}
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @outside_compiler
     def keep_finite(self, model: DistributedDataParallel, inputs: object, output: object) -> None:
         """A forward hook: what this rank's own batch made NaN or infinite is as agreed before.
 

@@ -17,6 +17,7 @@ import torch
 from torch._C._distributed_c10d import GradBucket, Reducer, _register_comm_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl.compiler import outside_compiler
 from byzccl.errors import Error
 
 _SAID = (
@@ -68,7 +69,7 @@ class _PreForward:
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
         return partial, (_pre_forward_of_copy, self._model())
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @outside_compiler
     def __call__(self, /, *inputs: object, **keywords: object) -> object:
         self._before()
         return self._method(self._model(), *inputs, **keywords)  # type: ignore[arg-type]

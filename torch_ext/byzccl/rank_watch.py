@@ -13,9 +13,8 @@ from dataclasses import asdict, replace
 from itertools import groupby
 from typing import Protocol
 
-import torch
-
 from byzccl import _C
+from byzccl.compiler import outside_compiler
 from byzccl.equal_gradients import EqualGradients
 from byzccl.errors import InvalidArgument, SuspectError
 from byzccl.reasons import lasting_reason, not_enforced, reason_for
@@ -117,7 +116,7 @@ class Watch:
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @outside_compiler
     def look(self) -> None:
         """Takes in the steps since the last call. For between steps, on every rank.
 

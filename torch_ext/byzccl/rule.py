@@ -9,19 +9,19 @@ from functools import lru_cache
 from numbers import Real
 from typing import Any, ClassVar, TypeAlias, TypeVar, overload
 
-import torch
 from typing_extensions import Self
 
 from byzccl import _C
 from byzccl.arguments import text_of, type_name
 from byzccl.compatibility import WrongType
+from byzccl.compiler import constant_in_compiler
 from byzccl.errors import InvalidArgument
 
 R = TypeVar("R", bound="Rule")
 
 
 # A rule may be made inside torch.compile, which takes the text as a constant.
-@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
+@constant_in_compiler
 def _canonical(
     steps: tuple[str, ...], name: str, arguments: tuple[tuple[str, Any], ...], rule: str = ""
 ) -> str:

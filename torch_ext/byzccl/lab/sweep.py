@@ -85,6 +85,8 @@ def fits(run: Planned, children: dict[Connection, Child], parallel: int) -> bool
 def start(
     path: Path, run: Planned, threads: int, others: list[Connection]
 ) -> tuple[Connection, Child]:
+    import torch._dynamo  # noqa: F401  # torch.func imports it late, which each run would repeat.
+
     context = multiprocessing.get_context("fork")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(

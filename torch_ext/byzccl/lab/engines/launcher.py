@@ -23,6 +23,7 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 import torch
+import torch._dynamo  # torch.func imports it late, which each forked node would repeat.
 import torch.distributed as dist
 from torch._C._distributed_c10d import TCPStore
 

@@ -1,0 +1,21 @@
+# SPDX-License-Identifier: MIT
+"""Decorators of torch.compiler that do not import torch._dynamo when they are applied.
+
+That import takes half as long as torch's own, and more than 100 MB.
+"""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from torch._compile import _disable_dynamo
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+outside_compiler = _disable_dynamo
+"""As torch.compiler.disable. The import happens when the function is first called."""
+
+
+def constant_in_compiler(function: _Function) -> _Function:
+    """As torch.compiler.assume_constant_result, which sets the same attribute."""
+    vars(function)["_dynamo_marked_constant"] = True
+    return function
