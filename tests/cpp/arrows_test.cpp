@@ -61,6 +61,7 @@ const std::map<std::string, std::string> kPublicRooms{
     {"attack_transport.hpp", "attack"},
     {"byzccl.hpp", ""},  // everything
     {"communicator.hpp", "communicator"},
+    {"compatibility.hpp", ""},
     {"cuda.hpp", "pipeline/cuda"},
     {"cuda_device.hpp", "device/cuda"},
     {"local_transport.hpp", "transport"},
