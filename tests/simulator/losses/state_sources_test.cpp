@@ -75,6 +75,7 @@ TEST_CASE("one liar never provides the state alone while two honest processes su
     const int survivors = 2 + draw.below(size - 2);
     const std::int64_t committed = draw.below(30);
     std::vector<Claim> all;
+    all.reserve(static_cast<std::size_t>(size));
     for (int rank = 0; rank < size - 1; ++rank) {
       all.push_back(rank < survivors ? at(committed + draw.below(2))
                                      : loaded(draw.below(static_cast<int>(committed) + 1)));
