@@ -10,6 +10,7 @@
 #include <cstring>
 #include <memory>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "csrc/device/cuda/owners.hpp"
@@ -149,25 +150,30 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
 TEST_CASE("a rank that fails between its sketch and NCCL's sum is named") {
   CommunicatorOptions options = kSketched;
   options.timeout = std::chrono::seconds(20);
-  // The vectors outlive the ranks, because a slow emulated kernel may use one beyond the error.
-  std::vector<Bytes> x = test::random_vectors(3, 100, kFloat);
   run_nccl(3, [&](NcclRank& end) {
     const auto summing = std::make_shared<Summing>(end.transport);
     if (summing->rank() == 1) summing->before_sum = [] { throw Error("its device has failed"); };
     Communicator communicator(summing, options);
-    Bytes& own = x[communicator.rank()];
+    Bytes own = test::random_vector(communicator.rank(), 100, kFloat);
+    Pending pending = communicator.all_reduce(own.data(), 100, kFloat, Rule::parse("mda(f=1)"));
     try {
-      communicator.all_reduce(own.data(), 100, kFloat, Rule::parse("mda(f=1)")).report();
+      pending.report();
       expect(false, "the call has succeeded");
     } catch (const TransportError& error) {
       expect(error.suspects() == std::vector{1}, error.what());
     } catch (const Error& error) {
       expect(communicator.rank() == 1, error.what());
     }
+    // Under TSan the emulated kernels take longer than an abort waits for them.
+    while (pending.in_use()) std::this_thread::sleep_for(std::chrono::milliseconds(2));
   });
 }
 
 TEST_CASE("voters on devices get the host's result, over the connections that they need") {
+  if (test::kTsan) {
+    WARN("skipped: TSan cannot map memory for the threads of six emulated ranks");
+    return;
+  }
   constexpr int kRanks = 6;
   constexpr std::int64_t kColumns = 2500;
   std::vector<Bytes> x = test::random_vectors(kRanks, kColumns, kFloat);
