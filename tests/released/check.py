@@ -7,7 +7,7 @@
     python check.py --record FOLDER  writes the files of this build, for later releases to read
 
 Each folder beside this file is one release: release.json says what its files must give, api.json
-what it offered. Never write such a folder anew. It needs the packages of byzccl[demo]; headers and
+what it offered. Never rewrite such a folder. It needs the packages of byzccl[demo]; headers and
 C++ programs need a checkout and a compiler. The last line says what could not be checked.
 """
 

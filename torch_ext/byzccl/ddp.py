@@ -94,7 +94,7 @@ class Robust:
         self._shapes = {name: parameter.shape for name, parameter in parameters}
         ids = set(map(id, managed))
         self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
-        """Of the parameters whose gradients are reduced."""
+        """This holds only the parameters whose gradients are reduced."""
         self._hook = _C.ReducerHook(
             model.reducer,
             communicator._open(),

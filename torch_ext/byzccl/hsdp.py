@@ -109,7 +109,7 @@ class Replicas:
         self._copies: list[torch.Tensor] = []
         """Of the gradients that were sent, in a step whose distances a watch wants."""
         self._reasons: set[str] = set()
-        """Those for selecting by parameter group that were logged."""
+        """These reasons for selecting by parameter group have been logged."""
 
     def reduce(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
         """The rule selects once a backward pass; here, if the gradient cannot wait for its end."""
@@ -205,7 +205,7 @@ class MeshCommunicator(Communicator):
                 f"a replica lies on ranks {own}, but the mesh has replicas on {ranks.tolist()}"
             )
         self.global_ranks = [rank for row in rows for rank in row]
-        """Of each of its ranks."""
+        """This maps each rank of the communicator to its global rank."""
         everybody = sorted(self.global_ranks)
         group = dist.group.WORLD
         if everybody != list(range(dist.get_world_size())):

@@ -11,14 +11,14 @@ MOST_TOML_BYTES = 4 * MIB
 MOST_PICTURE_BYTES = 1024 * MIB
 """In one file of pictures, unpacked. They take four times as much as float32."""
 MOST_NESTING = 32
-"""Of lists, tables and dotted keys in TOML. A sweep needs 2."""
+"""This limits lists, tables and dotted keys in TOML. A sweep needs 2."""
 MOST_CHARACTERS = 4096
 """In the text of one field, which may be a path."""
 
 MOST_RUNS = 100_000
 """In one sweep: years of processor time."""
 MOST_STEPS = 1_000_000
-"""Also of local steps and evaluations. An outcome has an entry for each step."""
+"""This also limits local steps and evaluations. An outcome has an entry for each step."""
 MOST_BATCH = 100_000
 """More than all training pictures of the built-in data sets."""
 MOST_BATCHES = 2_000_000
@@ -26,7 +26,7 @@ MOST_BATCHES = 2_000_000
 MOST_NODES = 1000
 """Workers, and servers. A complete graph of them has half a million edges."""
 MOST_RANKS = 256
-"""Of the demo and the resilience matrix: no rule takes more vectors."""
+"""This limits the demo and the resilience matrix, because no rule takes more vectors."""
 MOST_SEED = 2**64 - 1
 """torch's generator takes no larger one."""
 

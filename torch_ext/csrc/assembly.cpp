@@ -148,9 +148,9 @@ Assembly::Formation Assembly::gather(const std::set<int>& wanted, const std::str
                               " s; of these it heard nothing: ", listed(missing)));
 }
 
-/// With a quorum of survivors, a group is formed when all that are `wanted` are there, or a tenth
-/// of the timeout after the last one came. Fewer survivors wait until any that hung in an old group
-/// would have come. Without survivors a group needs all processes.
+/// A quorum of survivors forms a group once all `wanted` processes have arrived, or when none has
+/// arrived for a tenth of the timeout. Fewer survivors wait 1.5 timeouts, because a process may
+/// still hang in the old group. Without survivors, a group needs all processes.
 bool Assembly::may_lack_some(const CallerNames& here, const std::set<int>& wanted,
                              Clock::duration quiet) const {
   if (std::ssize(here) < least_) return false;
