@@ -32,8 +32,9 @@ STAGE_TABLE = awk -F '\t' '$$1 == $(BYZCCL_START) { if (name) printf "%6d s  %s\
 VERSION := 2.16.0
 # Tests of whatever differs most between versions of torch: operators, torch.compile, c10d, DDP's
 # hooks.
-QUICK_TESTS := $(addprefix tests/python/test_,ops.py vectors.py stubs.py all_reduce.py functional.py \
-               faults.py ddp.py ddp_programs.py previous.py)
+QUICK_TESTS := $(addprefix tests/python/,rules/test_ops.py rules/test_vectors.py rules/test_previous.py \
+               api/test_stubs.py collectives/test_all_reduce.py collectives/test_functional.py \
+               collectives/test_faults.py ddp/test_ddp.py ddp/test_ddp_programs.py)
 
 # Seeds FIRST:LAST of simulated groups with bad ranks; a minute of them where none are given.
 SEEDS :=
@@ -106,7 +107,7 @@ test-torch-quick:
 # PyTorch's own tests of torch.distributed, on the backend "byzccl".
 torch-suite: package
 	$(call stage,PyTorch's tests of torch.distributed)
-	@cd tests/python && $(BIN)/python torch_backend.py >/dev/null
+	@cd tests/python/support && $(BIN)/python torch_backend.py >/dev/null
 
 test-integrations: package
 	$(call stage,Frameworks)
@@ -168,8 +169,8 @@ lint: setup
 	@$(CXX_FILES) | xargs -r $(BIN)/clang-format --dry-run -Werror
 	@$(BIN)/python -m codespell_lib
 	@$(BIN)/mypy
-	@PYTHONPATH=tests $(BIN)/python -m mutants --list >/dev/null
-	@$(BIN)/python -m pytest -q --noconftest tests/python/test_docs_text.py
+	@PYTHONPATH=tests/tools $(BIN)/python -m mutants --list >/dev/null
+	@$(BIN)/python -m pytest -q --noconftest tests/python/docs/test_docs_text.py
 
 tidy-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
@@ -242,11 +243,11 @@ schedules: build
 	$(call stage,2048 ranks as 256 voters)
 	@build/tests/voters_test '[2048]'
 	$(call stage,20 schedules of the fused kernels)
-	@ls build/tests/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
-	export LD_LIBRARY_PATH=build/tests/ptx_on_cpu; \
+	@ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
+	export LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu; \
 	build/tests/fused_all_reduce_gpu '[slow-on-ptx]'; \
 	$(BIN)/cmake --build build --target fused_lines; \
-	build/tests/ptx_on_cpu/weakened_kernels_test '[slow-on-ptx]'; \
+	build/tests/emulators/ptx_on_cpu/weakened_kernels_test '[slow-on-ptx]'; \
 	for seed in $$(seq 20); do for test in fused_all_reduce fused_mixes; do PTX_SEED=$$seed \
 	  build/tests/$${test}_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done; done
 
@@ -267,28 +268,28 @@ battery: package models
 	@$(BIN)/cmake --build build --target fault_matrix_test
 	@BYZCCL_STRIKES=1000000 build/tests/fault_matrix_test
 	$(call stage,Processes that crash)
-	@$(BIN)/python tests/python/crashes.py
+	@$(BIN)/python tests/python/support/crashes.py
 
 soak: package
 	$(call stage,Small steps with faults)
-	@$(BIN)/python tests/python/soak.py $(ARGS)
+	@$(BIN)/python tests/python/support/soak.py $(ARGS)
 	$(call stage,Random kills of the recovery example)
-	@$(BIN)/python tests/python/soak.py --kills 200
+	@$(BIN)/python tests/python/support/soak.py --kills 200
 
 stalls: build
 	$(call stage,Tests with stalled threads)
-	@$(BIN)/python tests/python/stalls.py $(ARGS) $(BIN)/ctest --test-dir build --output-on-failure -j $(CORES)
-	@$(BIN)/python tests/python/stalls.py $(ARGS) $(BIN)/python .ci/pytest -q tests/python
+	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(BIN)/ctest --test-dir build --output-on-failure -j $(CORES)
+	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(BIN)/python .ci/pytest -q tests/python
 
 fuzz: package
 	$(call stage,Build with libFuzzer)
 	@.ci/setup clang libclang-rt-dev
 	@command -v clang++ >/dev/null || { echo 'libFuzzer needs clang and libclang-rt-dev'; exit 1; }
 	@$(BIN)/python -m pip install -q --disable-pip-version-check 'atheris>=2.3'
-	@$(CONFIGURE) -G Ninja -S tests/fuzz -B build-fuzz -DCMAKE_CXX_COMPILER=clang++ >/dev/null
+	@$(CONFIGURE) -G Ninja -S tests/tools/fuzz -B build-fuzz -DCMAKE_CXX_COMPILER=clang++ >/dev/null
 	@$(BIN)/cmake --build build-fuzz
 	$(call stage,Hostile bytes and text)
-	@ls tests/fuzz/corpus | xargs -P $(CORES) -n 1 .ci/fuzz $(FUZZ_SECONDS)
+	@ls tests/tools/fuzz/corpus | xargs -P $(CORES) -n 1 .ci/fuzz $(FUZZ_SECONDS)
 
 fuzz-quick: FUZZ_SECONDS := 12
 fuzz-quick: fuzz
@@ -301,12 +302,12 @@ bench: package
 
 mutants: setup
 	$(call stage,Mutants)
-	@PYTHONPATH=tests $(BIN)/python -m mutants $(ARGS)
+	@PYTHONPATH=tests/tools $(BIN)/python -m mutants $(ARGS)
 
 models:
 	$(call stage,Models of protocols)
 	@command -v spin >/dev/null || .ci/setup spin
-	@PYTHONPATH=tests $(PYTHON3) -m models $(ARGS)
+	@PYTHONPATH=tests/tools $(PYTHON3) -m models $(ARGS)
 
 gpu-build: setup
 	$(call stage,Kernels for every architecture)

@@ -2,7 +2,7 @@
 find_package(Threads REQUIRED)
 
 # The fixed cost of an add. Run by hand.
-add_executable(byzccl_add_cost add_cost.cpp)
+add_executable(byzccl_add_cost cpu/add_cost.cpp)
 target_link_libraries(byzccl_add_cost PRIVATE byzccl::byzccl byzccl_flags Threads::Threads)
 
 find_path(CLI11_INCLUDE_DIR CLI/CLI.hpp)
@@ -16,28 +16,28 @@ if(NOT CLI11_INCLUDE_DIR OR NOT NLOHMANN_JSON_INCLUDE_DIR)
 endif()
 
 # Shared by both benchmarks of kernels.
-add_library(bench_figures STATIC cases.cpp figure.cpp floors.cpp record.cpp)
+add_library(bench_figures STATIC common/cases.cpp common/figure.cpp common/floors.cpp common/record.cpp)
 target_include_directories(bench_figures PUBLIC ${PROJECT_SOURCE_DIR})
 target_include_directories(bench_figures SYSTEM PUBLIC
   ${CLI11_INCLUDE_DIR} ${NLOHMANN_JSON_INCLUDE_DIR})
 target_link_libraries(bench_figures PUBLIC byzccl::byzccl Threads::Threads PRIVATE byzccl_flags)
 
-add_executable(byzccl_kernels_bench figures.cpp kernels.cpp rates.cpp vectors.cpp)
+add_executable(byzccl_kernels_bench cpu/figures.cpp cpu/kernels.cpp cpu/rates.cpp cpu/vectors.cpp)
 target_include_directories(byzccl_kernels_bench SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(byzccl_kernels_bench PRIVATE bench_figures byzccl_flags ${HWY_LIBRARY})
 
 # The digests of integrity="checked". Run by hand.
-add_executable(byzccl_digest_rate digest_rate.cpp rates.cpp)
+add_executable(byzccl_digest_rate cpu/digest_rate.cpp cpu/rates.cpp)
 target_include_directories(byzccl_digest_rate SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(byzccl_digest_rate PRIVATE bench_figures byzccl_flags ${HWY_LIBRARY})
 
 # The summary of algorithm="sketched".
-add_executable(byzccl_sketch_rate sketch_rate.cpp rates.cpp)
+add_executable(byzccl_sketch_rate cpu/sketch_rate.cpp cpu/rates.cpp)
 target_include_directories(byzccl_sketch_rate SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(byzccl_sketch_rate PRIVATE bench_figures byzccl_flags ${HWY_LIBRARY})
 
 # How selection grows with n.
-add_executable(byzccl_selection_cost selection_cost.cpp vectors.cpp)
+add_executable(byzccl_selection_cost cpu/selection_cost.cpp cpu/vectors.cpp)
 target_link_libraries(byzccl_selection_cost PRIVATE bench_figures byzccl_flags)
 
 set(gpu_bench_sources device.cpp figures.cpp fused.cpp goals.cpp kernels.cpp rates.cpp

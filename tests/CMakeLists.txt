@@ -16,11 +16,11 @@ unset(CMAKE_POSITION_INDEPENDENT_CODE)
 add_compile_options($<$<CONFIG:Release>:-O1>)
 
 # The threads of the device double and of simulations.
-add_library(fibers STATIC cuda_on_cpu/fiber.cpp)
-target_include_directories(fibers PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
+add_library(fibers STATIC emulators/cuda_on_cpu/fiber.cpp)
+target_include_directories(fibers PUBLIC emulators)
 target_link_libraries(fibers PRIVATE byzccl_flags)
 
-file(GLOB test_sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS cpp/*_test.cpp)
+file(GLOB_RECURSE test_sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS cpp/*_test.cpp)
 file(GLOB support_sources CONFIGURE_DEPENDS cpp/support/*.cpp)
 add_library(test_support STATIC ${support_sources})
 target_include_directories(test_support PUBLIC cpp ${PROJECT_SOURCE_DIR})
@@ -49,7 +49,7 @@ target_compile_options(test_support PUBLIC
 set(test_seconds 300)
 if(BYZCCL_SANITIZE)
   set(test_seconds 1200)
-  list(FILTER test_sources EXCLUDE REGEX "(arrows|conformance|message_count)_test")
+  list(FILTER test_sources EXCLUDE REGEX "(layers|conformance|message_count)_test")
   set_source_files_properties(cpp/support/main.cpp PROPERTIES  # it holds all of Catch2
     COMPILE_OPTIONS "-fno-sanitize=all;-g0")
   # Only the library and the kernels read vectors at odd addresses.
@@ -65,7 +65,8 @@ if(CMAKE_CROSSCOMPILING)
     exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
     pairwise_distances pre_aggregate previous_output rule_properties rules scale select
     select_reference sha256 shared_mixes sketch weighted_sum)
-  list(TRANSFORM on_emulator REPLACE "(.+)" "cpp/\\1_test.cpp" OUTPUT_VARIABLE test_sources)
+  list(JOIN on_emulator "|" on_emulator)
+  list(FILTER test_sources INCLUDE REGEX "/(${on_emulator})_test")
 endif()
 
 include(QuickTests.cmake)
@@ -103,12 +104,12 @@ if(CMAKE_CROSSCOMPILING)
 endif()
 
 # Bad ranks in every phase of a collective, on virtual time: `make simulate`.
-file(GLOB simulator_sources CONFIGURE_DEPENDS simulator/*.cpp)
+file(GLOB simulator_sources CONFIGURE_DEPENDS tools/simulator/*.cpp)
 list(FILTER simulator_sources EXCLUDE REGEX "(_test|/simulate)\\.cpp$")
 add_library(simulator STATIC ${simulator_sources})
 target_link_libraries(simulator PUBLIC test_support)
 target_precompile_headers(simulator REUSE_FROM test_support)
-add_executable(simulate simulator/simulate.cpp)
+add_executable(simulate tools/simulator/simulate.cpp)
 target_link_libraries(simulate PRIVATE simulator)
 # Two and a half minutes of two cores. Each range takes all cores, so nothing runs beside it.
 cmake_host_system_information(RESULT cores QUERY NUMBER_OF_LOGICAL_CORES)
@@ -132,34 +133,33 @@ set_tests_properties(simulate_${ranges} PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=
 
 # Groups that go on without lost ranks: `make simulate-losses`. The extension's own code, by which
 # ranks meet and agree, runs here without torch.
-file(GLOB losses_sources CONFIGURE_DEPENDS simulator/losses/*.cpp c10d_on_threads/*.cpp)
+file(GLOB losses_sources CONFIGURE_DEPENDS tools/simulator/losses/*.cpp emulators/c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources arrival.cpp descriptors.cpp meeting.cpp members.cpp progress.cpp
-  rendezvous_store.cpp state_sources.cpp survival.cpp)
-list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
+set(survival_sources descriptors.cpp meeting.cpp rendezvous_store.cpp)
+list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/rendezvous/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})
 target_link_libraries(losses PUBLIC simulator)
-target_include_directories(losses PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
-target_include_directories(losses SYSTEM PUBLIC c10d_on_threads/include)
+target_include_directories(losses PUBLIC emulators)
+target_include_directories(losses SYSTEM PUBLIC emulators/c10d_on_threads/include)
 target_precompile_headers(losses REUSE_FROM test_support)
-add_executable(simulate_losses simulator/losses/simulate_losses.cpp)
+add_executable(simulate_losses tools/simulator/losses/simulate_losses.cpp)
 target_link_libraries(simulate_losses PRIVATE losses)
 add_test(NAME simulate_losses COMMAND simulate_losses 0:${loss_seeds})
 set_tests_properties(simulate_losses PROPERTIES TIMEOUT ${test_seconds})
 label_if_quick(simulate_losses simulate_losses)
 
 file(GLOB simulator_tests RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS
-  simulator/*_test.cpp)
+  tools/simulator/*_test.cpp)
 foreach(source ${simulator_tests})
   add_test_program(${source} LIBRARIES simulator)
 endforeach()
-add_test_program(simulator/losses/losses_test.cpp LIBRARIES losses)
-add_test_program(simulator/losses/progress_test.cpp LIBRARIES losses)
-add_test_program(simulator/losses/state_sources_test.cpp LIBRARIES losses)
+add_test_program(tools/simulator/losses/losses_test.cpp LIBRARIES losses)
+add_test_program(tools/simulator/losses/progress_test.cpp LIBRARIES losses)
+add_test_program(tools/simulator/losses/state_sources_test.cpp LIBRARIES losses)
 
 # Tests of the CUDA code, on the device double. Its lanes are fibers, which ASan is told of, or threads
 # under TSan. support/sanitizers.hpp lets tests run fewer cases under both.
-add_subdirectory(cuda_on_cpu)
+add_subdirectory(emulators/cuda_on_cpu)
 file(GLOB device_sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS cuda/*_test.cpp)
 if(BYZCCL_SANITIZE)
   list(FILTER device_sources EXCLUDE REGEX golden_bits)  # half a minute, for what others run as well
@@ -171,18 +171,11 @@ foreach(source ${device_sources})
   add_test_program(${source} LIBRARIES gpu_on_cpu device_support)
 endforeach()
 
-# Exchanges that outlive lost ranks: of the extension the part that knows no torch.
-if(TARGET nccl_survival_test)
-  target_sources(nccl_survival_test PRIVATE ${PROJECT_SOURCE_DIR}/torch_ext/csrc/members.cpp
-    ${PROJECT_SOURCE_DIR}/torch_ext/csrc/progress.cpp
-    ${PROJECT_SOURCE_DIR}/torch_ext/csrc/survival.cpp)
-endif()
-
 # The bad links and liars of the host's tests once more: device_support has ranks with devices for
 # them.
 if(NOT BYZCCL_SANITIZE)
   foreach(test altered_messages audited checked_liars checked_parts healing)
-    add_test_program(cpp/${test}_test.cpp NAME ${test}_on_device LIBRARIES gpu_on_cpu device_support)
+    add_test_program(cpp/integrity/${test}_test.cpp NAME ${test}_on_device LIBRARIES gpu_on_cpu device_support)
   endforeach()
 endif()
 
@@ -200,7 +193,7 @@ if(TARGET byzccl_cuda)
       LIBRARIES gpu_test_main byzccl_cuda CUDA::cudart)
     set_tests_properties(${name}_gpu PROPERTIES SKIP_RETURN_CODE 77)
   endforeach()
-  add_subdirectory(ptx_on_cpu)
+  add_subdirectory(emulators/ptx_on_cpu)
 endif()
 
 # NCCL's example runs among four ranks of the double, and on the GPUs that there are.

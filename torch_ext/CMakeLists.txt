@@ -27,28 +27,14 @@ if(BYZCCL_SANITIZE OR DEFINED SKBUILD)
 endif()
 
 # No Python symbols: C++ programs link it too.
-add_library(byzccl_torch SHARED
-  csrc/arrival.cpp csrc/c10d_piece.cpp csrc/c10d_transport.cpp csrc/communicator.cpp
-  csrc/connecting.cpp csrc/cuda_part.cpp csrc/data_parallel.cpp csrc/delayed_transport.cpp
-  csrc/descriptors.cpp csrc/digests.cpp csrc/gloo_backend.cpp csrc/local_call.cpp
-  csrc/make_communicator.cpp csrc/meeting.cpp csrc/members.cpp csrc/newcomers.cpp csrc/ops.cpp
-  csrc/own_gradient.cpp csrc/pending.cpp csrc/previous_outputs.cpp csrc/progress.cpp
-  csrc/reducer_errors.cpp csrc/reducer_group.cpp csrc/reducer_hook.cpp csrc/reducer_step.cpp
-  csrc/rendezvous_store.cpp csrc/reporting_transport.cpp csrc/rows.cpp csrc/slots.cpp
-  csrc/store_address.cpp csrc/store_host.cpp csrc/survival.cpp csrc/survivors.cpp csrc/tally.cpp
-  csrc/timed_store.cpp csrc/watched_step.cpp csrc/whole_exchange.cpp csrc/wire.cpp
-  csrc/worker_momentum.cpp)
-# The c10d backend.
-target_sources(byzccl_torch PRIVATE csrc/joined_work.cpp csrc/reduction.cpp csrc/reduction_queue.cpp
-  csrc/reduction_work.cpp csrc/robust_backend.cpp)
-# Replicas that are compared, and processes that come back.
-target_sources(byzccl_torch PRIVATE csrc/assembly.cpp csrc/callers.cpp csrc/drift.cpp
-  csrc/exchanges.cpp csrc/rendezvous.cpp csrc/replica_parts.cpp csrc/state_sources.cpp)
+file(GLOB sources CONFIGURE_DEPENDS csrc/*/*.cpp)
+list(FILTER sources EXCLUDE REGEX "/csrc/(bindings/[a-z_]+|tensor/on_cuda)\\.cpp$")
+add_library(byzccl_torch SHARED ${sources})
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch
   PUBLIC $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/csrc> $<INSTALL_INTERFACE:include>
   PRIVATE ${PROJECT_SOURCE_DIR})
-target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}/csrc/gloo_stub)
+target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}/csrc/transport/gloo_stub)
 target_link_libraries(byzccl_torch PUBLIC byzccl::byzccl wheel::torch_cpu
   PRIVATE byzccl_flags)
 
@@ -70,7 +56,8 @@ set(libraries byzccl_torch)
 if(BYZCCL_TORCH_WITH_CUDA)
   # A library of its own, which byzccl_torch loads when a CUDA tensor comes: without CUDA's libraries
   # everything else works.
-  add_library(byzccl_torch_cuda MODULE csrc/on_cuda.cpp)
+  add_library(byzccl_torch_cuda MODULE csrc/tensor/on_cuda.cpp)
+  target_include_directories(byzccl_torch_cuda PRIVATE ${PROJECT_SOURCE_DIR})
   list(TRANSFORM CUDAToolkit_INCLUDE_DIRS PREPEND -isystem OUTPUT_VARIABLE cuda_headers)
   target_compile_options(byzccl_torch_cuda PRIVATE ${cuda_headers})
   target_link_libraries(byzccl_torch_cuda PRIVATE byzccl_torch byzccl_cuda wheel::c10_cuda
@@ -87,10 +74,9 @@ if(BYZCCL_TORCH_WITH_CUDA)
 endif()
 set(BYZCCL_TORCH_WITH_CUDA ${BYZCCL_TORCH_WITH_CUDA} PARENT_SCOPE)
 
-Python_add_library(byzccl_python MODULE csrc/python.cpp csrc/python_attack.cpp
-  csrc/python_backend.cpp csrc/python_errors.cpp csrc/python_node.cpp csrc/python_reducer.cpp
-  csrc/python_replicas.cpp csrc/python_report.cpp csrc/python_rule.cpp csrc/python_waiting.cpp
-  csrc/python_wire.cpp)
+file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
+Python_add_library(byzccl_python MODULE ${bindings})
+target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
 set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
 # Nine tenths of the time that a file here takes to compile go into torch's headers, so several are
 # compiled as one.

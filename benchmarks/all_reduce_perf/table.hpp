@@ -7,7 +7,7 @@
 
 #include "benchmarks/all_reduce_perf/meeting.hpp"
 #include "benchmarks/all_reduce_perf/options.hpp"
-#include "benchmarks/record.hpp"
+#include "benchmarks/common/record.hpp"
 
 namespace byzccl::bench {
 

@@ -5,7 +5,7 @@
 
 #include <cstddef>
 
-#include "benchmarks/record.hpp"
+#include "benchmarks/common/record.hpp"
 
 namespace byzccl::bench {
 

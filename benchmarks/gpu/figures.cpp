@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "benchmarks/cases.hpp"
+#include "benchmarks/common/cases.hpp"
 #include "benchmarks/gpu/fused.hpp"
 #include "benchmarks/gpu/goals.hpp"
 #include "benchmarks/gpu/loops.hpp"

@@ -7,7 +7,7 @@
 #include <set>
 #include <string>
 
-#include "benchmarks/figure.hpp"
+#include "benchmarks/common/figure.hpp"
 #include "benchmarks/gpu/rates.hpp"
 #include "benchmarks/gpu/vectors.hpp"
 

@@ -7,7 +7,7 @@
 #include <optional>
 #include <string>
 
-#include "benchmarks/record.hpp"
+#include "benchmarks/common/record.hpp"
 
 namespace byzccl::bench {
 

@@ -4,7 +4,7 @@
 #include <byzccl/rules/grid.hpp>
 #include <type_traits>
 
-#include "benchmarks/values.hpp"
+#include "benchmarks/common/values.hpp"
 #include "kernels/device/elements.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/warp_sums.cuh"

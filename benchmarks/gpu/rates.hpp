@@ -4,7 +4,7 @@
 #pragma once
 
 #include "benchmarks/gpu/timer.hpp"
-#include "benchmarks/rates.hpp"
+#include "benchmarks/cpu/rates.hpp"
 
 namespace byzccl::bench {
 

@@ -8,7 +8,7 @@
 #include <functional>
 #include <memory>
 
-#include "benchmarks/stopwatch.hpp"
+#include "benchmarks/common/stopwatch.hpp"
 
 namespace byzccl::bench {
 

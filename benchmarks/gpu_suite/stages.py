@@ -208,7 +208,7 @@ def all_reduce(
 def peers(record: Record, log: Path, out: Path, bundle: Path | None) -> None:
     """torch, and ByzFL and ByzPy where they can be imported, on the same tensors as byzccl."""
     packages = bundle / "peers" if bundle else None
-    script = str(ROOT / "benchmarks" / "peers.py")
+    script = str(ROOT / "benchmarks" / "peers" / "compare.py")
     options = ["--device", "cuda", "--d", "25600000", "--seconds", "0.3"]
     to = ["--json", str(out / "gpu_peers.json")]
     command = with_extension([script, *options, *to], packages)

@@ -14,7 +14,7 @@ Figure = dict[str, Any]
 @dataclass(frozen=True)
 class Results:
     kernels: dict[str, Any]
-    """machine, rates, read_rates and figures, see benchmarks/figures.hpp; empty if not measured."""
+    """The fields of benchmarks/cpu/figures.hpp; empty if nothing was measured."""
     peers: dict[str, Any]
     """versions and figures; empty if no peer was measured."""
     steps: dict[str, Any]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The tables of benchmarks.hosts, one_host, step_memory and sketch_size."""
+"""The tables of benchmarks.costs.hosts, one_host, step_memory and sketch_size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def sections(results: Results) -> list[str]:
 def _source(measured: dict[str, Any]) -> str:
     facts = measured["machine"]
     return (
-        f"`python -m benchmarks.{measured['figures'][0]['step']} --json FILE`;"
+        f"`python -m benchmarks.costs.{measured['figures'][0]['step']} --json FILE`;"
         f" {facts['processor']}, {facts['cores']} cores, torch {facts['torch']}"
     )
 

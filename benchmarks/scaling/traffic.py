@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Messages and bytes that one rank sends for an all-reduce, as docs/internals/collectives.md has
-them. tests/cpp/message_count_test.cpp counts them on the real collectives.
+them. tests/cpp/collective/message_count_test.cpp counts them on the real collectives.
 
 Ranks fill their nodes in order, `gpus` to a node, and all shards are equal.
 """

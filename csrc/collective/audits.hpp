@@ -46,7 +46,7 @@ class Audits {
   struct Work {
     std::function<void(const BucketState& columns, Squares squares, double* sums)> measure;
     std::function<void(const BucketState& columns, void* out)> combine;
-    /// As Exchange::exchange().
+    /// As Reduction::exchange().
     std::function<void(const ContentTag&, std::span<const Outgoing>, std::span<const Incoming>,
                        bool shared)>
         exchange;

@@ -6,12 +6,12 @@
 
 namespace byzccl::collective {
 
-FusedExchange::FusedExchange(const Tools& tools, const Call& call, const Plan& plan,
-                             FusedReducer& reducer, bool whole)
-    : Exchange(tools, call, plan, plain_votes(plan.ranks)), reducer_(reducer), whole_(whole) {}
+FusedReduction::FusedReduction(const Tools& tools, const Call& call, const Plan& plan,
+                               FusedReducer& reducer, bool whole)
+    : Reduction(tools, call, plan, plain_votes(plan.ranks)), reducer_(reducer), whole_(whole) {}
 
-std::string FusedExchange::prepare(const Bucket& bucket, Path path,
-                                   std::vector<std::uint64_t> places, const Gather& gather) {
+std::string FusedReduction::prepare(const Bucket& bucket, Path path,
+                                    std::vector<std::uint64_t> places, const Gather& gather) {
   const bool all = std::count(places.begin(), places.end(), 0) == 0;
   next_ = {.plan = plan_,
            .algorithm = call_.algorithm,
@@ -28,7 +28,7 @@ std::string FusedExchange::prepare(const Bucket& bucket, Path path,
   });
 }
 
-void FusedExchange::add(const Bucket& bucket) {
+void FusedReduction::add(const Bucket& bucket) {
   count(bucket);
   Add& add = adds_.emplace_back(Add{bucket, next_, nullptr});
   if (!keeps_vectors()) {
@@ -41,7 +41,7 @@ void FusedExchange::add(const Bucket& bucket) {
   tools_.messenger.transport().await_device();
 }
 
-void FusedExchange::measure(Add& add) {
+void FusedReduction::measure(Add& add) {
   const Timed timed(tools_.phases.distances, static_cast<int>(&add - &adds_.front()));
   if (!total_) {
     total_ = allocate_zeros(tools_.device, sums_count(plan_, Squares::kDistances) * sizeof(double));
@@ -50,7 +50,7 @@ void FusedExchange::measure(Add& add) {
   add.kept = reducer_.measure(add.vector, static_cast<double*>(total_.get()));
 }
 
-void FusedExchange::finish() {
+void FusedReduction::finish() {
   if (!keeps_vectors()) return;
   if (whole_) {
     const Timed timed(tools_.phases.combine);
@@ -74,11 +74,11 @@ void FusedExchange::finish() {
   tools_.messenger.transport().await_device();
 }
 
-std::unique_ptr<Exchange> FusedExchange::by_messages() const {
-  return make_exchange(tools_, call_, plan_, votes_);
+std::unique_ptr<Reduction> FusedReduction::by_messages() const {
+  return make_reduction(tools_, call_, plan_, votes_);
 }
 
-void FusedExchange::repeat(Exchange& by_messages) const {
+void FusedReduction::repeat(Reduction& by_messages) const {
   if (forgets_previous()) by_messages.forget_previous();
   for (const Add& add : adds_) by_messages.add(add.bucket);
 }

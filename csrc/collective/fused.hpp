@@ -11,17 +11,17 @@
 #include <memory>
 #include <string>
 
-#include "csrc/collective/exchange.hpp"
+#include "csrc/collective/reduction.hpp"
 #include "csrc/device/fused.hpp"
 
 namespace byzccl::collective {
 
 /// Only of an all_reduce, in which all vectors count alike.
-class FusedExchange final : public Exchange {
+class FusedReduction final : public Reduction {
  public:
   /// @param whole  there is a single add
-  FusedExchange(const Tools& tools, const Call& call, const Plan& plan, FusedReducer& reducer,
-                bool whole);
+  FusedReduction(const Tools& tools, const Call& call, const Plan& plan, FusedReducer& reducer,
+                 bool whole);
 
   /// Before each add(), with the path that all ranks have for it, and each rank's place. Returns
   /// why the device cannot reduce it, the same on all ranks; empty: it can.
@@ -34,8 +34,8 @@ class FusedExchange final : public Exchange {
 
   /// The same exchange by messages, for an add that the device cannot reduce. repeat() gives it the
   /// adds so far, which must be measured again; their vectors are as they were.
-  std::unique_ptr<Exchange> by_messages() const;
-  void repeat(Exchange& by_messages) const;
+  std::unique_ptr<Reduction> by_messages() const;
+  void repeat(Reduction& by_messages) const;
 
  private:
   struct Add {

@@ -23,16 +23,16 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/exchange.hpp"
 #include "csrc/collective/measuring.hpp"
+#include "csrc/collective/reduction.hpp"
 
 namespace byzccl::collective {
 namespace {
 
-class Ring final : public Exchange {
+class Ring final : public Reduction {
  public:
   Ring(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
-      : Exchange(tools, call, plan, std::move(votes)), measuring_(!tools.device.enqueues()) {
+      : Reduction(tools, call, plan, std::move(votes)), measuring_(!tools.device.enqueues()) {
     if (keeps_vectors()) begin_total(first_squares_);
   }
 
@@ -191,8 +191,8 @@ class Ring final : public Exchange {
 
 }  // namespace
 
-std::unique_ptr<Exchange> make_ring(const Tools& tools, const Call& call, const Plan& plan,
-                                    Votes votes) {
+std::unique_ptr<Reduction> make_ring(const Tools& tools, const Call& call, const Plan& plan,
+                                     Votes votes) {
   return std::make_unique<Ring>(tools, call, plan, std::move(votes));
 }
 

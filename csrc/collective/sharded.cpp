@@ -25,8 +25,8 @@
 #include <vector>
 
 #include "csrc/collective/audits.hpp"
-#include "csrc/collective/exchange.hpp"
 #include "csrc/collective/measuring.hpp"
+#include "csrc/collective/reduction.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -34,10 +34,10 @@ namespace {
 /// Most bytes of sums that are gathered at a time; a single add may need more.
 constexpr std::size_t kGatherBytes = std::size_t{64} << 20;
 
-class Sharded final : public Exchange {
+class Sharded final : public Reduction {
  public:
   Sharded(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
-      : Exchange(tools, call, plan, std::move(votes)),
+      : Reduction(tools, call, plan, std::move(votes)),
         audits_(tools.messenger, call, plan, tools.device, reader_),
         measuring_(!tools.device.enqueues()) {}
 
@@ -262,8 +262,8 @@ class Sharded final : public Exchange {
 
 }  // namespace
 
-std::unique_ptr<Exchange> make_sharded(const Tools& tools, const Call& call, const Plan& plan,
-                                       Votes votes) {
+std::unique_ptr<Reduction> make_sharded(const Tools& tools, const Call& call, const Plan& plan,
+                                        Votes votes) {
   return std::make_unique<Sharded>(tools, call, plan, std::move(votes));
 }
 

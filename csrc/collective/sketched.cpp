@@ -24,7 +24,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/exchange.hpp"
+#include "csrc/collective/reduction.hpp"
 #include "csrc/collective/ring_sum.hpp"
 
 namespace byzccl::collective {
@@ -95,10 +95,10 @@ class Summaries {
   const DType dtype_;
 };
 
-class Sketched final : public Exchange {
+class Sketched final : public Reduction {
  public:
   Sketched(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
-      : Exchange(tools, call, plan, std::move(votes)),
+      : Reduction(tools, call, plan, std::move(votes)),
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
         sum_(tools.messenger, tools.device) {
     if (keeps_vectors()) total_ = allocate_sums(first_squares_);
@@ -145,7 +145,7 @@ class Sketched final : public Exchange {
   }
 
   PendingReport pending_report() const override {
-    PendingReport report = Exchange::pending_report();
+    PendingReport report = Reduction::pending_report();
     report.adds = of_adds_;
     return report;
   }
@@ -380,8 +380,8 @@ class Sketched final : public Exchange {
 
 }  // namespace
 
-std::unique_ptr<Exchange> make_sketched(const Tools& tools, const Call& call, const Plan& plan,
-                                        Votes votes) {
+std::unique_ptr<Reduction> make_sketched(const Tools& tools, const Call& call, const Plan& plan,
+                                         Votes votes) {
   return std::make_unique<Sketched>(tools, call, plan, std::move(votes));
 }
 

@@ -18,20 +18,20 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/exchange.hpp"
+#include "csrc/collective/reduction.hpp"
 #include "csrc/collective/ring_sum.hpp"
 
 namespace byzccl::collective {
 namespace {
 
-class Voters final : public Exchange {
+class Voters final : public Reduction {
  public:
   Voters(const Tools& tools, const Call& call, const Plan& plan, const Votes& votes,
          std::span<const Vote> members)
-      : Exchange(tools, call, plan, votes),
+      : Reduction(tools, call, plan, votes),
         members_(tools.parts),
         inside_(tools.parts, tools.device),
-        across_(make_exchange(tools, call, plan, votes)),
+        across_(make_reduction(tools, call, plan, votes)),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
     // A false weight can only spoil the rank's own voter, whose weight is capped like any other.
     const Votes counted = count_votes(members, std::numeric_limits<double>::max());
@@ -72,7 +72,7 @@ class Voters final : public Exchange {
 
   PendingReport pending_report() const override {
     PendingReport report = across_->pending_report();
-    report.columns = Exchange::pending_report().columns;
+    report.columns = Reduction::pending_report().columns;
     for (std::size_t i = 0; i < report.adds.size(); ++i) report.adds[i].columns = adds_[i].d;
     report.ranks_per_voter = members_.size();
     report.norms_of_ranks = norms_;
@@ -129,7 +129,7 @@ class Voters final : public Exchange {
 
   Subgroup& members_;
   RingSum inside_;
-  const std::unique_ptr<Exchange> across_;
+  const std::unique_ptr<Reduction> across_;
   bool participates_ = true;
   std::vector<Bucket> adds_;
   const std::shared_ptr<void> norms_;  // [all ranks] float64, squared
@@ -139,8 +139,8 @@ class Voters final : public Exchange {
 
 }  // namespace
 
-std::unique_ptr<Exchange> make_voters(const Tools& tools, const Call& call, const Plan& plan,
-                                      const Votes& votes, std::span<const Vote> members) {
+std::unique_ptr<Reduction> make_voters(const Tools& tools, const Call& call, const Plan& plan,
+                                       const Votes& votes, std::span<const Vote> members) {
   return std::make_unique<Voters>(tools, call, plan, votes, members);
 }
 

@@ -36,14 +36,14 @@ Path Fusing::look_up(const PathTable& table, const collective::Bucket& bucket) c
   return table.at(messenger_.size(), messenger_.options().algorithm, bytes);
 }
 
-std::unique_ptr<collective::FusedExchange> Fusing::make_exchange(const collective::Tools& tools,
-                                                                 const Asked& asked) {
+std::unique_ptr<collective::FusedReduction> Fusing::make_reduction(const collective::Tools& tools,
+                                                                   const Asked& asked) {
   if (fastest(asked.bucket) == Path::kMessages) return nullptr;
   std::string obstacle = find_obstacle(tools, asked);
-  std::unique_ptr<collective::FusedExchange> exchange;
+  std::unique_ptr<collective::FusedReduction> exchange;
   if (obstacle.empty()) {
-    exchange = std::make_unique<collective::FusedExchange>(tools, asked.call, asked.plan, *reducer_,
-                                                           asked.whole);
+    exchange = std::make_unique<collective::FusedReduction>(tools, asked.call, asked.plan,
+                                                            *reducer_, asked.whole);
     obstacle = prepare(*exchange, asked.bucket);
   }
   if (obstacle.empty()) return exchange;
@@ -59,7 +59,8 @@ void Fusing::prepare_add(Request& request, const collective::Bucket& bucket) {
   std::exchange(request.fused, nullptr)->repeat(*request.exchange);
 }
 
-std::string Fusing::prepare(collective::FusedExchange& exchange, const collective::Bucket& bucket) {
+std::string Fusing::prepare(collective::FusedReduction& exchange,
+                            const collective::Bucket& bucket) {
   const Path path = fastest(bucket);
   std::vector<std::uint64_t> places;
   places.reserve(headers_.size());

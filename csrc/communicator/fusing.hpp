@@ -39,11 +39,11 @@ class Fusing {
   /// because kernels cannot reduce it.
   /// @throws InvalidArgument  it must go by kernels, and cannot: on all ranks alike
   /// @throws PeerError
-  std::unique_ptr<collective::FusedExchange> make_exchange(const collective::Tools& tools,
-                                                           const Asked& asked);
+  std::unique_ptr<collective::FusedReduction> make_reduction(const collective::Tools& tools,
+                                                             const Asked& asked);
 
   /// Makes request.fused ready for a later add, whatever the table says. If kernels cannot reduce
-  /// that one, the exchange goes on by messages. @throws as make_exchange()
+  /// that one, the exchange goes on by messages. @throws as make_reduction()
   void prepare_add(Request& request, const collective::Bucket& bucket);
 
  private:
@@ -51,7 +51,7 @@ class Fusing {
   /// The fastest path for an add by `table`.
   Path look_up(const PathTable& table, const collective::Bucket& bucket) const;
   std::string find_obstacle(const collective::Tools& tools, const Asked& asked);
-  std::string prepare(collective::FusedExchange& exchange, const collective::Bucket& bucket);
+  std::string prepare(collective::FusedReduction& exchange, const collective::Bucket& bucket);
   void refuse_messages(const collective::Call& call, const std::string& obstacle) const;
   std::span<const std::byte> gather(std::span<const std::byte> own);
 

@@ -15,7 +15,7 @@
 #include <utility>
 
 #include "csrc/device/device.hpp"
-#include "csrc/faults/failure_lookout.hpp"
+#include "csrc/faults/failure_poller.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl {
@@ -114,7 +114,7 @@ class InFlights {
   std::deque<std::shared_ptr<InFlight>> in_order_;
   const std::chrono::milliseconds timeout_;
   std::optional<Deadline> deadline_;  // of the first, once its clock runs
-  collective::FailureLookout lookout_;
+  collective::FailurePoller lookout_;
 };
 
 }  // namespace byzccl

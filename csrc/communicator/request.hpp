@@ -29,14 +29,14 @@ struct Request {
 
   // The worker's alone, until it has told the outcome.
   Phases phases;
-  std::unique_ptr<collective::Exchange> exchange;
+  std::unique_ptr<collective::Reduction> exchange;
   /// Once it is set, the rest of the exchange is skipped. At the end the worker gives it to the
   /// outcome and keeps no copy, because the waiting thread reads it.
   std::exception_ptr error;
   std::int64_t step = -1;  ///< once it has begun
   std::int64_t adds = 0;
-  collective::FusedExchange* fused = nullptr;  ///< the exchange, while the device reduces
-  std::shared_ptr<const DeviceEvent> ready;    ///< as the newest task's
+  collective::FusedReduction* fused = nullptr;  ///< the exchange, while the device reduces
+  std::shared_ptr<const DeviceEvent> ready;     ///< as the newest task's
   std::int64_t bytes_sent_before = 0;
   bool is_zero = true;     ///< this rank has found only zeros in its adds so far
   std::vector<int> zeros;  ///< the vectors of which the headers of the newest add say so

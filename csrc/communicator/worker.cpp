@@ -257,7 +257,7 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
     return false;
   }
   if (adds) request.zeros = declared_zeros();
-  if (adds || !request.exchange) make_exchange(task, agreement.last);
+  if (adds || !request.exchange) make_reduction(task, agreement.last);
   // In a ring of messages the headers of the finish are what keeps a rank that has everything from
   // finishing alone when another dies.
   return agreement.last && (request.fused != nullptr || options_.algorithm != Algorithm::kRing);
@@ -311,7 +311,7 @@ std::vector<int> Worker::declared_zeros() const {
 }
 
 /// Readies the exchange for the task. If that cannot be, on all ranks alike, the request fails.
-void Worker::make_exchange(const Task& task, bool whole) {
+void Worker::make_reduction(const Task& task, bool whole) {
   Request& request = *task.request;
   try {
     if (!request.exchange) {
@@ -326,7 +326,7 @@ void Worker::make_exchange(const Task& task, bool whole) {
   }
 }
 
-std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, bool whole) {
+std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, bool whole) {
   Request& request = *task.request;
   const auto drain = [this, &request] { drain_device(request); };
   const collective::Tools tools{vectors_, parts_,   everybody_,     headers_,
@@ -338,7 +338,7 @@ std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, b
   Plan plan = byzccl::plan(request.call.rule, votes, ignored);
   plan.step = request.step;
   if (task.adds()) {
-    auto fused = fusing_.make_exchange(tools, {request.call, plan, votes, task.bucket, whole});
+    auto fused = fusing_.make_reduction(tools, {request.call, plan, votes, task.bucket, whole});
     request.fused = fused.get();
     if (fused) return fused;
   }
@@ -350,7 +350,7 @@ std::unique_ptr<collective::Exchange> Worker::begin_exchange(const Task& task, b
     return collective::make_voters(tools, request.call, plan, votes,
                                    collective::own_votes_of(member_headers_));
   }
-  return collective::make_exchange(tools, request.call, plan, std::move(votes));
+  return collective::make_reduction(tools, request.call, plan, std::move(votes));
 }
 
 /// A rule without an f takes the largest that its voters allow, which is 0 on one or two nodes.

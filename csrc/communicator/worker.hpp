@@ -64,8 +64,8 @@ class Worker {
                           std::uint64_t previous);
   collective::Agreement exchange_headers(Declaration mine);
   std::vector<int> declared_zeros() const;
-  void make_exchange(const Task& task, bool whole);
-  std::unique_ptr<collective::Exchange> begin_exchange(const Task& task, bool whole);
+  void make_reduction(const Task& task, bool whole);
+  std::unique_ptr<collective::Reduction> begin_exchange(const Task& task, bool whole);
   void warn_if_unprotected(const collective::Call& call, const Plan& plan);
   void finish(Request& request);
   std::shared_ptr<InFlight> track(const Request& request);
@@ -102,7 +102,7 @@ class Worker {
   InFlights in_flights_;
   collective::FailureWatch failure_watch_;
   CommunicatorFailure failure_;
-  collective::FailureLookout lookout_;  // while a call waits for peers
+  collective::FailurePoller lookout_;  // while a call waits for peers
 
   std::mutex mutex_;
   Condition changed_;

@@ -14,7 +14,7 @@ namespace {
 constexpr std::size_t kMostSuspects = 3;
 
 /// The rank that `rank` was stuck on before any verdict; -1: none.
-int awaited_by(int rank, const Words& words) {
+int awaited_by(int rank, const Statements& words) {
   const auto own = words.fault_reports.find(rank);
   if (own != words.fault_reports.end() && !own->second.after_verdict) {
     const FaultReport& report = own->second;
@@ -33,7 +33,7 @@ std::vector<int> Circle::suspects() const {
   return suspects;
 }
 
-std::vector<Circle> circles_in(const Words& words) {
+std::vector<Circle> circles_in(const Statements& words) {
   std::vector<Circle> circles;
   std::set<int> all;
   for (const auto& entry : words.fault_reports) all.insert(entry.first);

@@ -22,7 +22,7 @@ struct Circle {
 /// The shortest come first. Only ranks that were stuck when they failed, or are so still, count,
 /// and only before any verdict. It takes longer to get stuck than from the first report to the
 /// verdict, so they all waited at the same time.
-std::vector<Circle> circles_in(const Words& words);
+std::vector<Circle> circles_in(const Statements& words);
 
 /// "rank 0 waits for rank 3, and rank 3 for rank 0: ..."
 std::string explain(const Circle& circle);

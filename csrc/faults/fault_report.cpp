@@ -36,7 +36,7 @@ constexpr std::string_view kStuckOn = ", stuck on ";
 
 /// Whether others keep waiting for `rank`, which has written no report. A rank that answers has
 /// neither closed its connections nor kept anybody waiting, whatever one other rank says.
-bool is_missed(int rank, const Words& words, int n) {
+bool is_missed(int rank, const Statements& words, int n) {
   const auto presence = words.present.find(rank);
   if (presence == words.present.end()) {
     return std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
@@ -50,7 +50,7 @@ bool is_missed(int rank, const Words& words, int n) {
 }
 
 /// Nobody is silent, so each rank that was awaited first has written a report or waits.
-std::set<int> woken_late(const Words& words, int n) {
+std::set<int> woken_late(const Statements& words, int n) {
   std::set<int> suspects;
   for (const auto& [rank, fault_report] : words.fault_reports) {
     if (fault_report.kind != Kind::kTimedOut || fault_report.peers.empty()) continue;
@@ -139,20 +139,20 @@ std::optional<Answer> parse_answer(const std::string& text, int n) {
   return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest, *stuck_on};
 }
 
-void Words::add(int rank, const Answer& answer) {
+void Statements::add(int rank, const Answer& answer) {
   present[rank] = answer.presence;
   if (answer.awaited >= 0) awaited[rank] = answer.awaited;
   if (answer.slowest >= 0) slowest[rank] = answer.slowest;
   stuck_on[rank] = answer.stuck_on;
 }
 
-int Words::silent(int n) const {
+int Statements::silent(int n) const {
   int count = 0;
   for (int rank = 0; rank < n; ++rank) count += has(rank) ? 0 : 1;
   return count;
 }
 
-std::vector<int> suspects_of(const Words& words, int n) {
+std::vector<int> suspects_of(const Statements& words, int n) {
   std::set<int> suspects;
   for (const auto& [rank, fault_report] : words.fault_reports) {
     if (fault_report.kind == Kind::kGaveUp) suspects.insert(rank);
@@ -176,7 +176,7 @@ std::vector<int> suspects_of(const Words& words, int n) {
   return circles.empty() ? std::vector<int>{} : circles.front().suspects();
 }
 
-std::string explain_suspects(const std::vector<int>& suspects, const Words& words,
+std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              milliseconds timeout) {
   const FaultReports& fault_reports = words.fault_reports;
   const std::vector<Accusation> accusations = accusations_in(fault_reports);

@@ -69,7 +69,7 @@ std::string to_text(const Answer& answer);
 std::optional<Answer> parse_answer(const std::string& text, int n);
 
 /// All that the ranks of a group have said.
-struct Words {
+struct Statements {
   FaultReports fault_reports;
   std::map<int, Presence> present;
   bool early = false;               ///< a rank that lives may not have had the time to say anything
@@ -93,10 +93,10 @@ struct Words {
 /// that did not time out themselves: a rank that woke up late finds the connections closed. One
 /// that has said anything is called late by two others, or named with the one that does
 /// (missed_ranks.hpp). Last of all come ranks that wait for each other (circles.hpp).
-std::vector<int> suspects_of(const Words& words, int n);
+std::vector<int> suspects_of(const Statements& words, int n);
 
 /// "rank 3 did not answer within 300 s", for every suspect.
-std::string explain_suspects(const std::vector<int>& suspects, const Words& words,
+std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              std::chrono::milliseconds timeout);
 
 /// "300 s" or "250 ms"

@@ -7,9 +7,9 @@
 #include <utility>
 
 #include "csrc/faults/accusations.hpp"
-#include "csrc/faults/hearing.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
+#include "csrc/faults/report_reader.hpp"
 #include "csrc/faults/verdict.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
@@ -40,7 +40,7 @@ bool awaited(const FaultReport& report, int rank) { return contains(report.peers
 /// may be a victim that is about to write. So may the last one, as ranks that time out together
 /// write one after the other, unless all others saw it close its connections, or it has had the
 /// time to answer. Where nobody would be named, a rank that still waits is about to say for whom.
-bool all_explained(const Words& words, int n) {
+bool all_explained(const Statements& words, int n) {
   const bool gave_up =
       std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
                   [](const auto& entry) { return entry.second.kind == Kind::kGaveUp; });
@@ -71,7 +71,7 @@ void write(Store& store, int rank, const FaultReport& fault_report) {
 
 /// Adds whom rank `me` misses by now, on the store too: the verdict's reasons are to stand there.
 /// The first stays the one whose wait failed.
-void look_again(Store& store, const Witness& witness, bool at_the_end, int me, Words& words) {
+void look_again(Store& store, const Witness& witness, bool at_the_end, int me, Statements& words) {
   std::vector<int> missed;
   if (witness.lost) missed = witness.lost();
   if (at_the_end && witness.missing) {
@@ -100,7 +100,8 @@ TransportError error_of(const Verdict& verdict) {
   return TransportError(verdict.message, verdict.suspects, verdict.contested);
 }
 
-Verdict verdict_on(const Words& words, int n, milliseconds timeout, const std::string& context) {
+Verdict verdict_on(const Statements& words, int n, milliseconds timeout,
+                   const std::string& context) {
   const std::vector<int> suspects = suspects_of(words, n);
   return {suspects, concat(explain_suspects(suspects, words, timeout), " (", context, ")")};
 }
@@ -120,11 +121,11 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   std::optional<Verdict> standing = standing_verdict(transport);
   FaultReport seen = witness.seen;
   seen.after_verdict = standing.has_value();
-  Words words{{{me, seen}}, {}};
+  Statements words{{{me, seen}}, {}};
   write(store, me, seen);
   const Deadline start = Clock::now();
   const Deadline end = start + grace(timeout);
-  Hearing others(transport, witness.since, timeout);
+  ReportReader others(transport, witness.since, timeout);
   std::function<void()> close = witness.close;
   while (true) {
     if (!standing) standing = standing_verdict(transport);
@@ -157,7 +158,7 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
   const int me = transport.rank();
   seen.everybody = seen.peers.empty() && n == 2;
   const bool misses = misses_ranks(seen);
-  const Words words{{{me, seen}}, {}};
+  const Statements words{{{me, seen}}, {}};
   if (misses && n == 2) return verdict_on(words, n, timeout, context);
   if (!misses) {  // it knows what it saw
     return {seen.peers, concat(explain_suspects(seen.peers, words, timeout), " (", context, ")")};

@@ -19,7 +19,7 @@ bool calls_late(const FaultReport& report, int rank) {
 /// that failed as well only the first counts, and only if it lost a peer before anybody had judged:
 /// the others may be late because of that one. After a verdict a rank fails because of that, so its
 /// earlier answer counts.
-bool contradicts(const FaultReport& timed_out, int rank, const Words& words) {
+bool contradicts(const FaultReport& timed_out, int rank, const Statements& words) {
   const auto presence = words.present.find(rank);
   const bool is_there = presence != words.present.end() && presence->second != Presence::kWaits;
   const auto own = words.fault_reports.find(rank);
@@ -27,7 +27,7 @@ bool contradicts(const FaultReport& timed_out, int rank, const Words& words) {
   return own->second.kind == Kind::kGone && timed_out.peers.front() == rank;
 }
 
-std::string account_of(int rank, const Words& words) {
+std::string account_of(int rank, const Statements& words) {
   const auto own = words.fault_reports.find(rank);
   if (own != words.fault_reports.end() && !own->second.peers.empty()) {
     return concat("rank ", own->second.peers.front(), " closed the connection");
@@ -37,7 +37,7 @@ std::string account_of(int rank, const Words& words) {
 
 }  // namespace
 
-std::vector<int> kept_waiting_by(int rank, const Words& words) {
+std::vector<int> kept_waiting_by(int rank, const Statements& words) {
   std::vector<int> waiting;
   const auto presence = words.present.find(rank);
   const bool waits = presence != words.present.end() && presence->second == Presence::kWaits;
@@ -54,7 +54,7 @@ std::vector<int> kept_waiting_by(int rank, const Words& words) {
   return waiting;
 }
 
-bool anyone_is_called_late(const Words& words) {
+bool anyone_is_called_late(const Statements& words) {
   return std::any_of(
       words.fault_reports.begin(), words.fault_reports.end(), [&](const auto& entry) {
         const FaultReport& report = entry.second;
@@ -63,7 +63,7 @@ bool anyone_is_called_late(const Words& words) {
       });
 }
 
-int lost_by(int rank, const Words& words) {
+int lost_by(int rank, const Statements& words) {
   return static_cast<int>(
       std::count_if(words.fault_reports.begin(), words.fault_reports.end(), [&](const auto& entry) {
         const auto& [by, report] = entry;
@@ -76,7 +76,7 @@ std::vector<int> LatenessDispute::suspects() const {
   return {std::min(late, by), std::max(late, by)};
 }
 
-std::vector<LatenessDispute> lateness_disputes_in(const Words& words) {
+std::vector<LatenessDispute> lateness_disputes_in(const Statements& words) {
   std::vector<LatenessDispute> disputes;
   for (const auto& [by, report] : words.fault_reports) {
     for (const int peer : report.peers) {
@@ -87,7 +87,7 @@ std::vector<LatenessDispute> lateness_disputes_in(const Words& words) {
   return disputes;
 }
 
-bool may_be_decided(const std::vector<int>& suspects, const Words& words) {
+bool may_be_decided(const std::vector<int>& suspects, const Statements& words) {
   const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
   return std::any_of(disputes.begin(), disputes.end(),
                      [&](const LatenessDispute& one) { return one.suspects() == suspects; }) &&
@@ -96,7 +96,7 @@ bool may_be_decided(const std::vector<int>& suspects, const Words& words) {
          });
 }
 
-std::string explain(const LatenessDispute& dispute, const Words& words,
+std::string explain(const LatenessDispute& dispute, const Statements& words,
                     std::chrono::milliseconds timeout) {
   return concat("rank ", dispute.by, " says that rank ", dispute.late, " did not answer within ",
                 in_words(timeout), "; rank ", dispute.late, " says that ",

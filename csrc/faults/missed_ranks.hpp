@@ -18,13 +18,13 @@ inline int enough_of(int n) { return n > 2 ? 2 : 1; }
 
 /// The ranks that `rank` has kept waiting, as they say: until their time was up, or, once one says
 /// that, for half of the time limit, and before anybody had judged. None if it waited itself.
-std::vector<int> kept_waiting_by(int rank, const Words& words);
+std::vector<int> kept_waiting_by(int rank, const Statements& words);
 
 /// Whether any rank is, that has answered.
-bool anyone_is_called_late(const Words& words);
+bool anyone_is_called_late(const Statements& words);
 
 /// How many others say that `rank` closed its connections before anybody had judged.
-int lost_by(int rank, const Words& words);
+int lost_by(int rank, const Statements& words);
 
 /// One rank alone says that another is late, and that one has answered.
 struct LatenessDispute {
@@ -34,14 +34,14 @@ struct LatenessDispute {
   std::vector<int> suspects() const;
 };
 
-std::vector<LatenessDispute> lateness_disputes_in(const Words& words);
+std::vector<LatenessDispute> lateness_disputes_in(const Statements& words);
 
 /// Whether `suspects` are those of a dispute that a rank may yet decide: one that waits says after
 /// half of the time limit for whom.
-bool may_be_decided(const std::vector<int>& suspects, const Words& words);
+bool may_be_decided(const std::vector<int>& suspects, const Statements& words);
 
 /// Both accounts.
-std::string explain(const LatenessDispute& dispute, const Words& words,
+std::string explain(const LatenessDispute& dispute, const Statements& words,
                     std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::collective

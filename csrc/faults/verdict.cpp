@@ -17,13 +17,13 @@ namespace {
 
 using Kind = FaultReport::Kind;
 
-bool gave_up(int rank, const Words& words) {
+bool gave_up(int rank, const Statements& words) {
   const auto found = words.fault_reports.find(rank);
   return found != words.fault_reports.end() && found->second.kind == Kind::kGaveUp;
 }
 
 /// Whether a verdict that names `named` may name `rank` for a lie.
-bool may_lie(int rank, const std::vector<int>& named, const Words& words) {
+bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
   const std::vector<Accusation> accusations = accusations_in(words.fault_reports);
   return std::any_of(accusations.begin(), accusations.end(), [&](const Accusation& accusation) {
     return accusation.explains(rank, named);
@@ -31,14 +31,14 @@ bool may_lie(int rank, const std::vector<int>& named, const Words& words) {
 }
 
 /// Whether a verdict that names `named` may name `rank`, which has answered, for being late.
-bool may_be_late(int rank, const std::vector<int>& named, const Words& words, int n) {
+bool may_be_late(int rank, const std::vector<int>& named, const Statements& words, int n) {
   const std::vector<int> waiting = kept_waiting_by(rank, words);
   return std::ssize(waiting) >= enough_of(n) ||
          (!waiting.empty() && contains(named, waiting.front()));
 }
 
 /// Whether a verdict that names `named` may name `rank` because it alone calls one of them late.
-bool may_slander(int rank, const std::vector<int>& named, const Words& words) {
+bool may_slander(int rank, const std::vector<int>& named, const Statements& words) {
   const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
   return std::any_of(disputes.begin(), disputes.end(), [&](const LatenessDispute& dispute) {
     return dispute.by == rank && contains(named, dispute.late);
@@ -47,7 +47,7 @@ bool may_slander(int rank, const std::vector<int>& named, const Words& words) {
 
 /// Whether a verdict may name `rank`, which has said nothing. It may be about to, unless its
 /// connections are closed: a rank that is late may only wait for another.
-bool may_be_silent(int rank, const Words& words, int me, int n) {
+bool may_be_silent(int rank, const Statements& words, int me, int n) {
   int lost = 0;
   bool is_missed = false;
   for (const auto& [by, report] : words.fault_reports) {
@@ -61,7 +61,7 @@ bool may_be_silent(int rank, const Words& words, int me, int n) {
 }
 
 /// Whether there is a reason to name `rank`, with all that are `named`. What `me` says is true.
-bool is_accused(int rank, const std::vector<int>& named, const Words& words, int me, int n) {
+bool is_accused(int rank, const std::vector<int>& named, const Statements& words, int me, int n) {
   if (gave_up(rank, words) || may_lie(rank, named, words)) return true;
   if (!words.has(rank)) return may_be_silent(rank, words, me, n);
   const auto presence = words.present.find(rank);
@@ -71,7 +71,7 @@ bool is_accused(int rank, const std::vector<int>& named, const Words& words, int
 }
 
 /// Whether just these wait for each other.
-bool is_circle(const std::vector<int>& named, const Words& words) {
+bool is_circle(const std::vector<int>& named, const Statements& words) {
   const std::vector<Circle> circles = circles_in(words);
   return !named.empty() && std::any_of(circles.begin(), circles.end(), [&](const Circle& circle) {
     return circle.suspects() == named;
@@ -106,7 +106,7 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n) {
   return Verdict{{suspects.begin(), suspects.end()}, printable(rest.substr(1))};
 }
 
-bool agrees(const Verdict& verdict, const Words& words, int me, int n) {
+bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   const FaultReport& own = words.fault_reports.at(me);
   const std::vector<int>& named = verdict.suspects;
   if (is_circle(named, words)) return own.kind != Kind::kLied || contains(named, own.peers.front());

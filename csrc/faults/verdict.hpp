@@ -32,7 +32,7 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n);
 /// - names nobody, although `me` misses a rank that is silent;
 /// - names `me`, unless `me` gave up, or is accused as above and did not wait in vain itself.
 /// @param n  ranks
-bool agrees(const Verdict& verdict, const Words& words, int me, int n);
+bool agrees(const Verdict& verdict, const Statements& words, int me, int n);
 
 /// The verdict of rank `me` where it cannot believe the one on the store: `own`, with both shown.
 Verdict contested(const Verdict& standing, Verdict own, int me);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Counts, searches, sorts and integer sums that a block shares, built on CUB. The device double has
-// plain versions of the CUB classes in tests/cuda_on_cpu/include/cub. CUB may add in any order, so
+// plain versions of the CUB classes in tests/emulators/cuda_on_cpu/include/cub. CUB may add in any order, so
 // float sums are not here.
 
 #pragma once

@@ -165,9 +165,9 @@ TEST_CASE("a rank goes on only with more than half of all, and if it agrees who 
   const TransportError loss(says, lost, /*contested=*/lost == std::vector{1});
   MeetingPlace place;
   place.before_end = [](const std::string&, int) { throw std::logic_error("it goes on"); };
-  torch::Survival survival(
+  recovery::Survival survival(
       std::make_unique<test::NcclSurvivors>(place, CommunicatorOptions{}, nullptr),
-      torch::Members::all(4), 0, 4, {});
+      recovery::Members::all(4), 0, 4, {});
   const std::string said =
       test::message_of<TransportError>([&] { survival.settle([&](bool) { throw loss; }); });
   CAPTURE(said);
@@ -181,12 +181,12 @@ struct Progress {
 };
 
 /// Of ranks 0 to 2, which lose rank 1. `together` is the meeting of those that are left.
-class TwoOfThree final : public torch::Survivors {
+class TwoOfThree final : public recovery::Survivors {
  public:
   TwoOfThree(MeetingPlace& place, std::barrier<>& together, int settled)
       : place_(place), together_(together), left_(settled) {}
 
-  std::unique_ptr<torch::KeyStore> store(milliseconds) override {
+  std::unique_ptr<recovery::KeyStore> store(milliseconds) override {
     return std::make_unique<MeetingPlace::Keys>(place_);
   }
   std::vector<int> confirm(const std::vector<int>&) override {
@@ -199,7 +199,7 @@ class TwoOfThree final : public torch::Survivors {
     left_ = -1;
     return nullptr;
   }
-  void go_on(torch::Members, std::shared_ptr<Transport>, std::int64_t) override {}
+  void go_on(recovery::Members, std::shared_ptr<Transport>, std::int64_t) override {}
   std::int64_t calls() override { return 0; }
   void refuse(const std::string&) override {}
 
@@ -211,8 +211,8 @@ class TwoOfThree final : public torch::Survivors {
 
 /// How often the rank makes the exchange in which rank 1 is lost; 0: it gives up.
 int exchanges_of(int rank, Progress at, MeetingPlace& place, std::barrier<>& together) {
-  torch::Survival survival(std::make_unique<TwoOfThree>(place, together, at.settled),
-                           torch::Members::all(3), rank, 3, {});
+  recovery::Survival survival(std::make_unique<TwoOfThree>(place, together, at.settled),
+                              recovery::Members::all(3), rank, 3, {});
   for (int step = 0; step < at.settled; ++step) survival.settle([](bool) {});
   int exchanges = 0;
   const std::string said = test::message_of<TransportError>([&] {
@@ -245,8 +245,8 @@ TEST_CASE("a rank warns once if more are lost than the rule tolerates") {
   std::atomic<int> warned{0};
   const auto warn = [&](const std::string& text) { warned += text.ends_with("checkpoint"); };
   test::run(2, [&](int i) {
-    torch::Survival survival(std::make_unique<TwoOfThree>(place, together, 0),
-                             torch::Members::all(3), 2 * i, 3, {.warn = warn});
+    recovery::Survival survival(std::make_unique<TwoOfThree>(place, together, 0),
+                                recovery::Members::all(3), 2 * i, 3, {.warn = warn});
     const Rule rule = Rule::parse(concat("median(f=", f, ")"));
     for (int step = 0; step < 2; ++step) survival.settle(rule, 0, [](bool) {});
   });
@@ -258,8 +258,8 @@ TEST_CASE("a rank that has the result waits for nobody who has ended with it") {
     MeetingPlace place;
     std::barrier alone(1);
     {
-      torch::Survival other(std::make_unique<TwoOfThree>(place, alone, settled),
-                            torch::Members::all(3), 2, 3, {});
+      recovery::Survival other(std::make_unique<TwoOfThree>(place, alone, settled),
+                               recovery::Members::all(3), 2, 3, {});
       for (int step = 0; step < settled; ++step) other.settle([](bool) {});
     }
     CHECK(exchanges_of(0, {0, true}, place, alone) == (settled == 1 ? 1 : 2));

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "torch_ext"), str(ROOT / "tests" / "python")]
+sys.path.insert(0, str(ROOT / "torch_ext"))
 
 import torch  # noqa: E402
 

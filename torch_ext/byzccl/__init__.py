@@ -9,6 +9,7 @@
 """
 
 import sys
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import torch  # its libraries must be there before ours
@@ -23,16 +24,21 @@ except ImportError as error:
     ) from error
 
 from byzccl import (
+    _compatibility,
     attack,
     backend,
     column_rules,
-    compatibility,
     ddp,
     distance_rules,
     functional,
     pre_aggregations,
 )
 from byzccl._C import version as __version__
+from byzccl._elastic.rendezvous import Rendezvous
+from byzccl._elastic.replica_checks import check_replicas
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.suspicion import RankRecord
+from byzccl._watch.watching import watch
 from byzccl.backend import Options
 from byzccl.catalog import ParameterInfo, RuleInfo, StepInfo, rules, steps
 from byzccl.collectives import all_reduce, forget
@@ -57,13 +63,8 @@ from byzccl.models import robustify
 from byzccl.node import Collected, Node
 from byzccl.pending import Exchange, Pending
 from byzccl.pre_aggregations import *  # noqa: F403
-from byzccl.rank_watch import Watch
-from byzccl.rendezvous import Rendezvous
-from byzccl.replica_checks import check_replicas
 from byzccl.report import Report
 from byzccl.rule import Rule, RuleLike, Step, Steps, StepsLike
-from byzccl.suspicion import RankRecord
-from byzccl.watching import watch
 
 if TYPE_CHECKING:
     from byzccl import fsdp
@@ -120,13 +121,11 @@ __all__ += distance_rules.__all__
 __all__ += pre_aggregations.__all__
 
 backend.register()
-compatibility.add_old_modules(sys.modules[__name__])
+sys.meta_path.append(_compatibility.MovedModules())
 
 
 def __getattr__(name: str) -> Any:
-    """byzccl.fsdp is imported with its first use: FSDP takes a third as long to load as torch."""
-    if name == "fsdp":
-        from importlib import import_module
-
-        return import_module("byzccl.fsdp")
+    """Imports byzccl.fsdp, which is slow to load, and moved modules when they are first used."""
+    if name == "fsdp" or name in _compatibility.MOVED_MODULES:
+        return import_module(f"byzccl.{name}")
     raise AttributeError(f"module 'byzccl' has no attribute '{name}'")

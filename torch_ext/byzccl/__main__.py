@@ -12,7 +12,7 @@ import textwrap
 from typing import Any, NoReturn
 
 import byzccl
-from byzccl.user_input import error_line, printable, user_path
+from byzccl._inputs.user_input import error_line, printable, user_path
 
 
 def _signature(name: str, parameters: tuple[byzccl.ParameterInfo, ...]) -> str:
@@ -111,7 +111,7 @@ def main(prog: str = "python -m byzccl") -> int:
     if args.command == "rules":
         return list_rules(max(60, min(100, shutil.get_terminal_size().columns)))
     if args.command == "doctor":
-        from byzccl.doctor import main as examine
+        from byzccl._doctor.doctor import main as examine
 
         return examine(args.json, args.selftest)
     if args.command == "lab":
@@ -141,10 +141,10 @@ def add_log_commands(commands: Any) -> None:
 def show_log(args: argparse.Namespace) -> int:
     try:
         if args.command == "top":
-            from byzccl.run_top import show
+            from byzccl._watch.run_top import show
 
             return show(args.log, args.once, args.json)
-        from byzccl.run_page import report
+        from byzccl._watch.run_page import report
 
         return report(args.log, args.out or args.log.with_suffix(".html"), args.json)
     except ModuleNotFoundError as error:

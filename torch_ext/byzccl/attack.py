@@ -10,11 +10,11 @@ from numbers import Real
 import torch
 
 from byzccl import _C
-from byzccl.arguments import integer_of, text_of, type_name
+from byzccl._distributed.injection import inject
+from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._inputs.vectors import Vector, stacked
 from byzccl.errors import InvalidArgument, called
-from byzccl.injection import inject
 from byzccl.rule import RuleLike, rule_text
-from byzccl.vectors import Vector, stacked
 
 __all__ = [
     "Adversary",

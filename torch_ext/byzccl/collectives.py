@@ -9,17 +9,16 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from byzccl import jobs
-from byzccl.arguments import group_of, is_no_member
+from byzccl._distributed import jobs
+from byzccl._distributed.reduction_sequence import reduce_without_lost
+from byzccl._inputs.arguments import group_of, is_no_member
+from byzccl._inputs.timeouts import Timeout
+from byzccl._inputs.votes import flag_of
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.exchanges import reduce_without_lost
 from byzccl.options import CommunicatorOptions, RanksPerVoter, StepOptions, collect
 from byzccl.pending import Pending
-from byzccl.rule import RuleLike
-from byzccl.survival import check_rule
-from byzccl.timeouts import Timeout
-from byzccl.votes import flag_of
+from byzccl.rule import RuleLike, core_rule
 
 # A communicator per group, options, device, and whether it outlives lost ranks. It holds no
 # reference to its group, and goes with it.
@@ -134,7 +133,7 @@ def all_reduce(
     with communicator._given():
         ballot = collect(StepOptions, arguments)._ballot()
         if survive:
-            check_rule(rule)
+            core_rule(rule).check_surviving()
             if async_op or previous is not None:
                 raise InvalidArgument("survive=True goes without async_op and previous")
     if survive:

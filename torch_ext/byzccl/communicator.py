@@ -18,8 +18,10 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
-from byzccl import _C, compatibility, injection, launch_order
-from byzccl.arguments import (
+from byzccl import _C, _compatibility
+from byzccl._distributed import injection, launch_order
+from byzccl._distributed.store_host import store_host_of
+from byzccl._inputs.arguments import (
     contiguous,
     group_of,
     integer_of,
@@ -27,6 +29,7 @@ from byzccl.arguments import (
     tensor_of,
     words_of,
 )
+from byzccl._inputs.timeouts import Timeout, resolve
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.machine import Machine, this_machine, with_index
 from byzccl.options import (
@@ -38,8 +41,6 @@ from byzccl.options import (
 )
 from byzccl.pending import Exchange, Pending, check_process
 from byzccl.rule import RuleLike, core_rule
-from byzccl.store_host import store_host_of
-from byzccl.timeouts import Timeout, resolve
 
 # One count per group: its ranks create their communicators in the same order, so equal counts meet
 # in the store. Not per name: a rank that was replaced has not seen the earlier groups of that name.
@@ -89,7 +90,7 @@ class Communicator:
         options = collect(CommunicatorOptions, locals())
         group = group_of(group)
         timeout = resolve(options.timeout, group)
-        with compatibility.injecting(delay_ms=delay_ms, deceit=deceit):
+        with _compatibility.injecting(delay_ms=delay_ms, deceit=deceit):
             faults = injection.current()
         count = next(_count.setdefault(group, itertools.count()))
         store = PrefixStore(

@@ -12,8 +12,10 @@ from torch._library.effects import EffectType
 from torch.distributed.distributed_c10d import GroupName
 
 from byzccl import _C, collectives
-from byzccl.arguments import dense_of, group_of, shortened, tensor_of
-from byzccl.compatibility import UnknownGroup
+from byzccl._compatibility import UnknownGroup
+from byzccl._inputs.arguments import dense_of, group_of, shortened, tensor_of
+from byzccl._inputs.timeouts import Timeout, in_seconds
+from byzccl._inputs.votes import flag_of
 from byzccl.errors import InvalidArgument
 from byzccl.options import (
     CommunicatorOptions,
@@ -23,8 +25,6 @@ from byzccl.options import (
     core_ranks_per_voter,
 )
 from byzccl.rule import RuleLike, rule_text
-from byzccl.timeouts import Timeout, in_seconds
-from byzccl.votes import flag_of
 
 
 def all_reduce(

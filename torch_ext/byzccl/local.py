@@ -8,12 +8,13 @@ from typing import Any, overload
 
 import torch
 
-from byzccl import _C, report, votes
-from byzccl.arguments import integer_of
+from byzccl import _C, report
+from byzccl._inputs import votes
+from byzccl._inputs.arguments import integer_of
+from byzccl._inputs.vectors import Entries, Stacked, Vector, stacked
+from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
 from byzccl.errors import called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
-from byzccl.vectors import Entries, Stacked, Vector, stacked
-from byzccl.votes import WEIGHT_CAP, Participating, Weights
 
 
 def _caller(

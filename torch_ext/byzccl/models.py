@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from byzccl import ddp
+from byzccl._inputs.timeouts import Timeout
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, StepOptions
 from byzccl.rule import RuleLike
-from byzccl.timeouts import Timeout
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

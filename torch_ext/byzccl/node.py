@@ -20,11 +20,11 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
 from byzccl import _C
-from byzccl.arguments import group_of, integer_of, optional_tensor_of, tensor_of, type_name
+from byzccl._distributed.store_host import store_host_of
+from byzccl._inputs.arguments import group_of, integer_of, optional_tensor_of, tensor_of, type_name
+from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
 from byzccl.errors import Error, InvalidArgument
 from byzccl.pending import check_process
-from byzccl.store_host import store_host_of
-from byzccl.timeouts import LONGEST, Timeout, in_seconds, resolve
 
 # As that of communicators: the ranks of a group create their nodes in the same order.
 _count: weakref.WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = weakref.WeakKeyDictionary()

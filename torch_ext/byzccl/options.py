@@ -13,14 +13,14 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, TypeAlias, TypeVar
 
+import torch
 import torch.distributed as dist
 
 from byzccl import _C
-from byzccl.arguments import integer_of, shortened, text_of
+from byzccl._inputs.arguments import integer_of, shortened, text_of
+from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
+from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
-from byzccl.other_hooks import compressed_dtype
-from byzccl.timeouts import Timeout, in_milliseconds, resolve
-from byzccl.votes import WEIGHT_CAP, flag_of, number_of
 
 DEFAULT_RULE = "guarded_mean(f=1)"
 
@@ -34,6 +34,16 @@ RanksPerVoter: TypeAlias = int | str
 """A number of ranks, or "node"."""
 
 _Options = TypeVar("_Options", "CommunicatorOptions", "StepOptions")
+_COMPRESSED = {"bf16": torch.bfloat16, "fp16": torch.float16}
+
+
+def compressed_dtype(compress: str | None) -> torch.dtype | None:
+    """The dtype of gradients on their way; None: their own. Raises InvalidArgument."""
+    if compress is None:
+        return None
+    if not isinstance(compress, str) or compress not in _COMPRESSED:
+        raise InvalidArgument(f'compress must be "bf16", "fp16" or None, got {compress!r}')
+    return _COMPRESSED[compress]
 
 
 class _Default(str):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from byzccl import _C, report
-from byzccl.arguments import optional_tensor_of, tensor_of
+from byzccl._inputs.arguments import optional_tensor_of, tensor_of
 from byzccl.errors import Error, InvalidArgument, TransportError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl import _C, compatibility
+from byzccl import _C, _compatibility
 
 _NO_NORMS = torch.empty(0, dtype=torch.float64, device="cpu")
 
@@ -107,7 +107,7 @@ class Report:
     """Rows known to be exactly zero, ascending. A voter is listed if one of its ranks is zero."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(compatibility.report_fields(state))
+        self.__dict__.update(_compatibility.report_fields(state))
 
     @property
     def excluded(self) -> tuple[int, ...]:

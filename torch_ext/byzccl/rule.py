@@ -12,9 +12,9 @@ from typing import Any, ClassVar, TypeAlias, TypeVar, overload
 from typing_extensions import Self
 
 from byzccl import _C
-from byzccl.arguments import text_of, type_name
-from byzccl.compatibility import WrongType
-from byzccl.compiler import constant_in_compiler
+from byzccl._compatibility import WrongType
+from byzccl._compiler import constant_in_compiler
+from byzccl._inputs.arguments import text_of, type_name
 from byzccl.errors import InvalidArgument
 
 R = TypeVar("R", bound="Rule")

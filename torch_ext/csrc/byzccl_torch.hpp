@@ -22,6 +22,11 @@
 
 #include "byzccl_quorum.hpp"
 
+namespace byzccl::recovery {
+struct Members;
+class Survival;
+}  // namespace byzccl::recovery
+
 namespace byzccl::torch {
 
 /// Messages over the send and recv of `backend`, the store over `store`.
@@ -50,9 +55,6 @@ std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at
 /// and experiments.
 std::shared_ptr<Transport> delayed_transport(std::shared_ptr<Transport> inner,
                                              std::chrono::milliseconds delay);
-
-struct Members;
-class Survival;
 
 /// `inner`, over the CPU's messages, which calls `before_message` before each one leaves, with the
 /// number of those before it. What that throws, the rank fails with.
@@ -150,15 +152,17 @@ class Communicator {
   std::vector<int> left() const;
   std::vector<int> lost() const;
   /// The ranks that are left, after go_on().
-  std::shared_ptr<const Members> members() const;
+  std::shared_ptr<const recovery::Members> members() const;
   /// Goes on among `left`, over a transport that reaches them alone. Ranks keep their numbers, and
   /// those that are lost do not participate any more. From then on there is all_reduce() and
   /// begin() alone.
   /// @param first_step  as in CommunicatorOptions
-  void go_on(Members left, std::shared_ptr<Transport> transport, std::int64_t first_step);
+  void go_on(recovery::Members left, std::shared_ptr<Transport> transport, std::int64_t first_step);
   /// Lets exchanges survive the loss of ranks; null unless set. Set it before the first call.
-  const std::shared_ptr<Survival>& survival() const { return survival_; }
-  void set_survival(std::shared_ptr<Survival> survival) { survival_ = std::move(survival); }
+  const std::shared_ptr<recovery::Survival>& survival() const { return survival_; }
+  void set_survival(std::shared_ptr<recovery::Survival> survival) {
+    survival_ = std::move(survival);
+  }
 
  private:
   std::shared_ptr<byzccl::Communicator> core() const;
@@ -173,10 +177,10 @@ class Communicator {
   const CommunicatorOptions options_;
   const int rank_;
   const int size_;
-  std::shared_ptr<Survival> survival_;
+  std::shared_ptr<recovery::Survival> survival_;
   const std::shared_ptr<std::mutex> turn_ = std::make_shared<std::mutex>();
   // Under `turn_`:
-  std::shared_ptr<const Members> members_;
+  std::shared_ptr<const recovery::Members> members_;
   std::list<std::shared_ptr<Pending::InFlight>> flights_;  // keeps what may still be touched
   std::shared_ptr<byzccl::Communicator> core_;             // so it goes before them
 };

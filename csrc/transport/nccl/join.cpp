@@ -8,7 +8,7 @@
 #include <functional>
 #include <vector>
 
-#include "csrc/faults/failure_lookout.hpp"
+#include "csrc/faults/failure_poller.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
 #include "csrc/transport/nccl/staged_control.hpp"
 
@@ -81,7 +81,7 @@ using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 /// itself.
 std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, const Join& join) {
   try {
-    collective::FailureLookout lookout(timeout);
+    collective::FailurePoller lookout(timeout);
     return join({Clock::now() + timeout, [&] { lookout.look(control); }});
   } catch (const PeerError& error) {
     control.abort();

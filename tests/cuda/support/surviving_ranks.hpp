@@ -18,8 +18,8 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/recovery/survival.hpp"
 #include "support/ranks.hpp"
-#include "torch_ext/csrc/survival.hpp"
 
 namespace byzccl::test {
 
@@ -28,7 +28,7 @@ class MeetingPlace {
  public:
   /// The control path of a rank, when all have come or time is up. As the extension's meeting does,
   /// it asks `place.interrupt` meanwhile: others may have ended with their last result.
-  std::shared_ptr<Transport> end(const torch::Survivors::Place& place,
+  std::shared_ptr<Transport> end(const recovery::Survivors::Place& place,
                                  std::chrono::milliseconds timeout) {
     const Deadline deadline = Clock::now() + timeout;
     std::unique_lock lock(mutex_);
@@ -47,7 +47,7 @@ class MeetingPlace {
   /// If it throws, the rank ends with that error, and the others miss it there.
   std::function<void(const std::string& prefix, int rank)> before_end = nullptr;
 
-  class Keys final : public torch::KeyStore {
+  class Keys final : public recovery::KeyStore {
    public:
     explicit Keys(MeetingPlace& place) : place_(place) {}
     void put(const std::string& key, const std::string& value) override {
@@ -93,27 +93,27 @@ using Tamper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transpor
 /// The tests hold up no device but for good.
 constexpr std::chrono::milliseconds kPatience{0};
 
-class NcclSurvivors final : public torch::Survivors {
+class NcclSurvivors final : public recovery::Survivors {
  public:
   NcclSurvivors(MeetingPlace& place, CommunicatorOptions options, Tamper tamper)
       : place_(place), options_(std::move(options)), tamper_(std::move(tamper)) {}
 
   Communicator& communicator() { return *communicator_; }
 
-  std::unique_ptr<torch::KeyStore> store(std::chrono::milliseconds) override {
+  std::unique_ptr<recovery::KeyStore> store(std::chrono::milliseconds) override {
     return std::make_unique<MeetingPlace::Keys>(place_);
   }
   std::vector<int> confirm(const std::vector<int>&) override {
     float vote = 0;
     Pending pending = communicator_->all_reduce(&vote, 1, DType::kFloat32, Rule::parse("median"));
-    torch::await_result(pending, kPatience);
+    recovery::await_result(pending, kPatience);
     return {};
   }
   std::shared_ptr<Transport> connect(const Place& place) override {
     auto transport = nccl_transport(place_.end(place, options_.timeout), options_.timeout);
     return tamper_ ? tamper_(std::move(transport)) : transport;
   }
-  void go_on(torch::Members, std::shared_ptr<Transport> transport,
+  void go_on(recovery::Members, std::shared_ptr<Transport> transport,
              std::int64_t first_step) override {
     options_.first_step = first_step;
     communicator_ = std::make_unique<Communicator>(std::move(transport), options_);
@@ -137,9 +137,10 @@ class SurvivingRank {
                 Tamper tamper = nullptr) {
     auto survivors = std::make_unique<NcclSurvivors>(place, options, std::move(tamper));
     own_ = survivors.get();
-    const torch::Members all = torch::Members::all(size);
+    const recovery::Members all = recovery::Members::all(size);
     own_->go_on(all, own_->connect({"first", rank, size, nullptr}), 0);
-    survival_ = std::make_unique<torch::Survival>(std::move(survivors), all, rank, size, options);
+    survival_ =
+        std::make_unique<recovery::Survival>(std::move(survivors), all, rank, size, options);
   }
 
   /// Replaces x by the aggregate of all that are left.
@@ -148,7 +149,7 @@ class SurvivingRank {
     survival_->settle([&](bool again) {
       if (again) x = given;
       last_ = own_->communicator().all_reduce(x.data(), std::ssize(x) / 4, DType::kFloat32, rule);
-      torch::await_result(*last_, kPatience);
+      recovery::await_result(*last_, kPatience);
     });
   }
 
@@ -157,7 +158,7 @@ class SurvivingRank {
 
  private:
   NcclSurvivors* own_;
-  std::unique_ptr<torch::Survival> survival_;
+  std::unique_ptr<recovery::Survival> survival_;
   std::optional<Pending> last_;
 };
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 
-from byzccl import ddp, robust_state
+from byzccl import ddp
+from byzccl._training import robust_state
 from byzccl.integrations import needs
 from byzccl.rule import RuleLike
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from byzccl import robust_state
+from byzccl._training import robust_state
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs

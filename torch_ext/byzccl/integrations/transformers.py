@@ -6,11 +6,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from byzccl import robust_state
+from byzccl._training import robust_state
 from byzccl.ddp import Robust, robustify
+from byzccl.ddp._wrappers import ddp_of
 from byzccl.integrations import needs
 from byzccl.rule import RuleLike
-from byzccl.wrappers import ddp_of
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback

@@ -6,7 +6,7 @@ from __future__ import annotations
 import torch
 
 import byzccl
-from byzccl import input_limits as limits
+from byzccl._inputs import input_limits as limits
 from byzccl.lab import fault, graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
 from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment

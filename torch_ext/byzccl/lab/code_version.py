@@ -15,13 +15,13 @@ from typing import Any
 
 import torch
 
+from byzccl._inputs.user_input import read_text, user_path
 from byzccl.lab import data, named
-from byzccl.user_input import read_text, user_path
 
 PACKAGE = Path(__file__).parent.parent
 # They say what runs, keep or show results, and change none.
 WITHOUT_EFFECT = (
-    "doctor*.py", "__main__.py", "lab/report/*", "lab/recipes/*", "lab/resilience/*",
+    "_doctor/*", "__main__.py", "lab/report/*", "lab/recipes/*", "lab/resilience/*",
     "lab/commands.py", "lab/fields.py",
     "lab/code_version.py", "lab/environment.py", "lab/plan.py", "lab/store.py", "lab/sweep.py",
     "lab/choice.py", "lab/results.py", "lab/console.py", "lab/demo/*", "lab/style.py",

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from byzccl._inputs.user_input import error_line, printable, user_path
 from byzccl.lab import code_version, console, fields, plan
 from byzccl.lab.checks import checked
 from byzccl.lab.environment import cores, environment
@@ -21,7 +22,6 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
 from byzccl.lab.resilience import command as matrix
 from byzccl.lab.store import Store
-from byzccl.user_input import error_line, printable, user_path
 
 STORE = "results.sqlite"
 

@@ -22,11 +22,11 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
+from byzccl._inputs.user_input import printable
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.plan import DONE, Plan, Planned
 from byzccl.lab.results import telling
 from byzccl.lab.store import Row, Store
-from byzccl.user_input import printable
 
 Content = dict[str, Any]
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from byzccl._inputs.user_input import user_path
 from byzccl.lab import named
 from byzccl.lab.picture_files import read_cifar, read_idx
-from byzccl.user_input import user_path
 
 # Where Debian's package dataset-fashion-mnist puts its files.
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")

@@ -14,16 +14,16 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
-from byzccl.input_limits import (
+from byzccl._inputs.input_limits import (
     MOST_CHARACTERS,
     MOST_NESTING,
     MOST_RUNS,
     MOST_TOML_BYTES,
     check_at_most,
 )
+from byzccl._inputs.user_input import read_text
 from byzccl.lab import spelling
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
-from byzccl.user_input import read_text
 
 HELP = {
     "system": " | ".join(SYSTEMS),

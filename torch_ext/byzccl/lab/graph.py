@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from byzccl._inputs.user_input import user_path
 from byzccl.lab.edge_list import read_edges
 from byzccl.lab.named import form
-from byzccl.user_input import user_path
 
 FORMS = {
     "complete": (), "ring": (), "torus": (), "random": ("degree", "seed"), "two_cliques": (),

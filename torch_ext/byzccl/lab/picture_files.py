@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from byzccl.input_limits import MIB, MOST_PICTURE_BYTES
-from byzccl.user_input import open_bytes, read_at_most
+from byzccl._inputs.input_limits import MIB, MOST_PICTURE_BYTES
+from byzccl._inputs.user_input import open_bytes, read_at_most
 
 Pixels = NDArray[np.uint8]
 Labels = NDArray[np.int64]

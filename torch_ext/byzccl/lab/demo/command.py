@@ -22,7 +22,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table as RichTable
 
 import byzccl
-from byzccl.input_limits import MOST_RANKS, check_at_most
+from byzccl._inputs.input_limits import MOST_RANKS, check_at_most
+from byzccl._inputs.user_input import error_line, printable
 from byzccl.lab import adversary, data, model
 from byzccl.lab.checks import check_sizes
 from byzccl.lab.demo import page, plots, side_by_side, tables
@@ -33,7 +34,6 @@ from byzccl.lab.outcome import Outcome
 from byzccl.lab.tables import Table
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
-from byzccl.user_input import error_line, printable
 
 
 def main(args: argparse.Namespace) -> int:

@@ -6,11 +6,11 @@ from __future__ import annotations
 import argparse
 
 import byzccl
+from byzccl._inputs.user_input import user_path
 from byzccl.lab import model, spelling
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.demo.runs import DemoSettings
 from byzccl.lab.experiment import ALL_REDUCES
-from byzccl.user_input import user_path
 
 RULES = [
     "mean",

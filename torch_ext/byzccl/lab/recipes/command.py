@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from byzccl._inputs.user_input import user_path
 from byzccl.lab import console, plan
 from byzccl.lab import sweep as sweeping
 from byzccl.lab.environment import environment
@@ -17,7 +18,6 @@ from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import done
 from byzccl.lab.store import Store
 from byzccl.lab.tables import Table
-from byzccl.user_input import user_path
 
 
 def add_arguments(parser: argparse.ArgumentParser, cores: int) -> None:

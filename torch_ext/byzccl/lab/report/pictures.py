@@ -13,10 +13,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from numpy.typing import NDArray
 
+from byzccl._inputs.user_input import printable
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.results import Mean, Result, finite, worst_of
 from byzccl.lab.style import COLOURS, MARKERS
-from byzccl.user_input import printable
 
 Points = tuple[NDArray[np.float64], NDArray[np.float64]]
 

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from byzccl.input_limits import MOST_RANKS, MOST_SEED, check_at_most
+from byzccl._inputs.input_limits import MOST_RANKS, MOST_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.environment import environment
 from byzccl.lab.recipes.command import markdown_table

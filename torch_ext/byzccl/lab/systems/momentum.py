@@ -9,7 +9,7 @@ import torch
 class Momentum:
     """m = beta m + (1 - beta) g, and the first m is g, as with robustify(momentum=beta).
 
-    An element that is not finite is sent but not kept. torch_ext/csrc/worker_momentum.cpp has the
+    An element that is not finite is sent but not kept. torch_ext/csrc/ddp/reducer_hook.cpp has the
     same operations for DDP's buckets.
     """
 

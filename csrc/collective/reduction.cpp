@@ -1,0 +1,182 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/collective/reduction.hpp"
+
+#include <mutex>
+#include <utility>
+
+#include "csrc/collective/audits.hpp"
+
+namespace byzccl::collective {
+
+Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
+    : tools_(tools),
+      call_(call),
+      plan_(plan),
+      votes_(std::move(votes)),
+      first_squares_(plan.needs_norms ? Squares::kNorms : Squares::kDistances),
+      reader_(tools.device, tools.drain),
+      checks_(tools.messenger, plan.step, tools.headers, reader_),
+      checks_of_parts_(tools.parts, plan.step, tools.headers, reader_),
+      comparison_(tools.messenger, checks_, tools.parts, checks_of_parts_, reader_) {
+  if (!keeps_vectors()) decide(nullptr);
+  if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
+}
+
+void Reduction::count(const Bucket& bucket) {
+  columns_ += bucket.d;
+  if (bucket.dtype != DType::kFloat64) narrowest_ = bucket.dtype;
+}
+
+/// Payload is posted before the echoes are there, and travels meanwhile. But a rank that got
+/// another header sends none, so the echoes are waited for first.
+void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
+                         std::span<const Outgoing> out, std::span<const Incoming> in, bool shared) {
+  const std::size_t end = among.post(tag, out, in);
+  checks.post(tag, out, in, shared);
+  tools_.echoes.settle();
+  among.wait_through(end);
+  checks.verify();
+  among.clear();
+}
+
+Rows Reduction::rows_of(const BucketState& state, Range columns,
+                        std::vector<const void*>& x) const {
+  Rows rows = state.part(columns, x);
+  x = votes_.pick(x);
+  rows.x = x;
+  if (forgets_previous_) rows.x = rows.x.first(static_cast<std::size_t>(plan_.ranks));
+  return rows;
+}
+
+void Reduction::sum_squares(const BucketState& state, Range columns, Squares squares,
+                            const rules::Decision& decision, double* sums) {
+  std::vector<const void*> x;
+  const Rows rows = rows_of(state, columns, x);
+  if (squares == Squares::kNorms) {
+    tools_.device.norms(plan_, rows, state.grid.tile, sums);
+  } else {
+    tools_.device.pairwise_distances(plan_, decision, rows, state.grid.tile, sums);
+  }
+}
+
+void Reduction::decide(const SourceOfSums& sums) {
+  const SourceOfSums over_all_parts = [&](Squares squares, const rules::Decision& decision) {
+    return gather_parts(sums(squares, decision), sums_count(plan_, squares));
+  };
+  selection_ =
+      byzccl::decide(plan_, votes_, narrowest_, tools_.device, over_all_parts, tools_.phases);
+}
+
+/// Every rank of the communicator then has the same bytes, and decides alike.
+Sums Reduction::gather_parts(const Sums& total, std::size_t count) {
+  Subgroup& parts = tools_.parts;
+  if (parts.size() == 1 || count == 0) return total;
+  const Timed timed(tools_.phases.gather);
+  const std::size_t bytes = count * sizeof(double);
+  const ContentTag tag{.content = Content::kSums};
+  // Ranks with the same part must agree on its total before others hear of it: an honest one that
+  // was deceived would pass for a liar.
+  checks_of_parts_.hear_own(tag, total.memory.get(), bytes);
+  if (checks_.on()) tools_.echoes.settle();  // the comparison forgets all messages
+  comparison_.run();
+  totals_ = tools_.device.allocate(bytes * static_cast<std::size_t>(parts.size()));
+  tools_.device.copy(
+      static_cast<std::byte*>(totals_.get()) + bytes * static_cast<std::size_t>(parts.rank()),
+      total.memory.get(), bytes);
+  const Gathering totals = parts.gathering(totals_.get(), bytes);
+  parts.transport().await_device();
+  exchange(parts, checks_of_parts_, tag, totals.out, totals.in, true);
+  return {totals_, parts.size()};
+}
+
+void Reduction::combine(const BucketState& state, Range columns, void* out) {
+  if (columns.size() == 0) return;
+  const Timed timed(tools_.phases.combine, state.index);
+  std::vector<const void*> x;
+  const Rows rows = rows_of(state, columns, x);
+  tools_.device.combine(applied().plan, applied().decision(), rows, out);
+}
+
+void Reduction::await_other_parts() {
+  if (!checks_.on() || tools_.parts.size() == 1) return;
+  const Timed timed(tools_.phases.gather);
+  Subgroup& all = tools_.everybody;
+  done_.resize(static_cast<std::size_t>(all.size()));
+  const Gathering words = all.gathering(done_.data(), 1);
+  all.wait_long_for(all.post_uncut(Channel::kDigests, words.out, words.in));  // they may audit
+  all.clear();
+}
+
+void Reduction::audit(Audits& audits) {
+  audits.run({.measure =
+                  [&](const BucketState& columns, Squares squares, double* sums) {
+                    const Timed timed(tools_.phases.distances, columns.index);
+                    sum_squares(columns, columns.held, squares, selection_.decision(), sums);
+                  },
+              .combine = [&](const BucketState& columns,
+                             void* out) { combine(columns, columns.held, out); },
+              .exchange =
+                  [&](const ContentTag& tag, std::span<const Outgoing> out,
+                      std::span<const Incoming> in, bool shared) {
+                    const Timed timed(tools_.phases.gather);
+                    exchange(tag, out, in, shared);
+                  },
+              .compare = [&] { comparison_.run(); },
+              .compare_and_draw = [&] { return comparison_.run_and_draw(); },
+              .repaired = [&] { return !comparison_.healed().empty(); },
+              .weights =
+                  [&] {
+                    reader_.await_vectors();
+                    Report report;
+                    applied().describe(call_.rule, tools_.device, report);
+                    return report.failed ? std::vector<double>() : report.weights;
+                  }});
+}
+
+void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines) {
+  const Timed timed(tools_.phases.gather);
+  Subgroup& messenger = tools_.messenger;
+  const int rank = messenger.rank();
+  constexpr std::size_t kBytes = sizeof(std::int64_t);
+  const std::size_t n = static_cast<std::size_t>(messenger.size());
+  nan_columns_ = allocate_zeros(tools_.device, n * kBytes);
+  std::int64_t* const counts = static_cast<std::int64_t*>(nan_columns_.get());
+  tools_.device.copy(counts + rank, &selection_.decision().outcome->nan_columns, kBytes);
+  std::vector<Outgoing> out;
+  std::vector<Incoming> in;
+  for (int offset = 1; offset < messenger.size(); ++offset) {
+    const int from = messenger.peer(-offset);
+    if (combines(from)) in.push_back({from, counts + from, kBytes});
+    if (combines(rank)) out.push_back({messenger.peer(offset), counts + rank, kBytes});
+  }
+  messenger.transport().await_device();
+  exchange({.content = Content::kCount}, out, in, true);
+  if (tools_.device.enqueues()) return;
+  try {
+    pending_report().count_nan_columns(tools_.device);
+  } catch (const ProtocolError& error) {
+    throw ProtocolError(messenger.rank_of(error.peer()), error.what());
+  }
+}
+
+void keep_for_good(std::unique_ptr<Reduction> exchange) {
+  static std::mutex mutex;
+  static auto& kept = *new std::vector<std::unique_ptr<Reduction>>;
+  const std::lock_guard lock(mutex);
+  kept.push_back(std::move(exchange));
+}
+
+std::unique_ptr<Reduction> make_reduction(const Tools& tools, const Call& call, const Plan& plan,
+                                          Votes votes) {
+  switch (call.algorithm) {
+    case Algorithm::kRing:
+      return make_ring(tools, call, plan, std::move(votes));
+    case Algorithm::kSketched:
+      return make_sketched(tools, call, plan, std::move(votes));
+    case Algorithm::kSharded:
+      break;
+  }
+  return make_sharded(tools, call, plan, std::move(votes));
+}
+
+}  // namespace byzccl::collective

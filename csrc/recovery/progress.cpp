@@ -1,0 +1,84 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/recovery/progress.hpp"
+
+#include <algorithm>
+#include <charconv>
+
+#include "byzccl/error.hpp"
+#include "csrc/recovery/members.hpp"
+
+namespace byzccl::recovery {
+namespace {
+
+std::string progress_key(const std::vector<int>& left, int rank) {
+  return concat(meeting_of(left), "/progress/", rank);
+}
+
+/// At the start of `text`; 0 if there is none.
+std::int64_t number_in(const std::string& text) {
+  std::int64_t number = 0;
+  std::from_chars(text.data(), text.data() + text.size(), number);
+  return number;
+}
+
+/// Whether all have the result of the last exchange that any of them has settled.
+bool are_consistent(const std::vector<Progress>& of_all) {
+  const std::int64_t most = std::ranges::max(of_all, {}, &Progress::settled).settled;
+  return std::ranges::all_of(of_all, [&](const Progress& progress) {
+    return progress.settled == most || (progress.settled + 1 == most && progress.has_result);
+  });
+}
+
+}  // namespace
+
+std::string meeting_of(const std::vector<int>& left) { return concat("left/", listed(left)); }
+
+std::string ended_key(int rank) { return concat("ended/", rank); }
+
+void write_progress(KeyStore& store, const std::vector<int>& left, int rank, Progress progress) {
+  store.put(progress_key(left, rank), concat(progress.settled, progress.has_result ? "+" : ""));
+}
+
+std::optional<Progress> progress_of(KeyStore& store, const std::vector<int>& left, int rank) {
+  const std::optional<std::string> text = store.get(progress_key(left, rank));
+  if (!text) return std::nullopt;
+  return Progress{number_in(*text), text->ends_with('+')};
+}
+
+std::vector<Progress> ends_after(KeyStore& store, const std::vector<int>& ranks, Progress mine) {
+  std::vector<Progress> ends;
+  for (const int rank : ranks) {
+    const std::int64_t settled = number_in(store.get(ended_key(rank)).value_or(""));
+    if (settled > mine.settled) ends.push_back({settled});
+  }
+  return ends;
+}
+
+Ends look_for_ends(KeyStore& store, const std::vector<int>& left, Progress mine) {
+  std::vector<Progress> of_all = ends_after(store, left, mine);
+  if (of_all.empty()) return Ends::kNone;
+  of_all.push_back(mine);
+  Ends ends = Ends::kAllHeard;
+  for (const int peer : left) {
+    if (const std::optional<Progress> progress = progress_of(store, left, peer)) {
+      of_all.push_back(*progress);
+    } else if (!store.get(ended_key(peer))) {
+      ends = Ends::kSomeSilent;
+    }
+  }
+  return are_consistent(of_all) ? ends : Ends::kNone;
+}
+
+bool stands(std::vector<Progress> of_all, Progress mine) {
+  of_all.push_back(mine);  // a liar may have written over its word
+  const auto [least, most] = std::ranges::minmax(of_all, {}, &Progress::settled);
+  if (!are_consistent(of_all)) {
+    throw Error(concat("a rank was lost, and the others contradict each other: some have made ",
+                       most.settled, " exchanges, one has made ", least.settled,
+                       " and lacks the next result"));
+  }
+  if (most.settled > least.settled) return mine.settled < most.settled;
+  return std::ranges::all_of(of_all, &Progress::has_result);
+}
+
+}  // namespace byzccl::recovery

@@ -1,0 +1,263 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/recovery/survival.hpp"
+
+#include <algorithm>
+#include <chrono>
+#include <cstddef>
+#include <exception>
+#include <string>
+#include <utility>
+
+#include "byzccl/pause.hpp"
+#include "byzccl/recovery_errors.hpp"
+#include "csrc/recovery/progress.hpp"
+
+namespace byzccl::recovery {
+namespace {
+
+std::string named(const std::vector<int>& ranks) {
+  return concat(ranks.size() == 1 ? "rank " : "ranks ", listed(ranks));
+}
+
+/// "ranks 2, 5 are lost"
+std::string are_lost(const std::vector<int>& ranks) {
+  return concat(named(ranks), ranks.size() == 1 ? " is" : " are", " lost");
+}
+
+/// The error to throw if the rule needs more ranks than there are; otherwise null.
+std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
+  try {
+    plan(rule, static_cast<int>(members.ranks.size()));
+    return nullptr;
+  } catch (const InvalidArgument& bound) {
+    if (members.are_all()) return std::current_exception();
+    const std::vector<int> lost = members.lost();
+    return std::make_exception_ptr(
+        QuorumLostError(concat(bound.what(), ": ", are_lost(lost)), lost));
+  }
+}
+
+constexpr std::chrono::milliseconds kLookPause{100};
+/// For the last word of a rank: the store may have ended before it.
+constexpr std::chrono::milliseconds kLastWord{1000};
+
+/// Another rank has all that it wanted, and needs nobody any more.
+class OthersEnded : public std::exception {};
+
+}  // namespace
+
+Report await_result(byzccl::Pending& pending, std::chrono::milliseconds patience) {
+  try {
+    return pending.report();
+  } catch (const TransportError& loss) {
+    const Deadline deadline = Clock::now() + patience;
+    while (pending.in_use()) {
+      if (Clock::now() > deadline) throw CudaError(loss.what());
+      pause_for(std::chrono::milliseconds(1));
+    }
+    throw;
+  }
+}
+
+Survival::Survival(std::unique_ptr<Survivors> survivors, const Members& all, int rank, int job_size,
+                   CommunicatorOptions options)
+    : survivors_(std::move(survivors)),
+      rank_(rank),
+      size_(all.size),
+      job_size_(job_size),
+      options_(std::move(options)),
+      left_(all.ranks) {}
+
+void Survival::end() noexcept {
+  if (has_ended_.exchange(true)) return;
+  try {
+    const auto store = survivors_->store(kLastWord);
+    store->put(ended_key(rank_), std::to_string(settled_));
+    std::vector<std::string> all;
+    for (const int rank : left()) all.push_back(ended_key(rank));
+    const bool nobody_waits = store->has(all);
+    if (nobody_waits) store->remove(all);
+  } catch (const std::exception&) {  // the others wait for this rank, and then name it
+  }
+}
+
+std::vector<int> Survival::waiting() const {
+  const std::lock_guard lock(mutex_);
+  return waiting_;
+}
+
+void Survival::take_in(std::vector<int> newcomers) {
+  const std::lock_guard lock(mutex_);
+  waiting_ = std::exchange(agreed_, std::move(newcomers));
+}
+
+std::vector<int> Survival::left() const {
+  const std::lock_guard lock(mutex_);
+  return left_;
+}
+
+void Survival::settle(const std::function<void(bool again)>& exchange, int begun) {
+  const std::int64_t unsettled = survivors_->calls() - calls_settled_ - begun;
+  bool again = false;
+  bool has_result = false;
+  while (true) {
+    try {
+      if (!has_result) exchange(again);
+      has_result = true;
+      ++calls_settled_;  // if a liar makes the next call fail, both are one call to refuse again
+      take_in(survivors_->confirm(left()));
+      break;
+    } catch (const TransportError& loss) {
+      if (go_on_without(loss, has_result)) break;
+      refuse_again(unsettled);
+      again = true;
+      has_result = false;
+    }
+  }
+  ++settled_;
+  calls_settled_ = survivors_->calls();
+}
+
+/// Ranks that are still in one of these calls get a MismatchError for it.
+void Survival::refuse_again(std::int64_t calls) {
+  calls_settled_ = survivors_->calls();
+  for (; calls > 0; --calls) survivors_->refuse("the call had failed there before a rank was lost");
+}
+
+/// All ranks agree on the rule before they find that they are too few for it. That is settled as a
+/// result is, so that a further loss gives none of them another error.
+void Survival::settle(const Rule& rule, int begun,
+                      const std::function<void(bool again)>& exchange) {
+  const std::size_t before = left().size();
+  std::exception_ptr too_few;
+  const auto unless_too_few = [&](bool again) {
+    too_few = nullptr;
+    try {
+      exchange(again);
+    } catch (const InvalidArgument&) {
+      too_few = too_few_for(rule, {size_, left()});
+      if (!too_few) throw;
+    }
+  };
+  settle(unless_too_few, begun);
+  if (too_few) std::rethrow_exception(too_few);
+  const std::vector<int> left = this->left();
+  const std::vector<int> lost = Members{size_, left}.lost();
+  if (left.size() == before || !rule.f || std::ssize(lost) <= *rule.f) return;
+  // Of a verdict nobody can tell here whether it names the dead or liars.
+  warn(concat(are_lost(lost), ", more than ", to_text(rule), " tolerates at a time. If they lied, ",
+              "what they sent before may have got through: go back to a checkpoint"));
+}
+
+/// Connects the ranks that are left.
+/// @return  whether the result of this rank stands; otherwise all make the exchange again
+bool Survival::go_on_without(TransportError loss, bool has_result) {
+  std::vector<int> left = this->left();
+  std::vector<int> dropped;
+  while (true) {
+    const std::vector<int>& lost = loss.suspects();
+    std::erase_if(
+        left, [&](int rank) { return std::find(lost.begin(), lost.end(), rank) != lost.end(); });
+    if (lost.empty() || loss.contested()) throw loss;
+    // Of two halves that cannot reach each other only one may go on.
+    if (2 * static_cast<int>(left.size()) <= job_size_) {
+      throw QuorumLostError(concat("more than half of ", job_size_, " ranks must be left, got ",
+                                   left.size(), ": ", loss.what()),
+                            Members{size_, left}.lost());
+    }
+    if (std::find(left.begin(), left.end(), rank_) == left.end()) {
+      throw TransportError(concat("the others go on without this rank: ", loss.what()), lost);
+    }
+    try {
+      const bool result_stands = meet(left, dropped, has_result);
+      compare_steps(left);
+      tell(left, result_stands, loss);
+      return result_stands;
+    } catch (const TransportError& error) {  // somebody was lost before all had met
+      loss = error;
+      dropped.insert(dropped.end(), loss.suspects().begin(), loss.suspects().end());
+    } catch (const OthersEnded&) {
+      keep_result();
+      return true;
+    } catch (const CudaError&) {
+      throw;
+    } catch (const Error& error) {  // the store, as a rule
+      throw TransportError(concat(loss.what(), "; ", error.what()), loss.suspects());
+    }
+  }
+}
+
+/// @param dropped  ranks that were lost in earlier tries to meet
+/// @throws TransportError  with the first numbers of ranks
+/// @throws OthersEnded     if the result stands for that reason
+bool Survival::meet(const std::vector<int>& left, const std::vector<int>& dropped,
+                    bool has_result) {
+  const Progress mine{settled_, has_result};
+  const auto store = survivors_->store(options_.timeout);
+  write_progress(*store, left, rank_, mine);
+  Deadline next_look{};
+  Ends ends = Ends::kNone;
+  const auto look = [&] {
+    if (!has_result || Clock::now() < next_look) return;
+    next_look = Clock::now() + kLookPause;
+    ends = look_for_ends(*store, left, mine);
+    if (ends == Ends::kAllHeard) throw OthersEnded();
+  };
+  try {
+    const auto me = static_cast<int>(std::find(left.begin(), left.end(), rank_) - left.begin());
+    std::shared_ptr<Transport> transport =
+        survivors_->connect({meeting_of(left), me, static_cast<int>(left.size()), look});
+    std::vector<Progress> of_all = ends_after(*store, dropped, mine);
+    for (const int peer : left) {
+      of_all.push_back(progress_of(*store, left, peer).value_or(Progress{}));
+    }
+    const bool result_stands = stands(of_all, mine);
+    survivors_->go_on({size_, left}, std::move(transport), settled_ + (result_stands ? 1 : 0));
+    const std::lock_guard lock(mutex_);
+    left_ = left;
+    agreed_.clear();
+    waiting_.clear();
+    return result_stands;
+  } catch (const TransportError& error) {
+    if (ends == Ends::kSomeSilent) throw OthersEnded();
+    throw Members{size_, left}.for_callers(error);
+  }
+}
+
+/// A liar may have shown its progress to some ranks, and another one to the rest. The header of a
+/// short exchange shows that, before any of them uses a result that others make again.
+void Survival::compare_steps(const std::vector<int>& left) {
+  try {
+    survivors_->confirm(left);
+  } catch (const MismatchError& error) {
+    throw Error(concat("the ranks that are left disagree whether to repeat the step, so one of ",
+                       "them has lied about its progress: ", error.what()));
+  }
+}
+
+/// This rank meets the others no more. Its word keeps them from making the exchange again.
+void Survival::keep_result() {
+  take_in({});
+  try {
+    survivors_->store(kLastWord)->put(ended_key(rank_), std::to_string(settled_ + 1));
+  } catch (const Error&) {  // then they cannot meet either
+  }
+}
+
+void Survival::tell(const std::vector<int>& left, bool result_stands,
+                    const TransportError& loss) const {
+  const std::vector<int> gone = Members{size_, left}.lost();
+  warn(concat(are_lost(gone), ": ", named(left), " go on without ",
+              gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step", " (",
+              loss.what(), ")"));
+}
+
+void Survival::warn(const std::string& text) const {
+  if (!options_.warn) return;
+  try {
+    options_.warn(text);
+  } catch (const std::exception&) {  // nobody hears it
+  }
+}
+
+}  // namespace byzccl::recovery

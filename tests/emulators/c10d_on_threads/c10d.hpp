@@ -1,0 +1,22 @@
+// SPDX-License-Identifier: MIT
+// torch's store and Gloo among ranks that are threads: with them the extension's own code by which
+// ranks meet (torch_ext/csrc/rendezvous/meeting.cpp) runs in a simulation, and without torch.
+
+#pragma once
+
+#include <byzccl/transport.hpp>
+#include <memory>
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/Store.hpp>
+
+#include "csrc/recovery/key_store.hpp"
+
+namespace byzccl::test {
+
+/// The store that a TimedStore asks for what `keys` has.
+c10::intrusive_ptr<c10d::Store> store_over(std::shared_ptr<recovery::KeyStore> keys);
+
+/// The connections of a rank that has met the others. Their store is not the one over which it has.
+std::shared_ptr<Transport> take_end(c10d::Backend& backend);
+
+}  // namespace byzccl::test

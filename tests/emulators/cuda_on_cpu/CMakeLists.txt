@@ -1,0 +1,28 @@
+# SPDX-License-Identifier: MIT
+# The device double, and the kernels compiled against it by the host compiler.
+find_package(Threads REQUIRED)
+file(GLOB double_sources CONFIGURE_DEPENDS *.cpp)
+list(FILTER double_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
+add_library(cuda_on_cpu STATIC ${double_sources})
+target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests/emulators)
+target_include_directories(cuda_on_cpu PRIVATE ${PROJECT_SOURCE_DIR}/include)
+target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)
+# TSan does not know fences: what os_threads.cpp makes of that is meant.
+target_compile_options(cuda_on_cpu PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-tsan>)
+# Kernels say to nvcc what is unrolled.
+target_compile_options(cuda_on_cpu PUBLIC -Wno-unknown-pragmas)
+
+# The files that a GPU build links: as objects, so that nothing of it is taken from libbyzccl
+# instead.
+file(GLOB gpu_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/kernels/*.cu
+  ${PROJECT_SOURCE_DIR}/kernels/*/*.cu
+  ${PROJECT_SOURCE_DIR}/csrc/device/cuda/*.cpp ${PROJECT_SOURCE_DIR}/csrc/pipeline/cuda/*.cpp
+  ${PROJECT_SOURCE_DIR}/csrc/transport/nccl/*.cpp)
+set_source_files_properties(${gpu_sources} PROPERTIES LANGUAGE CXX)
+add_library(gpu_on_cpu OBJECT ${gpu_sources})
+target_include_directories(gpu_on_cpu PUBLIC ${PROJECT_SOURCE_DIR})
+target_link_libraries(gpu_on_cpu PUBLIC cuda_on_cpu byzccl::byzccl PRIVATE byzccl_flags)
+# The sources say what is unrolled: above -O1 the compiler only takes longer.
+target_compile_options(gpu_on_cpu PRIVATE -O1)
+target_compile_definitions(gpu_on_cpu PRIVATE
+  BYZCCL_CUDA_ARCHITECTURES="cuda_on_cpu" BYZCCL_WITH_NCCL)

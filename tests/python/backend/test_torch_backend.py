@@ -1,0 +1,40 @@
+# SPDX-License-Identifier: MIT
+"""Some of PyTorch's own tests of torch.distributed, on the backend "byzccl" with the rule `mean`.
+`make torch-suite` runs all of them."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import byzccl
+
+NAMES = [
+    "test_DistributedDataParallelCPU",
+    "test_all_gather_coalesced_group",
+    "test_all_reduce_group_sum",
+    "test_all_reduce_sum_async",
+    "test_batch_isend_irecv_gloo_tags",
+    "test_broadcast_group",
+    "test_gather_group",
+    "test_irecv",
+    "test_reduce_group_sum",
+    "test_scatter_object_list",
+    "test_send_recv_any_source",
+    "test_sparse_all_reduce_sum",
+]
+
+
+def test_torchs_own_tests_pass():
+    package = Path(byzccl.__file__).parents[1]  # the one under test, which may be installed
+    paths = [str(package), os.environ.get("PYTHONPATH", "")]
+    done = subprocess.run(
+        [sys.executable, Path(__file__).parents[1] / "support" / "torch_backend.py", *NAMES],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    assert json.loads(done.stdout.splitlines()[-1]) == dict.fromkeys(NAMES, "passed")
+    assert done.returncode == 0

@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: MIT
+"""The Python programs of docs/examples, as torchrun starts them."""
+
+import io
+import os
+import re
+import runpy
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+
+import ranks
+
+EXAMPLES = Path(__file__).resolve().parents[3] / "docs" / "examples"
+RANKS = 5
+
+
+def output_of(name: str, *arguments: str) -> str:
+    """The output of rank 0; the others print nothing."""
+    port = str(ranks.free_port())
+
+    def body(rank: int) -> str:
+        os.environ.update(
+            RANK=str(rank), WORLD_SIZE=str(RANKS), MASTER_ADDR="127.0.0.1", MASTER_PORT=port
+        )
+        sys.argv = [name, *arguments]
+        with redirect_stdout(io.StringIO()) as said:
+            runpy.run_path(str(EXAMPLES / name), run_name="__main__")
+        return said.getvalue()
+
+    first, *others = ranks.run(RANKS, body, init=False)
+    assert others == [""] * (RANKS - 1)
+    return first
+
+
+def test_all_reduce():
+    assert re.fullmatch(r"every rank has 1\.0[0-3]\n", output_of("all_reduce.py"))
+
+
+def test_ddp():
+    said = output_of("ddp.py")
+    loss, *excluded = map(float, re.findall(r"[\d.]+", said))
+    assert loss < 0.01
+    assert excluded[4] == 100, said  # the rank with wrong gradients, in each step
+
+
+def test_train_gpt_survives_a_faulty_rank_and_names_it():
+    said = output_of("train_gpt.py", "--steps=20", "--batch=4", "--fault=spike", "--faulty-rank=3")
+    *_, bar, loss, time, suspects = said.splitlines()
+    assert "step 20/20" in bar and re.fullmatch(r"time per step: [\d.]+ ms", time)
+    assert float(loss.split()[2]) < 4  # An untrained model has ln 256 = 5.5.
+    assert re.search(r"rank 3 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
+
+
+def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    said = output_of("suspects.py")
+    assert re.fullmatch(r"rank 4 \(\S+\) since step \d+, ignored: True\n", said), said
+
+    def show(_: int) -> list[list[int]]:
+        from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+        sys.argv = ["show_log.py", "run.jsonl", "runs", "byzccl.prom"]
+        runpy.run_path(str(EXAMPLES / "show_log.py"), run_name="__main__")
+        events = EventAccumulator("runs").Reload()
+        assert "suspects/text_summary" in events.Tags()["tensors"]
+        return [
+            [event.step for event in events.Scalars(f"times_farther/rank_{rank}")]
+            for rank in (0, 4)
+        ]
+
+    (steps,) = ranks.run(1, show, init=False)  # it starts threads
+    assert steps == [list(range(30)), [0, 1, 2]]  # then rank 4 is ignored
+    first, *lines = Path("byzccl.prom").read_text().splitlines()
+    assert first == "# TYPE byzccl_times_farther gauge" and len(lines) == RANKS
+    assert all(
+        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one) for one in lines
+    )

@@ -1,0 +1,175 @@
+# SPDX-License-Identifier: MIT
+"""`python -m byzccl doctor --selftest` among real processes, with the variables of launchers."""
+
+import contextlib
+import io
+import json
+import os
+import time
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from byzccl import _C
+from byzccl._doctor import doctor, selftest
+from byzccl._doctor.selftest import Job, first_host, job_of
+from ranks import free_port, hosted_store, run
+
+
+def printed(as_json: bool = False) -> tuple[int, str]:
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        status = doctor.main(as_json, selftest=True)
+    return status, out.getvalue()
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    """Ranks are forked from here, and have it so, too."""
+    monkeypatch.setattr(selftest, "SIZES", (1, 300))
+    for names in (("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")):
+        for name in names:
+            monkeypatch.delenv(name, raising=False)
+
+
+def start(rank: int, size: int, port: int, **more: str) -> None:
+    """Sets the variables that torchrun would set."""
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(size), MASTER_PORT=str(port), **more)
+
+
+@pytest.mark.parametrize("n", [1, 2, 5, 8])
+def test_the_answers_are_known(n):
+    """The result for the payloads of n ranks, by the library's own rules in one process."""
+    for rule in selftest.RULES:
+        rows = [selftest.payload(rule, rank, n, 300, 1) for rank in range(n)]
+        for dtype in selftest.DTYPES:
+            stack = torch.stack(rows).to(dtype)
+            assert torch.equal(stack.long(), torch.stack(rows))
+            out = doctor.aggregate(stack, rule)
+            assert torch.equal(out.long(), selftest.answer(300)), (rule, dtype)
+
+
+def test_rank_0_prints_what_all_ranks_found():
+    port = free_port()
+
+    def body(rank):
+        start(rank, 3, port)
+        return printed()
+
+    (status, said), *others = run(3, body, init=False)
+    assert others == [(0, "")] * 2
+    assert status == 0 and "Nothing is broken" in said
+    assert [f"rank {rank} " in said for rank in range(4)] == [True, True, True, False]
+    assert said.count("cpu: 56 reductions in") == said.count("all by messages") == 3
+
+
+def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
+    port = free_port()
+
+    def body(rank):
+        start(rank, 3, port)
+        if rank == 1:
+            real = _C.Communicator
+
+            def broken(*arguments, **options):
+                def all_reduce(x, rule):
+                    pending = real_one.all_reduce(x, rule)
+                    return SimpleNamespace(
+                        wait=lambda: (pending.wait(), x[-1:].add_(1)), report=pending.report
+                    )
+
+                real_one = real(*arguments, **options)
+                return SimpleNamespace(all_reduce=all_reduce)
+
+            _C.Communicator = broken
+        return printed(as_json=True)
+
+    (status, said), (other_status, nothing), (good_status, _) = run(3, body, init=False)
+    assert (status, other_status, good_status, nothing) == (1, 1, 0, "")
+    findings = json.loads(said)["findings"]
+    assert [finding["broken"] for finding in findings] == [False, True, False]
+    problem = findings[1]["problem"]
+    assert "mean of 1 float32 on cpu, sharded: 1 wrong, first element 0, -98 for -99" in problem
+    assert "(and 55 more)" in problem and "troubleshooting" in findings[1]["remedy"]
+
+
+def test_a_rank_that_does_not_come_is_named(monkeypatch):
+    monkeypatch.setattr(selftest, "TIMEOUT", timedelta(seconds=2))
+    port = free_port()
+
+    def body(rank):
+        if rank == 2:
+            time.sleep(60)
+        start(rank, 3, port)
+        return printed()
+
+    (status, said), (other_status, _), _ = run(3, body, init=False, lost={2}, limit=50)
+    assert status == other_status == 1
+    assert "rank 2                   no answer" in said
+    assert "BROKEN: rank 0" in said and "BROKEN: rank 1" in said and "rank 2" in said
+
+
+def test_without_rank_0_the_others_speak_for_themselves(monkeypatch):
+    monkeypatch.setattr(selftest, "TIMEOUT", timedelta(seconds=2))
+
+    def body(rank):
+        if rank == 0:
+            time.sleep(60)
+        start(rank, 3, port, TORCHELASTIC_USE_AGENT_STORE="True")
+        return printed()
+
+    with hosted_store() as port:
+        _, *others = run(3, body, init=False, lost={0}, limit=50)
+    for rank, (status, said) in enumerate(others, 1):
+        assert status == 1 and f"BROKEN: rank {rank}" in said and "rank 0" in said
+
+
+class Forked:
+    """In place of subprocess.Popen: Python and torch are there already."""
+
+    def __init__(self, command: list[str], env: dict[str, str]) -> None:
+        assert command[1:] == ["-m", "byzccl", "doctor", "--selftest"]
+        self.pid = os.fork()
+        if self.pid == 0:
+            os.environ.update(env)
+            os._exit(doctor.main(selftest=True))
+
+    def wait(self, timeout: float) -> None:
+        assert os.waitpid(self.pid, 0)[1] == 0
+
+    def kill(self) -> None:
+        pass
+
+
+def test_alone_it_starts_a_few_processes(monkeypatch):
+    monkeypatch.setattr(selftest.subprocess, "Popen", Forked)
+
+    def body(_):
+        status, said = printed()
+        assert status == 0 and said.count("56 reductions") == selftest.LOCAL_RANKS == 4
+
+    run(1, body, init=False)
+
+
+def test_jobs_are_known_by_their_launcher():
+    assert job_of({"SLURM_PROCID": "0", "SLURM_NTASKS": "8"}) is None  # a batch script
+    step = {
+        "SLURM_PROCID": "5",
+        "SLURM_STEP_NUM_TASKS": "8",
+        "SLURM_LOCALID": "1",
+        "SLURM_STEP_NODELIST": "gpu[07-09]",
+        "SLURM_JOB_ID": "1230042",
+    }
+    assert job_of(step) == Job(5, 8, 1, "gpu07", 15042, False)
+    assert job_of(step | {"MASTER_ADDR": "a", "MASTER_PORT": "7"}) == Job(5, 8, 1, "a", 7, False)
+    torchrun = {"RANK": "1", "WORLD_SIZE": "2", "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    assert job_of(step | torchrun) == Job(1, 2, 0, "gpu07", 15042, True)
+    assert job_of({"PMI_RANK": "1", "PMI_SIZE": "2"}) == Job(1, 2, 0, "127.0.0.1", 15000, False)
+    for nodes, first in (
+        ("gpu[07-09,12]-ib,login", "gpu07-ib"),
+        ("a,b", "a"),
+        ("node3", "node3"),
+        ("", ""),
+    ):
+        assert first_host(nodes) == first

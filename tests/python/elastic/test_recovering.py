@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: MIT
+"""Runs the snippets of docs/guide/recovering.md: a group goes on without the lost ranks."""
+
+import os
+import re
+import signal
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import byzccl
+from ranks import await_loss, hosted_store, run
+
+PAGE = Path(__file__).parents[3] / "docs" / "guide" / "recovering.md"
+
+
+@pytest.fixture(scope="module")
+def page():
+    """The names that the snippets define, run in the order of the page."""
+    snippets = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    names: dict = {}
+    for snippet in snippets:
+        exec(compile(snippet, str(PAGE), "exec"), names)
+    return names
+
+
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_survivors_reduce_in_a_smaller_group(page):
+    def body(rank):
+        group = dist.group.WORLD
+        x = torch.full((10,), float(rank))
+        byzccl.all_reduce(x, "mean")
+        dist.barrier()
+        if rank in (1, 2):
+            die()
+        x = torch.full((10,), float(rank))
+        smaller = page["reduce_without_the_lost"](x, "median", group)
+        assert dist.get_process_group_ranks(smaller) == [0, 3, 4]
+        assert torch.equal(x, torch.full((10,), 3.0))
+        x = torch.full((10,), float(rank))
+        assert page["reduce_without_the_lost"](x, "mean", smaller) is smaller
+        assert torch.allclose(x, torch.full((10,), 7 / 3))
+        dist.barrier(smaller)  # rank 0's store stays until all are done
+
+    run(5, body, lost={1, 2}, limit=60)
+
+
+def test_who_is_named_ends(page):
+    def body(rank):
+        with pytest.raises(SystemExit):
+            page["survivors"](dist.group.WORLD, (rank,))
+        with pytest.raises(SystemExit):
+            page["survivors"](dist.group.WORLD, ())
+
+    run(2, body)
+
+
+def test_a_rank_that_was_late_comes_back(page):
+    def body(rank):
+        # Each keeps the communicator of this timeout under the group.
+        group = dist.new_group([0, 1, 2], timeout=timedelta(seconds=2))
+        x = torch.full((10,), float(rank))
+        byzccl.all_reduce(x, "mean", group)
+        if rank == 1:
+            time.sleep(4)
+        with pytest.raises(byzccl.TransportError):
+            byzccl.all_reduce(x, "mean", group)
+        dist.barrier()  # of the other group, whose timeout is longer
+        x = torch.full((10,), float(rank))
+        page["reduce_again"](x, "median", group)
+        assert torch.equal(x, torch.ones(10))
+
+    run(3, body, limit=60)
+
+
+def replica(page):
+    torch.manual_seed(5)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
+    return page["Replica"](model, "krum(f=0)", dist.group.WORLD)
+
+
+def loss_of(ddp, batch):
+    return ddp(batch).square().mean()
+
+
+def trains_on(page, lost: int, join=None):
+    def body(rank):
+        if join is not None:
+            join(rank)
+        mine = replica(page)
+        optimizer = torch.optim.SGD(mine.model.parameters(), lr=0.1, momentum=0.9)
+        torch.manual_seed(100 + rank)
+        batches = [torch.randn(4, 8) for _ in range(6)]
+        page["train"](mine, optimizer, batches[:2], loss_of, {})
+        kept = {
+            "model": {k: v.clone() for k, v in mine.model.state_dict().items()},
+            "optimizer": optimizer.state_dict(),
+        }
+
+        def fails(ddp, batch):
+            if batch is batches[3] and rank == lost:
+                die()
+            return loss_of(ddp, batch)
+
+        page["train"](mine, optimizer, batches[2:], fails, kept)
+        assert dist.get_process_group_ranks(mine.group) == [r for r in range(4) if r != lost]
+        weights = torch.cat([p.detach().flatten() for p in mine.model.parameters()])
+        all_weights = [torch.empty_like(weights) for _ in range(3)]
+        dist.all_gather(all_weights, weights, group=mine.group)
+        assert all(torch.equal(weights, other) for other in all_weights)
+        assert not torch.equal(weights, torch.cat([v.flatten() for v in kept["model"].values()]))
+
+    return body
+
+
+def test_a_model_trains_on_after_a_rank_is_lost(page):
+    run(4, trains_on(page, 2), lost={2}, limit=60)
+
+
+def test_rank_0_may_be_lost_where_the_store_is_elsewhere(page):
+    with hosted_store(page["host_store"]) as port:
+        body = trains_on(page, 0, lambda rank: page["join"]("127.0.0.1", port, rank, 4))
+        run(4, body, lost={0}, limit=60, init=False)
+
+
+def test_a_rank_that_was_started_anew_trains_on(page):
+    size, steps = 6, 10_000
+
+    def body(process):
+        rank = process % size
+        if process == size:
+            await_loss(0)
+        torch.manual_seed(0)
+        model = torch.nn.Linear(3, 3)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        rendezvous = page["start"]("127.0.0.1", port, rank, size)
+        models = []
+        last = steps
+
+        def take_step(ddp, optimizer, step):
+            nonlocal last
+            if process == 0 and step == 3:
+                die()
+            if ddp not in models:
+                models.append(ddp)
+                all_are_back = step > 0 and len(rendezvous.ranks) == size
+                last = step + 5 if all_are_back else steps
+            if step == last:
+                raise SystemExit
+            optimizer.zero_grad()
+            ddp(torch.ones(3)).sum().backward()
+            optimizer.step()
+
+        with pytest.raises(SystemExit):
+            page["train_on"](rendezvous, model, optimizer, steps, take_step)
+        return last, model.weight.detach()
+
+    with hosted_store() as port:
+        ends = run(size + 1, body, lost={0}, init=False, limit=60)[1:]
+    assert all(step == ends[0][0] and torch.equal(x, ends[0][1]) for step, x in ends)

@@ -1,0 +1,396 @@
+# SPDX-License-Identifier: MIT
+"""Processes that are lost, started anew, and train on with the others."""
+
+import os
+import signal
+import time
+from datetime import timedelta
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from byzccl._distributed.gloo_failures import is_connection_error
+from byzccl._elastic.replica_parts import parts_of
+from ranks import await_events, await_loss, hosted_store, mark, run
+
+TIMEOUT = timedelta(seconds=20)
+STEPS = 10  # in the last group
+
+
+class End(NamedTuple):
+    parameters: torch.Tensor
+    state: torch.Tensor
+    steps: list[int]
+    """Where each group began."""
+    groups: list[tuple[int, ...]]
+
+
+def nothing(step: int) -> None:
+    pass
+
+
+def store_at(port: int) -> dist.Store:
+    return dist.TCPStore("127.0.0.1", port, is_master=False)
+
+
+def train(
+    port, rank, size, groups=1, seed=0, *, before_backward=nothing, least=1, timeout=TIMEOUT
+) -> End:
+    """Until STEPS after so many groups have been formed."""
+    torch.manual_seed(seed)
+    model = torch.nn.Sequential(torch.nn.Linear(20, 30), torch.nn.Tanh(), torch.nn.Linear(30, 2))
+    optimizer = torch.optim.Adam(model.parameters())
+    rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT, least=least)
+    step, began, formed = 0, [], []
+
+    def is_over() -> bool:
+        return len(began) >= groups and step >= began[-1] + STEPS
+
+    while not is_over():
+        step = rendezvous.join(model, optimizer, step)
+        began.append(step)
+        formed.append(rendezvous.ranks)
+        try:
+            ddp = DistributedDataParallel(model)
+            byzccl.robustify(ddp, "mda(f=1)", timeout=timeout, survive=True)
+            while not rendezvous.waiting and not is_over():
+                data = torch.Generator().manual_seed(1000 * step + rank)
+                optimizer.zero_grad()
+                loss = ddp(torch.randn(8, 20, generator=data)).square().mean()
+                before_backward(step)
+                loss.backward()
+                optimizer.step()
+                step += 1
+        except RuntimeError as error:
+            print(f"process {rank} meets the others again: {error}")
+    return End(
+        torch.cat([p.detach().flatten() for p in model.parameters()]),
+        torch.cat([optimizer.state[p]["exp_avg"].flatten() for p in model.parameters()]),
+        began,
+        formed,
+    )
+
+
+def kill_at(at: int):
+    def before_backward(step: int) -> None:
+        if step == at:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    return before_backward
+
+
+def check_alike(ends: list[End]) -> None:
+    for end in ends:
+        assert torch.equal(end.parameters, ends[0].parameters)
+        assert torch.equal(end.state, ends[0].state)
+        assert (end.steps[-1], end.groups[-1]) == (ends[0].steps[-1], ends[0].groups[-1])
+
+
+def test_of_two_that_were_killed_one_comes_back():
+    size = 7
+    with hosted_store() as port:
+
+        def body(process):
+            if process < size:
+                dies = kill_at(3 + process) if process in (0, 3) else nothing
+                return train(port, process, size, 2, before_backward=dies)
+            await_loss(0)
+            await_loss(3)
+            return train(port, 0, size, seed=7)  # it begins with another model
+
+        ends = run(size + 1, body, lost={0, 3}, init=False, limit=60)
+    ends = [ends[process] for process in (1, 2, 4, 5, 6, 7)]
+    check_alike(ends)
+    assert ends[0].groups == [(0, 1, 2, 3, 4, 5, 6), (0, 1, 2, 4, 5, 6)]
+    assert ends[0].steps[0] == 0
+    assert ends[-1].steps == [ends[0].steps[1]]
+    assert ends[-1].steps[0] > 6
+
+
+@pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
+def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm):
+    size = 5
+
+    def descend(rank, before_step=nothing, seed=0, groups=2):
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(20, 1, bias=False).requires_grad_(False)
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT)
+        step = 0
+        for later in reversed(range(groups)):
+            step = began = rendezvous.join(model, step=step)
+            while not rendezvous.waiting and (later or step < began + STEPS):
+                before_step(step)
+                gradient = model.weight - rank
+                byzccl.all_reduce(gradient, "mda(f=1)", algorithm=algorithm, survive=True)
+                model.weight -= 0.01 * gradient
+                step += 1
+        return model.weight.tolist(), began, rendezvous.ranks
+
+    def body(process):
+        if process < size:
+            return descend(process, kill_at(3) if process == 2 else nothing)
+        await_loss(2)
+        return descend(2, seed=7, groups=1)
+
+    with hosted_store() as port:
+        ends = [end for end in run(size + 1, body, lost={2}, init=False, limit=60) if end]
+    assert ends == [ends[0]] * size
+    assert ends[0][1] > 3
+    assert ends[0][2] == (0, 1, 2, 3, 4)
+
+
+def test_a_process_that_was_only_late_comes_back():
+    size = 4
+
+    def sleep(step: int) -> None:
+        if step == 3:
+            time.sleep(3)
+
+    with hosted_store() as port:
+
+        def body(rank):
+            late = sleep if rank == 1 else nothing
+            return train(port, rank, size, 2, before_backward=late, timeout=1)
+
+        check_alike(run(size, body, init=False, limit=60))
+
+
+def test_a_loss_while_ddp_itself_needs_all_ranks():
+    """The others form a new group without the one that is lost."""
+    size = 5
+    with hosted_store() as port:
+
+        def body(rank):
+            dies = kill_at(0) if rank == 3 else nothing
+            return train(port, rank, size, 2, before_backward=dies)
+
+        ends = run(size, body, lost={3}, init=False, limit=60)
+    ends = [ends[rank] for rank in (0, 1, 2, 4)]
+    check_alike(ends)
+    assert ends[0].groups == [(0, 1, 2, 3, 4), (0, 1, 2, 4)]
+
+
+def test_where_too_few_are_left_they_wait_for_the_lost_one():
+    size = 4
+    with hosted_store() as port:
+
+        def body(process):
+            if process < size:
+                dies = kill_at(0) if process == 3 else nothing
+                return train(port, process, size, 2, before_backward=dies, least=size)
+            time.sleep(3)  # for longer than others would wait
+            return train(port, 3, size, least=size)
+
+        ends = run(size + 1, body, lost={3}, init=False, limit=60)
+    check_alike([ends[process] for process in (0, 1, 2, 4)])
+    assert ends[0].groups == [(0, 1, 2, 3)] * 2
+
+
+def small_replica(steps: int = 0) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    """Its head never gets a gradient, and so the optimizer has no state for it."""
+    torch.manual_seed(0)
+    model = torch.nn.ModuleDict({"body": torch.nn.Linear(4, 1), "head": torch.nn.Linear(4, 1)})
+    optimizer = torch.optim.AdamW(model.parameters())
+    advance(model, optimizer, steps)
+    return model, optimizer
+
+
+def advance(model, optimizer, steps: int) -> None:
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model["body"](torch.ones(4)).backward()
+        optimizer.step()
+
+
+def values(model, optimizer) -> list:
+    return [(part.name, part.tensor.tolist()) for part in parts_of(model, optimizer)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "agreed"),
+    [((7, 7, 7), 7), ((7,), 7), ((6, 7), 7), ((2, 7, 7), 7), ((6, 6, 7, 7), 7), ((6, 6, 6, 7), 6)],
+    ids=str,
+)
+def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
+    """The other processes restart. Survivor 0 calls at once, and the rest a while after all."""
+    size, restarted = 5, range(len(steps), 5)
+
+    def body(process):
+        rank = process if process < size else restarted[process - size]
+        if process >= size:
+            await_loss(rank)
+        model, optimizer = small_replica()
+        least = size if len(steps) == 4 else 1  # a quorum would not wait for a slow restart
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, size, TIMEOUT, least=least)
+        step = 0
+        if process < size:
+            rendezvous.join(model, optimizer)
+            mark(f"joined{rank}")
+            await_events(*(f"joined{peer}" for peer in range(size)))
+            if rank in restarted:
+                os.kill(os.getpid(), signal.SIGKILL)
+            step = steps[rank]
+            advance(model, optimizer, step)
+            if rank > 0 and steps == (7, 7, 7):
+                time.sleep(TIMEOUT.total_seconds() / 10 + 1)  # longer than a quorum would wait
+        assert rendezvous.join(model, optimizer, step) == agreed
+        assert values(model, optimizer) == values(*small_replica(agreed))
+
+    with hosted_store() as port:
+        run(size + len(restarted), body, lost=set(restarted), init=False, limit=60)
+
+
+def test_a_job_does_not_start_over_if_two_processes_have_loaded_a_checkpoint():
+    def body(rank):
+        step = 5 if rank < 2 else 0
+        with pytest.raises(byzccl.DriftError, match="process 1 at 5, process 2 at 0"):
+            byzccl.Rendezvous(store_at(port), rank, 5, TIMEOUT).join(*small_replica(step), step)
+
+    with hosted_store() as port:
+        run(5, body, init=False)
+
+
+def test_a_process_whose_checkpoint_is_outvoted_says_so(caplog):
+    def body(rank):
+        step = 5 if rank == 0 else 0
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
+        assert rendezvous.join(*small_replica(step), step) == 0
+        return "was at step 5, but most of the job is at step 0" in caplog.text
+
+    with hosted_store() as port:
+        assert run(3, body, init=False) == [True, False, False]
+
+
+def test_a_process_that_dies_while_the_group_connects_comes_back():
+    size = 3
+
+    def fail_to_connect(*arguments, **options):
+        """As init_process_group does after the timeout: it has used up the group's name."""
+        patch.stop()
+        dist.distributed_c10d._world.group_count += 1
+        raise RuntimeError("Gloo connectFullMesh failed")
+
+    patch = mock.patch.object(dist, "init_process_group", fail_to_connect)
+
+    def body(process):
+        if process == size:
+            await_loss(2)
+        elif process == 2:
+            dist.init_process_group = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
+        else:
+            patch.start()
+        rendezvous = byzccl.Rendezvous(store_at(port), min(process, 2), size, TIMEOUT, least=size)
+        assert rendezvous.join(*small_replica()) == 0
+        assert dist.group.WORLD.group_name == "0"
+
+    with hosted_store() as port:
+        run(size + 1, body, lost={2}, init=False)
+
+
+def test_a_rank_that_joins_again_releases_those_that_wait_for_it():
+    def body(rank):
+        replica = small_replica()
+        rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, timedelta(minutes=5))
+        rendezvous.join(*replica)
+        kept = [dist.group.WORLD, dist.new_group([0, 2])]  # as a DDP module keeps its group
+        mark(f"joined{rank}")
+        await_events("joined0", "joined1", "joined2")
+        if rank > 0:
+            with pytest.raises(RuntimeError) as caught:
+                dist.recv(torch.ones(1), 0, kept[rank - 1])
+            assert is_connection_error(caught.value)
+        rendezvous.join(*replica)
+
+    with hosted_store() as port:
+        run(3, body, init=False)
+
+
+def test_a_process_comes_back_after_the_store_has_paused():
+    size, timeout = 5, 8
+
+    def host(port):
+        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        store.set("pid", str(os.getpid()))
+        return store
+
+    def body(process):
+        if process == size:
+            await_events("resumed")
+        store, (model, _) = store_at(port), small_replica()
+        host_pid = int(store.get("pid"))
+        rendezvous = byzccl.Rendezvous(store, process % size, size, timeout)
+        step = rendezvous.join(model)
+        while process < size and not rendezvous.waiting:
+            if (process, step) == (0, 1):
+                os.kill(os.getpid(), signal.SIGKILL)
+            if (process, step) == (1, 4):
+                os.kill(host_pid, signal.SIGSTOP)
+            if step == 5:
+                time.sleep(1.1)  # so that every rank looks for newcomers in this step
+            if (process, step) == (1, 6):
+                os.kill(host_pid, signal.SIGCONT)
+                mark("resumed")
+            byzccl.all_reduce(torch.ones(4), "mda(f=1)", survive=True)
+            step += 1
+        if process < size:
+            step = rendezvous.join(model, step=step)
+        assert step > 6 and len(rendezvous.ranks) == size
+
+    with hosted_store(host) as port:
+        run(size + 1, body, lost={0}, init=False, limit=60)
+
+
+def test_nothing_is_formed_of_half_of_the_ranks():
+    with hosted_store() as port:
+
+        def body(rank):
+            rendezvous = byzccl.Rendezvous(store_at(port), rank, 4, timedelta(seconds=1))
+            # The other one may have given up a while before.
+            with pytest.raises(byzccl.TransportError, match=r"it heard nothing: ([01], )?2, 3"):
+                rendezvous.join(torch.nn.Linear(2, 2))
+
+        run(2, body, init=False)
+
+
+def test_replicas_without_a_majority_are_refused():
+    with hosted_store() as port:
+
+        def body(rank):
+            torch.manual_seed(rank)
+            rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
+            with pytest.raises(byzccl.DriftError, match="replicas differ in weight"):
+                rendezvous.join(torch.nn.Linear(2, 2))
+
+        run(3, body, init=False)
+
+
+def test_an_error_of_its_own_comes_out_of_join_as_it_is():
+    class Full(torch.nn.Linear):
+        def named_parameters(self, *arguments, **options):
+            raise torch.OutOfMemoryError("no room")
+
+    def body(rank):
+        with pytest.raises(torch.OutOfMemoryError, match="no room"):
+            byzccl.Rendezvous(dist.HashStore(), rank, 1, TIMEOUT).join(Full(2, 2))
+
+    run(1, body, init=False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "why"),
+    [
+        ((None, 0, 3), {}, "store must be one of torch.distributed, got None"),
+        ((dist.HashStore(), 3, 3), {}, "rank must be in 0 .. size-1, got 3 of 3"),
+        ((dist.HashStore(), 0, 3, 0), {}, "timeout must be at least 1 ms"),
+        ((dist.HashStore(), 0, 3), {"least": 4}, "least must be at most size, got 4 of 3"),
+    ],
+    ids=["store", "rank", "timeout", "least"],
+)
+def test_mistakes(arguments, options, why):
+    with pytest.raises(byzccl.InvalidArgument, match=why):
+        byzccl.Rendezvous(*arguments, **options)

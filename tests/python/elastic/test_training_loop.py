@@ -1,0 +1,219 @@
+# SPDX-License-Identifier: MIT
+"""Rendezvous.train: each step counts once, and only communication failures are retried."""
+
+import os
+import signal
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.optim import lr_scheduler
+
+import byzccl
+from byzccl._distributed import jobs
+from byzccl._elastic.training_loop import Loop, Progress, _GroupFailed
+from ranks import await_loss, hosted_store, run
+
+SIZE, STEPS, TIMEOUT = 4, 6, 20
+
+
+def replica():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(3, 1)
+    return model, torch.optim.AdamW(model.parameters(), lr=0.1)
+
+
+def descend(ddp, optimizer) -> None:
+    ddp(torch.ones(3)).square().sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def rendezvous_at(port: int, rank: int, size: int = SIZE, least: int = 1) -> byzccl.Rendezvous:
+    return byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, TIMEOUT, least=least)
+
+
+@pytest.mark.parametrize("moment", ["backward", "collective before", "collective after"])
+def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
+    def body(rank):
+        model, optimizer = replica()
+        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
+        rendezvous, taken, groups = rendezvous_at(port, rank), [], []
+
+        def reach(place, step):
+            if (place, step) == (moment, 3) and len(groups) == 1:
+                others = store.add("arrived", 1)
+                while rank == 0 and others < SIZE:
+                    others = store.add("arrived", 0)
+                if rank == 0:
+                    os.kill(os.getpid(), signal.SIGKILL)
+            if place != "backward":
+                dist.barrier()
+
+        def take_step(ddp, optimizer, step):
+            reach("collective before", step)
+            reach("backward", step)
+            rate = optimizer.param_groups[0]["lr"]
+            descend(ddp, optimizer)
+            taken.append((step, rate))
+            reach("collective after", step)
+
+        def on_join(robust, step):
+            groups.append((step, rendezvous.ranks, robust.rule))
+            assert jobs.own_rank() == rank  # which keys the momentum
+
+        store = dist.TCPStore("127.0.0.1", port)
+        rendezvous.train(
+            model, optimizer, take_step, STEPS, "median", scheduler=scheduler, on_join=on_join
+        )
+        assert taken == [(step, 0.1 * 0.5**step) for step in range(STEPS)]
+        resumed = 4 if moment == "collective after" else 3
+        assert groups == [(0, (0, 1, 2, 3), "median"), (resumed, (1, 2, 3), "median")]
+        return model.weight.tolist()
+
+    model, optimizer = replica()
+    for step in range(STEPS):
+        optimizer.param_groups[0]["lr"] = 0.1 * 0.5**step
+        descend(model, optimizer)
+    with hosted_store() as port:
+        assert run(SIZE, body, lost={0}, init=False, limit=60)[1:] == [model.weight.tolist()] * 3
+
+
+def test_too_few_survivors_wait_for_the_restarted_processes():
+    def body(process):
+        rank = process % 3
+        if process >= 3:
+            await_loss(rank)
+        model, optimizer = replica()
+        taken = []
+
+        def take_step(ddp, optimizer, step):
+            if process < 2 and step == 3:
+                os.kill(os.getpid(), signal.SIGKILL)
+            descend(ddp, optimizer)
+            taken.append(step)
+            dist.barrier()
+
+        rendezvous_at(port, rank, 3, least=3).train(model, optimizer, take_step, STEPS)
+        return taken, int(optimizer.state[model.weight]["step"])
+
+    with hosted_store() as port:
+        ends = run(5, body, lost={0, 1}, init=False, limit=90)[2:]
+    assert ends == [([0, 1, 2, 3, 4, 5], STEPS), ([3, 4, 5], STEPS), ([3, 4, 5], STEPS)]
+
+
+def alone(take_step, **options) -> None:
+    rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
+    rendezvous.train(*replica(), take_step, STEPS, "mean", **options)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error"),
+    [
+        (lambda: torch.ones(2) @ torch.ones(3), "inconsistent tensor size"),
+        (lambda: dist.all_gather([torch.ones(2)], torch.ones(3)), "invalid tensor size"),
+    ],
+    ids=["shapes", "collective"],
+)
+def test_an_error_of_the_program_leaves_the_loop(mistake, error):
+    def body(rank):
+        taken = []
+
+        def take_step(ddp, optimizer, step):
+            descend(ddp, optimizer)
+            taken.append(step)
+            if step == 2:
+                mistake()
+
+        with pytest.raises(RuntimeError, match=error):
+            alone(take_step)
+        assert taken == [0, 1, 2]
+
+    run(1, body, init=False)
+
+
+def test_a_failure_that_returns_in_every_group_ends_the_loop():
+    def body(rank):
+        tried = []
+
+        def take_step(ddp, optimizer, step):
+            tried.append(step)
+            raise byzccl.TransportError("the link is down")
+
+        with pytest.raises(byzccl.TransportError, match="the link is down"):
+            alone(take_step, step=2)
+        assert tried == [2] * 10
+
+    run(1, body, init=False)
+
+
+def test_failures_between_which_the_job_trains_do_not_add_up():
+    """A process returns after each step of the others, and dies before it completes one."""
+    _, optimizer = replica()
+    progress, groups = Progress(optimizer, None), []
+    loop = Loop(SimpleNamespace(ranks=(0, 1)), optimizer, progress, None, None, None)
+
+    def train_in_group(steps):
+        groups.append(progress.step)
+        if len(groups) % 2 == 0:
+            raise _GroupFailed(RuntimeError("it has died again"), ())
+        progress.complete(progress.step)
+        return [2] if progress.step < steps else []
+
+    loop._train_in_group = train_in_group
+    loop.run(lambda step, expected: step, 0, 15)
+    assert progress.step == 15
+
+
+def test_running_statistics_that_are_not_shared_cause_a_warning(caplog):
+    def body(rank):
+        for shared in (True, False):
+            model = torch.nn.BatchNorm1d(3)
+            optimizer = torch.optim.SGD(model.parameters())
+            rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
+            rendezvous.train(model, optimizer, print, 0, "mean", robust_buffers=shared)
+            assert ("running statistics" in caplog.text) != shared
+            dist.destroy_process_group()
+
+    run(1, body, init=False)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 20),
+        lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.5, total_steps=20),
+        lambda optimizer: lr_scheduler.SequentialLR(
+            optimizer,
+            [lr_scheduler.LinearLR(optimizer, 0.1), lr_scheduler.StepLR(optimizer, 2)],
+            [4],
+        ),
+    ],
+    ids=["cosine", "one cycle", "sequential"],
+)
+def test_a_scheduler_follows_the_step_in_both_directions(make):
+    _, optimizer = replica()
+    scheduler, rates = make(optimizer), []
+    for _ in range(12):
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        scheduler.step()
+    _, optimizer = replica()
+    progress = Progress(optimizer, make(optimizer))
+    for step in (3, 9, 8, 2, 11):
+        optimizer.param_groups[0]["lr"] = 7.0  # as a checkpoint or join() may leave it
+        progress.move_to(step)
+        assert optimizer.param_groups[0]["lr"] == rates[step]
+
+
+def test_mistakes():
+    with pytest.raises(byzccl.InvalidArgument, match="takes no `survive`"):
+        alone(print, survive=True)
+    _, optimizer = replica()
+    stepped = lr_scheduler.StepLR(optimizer, 2)
+    optimizer.step()
+    stepped.step()
+    for scheduler in (stepped, lr_scheduler.ReduceLROnPlateau(optimizer)):
+        with pytest.raises(byzccl.InvalidArgument, match="depends only on the step"):
+            alone(print, scheduler=scheduler)

@@ -1,0 +1,205 @@
+# SPDX-License-Identifier: MIT
+"""Which rank or replica is bad, as a training run under FSDP2 or HSDP says it."""
+
+import logging
+import math
+import re
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import register_fsdp_forward_method
+
+import byzccl
+from byzccl.attack import inject
+from byzccl.fsdp._hsdp import Replicas
+from byzccl.fsdp._watch import WatchedSelections
+from ranks import run
+from shard_modes import Recomputed
+from shards import batch, net, sharded, train
+
+SECONDS = 20.0
+RULE = "guarded_mean(f=1)"
+REPLICAS, SHARDS = 3, 2
+
+
+def robustified(rank, *, replicated, rule=RULE, tamper=None):
+    """Of five ranks the third is bad, of three replicas the last by one of its two ranks."""
+    names = ("replicate", "shard")
+    mesh = init_device_mesh("cpu", (REPLICAS, SHARDS), mesh_dim_names=names) if replicated else None
+    model = sharded(mesh=mesh)
+    tamper = tamper or (lambda gradient: gradient.mul_(-100))
+    with inject(tamper=tamper if rank == (5 if replicated else 2) else None):
+        return model, byzccl.robustify(model, rule, timeout=SECONDS)
+
+
+both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
+
+
+def ranks_of(replicated):
+    return REPLICAS * SHARDS if replicated else 5
+
+
+@both
+def test_the_bad_one_is_named_once_without_asking(replicated):
+    def body(rank):
+        lines = []
+        handler = logging.Handler()
+        handler.emit = lambda record: lines.append(record.getMessage())
+        logging.getLogger("byzccl").addHandler(handler)
+        model, robust = robustified(rank, replicated=replicated)
+        train(model, rank, 6)
+        (suspect,) = robust.suspects()
+        assert (suspect.rank, suspect.suspect_since, suspect.streak) == (2, 2, 6)
+        assert suspect.exclusion_rate == 1 and suspect.times_farther > 10
+        assert len(robust.watch.ranks()) == (REPLICAS if replicated else 5)
+        return lines
+
+    said, *others = run(ranks_of(replicated), body)
+    name = r"replica 2 \(ranks 4 to 5 on \S+\)" if replicated else r"rank 2 \(\S+\)"
+    farther = r"is [\d,]+ times farther out than most, 3rd time in 20 steps"
+    farther += "" if replicated else r"(, and deviates most in \S+)?"  # The root has no name.
+    assert len(said) == 1 and re.fullmatch(f"step 2: {name} {farther}", said[0]), said
+    assert not any(others)
+
+
+@pytest.mark.parametrize("hooked", [True, False], ids=["inner module", "forward method"])
+def test_steps_are_counted_whichever_forward_is_called(hooked):
+    """Trainers call an inner module. A registered forward method runs no forward hook at all."""
+
+    def body(rank):
+        inner = net()
+        inner[2] = Recomputed(inner[2], reentrant=True)  # its inner backward pass is no step
+        task = torch.nn.ModuleDict({"net": sharded(inner)})
+        inner.run = inner.forward
+        register_fsdp_forward_method(inner, "run")
+        robust = byzccl.robustify(task, RULE, timeout=SECONDS)
+        byzccl.watch(robust, policy="raise")
+
+        def step(number):
+            loss = (inner if hooked else inner.run)(batch(rank, number)).square().mean()
+            (loss * (1000 if rank == 1 else 1)).backward()
+
+        for number in range(3):
+            step(number)
+            assert len(robust.watch.source._kept) == 3  # the parameter groups of one step
+        with pytest.raises(byzccl.SuspectError, match="rank 1"):
+            step(3)
+        step(4)
+
+    run(3, body)
+
+
+def test_the_module_whose_gradient_is_not_finite():
+    """Padded for five ranks, the parameter group of the layer "2" has 100 numbers."""
+
+    def body(rank):
+        def spoil(gradient):
+            if gradient.numel() == 100:
+                gradient[0] = math.nan
+
+        model, robust = robustified(rank, replicated=False, tamper=spoil)
+        train(model, rank, 1)
+        (suspect,) = robust.suspects()
+        return suspect.not_finite, suspect.bad_parameter, suspect.bad_bucket
+
+    (seen, *others) = run(5, body)
+    assert seen == (1, "2", None) and all(other == seen for other in others)
+
+
+def test_the_module_in_which_a_suspect_deviates_most():
+    def body(rank):
+        def spoil(gradient):
+            gradient.mul_(1e4 if gradient.numel() == 100 else 10)
+
+        model, robust = robustified(rank, replicated=False, tamper=spoil)
+        train(model, rank, 3)
+        return [(suspect.rank, suspect.deviating_parameter) for suspect in robust.suspects()]
+
+    assert run(5, body) == [[(2, "2")]] * 5
+
+
+def test_a_rank_that_sends_zeros():
+    def body(rank):
+        model, robust = robustified(rank, replicated=False, tamper=torch.Tensor.zero_)
+        train(model, rank, 3)
+        return [(suspect.rank, suspect.zeros) for suspect in robust.suspects()]
+
+    assert run(5, body) == [[(2, 3)]] * 5
+
+
+@both
+def test_an_ignored_one_has_no_say_until_it_is_released(replicated):
+    def body(rank):
+        factor = [-100.0]
+        model, robust = robustified(
+            rank, replicated=replicated, tamper=lambda gradient: gradient.mul_(factor[0])
+        )
+        byzccl.watch(robust, policy="ignore")
+        train(model, rank, 3)
+        factor[0] = 1.0
+        weights = []
+        for step in range(4):
+            if step == 2:
+                robust.watch.release(2)
+            train(model, rank, 1)
+            weights.append(robust.report().weights[2].item() > 0)
+        assert robust.suspects() == ()
+        return weights
+
+    n = ranks_of(replicated)
+    assert run(n, body) == [[False, False, True, True]] * n
+
+
+@both
+def test_distances_are_measured_for_a_column_rule_and_change_nothing(replicated):
+    def body(rank):
+        seen = []
+        for every in (0, 2):
+            model, robust = robustified(rank, replicated=replicated, rule="median")
+            if every:
+                byzccl.watch(robust, measure_every=every, k=2)
+            seen.append(train(model, rank, 4))
+            with warnings.catch_warnings(record=True) as warned:
+                warnings.simplefilter("always")
+                suspects = [suspect.rank for suspect in robust.suspects()]
+            assert (suspects, len(warned)) == (([2], 0) if every else ([], 1))
+        for plain, measured in zip(*seen, strict=True):
+            assert all(torch.equal(a, b) for a, b in zip(plain, measured, strict=True))
+
+    run(ranks_of(replicated), body)
+
+
+def test_without_a_watch_nothing_is_measured():
+    selections = WatchedSelections(voter=0)
+    selections.watch(True)
+    selections.measure(every=2, rule=byzccl._C.Rule("krum(f=1)"))
+    assert selections.measuring() is not None
+    selections.watch(False)
+    assert selections.measuring() is None
+
+
+def test_the_copies_of_a_failed_selection_are_not_measured_later():
+    measured = []
+    exchange = SimpleNamespace(add=measured.append, finish=lambda: None)
+    ends = iter([False, True])
+
+    def select(name, start, measure):
+        went_well = next(ends)
+        if went_well:
+            measure("krum(f=1)")
+        return went_well
+
+    selections = SimpleNamespace(
+        begin=lambda gradient: None,
+        select=select,
+        ballot=lambda: None,
+        watched=SimpleNamespace(measuring=lambda: "krum(f=1)"),
+    )
+    communicator = SimpleNamespace(begin=lambda rule: exchange, _all_reduce=print)
+    replicas = Replicas(communicator, selections)
+    for value in (1.0, 2.0):
+        replicas.reduce(SimpleNamespace(name=""), torch.full((3,), value))
+    assert [gradient.tolist() for gradient in measured] == [[2.0] * 3]

@@ -1,0 +1,201 @@
+# SPDX-License-Identifier: MIT
+"""Real processes that crash in the middle of a collective, in many ways and at many moments.
+
+    python tests/python/support/crashes.py                  # all of them; `make battery`
+    python tests/python/support/crashes.py --cases 100:200  # these
+
+Each call of the others must end within three time limits, with the right result or an error that
+leads to the rank. The cases take the levels of `integrity` in turn, under `sharded` and `sketched`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import itertools
+import os
+import signal
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from datetime import timedelta
+from typing import NamedTuple
+
+import torch
+
+import byzccl
+from ranks import run
+
+TIMEOUT = timedelta(seconds=2)
+CALLS = 3
+MOMENTS = 14
+SIZES = (3, 4, 8)
+LEVELS = ("none", "checked", "audited")
+
+
+def _pause() -> None:
+    pid = str(os.getpid())
+    resume = ["sh", "-c", f"sleep {TIMEOUT.total_seconds() / 2}; kill -CONT {pid}"]
+    os.posix_spawn("/bin/sh", resume, os.environ)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def _raise() -> None:
+    raise RuntimeError("the disk is full")
+
+
+def _shut(how: int) -> None:
+    """Ends the connections to other ranks; the store is a file."""
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(int(name))) as connection:
+            connection.getpeername()  # raises where it only listens
+            connection.shutdown(how)
+
+
+WAYS: dict[str, Callable[[], None]] = {
+    "is killed": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "exits": lambda: os._exit(3),
+    "stops": lambda: os.kill(os.getpid(), signal.SIGSTOP),
+    "stops for half the time limit": _pause,
+    "fails with an error of its own": _raise,
+    "closes its connections": lambda: _shut(socket.SHUT_RDWR),
+    "sends nothing more": lambda: _shut(socket.SHUT_WR),
+}
+
+
+class Case(NamedTuple):
+    n: int
+    victim: int
+    moment: int
+    """Of MOMENTS that are spread over the messages of the victim."""
+    way: str
+    integrity: str
+    algorithm: str = "sharded"
+
+
+def all_cases() -> list[Case]:
+    """Of the three victims of each size, moment and way, each has another level.
+
+    Under `sketched`, which has no audits, each size, moment and way has one victim.
+    """
+    sharded = [
+        Case(n, victim, moment, way, LEVELS[(v + moment + w) % len(LEVELS)])
+        for n in SIZES
+        for (v, victim), moment, (w, way) in itertools.product(
+            enumerate((0, 1, n - 1)), range(MOMENTS), enumerate(WAYS)
+        )
+    ]
+    sketched = [
+        Case(n, (0, 1, n - 1)[(moment + w) % 3], moment, way, LEVELS[(moment + w) % 2], "sketched")
+        for n, moment, (w, way) in itertools.product(SIZES, range(MOMENTS), enumerate(WAYS))
+    ]
+    return sharded + sketched
+
+
+def _vector(rank: int, call: int) -> torch.Tensor:
+    """Rank 0 is so far from the others that sketches, too, leave it out."""
+    x = torch.randn(1000, generator=torch.Generator().manual_seed(100 * call + rank))
+    return 10 * x if rank == 0 else x
+
+
+def _right(n: int, call: int) -> torch.Tensor:
+    return byzccl.aggregate(torch.stack([_vector(rank, call) for rank in range(n)]), "mda(f=1)")
+
+
+def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
+    """The result of each call and its seconds; behind the last good one the error."""
+    ends: list[tuple[object, float]] = []
+    for call in range(CALLS):
+        x = _vector(communicator.rank, call)
+        start = time.monotonic()
+        exchange = communicator.begin("mda(f=1)")
+        exchange.add(x[:300])
+        exchange.add(x[300:])
+        try:
+            exchange.finish().wait()
+        except byzccl.TransportError as error:
+            return [*ends, (error, time.monotonic() - start)]
+        ends.append((x, time.monotonic() - start))
+    return ends
+
+
+@functools.cache
+def _messages(n: int, integrity: str, algorithm: str) -> int:
+    """That a rank sends if nothing happens, not even an audit: so every moment comes."""
+
+    def body(rank: int) -> int:
+        sent = [0]
+        with byzccl.attack.inject(before_message=lambda number: sent.__setitem__(0, number + 1)):
+            communicator = byzccl.Communicator(algorithm=algorithm, integrity=integrity)
+        _reduce(communicator)
+        communicator.close()
+        return sent[0]
+
+    tries = 4 if integrity == "audited" else 1  # one run in seven has an audit
+    return min(run(n, lambda rank: min(body(rank) for _ in range(tries))))
+
+
+def play(case: Case) -> str:
+    """How the other ranks ended. Raises AssertionError where that breaks a promise."""
+    strikes_at = _messages(case.n, case.integrity, case.algorithm) * case.moment // MOMENTS
+
+    def strike(number: int) -> None:
+        if number == strikes_at:
+            WAYS[case.way]()
+
+    def body(rank: int) -> list[tuple[object, float]]:
+        faults = {"before_message": strike} if rank == case.victim else {}
+        with byzccl.attack.inject(**faults):
+            communicator = byzccl.Communicator(
+                algorithm=case.algorithm, timeout=TIMEOUT, integrity=case.integrity
+            )
+        return _reduce(communicator)
+
+    results = run(case.n, body, lost={case.victim}, limit=60)
+    said = set()
+    for rank in set(range(case.n)) - {case.victim}:
+        for call, (end, took) in enumerate(results[rank]):
+            assert took < 3 * TIMEOUT.total_seconds(), f"{case}: rank {rank} took {took:.1f} s"
+            if isinstance(end, byzccl.TransportError):
+                if not end.contested:
+                    said.add(str(end).split(" (step")[0])
+                if end.suspects:
+                    assert case.victim in end.suspects, f"{case}: rank {rank} got {end}"
+                assert f"rank {case.victim} " in str(end), f"{case}: rank {rank} got {end}"
+            else:
+                error = 1e-6 if case.algorithm == "sketched" else 0  # it adds in another order
+                is_right = torch.allclose(end, _right(case.n, call), rtol=0, atol=error)
+                assert is_right, f"{case}: call {call} on {rank}"
+    assert len(said) < 2, f"{case}: {said}"
+    return "an error that leads to it" if said else "the right results"
+
+
+def _range(text: str) -> range:
+    first, last = text.split(":")
+    return range(int(first), int(last))
+
+
+def main() -> int:
+    cases = all_cases()
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--cases", type=_range, default=range(len(cases)), metavar="A:B")
+    wanted = parser.parse_args().cases
+    ends: Counter[tuple[str, str, str]] = Counter()
+    for number in wanted:
+        case = cases[number]
+        level = f"{case.algorithm}, {case.integrity}"
+        try:
+            ends[level, case.way, play(case)] += 1
+        except AssertionError as error:
+            ends[level, case.way, "a broken promise"] += 1
+            print(f"{error}\n  again: {sys.argv[0]} --cases {number}:{number + 1}", flush=True)
+    for (level, way, end), count in sorted(ends.items()):
+        print(f"{level}, a rank {way}: {count} times the others got {end}")
+    return int(any(end == "a broken promise" for *_, end in ends))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,44 @@
+# SPDX-License-Identifier: MIT
+"""The bytes on real connections against the page's formulas, and the command that compares them."""
+
+import pytest
+import torch
+
+import byzccl
+import ranks
+from benchmarks.costs import integrity_cost
+from benchmarks.costs.wire_bytes import promised
+
+
+def test_the_formulas_of_the_page_are_what_the_library_counts():
+    n, d = 3, 3 * 1024
+
+    def body(rank):
+        for algorithm in ("sharded", "ring"):
+            for level in integrity_cost.LEVELS:
+                end = byzccl.Communicator(algorithm=algorithm, integrity=level)
+                tries = 6 if (algorithm, level) == ("sharded", "audited") else 1
+                for rule in ("mean", "median", "mda(f=1)"):
+                    calls = (end.all_reduce(torch.randn(d), rule) for _ in range(tries))
+                    sent = min(call.report().bytes_sent for call in calls)  # without an audit
+                    assert sent == promised(n, d, rule, algorithm, level), (rule, algorithm, level)
+
+    ranks.run(n, body)
+
+
+@pytest.mark.parametrize(("factor", "status"), [(1.0, 0), (1.02, 1), (0.98, 1)])
+def test_the_command_fails_if_the_wire_differs_from_the_formula(
+    factor, status, monkeypatch, tmp_path, capfd
+):
+    rates = tmp_path / "rates"
+    rates.write_text("#!/bin/sh\necho digest and read\n")
+    rates.chmod(0o755)
+    monkeypatch.setattr(integrity_cost, "run", ranks.run)
+    monkeypatch.setattr(integrity_cost, "FROM_MEGABYTES", 4)
+    monkeypatch.setattr(integrity_cost, "promised", lambda *case: factor * promised(*case))
+    arguments = f"--ranks 2 --megabytes 4 --rules mean --turns 1 --digest-rate {rates}".split()
+    assert integrity_cost.main(arguments) == status
+    said = capfd.readouterr()
+    assert said.out.count("on the wire") == 3 and "times as long" in said.out
+    assert "digest and read" in said.out
+    assert said.err.count("times the bytes of the formula") == 3 * status

@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: MIT
+"""The model of large clusters: its traffic is that of the collectives, and the page has its tables.
+
+tests/cpp/collective/message_count_test.cpp counts what tests/counted_traffic.json says.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.scaling import tables, traffic
+from benchmarks.scaling.seconds import CLUSTERS, duration, nccl_default, through_card
+from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, Job
+
+TESTS = Path(__file__).parents[2]
+PAGE = TESTS.parent / "docs" / "internals" / "scaling.md"
+COUNTED = json.loads((TESTS / "counted_traffic.json").read_text())
+
+
+@pytest.mark.parametrize("counted", COUNTED, ids=lambda c: f"{c['algorithm']}-{c['n']}-{c['d']}")
+def test_a_rank_sends_what_was_counted(counted: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # counted between hosts
+    n = counted["n"]
+    gpus = counted.get("ranks_per_voter", n)
+    job = Job(n, 4 * counted["d"], gpus, distances=counted["rule"] != "median")
+    hops = ALGORITHMS[counted["algorithm"] + BY_NODE * (gpus < n)](job)
+    assert sum(hop.messages for hop in hops) == counted["messages"]
+    assert sum(hop.total for hop in hops) == counted["bytes"]
+
+
+@pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
+def test_a_node_of_one_gpu_is_an_ordinary_voter(algorithm: str) -> None:
+    cluster = replace(CLUSTERS[0], gpus=1, cards=1)
+    job = cluster.job(8, 10**6)
+    assert duration(cluster, algorithm + BY_NODE, job) == duration(cluster, algorithm, job)
+
+
+@pytest.mark.parametrize("algorithm", ["sketched", "sharded" + BY_NODE, "sketched" + BY_NODE])
+def test_a_shared_card_carries_about_what_it_carries_in_a_plain_sum(algorithm: str) -> None:
+    cluster = CLUSTERS[1]
+    job = cluster.job(256, 10**9)
+    plain = through_card(cluster, *traffic.nccl_ring_sum(job))
+    assert 0.95 < tables.cost(cluster, algorithm, job)["bytes_of_card"] / plain < 1.01
+
+
+@pytest.mark.parametrize(("mebibytes", "measured_us"), [(1, 25), (8, 76), (64, 316), (128, 561)])
+def test_nccl_takes_about_as_long_as_others_have_measured(
+    mebibytes: int, measured_us: float
+) -> None:
+    """Probably on 8 H100 (vLLM's pull request 42324)."""
+    took = 1e6 * nccl_default(CLUSTERS[0], Job(8, mebibytes * 2**20, 8))
+    assert 0.7 < took / measured_us < 1.3
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_bytes_take_longer_for_more_of_them_and_latency_does_not(algorithm: str) -> None:
+    for cluster in CLUSTERS:
+        n = cluster.gpus * (1 if algorithm.startswith("fused") else 4)
+        short, long = (duration(cluster, algorithm, cluster.job(n, d)) for d in (10**4, 10**6))
+        assert 0 < short.bytes < long.bytes
+        assert short.latency >= long.latency > 0  # the host's work hides behind more bytes
+
+
+def test_the_page_has_the_tables() -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    for table in tables.all_tables(CLUSTERS):
+        assert table in page, f"print it with python -m benchmarks.scaling:\n{table}"
+
+
+def test_every_figure_is_in_the_json() -> None:
+    figures = tables.figures(CLUSTERS)
+    assert {figure["algorithm"] for figure in figures} == set(ALGORITHMS)
+    assert {figure["n"] for figure in figures} >= {2, 8, 4096}
+    assert all(figure["seconds"] > 0 for figure in figures)

@@ -1,0 +1,307 @@
+# SPDX-License-Identifier: MIT
+"""`python -m byzccl top` and `report`, which read what a watch has written."""
+
+import gzip
+import json
+import math
+import os
+import re
+import runpy
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.distributed import HashStore
+
+import byzccl
+import byzccl.__main__
+from byzccl._training.voters import Voters
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.run_log import RunLog, entries
+from byzccl._watch.suspicion import Limits, Suspicion
+from byzccl.machine import Machine
+from byzccl.report import Healed
+from ranks import run
+
+N = 7
+MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
+
+
+def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
+    """A run in which one rank is far out from step 3 on, and once not finite."""
+    log = RunLog(path)
+    log.start(rule, "warn", Limits(), MACHINES)
+    suspicion = Suspicion(N, Limits())
+    for step in range(steps):
+        stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
+        stack[bad] *= math.nan if step == 8 else 50 if step >= 3 else 1
+        report = byzccl.explain(stack, rule)
+        log.step(step, suspicion.observe(step, [report]), [report])
+        if suspicion.suspects() and step == 5:
+            log.write("suspect", step=step, rank=bad, said=f"rank {bad} <is> bad")
+    log.close()
+
+
+class OneStep:
+    """The source of a watch, with a step in which ranks 1 and 3 had another shard of rank 2's."""
+
+    step, own = 0, None
+
+    def __init__(self) -> None:
+        report = byzccl.explain(torch.randn(N, 50), "krum(f=2)")
+        self.report = replace(report, healed=(Healed(2, (1, 3)),))
+
+    def watch(self, on: bool) -> None:
+        pass
+
+    def steps(self, first: int, all: bool = False) -> list["OneStep"]:
+        return [self] if first == 0 else []
+
+
+def test_a_result_that_was_healed_is_in_the_log(tmp_path):
+    path = tmp_path / "run.jsonl"
+    voters = Voters(0, True, lambda: range(N), tuple(MACHINES), HashStore(), "rank")
+    source = OneStep()
+    watch = Watch(source, source, voters, log=path)
+    watch.look()
+    watch.close()
+    with path.open("rb") as file:
+        (healed,) = [entry for entry in entries(file) if entry["event"] == "healed"]
+    assert (healed["step"], healed["owner"], healed["ranks"]) == (0, 2, [1, 3])
+
+
+@pytest.fixture
+def called(monkeypatch, capsys):
+    def call(*arguments: object) -> tuple[int, str, str]:
+        monkeypatch.setattr("sys.argv", ["byzccl", *map(str, arguments)])
+        code = byzccl.__main__.main()
+        return code, *capsys.readouterr()
+
+    return call
+
+
+def test_top_shows_the_newest_run(tmp_path, called, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "120")
+    path = tmp_path / "run.jsonl"
+    write(path, 5, bad=1)
+    write(path, 12, bad=4)
+    code, out, _ = called("top", path, "--once")
+    assert code == 0 and "krum(f=2), 7 ranks, step 11" in out
+    (row,) = [line for line in out.splitlines() if "suspect since step 5" in line]
+    assert row.split()[:3] == ["4", "node-4", "GPU-00000004"]
+    assert out.splitlines()[-1] == "step 5: rank 4 <is> bad"
+    code, out, _ = called("top", path, "--json")
+    found = json.loads(out)
+    assert found["step"] == 11 and found["ranks"][4]["not_finite"] == 1
+    assert found["ranks"][4]["machine"] == {"host": "node-4", "gpu": "GPU-00000004-0000"}
+
+
+def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    log = RunLog(path)
+    log.start("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False)
+    stack = torch.eye(N)
+    stack[4] *= 50
+    report = byzccl.explain(stack, "clipped_mean(f=1)")
+    log.step(0, Suspicion(N, Limits()).observe(0, [report]), [report])
+    log.close()
+    title = "clipped_mean(f=1) (not enforced), 7 voters"
+    assert title in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
+    outlier = json.loads(called("top", path, "--json")[1])["ranks"][4]
+    assert (outlier["flagged"], outlier["excluded"]) == (1, 0)
+
+
+def test_a_log_without_the_newer_fields_opens(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 6, bad=4)
+    newer = ("kind", "enforced", "flagged", "zeros")
+    with path.open("rb") as file:
+        older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries(file)]
+    path.write_text("".join(json.dumps(entry) + "\n" for entry in older))
+    assert "krum(f=2), 7 ranks, step 5" in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0
+
+
+def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
+    path = tmp_path / "run.jsonl"
+    write(path, 2, bad=1)
+    whole = path.read_bytes()
+    path.write_bytes(b"cut off by a crash\n" + whole[:-9])
+    with path.open("rb") as file:
+        assert [entry["event"] for entry in entries(file)] == ["start", "step"]
+        path.write_bytes(b"cut off by a crash\n" + whole)
+        assert [entry["step"] for entry in entries(file)] == [1]
+
+
+def test_report_makes_a_page_that_needs_no_other_file(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 900, bad=4)  # more steps than the heat map has columns
+    code, out, _ = called("report", path, "--json")
+    assert code == 0 and json.loads(out)["suspects"] == ["step 5: rank 4 <is> bad"]
+    text = (tmp_path / "run.html").read_text()
+    assert "rank 4 &lt;is&gt; bad" in text and "GPU-00000004-0000" in text
+    assert re.search(r'<img alt="Ranks by steps[^"]*rank 4: \d\d', text)
+    assert not re.search(r'(src|href)="(?!data:|#)', text)
+
+
+def test_a_run_without_distances_has_no_heat_map(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 12, bad=4, rule="median")
+    code, _, _ = called("report", path, "--out", tmp_path / "page.html")
+    text = (tmp_path / "page.html").read_text()
+    assert code == 0 and "<img" not in text and "no outlier is named" in text
+
+
+def test_what_cannot_be_read_is_told_in_a_line(tmp_path, called):
+    code, _, said = called("top", tmp_path / "none.jsonl")
+    assert code == 2 and "No such file" in said
+    path = tmp_path / "other.jsonl"
+    path.write_text('{"event": "start"}\n')
+    code, _, said = called("report", path)
+    assert code == 2 and "no entry of a watch" in said
+    path.write_text("")
+    code, _, said = called("report", path)
+    assert code == 2 and "has no step" in said
+
+
+def test_a_full_disk_ends_the_log_and_not_the_training(caplog):
+    log = RunLog("/dev/full")
+    log.write("step")
+    log.write("step")
+    log.close()
+    assert len(caplog.records) == 1 and "/dev/full is not written any further" in caplog.text
+
+
+@pytest.mark.parametrize("glued", [False, True])
+def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, called, glued):
+    path, second = tmp_path / "run.jsonl", tmp_path / "second.jsonl"
+    write(path, 10, bad=1)
+    path.write_bytes(path.read_bytes()[:-30])
+    write(second if glued else path, 3, bad=4, rule="mda(f=2)")
+    if glued:  # as earlier versions appended
+        path.write_bytes(path.read_bytes() + second.read_bytes())
+    else:
+        assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
+    found = json.loads(called("top", path, "--json")[1])
+    assert (found["rule"], found["step"]) == ("mda(f=2)", 2)
+    assert json.loads(called("report", path, "--json")[1])["steps"] == 3
+
+
+SAVED = {
+    "no final newline": lambda text: text.rstrip().encode(),
+    "byte order mark": lambda text: text.encode("utf-8-sig"),
+    "CR": lambda text: text.replace("\n", "\r").encode(),
+    "UTF-16": lambda text: text.encode("utf-16"),
+    "gzip": lambda text: gzip.compress(text.encode()),
+    "array": lambda text: f"[{','.join(text.splitlines())}]".encode(),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, called, monkeypatch, form):
+    path = tmp_path / "run.jsonl"
+    write(path, 7, bad=4)
+    clean = called("top", path, "--json")
+    path.write_bytes(SAVED[form](path.read_text()))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert called("top", "~/run.jsonl", "--json") == clean
+
+
+def test_a_log_may_come_through_a_pipe(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 3, bad=4)
+    reader, writer = os.pipe()
+    os.write(writer, path.read_bytes()[:-9])
+    os.close(writer)
+    _, out, _ = called("top", f"/dev/fd/{reader}", "--json")
+    os.close(reader)
+    assert json.loads(out)["step"] == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda text: text.partition("\n")[2], "the start entry, is missing"),
+        (lambda text: text.replace('farther":[', 'farther":[1,'), "8 ranks, but its run started"),
+        (lambda text: text + text.partition("\n")[0], "the newest run in"),
+        (lambda text: "[" * 100_000 + "\n", "has no step"),
+        (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
+    ],
+)
+def test_a_damaged_log_is_refused_with_the_cause(tmp_path, called, change, message):
+    path = tmp_path / "run.jsonl"
+    write(path, 3, bad=4)
+    path.write_text(change(path.read_text()))
+    code, _, said = called("report", path)
+    assert code == 2 and message in said
+
+
+def test_top_refuses_a_file_of_other_lines(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    path.write_text(json.dumps({"event": "start"}, indent=2))
+    code, _, said = called("top", path, "--once")
+    assert code == 2 and "one JSON object in each line" in said
+    path.write_text('{"event":"st')
+    assert called("top", path, "--json")[:2] == (0, "null\n")
+
+
+def test_report_does_not_replace_its_log(tmp_path, called):
+    path = tmp_path / "run.html"
+    write(path, 3, bad=4)
+    before = path.read_bytes()
+    (tmp_path / "link").symlink_to(path)
+    for flags in ([], ["--out", tmp_path / "link"]):
+        code, _, said = called("report", path, *flags)
+        assert code == 2 and "would replace the log" in said
+    assert path.read_bytes() == before
+
+
+def with_host(path, host: str) -> None:
+    write(path, 3, bad=4)
+    path.write_text(path.read_text().replace('"node-0"', json.dumps(host)))
+
+
+def test_a_host_name_stays_text(tmp_path, called, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "140")
+    path = tmp_path / "run.jsonl"
+    with_host(path, "\x1b[2J[/b]$_$\udc80")
+    assert r"\x1b[2J[/b]$_$\udc80" in called("top", path, "--once")[1]
+    assert called("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
+
+
+def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):
+    board = SimpleNamespace(SummaryWriter=None)  # the real one starts threads
+    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
+    example = runpy.run_path(str(Path(__file__).parents[3] / "docs/examples/show_log.py"))
+    path, out = tmp_path / "run.jsonl", tmp_path / "byzccl.prom"
+    with_host(path, 'a"b\\c\nd')
+    path.write_text(path.read_text() + '{"event":"st')
+    example["to_prometheus"](path, out)
+    assert r'{rank="0",host="a\"b\\c\nd",gpu=' in out.read_text()
+
+
+@pytest.mark.parametrize("shared", [True, False], ids=["one file", "a file on each host"])
+def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
+    def body(rank):
+        ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+        robust = byzccl.robustify(ddp, "guarded_mean(f=1)", survive=True, timeout=20)
+        byzccl.watch(robust, log=tmp_path / f"{1 if shared else rank}.jsonl")
+        for step in range(8):
+            if (rank, step) == (0, 5):
+                os._exit(1)
+            ddp.zero_grad()
+            ddp(torch.full((1, 2), 1000.0 if rank == 3 else 1.0 + rank)).sum().backward()
+        robust.watch.close()
+
+    run(5, body, lost={0}, limit=60)
+    with (tmp_path / "1.jsonl").open("rb") as file:
+        logged = list(entries(file))
+    steps = [entry["step"] for entry in logged if entry["event"] == "step"]
+    before = [0, 1, 2, 3] if shared else []
+    assert [step for step in steps if step != 4] == [*before, 5, 6, 7]  # nobody may have logged 4
+    others = [(entry["event"], entry.get("rank")) for entry in logged if entry["event"] != "step"]
+    assert others == [("start", None), ("suspect", 3)]

@@ -1,0 +1,228 @@
+# SPDX-License-Identifier: MIT
+"""Which ranks are suspects, as the reports tell."""
+
+import math
+import pickle
+
+import pytest
+import torch
+
+import byzccl
+from byzccl._watch.equal_gradients import EqualGradients
+from byzccl._watch.rank_watch import reason, reason_for
+from byzccl._watch.suspicion import Limits, Suspicion
+from byzccl.machine import Machine
+
+N = 7
+NODE = Machine("node-17", "GPU-ab12cd34-5678")
+
+
+def vectors(step: int, bad: dict[int, float] | None = None) -> torch.Tensor:
+    """[N, 50] normal values; those of bad ranks are multiplied."""
+    stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
+    for rank, factor in (bad or {}).items():
+        stack[rank] *= factor
+    return stack
+
+
+def after(*steps: dict[int, float] | None, rule: str = "krum(f=2)", **limits: float) -> Suspicion:
+    suspicion = Suspicion(N, Limits(**limits))
+    for step, bad in enumerate(steps):
+        suspicion.observe(step, [byzccl.explain(vectors(step, bad), rule)])
+    return suspicion
+
+
+def test_a_rank_is_a_suspect_when_it_was_far_out_k_times():
+    far = {5: 40.0}
+    assert after(far, far).suspects() == []
+    suspicion = after(far, None, far, far)
+    assert suspicion.suspects() == [5]
+    record = suspicion.record(5, NODE, ignored=False)
+    assert (record.suspect_since, record.first_bad_step) == (3, 0)
+    assert (record.streak, record.recently, record.not_finite) == (2, 3, 0)
+    assert record.exclusion_rate == 1.0 and record.reach > 0 and record.score > 0
+    assert str(record) == "rank 5 (node-17 GPU-ab12cd34)"
+    assert 20 < record.times_farther < 60
+    said = f"is {record.times_farther:.0f} times farther out than most, 3rd time in 20 steps"
+    assert reason(record, 20) == said
+
+
+def test_it_is_none_any_more_when_it_was_well_for_m_steps():
+    bad = [{5: 40.0}] * 3
+    assert after(*bad, *[None] * 9, m=10).suspects() == [5]
+    suspicion = after(*bad, *[None] * 10, m=10)
+    assert suspicion.suspects() == []
+    assert suspicion.record(5, NODE, ignored=False).suspect_since is None
+
+
+def test_weight_0_makes_no_suspect():
+    suspicion = after(*[None] * 30)
+    assert suspicion.suspects() == []
+    rates = [suspicion.record(rank, NODE, ignored=False).exclusion_rate for rank in range(N)]
+    assert sum(rates) == pytest.approx(N - 1)  # krum takes one of N
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
+def test_a_gradient_that_is_not_finite_makes_a_suspect_at_once(value):
+    suspicion = after(None, {3: value})
+    assert suspicion.suspects() == [3]
+    record = suspicion.record(3, NODE, ignored=False)
+    assert record.not_finite == 1 and record.reach == math.inf
+    assert reason(record, 20).startswith("sent a gradient that is not finite")
+
+
+def test_of_a_step_that_failed_closed_those_are_named_that_are_not_finite():
+    """All rows count as broken then. A GradScaler makes such steps on purpose."""
+    bad = {1: math.nan, 4: math.inf, 6: math.nan}
+    assert after(bad, bad).suspects() == []
+    assert after(bad, bad, bad).suspects() == [1, 4, 6]
+    assert after(*[dict.fromkeys(range(N), math.nan)] * 9).suspects() == []
+
+
+def test_the_worst_reduction_of_a_step_counts():
+    suspicion = Suspicion(N, Limits(k=2))
+    for step in range(2):
+        reports = [
+            byzccl.explain(vectors(step + 10 * part, {2: 40.0} if part == 1 else None), "krum(f=2)")
+            for part in range(3)
+        ]
+        suspicion.observe(step, reports)
+        assert suspicion.suspects() == ([2] if step == 1 else [])
+    assert suspicion.record(2, NODE, ignored=False).recently == 2
+
+
+def test_ranks_that_are_ignored_stay_as_they_were_until_they_are_forgiven():
+    suspicion = after({5: math.nan}, m=3)
+    for step in range(1, 9):
+        suspicion.observe(step, [byzccl.explain(vectors(step), "krum(f=2)")], ignored={5})
+    assert suspicion.suspects() == [5]
+    suspicion.forgive(5)
+    assert suspicion.suspects() == []
+
+
+@pytest.mark.parametrize("rule", ["median", "mean", "bucketing(s=2)+median"])
+def test_without_distances_between_ranks_nobody_is_named(rule):
+    suspicion = after(*[{5: math.nan}] * 4, rule=rule)
+    assert suspicion.is_blind() and suspicion.suspects() == []
+
+
+def test_ranks_that_differ_from_equal_ones():
+    suspicion = Suspicion(N, Limits(k=1))
+    stack = torch.ones(N, 5)
+    stack[2] += 1e-3
+    suspicion.observe(0, [byzccl.explain(stack, "guarded_mean(f=1)")])
+    assert suspicion.suspects() == [2]
+    said = reason(suspicion.record(2, NODE, ignored=False), 20)
+    assert said == "differs from most, which are equal, 1st time in 20 steps"
+
+
+def cause_in_words(suspicion: Suspicion, rank: int) -> str:
+    record = suspicion.record(rank, NODE, ignored=False)
+    return reason_for(suspicion.cause(rank), record, suspicion.limits)
+
+
+@pytest.mark.parametrize("rule", ["krum(f=2)", "clipped_mean(f=1)", "median"])
+def test_a_rank_that_sends_zeros_is_a_suspect_until_it_has_stopped_for_m_steps(rule):
+    zero = {3: 0.0}
+    assert after(zero, zero, rule=rule).suspects() == []
+    suspicion = after(zero, None, zero, zero, rule=rule)
+    assert suspicion.suspects() == [3]
+    record = suspicion.record(3, NODE, ignored=False)
+    assert (record.suspect_since, record.first_bad_step, record.zeros) == (3, 0, 3)
+    assert (
+        cause_in_words(suspicion, 3) == "sent a gradient that is exactly zero, 3rd time in 20 steps"
+    )
+    assert after(*[zero] * 3, *[None] * 4, rule=rule, m=5).suspects() == [3]
+    assert after(*[zero] * 3, *[None] * 5, rule=rule, m=5).suspects() == []
+    assert after(*[zero] * 12, rule=rule).lasting() == {}
+
+
+def test_zeros_that_are_no_fault():
+    assert after(*[dict.fromkeys(range(N), 0.0)] * 3).suspects() == []
+    assert after(*[dict.fromkeys(range(4), 0.0)] * 3).suspects() == []  # most ranks
+    assert after(*[{3: 1e-12}] * 3).suspects() == []
+    joined, absent, partly = (Suspicion(N, Limits()) for _ in range(3))
+    for step in range(3):
+        stack, rule = vectors(step, {3: 0.0}), "krum(f=1)"
+        joined.observe(step, [byzccl.explain(stack, rule)], expects_zeros=True)
+        absent.observe(
+            step, [byzccl.explain(stack, rule, weights=[float(r != 3) for r in range(N)])]
+        )
+        partly.observe(step, [byzccl.explain(stack, rule), byzccl.explain(vectors(step), rule)])
+    assert joined.suspects() == absent.suspects() == partly.suspects() == []
+
+
+def now_and_then(factor: float, period: int, steps: int) -> list[dict[int, float] | None]:
+    return [None if step % period else {5: factor} for step in range(steps)]
+
+
+def test_a_rank_that_is_a_huge_outlier_now_and_then_is_a_suspect():
+    assert after(*now_and_then(1e4, 30, 60)).suspects() == []
+    suspicion = after(*now_and_then(1e4, 30, 61))
+    record = suspicion.record(5, NODE, ignored=False)
+    assert (record.suspect_since, record.recently, record.huge_outliers) == (60, 1, 3)
+    said = f"is {record.times_farther:,.0f} times farther out than most, 3rd time in 1,000 steps"
+    assert cause_in_words(suspicion, 5) == said
+    # With m = 3 the long window has 150 steps.
+    assert after(*now_and_then(1e4, 5, 11), *[None] * 149, m=3).suspects() == [5]
+    assert after(*now_and_then(1e4, 5, 11), *[None] * 150, m=3).suspects() == []
+
+
+def test_rare_outliers_that_make_no_suspect():
+    assert after(*now_and_then(20.0, 30, 91)).suspects() == []  # not huge
+    assert after(*now_and_then(1e4, 30, 91), threshold=1e7).suspects() == []
+    assert after(*now_and_then(1e4, 75, 301), m=3).suspects() == []  # too rare
+    assert after(*[{5: 1e4}] * 5, *[None] * 20).suspects() == []  # one burst is over after m steps
+
+
+def test_an_outlier_that_is_scaled_down_is_flagged_but_not_excluded():
+    suspicion = after(None, *[{5: 40.0}] * 3, rule="clipped_mean(f=1)")
+    record = suspicion.record(5, NODE, ignored=False)
+    assert (record.suspect_since, record.exclusion_rate, record.flagged_rate) == (3, 0, 0.75)
+
+
+def test_a_report_that_was_pickled_without_the_newer_fields_can_be_observed():
+    report = byzccl.explain(vectors(0, {5: 40.0}), "krum(f=2)")
+    for name in ("enforced", "ranks_per_voter", "norms", "zeros"):
+        del vars(report)[name]
+    old = pickle.loads(pickle.dumps(report))
+    assert (old.enforced, old.ranks_per_voter, old.norms.numel(), old.zeros) == (True, 1, 0, ())
+    suspicion = Suspicion(N, Limits(k=1))
+    suspicion.observe(0, [old])
+    assert suspicion.suspects() == [5]
+
+
+def equal_in(*steps: torch.Tensor, k: int = 3, rule: str = "mda(f=1)") -> list[list[tuple]]:
+    """The groups that each step makes known."""
+    equal = EqualGradients(k)
+    return [equal.observe([byzccl.explain(stack, rule)]) for stack in steps]
+
+
+def with_equal(step: int, *groups: tuple[int, ...]) -> torch.Tensor:
+    stack = vectors(step)
+    for first, *others in groups:
+        stack[others] = stack[first].clone()
+    return stack
+
+
+def test_ranks_that_send_the_same_gradient_are_told_of_once():
+    both = [with_equal(step, (2, 5)) for step in range(9)]
+    assert equal_in(*both) == [[], [], [(2, 5)], *[[]] * 6]
+    assert equal_in(*both[:2], vectors(2), *both[3:5]) == [[]] * 5
+    groups = ((0, 3, 6), (1, 4))
+    assert equal_in(with_equal(0, *groups), k=1) == [[(0, 3, 6), (1, 4)]]
+    assert equal_in(torch.ones(N, 5), k=1) == [[tuple(range(N))]]
+    # A third one joins two.
+    assert equal_in(both[0], with_equal(1, (2, 4, 5)), k=1) == [[(2, 5)], [(2, 4, 5)]]
+
+
+def test_only_equal_gradients_count():
+    stack = torch.zeros(N, 50)
+    stack[:, 3] = torch.arange(N) * 1e-15
+    assert equal_in(stack, k=1) == [[]]
+    nothing = torch.full((N, 50), math.nan)
+    assert equal_in(nothing, k=1) == [[]]
+    assert equal_in(torch.ones(N, 5), k=1, rule="median") == [[]]
+    equal = EqualGradients(1)
+    parts = [with_equal(0, (1, 2), (3, 4)), with_equal(1, (1, 2))]
+    assert equal.observe([byzccl.explain(part, "krum(f=2)") for part in parts]) == [(1, 2)]

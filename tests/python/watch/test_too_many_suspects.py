@@ -1,0 +1,259 @@
+# SPDX-License-Identifier: MIT
+"""More suspects than the rule tolerates are a warning or an error, and healthy runs go on."""
+
+import json
+import math
+import os
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import byzccl
+import replicas
+import shards
+from byzccl._training.voters import Voters
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.run_view import follow
+from byzccl.attack import inject
+from byzccl.machine import Machine
+from ranks import run
+
+N = 4
+RULE = "guarded_mean(f=1)"
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    """These tests need no testimony, and a watch in one process would wait for it in vain."""
+    monkeypatch.setattr("byzccl._watch.rank_watch._PATIENCE", 0.0)
+
+
+def in_turn(rank, step):
+    """Rank 1 is bad in ten steps, and then rank 3."""
+    return -1000.0 if (rank, step // 10) in ((1, 0), (3, 1)) else 1.0
+
+
+class Steps:
+    """A watch in one process, and the source of its reports."""
+
+    def __init__(self, n=N, **settings):
+        self.kept = []
+        machines = (Machine("node", ""),) * n
+        voters = Voters(0, True, lambda: range(n), machines, dist.HashStore(), "rank")
+        self.watching = Watch(self, self, voters, **settings)
+
+    def watch(self, on):
+        pass
+
+    def ignore(self, ranks):
+        pass
+
+    def steps(self, first, all=False):
+        return self.kept[first:]
+
+    def take(self, report):
+        step = SimpleNamespace(step=len(self.kept), report=report, own=None, deviating_parameter="")
+        self.kept.append(step)
+        self.watching.look()
+
+    def train(self, steps, factor=in_turn, rule=RULE):
+        for step in range(len(self.kept), len(self.kept) + steps):
+            stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
+            stack *= torch.tensor([[factor(rank, step)] for rank in range(N)])
+            self.take(byzccl.explain(stack, rule))
+
+    def suspects(self):
+        return [suspect.rank for suspect in self.watching.suspects()]
+
+
+def until_it_raises(take_step, factor, rank, steps):
+    """The step whose forward pass raises, and the error's content."""
+    for step in range(steps):
+        factor[0] = in_turn(rank, step)
+        try:
+            take_step(step)
+        except byzccl.SuspectError as error:
+            return step, error.suspects, str(error)
+    return None
+
+
+@pytest.mark.parametrize("late", [False, True], ids=["at once", "read late"])
+def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
+    """Late is how reports are read on a CUDA device. By then both ranks are well again."""
+
+    def body(rank):
+        factor = [1.0]
+        ddp = replicas.model(bucket_cap_mb=1)
+        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+            robust = byzccl.robustify(ddp, RULE)
+        byzccl.watch(robust)
+        robust._hook.read_reports_late(late)
+
+        def take_step(step):
+            ddp.zero_grad()
+            replicas.once(ddp, rank, step)
+            if rank == 2:
+                robust.report()  # one rank that reads more than others must not stop sooner
+
+        found = until_it_raises(take_step, factor, rank, 70)
+        with pytest.raises(byzccl.SuspectError):
+            take_step(0)
+        byzccl.watch(robust, on_exceed="warn")
+        assert until_it_raises(take_step, factor, rank, 1 if late else 21) is None
+        assert late or [suspect.rank for suspect in robust.suspects()] == [1, 3]
+        return found
+
+    ((step, suspects, said),) = set(run(N, body, limit=90))
+    assert (step, suspects) == (64 if late else 20, (1, 3))
+    why = r"\(\S+\) was far out in 10 steps in a row, and in step {} [\d,]+ times farther out"
+    assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: ")
+    assert re.search(f"rank 1 {why.format(9)}.*; rank 3 {why.format(19)}", said)
+    assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said
+
+
+def test_under_fsdp():
+    def body(rank):
+        factor = [1.0]
+        model = shards.sharded()
+        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+            byzccl.watch(byzccl.robustify(model, RULE))
+        return until_it_raises(lambda _: shards.train(model, rank, 1), factor, rank, 22)
+
+    ((step, suspects, _),) = set(run(N, body, limit=90))
+    assert (step, suspects) == (20, (1, 3))
+
+
+@pytest.mark.parametrize("fsdp", [False, True], ids=["DDP", "FSDP"])
+def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
+    def body(rank):
+        factor = [1.0]
+        model = shards.sharded() if fsdp else replicas.model(bucket_cap_mb=1)
+        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+            byzccl.robustify(model, RULE)
+        train = shards.train if fsdp else replicas.train
+        assert until_it_raises(lambda _: train(model, rank, 1), factor, rank, 24) is None
+        return [line for line in caplog.messages if line.endswith("The training continues")]
+
+    (said,), *others = run(N, body, limit=90)
+    assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: rank 1 ")
+    assert others == [[]] * (N - 1)
+
+
+def test_a_suspect_that_is_lost_counts_no_more():
+    def body(rank):
+        factor = [1.0]
+        ddp = replicas.model(bucket_cap_mb=1, broadcast_buffers=False)
+        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+            robust = byzccl.robustify(ddp, RULE, timeout=20.0, survive=True)
+        byzccl.watch(robust)
+
+        def take_step(step):
+            if (rank, step) == (1, 12):
+                os._exit(0)
+            ddp.zero_grad()
+            replicas.once(ddp, rank, step)
+
+        found = until_it_raises(take_step, factor, rank, 22)
+        return found, robust.lost, [suspect.rank for suspect in robust.suspects()]
+
+    first, _, *others = run(N, body, lost={1}, limit=90)
+    assert [first, *others] == [(None, (1,), [1, 3])] * 3
+
+
+def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_path):
+    steps = Steps(log=tmp_path / "run.jsonl")
+    steps.train(19)
+    for _ in range(2):
+        with pytest.raises(byzccl.SuspectError) as raised:
+            steps.train(1)
+    steps.watching.release(1)
+    steps.train(1)
+    steps.watching.close()
+    entries = [json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines()]
+    (entry,) = [entry for entry in entries if entry["event"] == "exceeded"]
+    assert (entry["step"], entry["ranks"], len(entry["evidence"])) == (19, [1, 3], 2)
+    assert all(why in str(raised.value) for why in entry["evidence"])
+    assert str(raised.value).startswith(f"{follow(entries).exceeded}. To train on")
+
+
+@pytest.mark.parametrize("way", ["close", "begin_anew"])
+def test_a_watch_that_is_closed_or_begins_anew_raises_no_more(way):
+    steps = Steps()
+    with pytest.raises(byzccl.SuspectError):
+        steps.train(20)
+    steps.kept.clear()
+    getattr(steps.watching, way)()
+    steps.train(1)
+
+
+def test_a_rank_that_is_well_again_counts_no_more():
+    steps = Steps()
+    steps.train(41, lambda rank, step: 1000.0 if (rank, step // 10) in ((1, 0), (3, 3)) else 1.0)
+    assert steps.suspects() == [3]
+
+
+@pytest.mark.parametrize(
+    "factor",
+    [
+        lambda rank, step: math.inf if in_turn(rank, step) != 1 else 1.0,
+        lambda rank, step: math.inf if rank in (1, 3) else 1.0,
+        lambda rank, step: 1.0 if in_turn(rank, step) != 1 else 0.0,
+    ],
+    ids=["overflows in turn", "overflows at once", "all others have joined"],
+)
+def test_what_good_ranks_do_ends_no_training(factor):
+    steps = Steps()
+    steps.train(22, factor)
+    assert steps.suspects() == [1, 3]
+
+
+@pytest.mark.parametrize(
+    ("rule", "ends"), [("median", True), ("mean", False), ("trimmed_mean(f=0)", False)]
+)
+def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
+    """Distances are those of another rule, as with `measure_every`."""
+    measured, steps = Steps(on_exceed="warn"), Steps()
+    measured.train(20)
+    try:
+        for step in measured.kept:
+            steps.take(SimpleNamespace(**{**vars(step.report), "rule": rule}))
+    except byzccl.SuspectError:
+        assert ends
+    else:
+        assert not ends
+    assert steps.suspects() == [1, 3]
+
+
+def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(monkeypatch):
+    def interrupt(step):
+        raise KeyboardInterrupt
+
+    steps = Steps()
+    steps.train(19)
+    monkeypatch.setattr(steps.watching, "_tell", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        steps.train(1)
+    with pytest.raises(byzccl.SuspectError, match="step 19"):
+        steps.watching.look()
+
+
+def test_healthy_training_with_small_batches_goes_on():
+    """A linear classifier. Once it is good, a hard sample puts its rank far out."""
+    draw = torch.Generator().manual_seed(0)
+    labels = torch.randint(10, (5000,), generator=draw)
+    samples = torch.randn(10, 20, generator=draw)[labels]
+    samples += 0.9 * torch.randn(5000, 20, generator=draw)
+    wanted, weights = torch.eye(10)[labels], torch.zeros(20, 10)
+    steps, too_many = Steps(), 0
+    for _ in range(1000):
+        batches = torch.randint(5000, (N, 8), generator=draw)
+        x = samples[batches]
+        gradients = (x.mT @ ((x @ weights).softmax(-1) - wanted[batches]) / 8).flatten(1)
+        report = byzccl.explain(gradients, RULE)
+        weights -= 0.3 * (report.weights.float() @ gradients).view(20, 10)
+        steps.take(report)
+        too_many += len(steps.suspects()) > 1
+    assert too_many > 0

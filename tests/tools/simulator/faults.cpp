@@ -1,0 +1,246 @@
+// SPDX-License-Identifier: MIT
+#include "tests/tools/simulator/faults.hpp"
+
+#include <algorithm>
+#include <cstring>
+#include <functional>
+#include <utility>
+#include <vector>
+
+#include "csrc/collective/header.hpp"
+#include "tests/tools/simulator/slanders.hpp"
+
+namespace byzccl::test {
+namespace {
+
+using collective::Header;
+using Of = Fault::Of;
+
+std::byte random_byte(Culprit& culprit) { return static_cast<std::byte>(culprit.draw(256)); }
+
+/// Changes the message, and sends it.
+template <void (*alter)(Culprit& culprit, Letter& letter)>
+void altered(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  alter(culprit, letter);
+  culprit.post(rank, std::move(letter));
+}
+
+void flip_bit(Culprit& culprit, Letter& letter) {
+  const int bit = culprit.draw(static_cast<int>(8 * letter.bytes.size()));
+  letter.bytes[static_cast<std::size_t>(bit / 8)] ^= std::byte{1} << bit % 8;
+}
+
+void fill_with_noise(Culprit& culprit, Letter& letter) {
+  for (std::byte& byte : letter.bytes) byte = random_byte(culprit);
+}
+
+void fill_with_zeros(Culprit&, Letter& letter) {
+  std::fill(letter.bytes.begin(), letter.bytes.end(), std::byte{0});
+}
+
+/// The rank itself believes what it sends: it is the same for all, and its digests fit.
+void miscalculate(Culprit& culprit, Letter& letter) {
+  fill_with_zeros(culprit, letter);
+  std::memset(const_cast<void*>(letter.source), 0, letter.bytes.size());
+}
+
+/// Changes the bytes of the elements [first, first + count) of a message of payload.
+void change_elements(Letter& letter, std::size_t first, std::size_t count,
+                     const std::function<void(std::byte* element, std::size_t size)>& change) {
+  const std::size_t size = size_of(letter.tag.dtype);
+  for (std::size_t at = first; at < first + count && (at + 1) * size <= letter.bytes.size(); ++at) {
+    change(&letter.bytes[at * size], size);
+  }
+}
+
+/// As faults of a GPU's datapath do: the same bit of all 32 lanes of a warp.
+void flip_in_warp(Culprit& culprit, Letter& letter) {
+  const std::size_t warps = letter.bytes.size() / size_of(letter.tag.dtype) / 32 + 1;
+  const std::size_t warp = static_cast<std::size_t>(culprit.draw(static_cast<int>(warps)));
+  const int bit = culprit.draw(static_cast<int>(8 * size_of(letter.tag.dtype)));
+  change_elements(letter, 32 * warp, 32, [&](std::byte* element, std::size_t) {
+    element[bit / 8] ^= std::byte{1} << bit % 8;
+  });
+}
+
+void negate(Culprit&, Letter& letter) {
+  change_elements(letter, 0, letter.bytes.size(), [](std::byte* element, std::size_t size) {
+    element[size - 1] ^= std::byte{0x80};
+  });
+}
+
+/// All bits set: NaN in every dtype.
+void make_nan(Culprit&, Letter& letter) {
+  std::fill(letter.bytes.begin(), letter.bytes.end(), std::byte{0xff});
+}
+
+/// A header that is well formed, and says something false about its sender.
+void lie_in_header(Culprit& culprit, Letter& letter) {
+  Header header;
+  std::memcpy(&header, letter.bytes.data(), sizeof header);
+  switch (culprit.draw(11)) {
+    case 0:
+      collective::write_text(header.rule, "phocas(f=1)");
+      break;
+    case 1:
+      header.count = INT64_MAX;
+      break;
+    case 2:
+      header.count /= 2;
+      break;
+    case 3:
+      header.step += 1;
+      break;
+    case 4:
+      header.step = collective::kMaxStep;
+      break;
+    case 5:
+      header.last ^= 1;
+      break;
+    case 6:
+      header.refused = 1;
+      collective::write_text(header.reason, "no memory");
+      break;
+    case 7:
+      header.version += 1;
+      break;
+    case 8:
+      header.chunk_bytes = 1;
+      break;
+    case 9:
+      header.size = INT32_MAX;
+      break;
+    default:
+      collective::write_text(header.kind, "abacus");
+      break;
+  }
+  std::memcpy(letter.bytes.data(), &header, sizeof header);
+}
+
+void lose(Culprit&, FaultyTransport&, Letter) {}
+
+void stop(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  rank.freeze();
+  culprit.post(rank, std::move(letter));
+}
+
+void die(Culprit&, FaultyTransport& rank, Letter) { rank.die(); }
+
+/// @param tenths  of the time limit
+template <int tenths>
+void delay(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  pause_for(culprit.limit() * tenths / 10);
+  culprit.post(rank, std::move(letter));
+}
+
+template <int times>
+void repeat(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  for (int i = 0; i < times; ++i) culprit.post(rank, letter);
+}
+
+void swap(Culprit& culprit, FaultyTransport&, Letter letter) {
+  culprit.hold_back(std::move(letter));
+}
+
+/// A message of the last call, or of this one, once more. The first of its kind goes out as it is.
+void replay(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  const Letter* const old = culprit.counterpart(letter);
+  culprit.post(rank, old == nullptr ? std::move(letter) : *old);
+}
+
+void misdirect(Culprit& culprit, FaultyTransport& rank, Letter letter) {
+  letter.peer = culprit.victim(rank, letter.peer);
+  culprit.post(rank, std::move(letter));
+}
+
+void cut_short(Culprit&, Letter& letter) { letter.bytes.resize(letter.bytes.size() / 2); }
+void lengthen(Culprit&, Letter& letter) { letter.bytes.resize(letter.bytes.size() + 1); }
+void inflate(Culprit&, Letter& letter) { letter.bytes.resize(std::size_t{1} << 20); }
+
+std::vector<Fault> message_faults() {
+  return {
+      {"loses a message", Of::kDelivery, lose},
+      {"loses all of a kind", Of::kDelivery, lose, true},
+      {"falls silent", Of::kDelivery, lose, true, true},
+      {"stops", Of::kTime, stop},
+      {"dies", Of::kDelivery, die},
+      {"is late", Of::kTime, delay<5>},
+      {"is too late", Of::kTime, delay<15>},
+      {.name = "is always late",
+       .of = Of::kTime,
+       .strike = delay<4>,
+       .repeats = true,
+       .delays = true},
+      {"sends twice", Of::kDelivery, repeat<2>},
+      {"floods", Of::kDelivery, repeat<100>},
+      {"swaps messages", Of::kDelivery, swap},
+      {"replays", Of::kDelivery, replay},
+      {"misdirects", Of::kDelivery, misdirect},
+      {"sends half of it", Of::kBytes, altered<cut_short>},
+      {"sends a byte more", Of::kBytes, altered<lengthen>},
+      {"sends a megabyte", Of::kBytes, altered<inflate>},
+      {"flips a bit", Of::kBytes, altered<flip_bit>},
+      {"sends noise", Of::kBytes, altered<fill_with_noise>},
+      {"sends noise always", Of::kBytes, altered<fill_with_noise>, true},
+      {"sends zeros", Of::kBytes, altered<fill_with_zeros>},
+      {"flips a bit of a warp", Of::kVectors, altered<flip_in_warp>},
+      {"negates", Of::kVectors, altered<negate>, true},
+      {"sends NaN", Of::kVectors, altered<make_nan>, true},
+      {.name = "flips a bit, and its digest fits",
+       .of = Of::kPayload,
+       .strike = altered<flip_bit>,
+       .fits = true},
+      {.name = "flips bits, and its digests fit",
+       .of = Of::kPayload,
+       .strike = altered<flip_bit>,
+       .repeats = true,
+       .fits = true},
+      {.name = "sends zeros, and their digests fit",
+       .of = Of::kPayload,
+       .strike = altered<fill_with_zeros>,
+       .repeats = true,
+       .fits = true},
+      {"miscalculates its shard", Of::kWork, altered<miscalculate>, true},
+      {"lies in a header", Of::kHeaders, altered<lie_in_header>},
+      {"lies in all headers", Of::kHeaders, altered<lie_in_header>, true},
+  };
+}
+
+}  // namespace
+
+bool Fault::can_strike(Part part) const {
+  switch (of) {
+    case Of::kVectors:
+      return part == Part::kOwn || part == Part::kRelayed || part == Part::kCombined;
+    case Of::kPayload:
+      return part >= Part::kOwn && part <= Part::kHeld;
+    case Of::kWork:
+      return part == Part::kSums || part == Part::kCombined;
+    case Of::kHeaders:
+      return part == Part::kHeader;
+    case Of::kEchoes:
+      return part == Part::kEcho;
+    default:
+      return true;
+  }
+}
+
+std::span<const Fault> all_faults() {
+  static const std::vector<Fault> all = [] {
+    std::vector<Fault> faults = message_faults();
+    const std::vector<Fault> more = slanders();
+    faults.insert(faults.end(), more.begin(), more.end());
+    return faults;
+  }();
+  return all;
+}
+
+const Fault& fault(std::string_view name) {
+  const std::span<const Fault> all = all_faults();
+  const auto found =
+      std::find_if(all.begin(), all.end(), [&](const Fault& known) { return known.name == name; });
+  expect(found != all.end(), concat("no fault is called ", name));
+  return *found;
+}
+
+}  // namespace byzccl::test

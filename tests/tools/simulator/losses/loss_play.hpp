@@ -1,0 +1,25 @@
+// SPDX-License-Identifier: MIT
+// Plays a group that goes on without lost ranks.
+
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "tests/tools/simulator/group.hpp"
+#include "tests/tools/simulator/losses/loss_scenario.hpp"
+
+namespace byzccl::test {
+
+struct LossPlay {
+  Play play;
+  std::vector<bool> lied;  ///< [rank] on the store
+  std::size_t words = 0;   ///< that are left on the store
+};
+
+LossPlay play(const LossScenario& scenario);
+
+/// A line for each call of each rank.
+std::string to_text(const LossPlay& play);
+
+}  // namespace byzccl::test

@@ -1,0 +1,54 @@
+// SPDX-License-Identifier: MIT
+// How a rank reads the others' progress when they meet after a loss.
+
+#include "csrc/recovery/progress.hpp"
+
+#include <byzccl/error.hpp>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "support/catch.hpp"
+#include "tests/tools/simulator/losses/job_store.hpp"
+
+namespace byzccl::test {
+namespace {
+
+using recovery::Ends;
+using recovery::Progress;
+
+constexpr Progress kLacks{4, false};
+constexpr Progress kHas{4, true};
+constexpr Progress kAhead{5, false};
+
+/// Looks for ranks that have ended, as rank 0. That rank has the result.
+Ends seen(int settled_by_1, std::optional<Progress> of_2, bool has_2_ended = false) {
+  JobStore job(0);
+  RankStore store(job, "",
+                  [&](const std::string& key, const std::string& word) { job.words[key] = word; });
+  const std::vector<int> left{0, 1, 2};
+  recovery::write_progress(store, left, 0, kHas);
+  store.put(recovery::ended_key(1), std::to_string(settled_by_1));
+  if (of_2) recovery::write_progress(store, left, 2, *of_2);
+  if (has_2_ended) store.put(recovery::ended_key(2), "4");
+  return recovery::look_for_ends(store, left, kHas);
+}
+
+TEST_CASE("a rank that has ended with the result is believed unless another contradicts it") {
+  CHECK(seen(5, kHas) == Ends::kAllHeard);
+  CHECK(seen(5, kAhead) == Ends::kAllHeard);
+  CHECK(seen(5, std::nullopt, true) == Ends::kAllHeard);
+  CHECK(seen(5, std::nullopt) == Ends::kSomeSilent);
+  CHECK(seen(5, kLacks) == Ends::kNone);
+  CHECK(seen(4, kHas) == Ends::kNone);
+  CHECK(seen(6, kAhead) == Ends::kNone);  // it could not have got there without rank 0
+}
+
+TEST_CASE("a rank goes by its own progress, whatever the store says about it") {
+  CHECK(recovery::stands({kHas, kHas}, kHas));
+  CHECK(!recovery::stands({kHas, kHas}, kLacks));
+  CHECK_THROWS_AS(recovery::stands({kHas, kAhead}, kLacks), Error);
+}
+
+}  // namespace
+}  // namespace byzccl::test

@@ -1,0 +1,118 @@
+# SPDX-License-Identifier: MIT
+"""Keeps the programs and pickles of earlier releases working. New code uses none of this."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from byzccl.errors import InvalidArgument
+
+
+class WrongType(InvalidArgument, TypeError, AttributeError):
+    """An argument has the wrong type. Release 0.1.0 raised TypeError or AttributeError."""
+
+
+class UnknownGroup(InvalidArgument, RuntimeError):
+    """No process group has that name. Release 0.1.0 raised RuntimeError."""
+
+
+def injecting(**faults: Any) -> AbstractContextManager[None]:
+    """Adds the deprecated arguments `tamper`, `delay_ms` and `deceit` to the injected faults."""
+    from byzccl._distributed import injection  # which imports this module
+
+    absent = vars(injection.Injection())
+    given = {name: value for name, value in faults.items() if value != absent[name]}
+    if given:
+        names = ", ".join(f"{name}=" for name in given)
+        warnings.warn(
+            f"{names} is deprecated here: use `with byzccl.attack.inject({names}...)`",
+            DeprecationWarning,
+            stacklevel=3,
+        )
+    return injection.inject(**vars(injection.current()) | given)
+
+
+def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a pickled Report, with those that release 0.1.0 did not have."""
+    return {
+        "fused": False,
+        "participating": tuple(range(pickled["n"])),
+        "healed": (),
+        "waits": torch.empty(0, dtype=torch.float64, device="cpu"),
+    } | pickled
+
+
+MOVED_MODULES = {
+    "arguments": "_inputs.arguments",
+    "before": "pre_aggregations",
+    "buffer_values": "ddp._buffers",
+    "buffers": "ddp._buffers",
+    "copies": "ddp._copies",
+    "doctor": "_doctor.doctor",
+    "doctor_cuda": "_doctor.cuda",
+    "doctor_job": "_doctor.selftest",
+    "doctor_network": "_doctor.doctor",
+    "doctor_selftest": "_doctor.selftest",
+    "drift": "_elastic.drift",
+    "equal_gradients": "_watch.equal_gradients",
+    "exchanges": "_distributed.reduction_sequence",
+    "finding": "_doctor.finding",
+    "fsdp_groups": "fsdp._groups",
+    "fsdp_watch": "fsdp._watch",
+    "hsdp": "fsdp._hsdp",
+    "injection": "_distributed.injection",
+    "jobs": "_distributed.jobs",
+    "joining": "_elastic.rendezvous",
+    "launch_order": "_distributed.launch_order",
+    "managed": "ddp._managed",
+    "other_hooks": "ddp._managed",
+    "rank_watch": "_watch.rank_watch",
+    "reasons": "_watch.rank_watch",
+    "rendezvous": "_elastic.rendezvous",
+    "replica_checks": "_elastic.replica_checks",
+    "replica_parts": "_elastic.replica_parts",
+    "robust_state": "_training.robust_state",
+    "rule_traits": "_watch.rule_traits",
+    "run_log": "_watch.run_log",
+    "run_page": "_watch.run_page",
+    "run_top": "_watch.run_top",
+    "run_view": "_watch.run_view",
+    "selections": "fsdp._selections",
+    "store_host": "_distributed.store_host",
+    "survival": "ddp._survival",
+    "suspicion": "_watch.suspicion",
+    "testimony": "_watch.self_report",
+    "timeouts": "_inputs.timeouts",
+    "vectors": "_inputs.vectors",
+    "voters": "_training.voters",
+    "votes": "_inputs.votes",
+    "watching": "_watch.watching",
+    "wrappers": "ddp._wrappers",
+}
+"""The present place of each module that a release had elsewhere. Pickles name modules, too."""
+
+
+class MovedModules(MetaPathFinder, Loader):
+    """Imports a moved module when a program asks for it by its old name."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        package, _, name = fullname.partition(".")
+        return ModuleSpec(fullname, self) if package == "byzccl" and name in MOVED_MODULES else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The import system returns what it finds in sys.modules afterwards, so both names refer to
+        # one module object.
+        name = module.__name__.partition(".")[2]
+        sys.modules[module.__name__] = import_module(f"byzccl.{MOVED_MODULES[name]}")

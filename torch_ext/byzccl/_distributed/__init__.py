@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""What communicators need from torch.distributed and its process groups."""

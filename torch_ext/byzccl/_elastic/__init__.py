@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""Replica checks, and processes that rejoin a running job."""

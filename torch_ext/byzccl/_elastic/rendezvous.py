@@ -1,0 +1,294 @@
+# SPDX-License-Identifier: MIT
+"""The processes of a training job: where they meet, and how a lost one comes back."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import Store
+from torch.distributed import distributed_c10d as c10d
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LRScheduler
+
+from byzccl import _C
+from byzccl._distributed import jobs
+from byzccl._distributed.gloo_failures import disconnect
+from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._elastic import drift
+from byzccl._elastic.replica_parts import parts_of
+from byzccl._elastic.training_loop import Loop, Progress
+from byzccl._inputs.arguments import group_of, integer_of, type_name
+from byzccl._inputs.timeouts import in_milliseconds
+from byzccl.collectives import forget
+from byzccl.communicator import Communicator
+from byzccl.ddp import Robust, robustify
+from byzccl.errors import InvalidArgument
+from byzccl.options import DEFAULT_RULE
+from byzccl.rule import RuleLike
+
+_logger = logging.getLogger("byzccl")
+
+
+def _match_state(
+    optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], wanted: list[bool]
+) -> None:
+    """Gives the optimizer a state for exactly the `wanted` parameters.
+
+    A state is created by a step, so the caller must overwrite it and its parameter afterwards.
+    """
+    missing = set()
+    for parameter, is_wanted in zip(parameters, wanted, strict=True):
+        if not is_wanted:
+            optimizer.state.pop(parameter, None)
+        elif not optimizer.state.get(parameter):
+            missing.add(parameter)
+    if not missing:
+        return
+    for parameter in parameters:
+        parameter.grad = torch.zeros_like(parameter) if parameter in missing else None
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def catch_up(
+    communicator: Communicator,
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer | None,
+    step: int,
+    votes: bool,
+) -> int:
+    """Gives every rank the replica that most of the voting ranks hold, and returns their step.
+
+    Raises DriftError on all ranks if no majority of the voting ones agrees.
+    """
+    parameters, has_state = [], []
+    if optimizer is not None:
+        parameters = [each for group in optimizer.param_groups for each in group["params"]]
+        has_state = [bool(optimizer.state.get(each)) for each in parameters]
+    agreed, wanted = _C.agree_on_step(ReductionSequence(communicator, votes), step, has_state)
+    if optimizer is not None:
+        _match_state(optimizer, parameters, wanted)
+    with torch.no_grad():
+        drift.check(ReductionSequence(communicator, votes), parts_of(module, optimizer), heal=True)
+    return agreed
+
+
+def _keeps_statistics(module: torch.nn.Module) -> bool:
+    return getattr(module, "track_running_stats", False) is True
+
+
+class Rendezvous:
+    """Where the processes of a training job meet: at first, and whenever a lost one is back.
+
+        rendezvous = byzccl.Rendezvous(store, rank, size)
+        rendezvous.train(model, optimizer, take_step, steps, "guarded_mean(f=1)")
+
+    A restarted process runs the same program. A program with a loop of its own calls join()
+    instead. docs/guide/recovering.md has a complete example, and the limits.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout: timedelta | float = timedelta(minutes=5),
+        *,
+        least: int = 1,
+    ) -> None:
+        """Waits for nobody yet.
+
+        Args:
+            store: shared by all processes of the job. It must outlive each of them.
+            rank: the number of this process in the job. It keeps it when it is started anew.
+            size: how many processes the job has, lost ones included.
+            timeout: how long one process may keep the others waiting. One that comes back waits
+                twice as long for the end of a step.
+            least: no group is formed of fewer processes, and never one of half of them or fewer.
+                Give the number that the rule needs, and the others wait for lost ones when they
+                are too few.
+        """
+        if not isinstance(store, Store):
+            raise InvalidArgument(f"store must be one of torch.distributed, got {type_name(store)}")
+        self.rank = integer_of(rank, "rank", 32)
+        self.size = integer_of(size, "size", 32)
+        self._timeout = in_milliseconds(timeout)
+        least, timeout_ms = (
+            integer_of(least, "least", 32),
+            self._timeout // timedelta(milliseconds=1),
+        )
+        self._assembly = _C.Membership(store, self.rank, self.size, least, timeout_ms)
+        self._excepthook = sys.excepthook
+        self._communicators: weakref.WeakSet[Communicator] = weakref.WeakSet()
+
+    @property
+    def ranks(self) -> tuple[int, ...]:
+        """The processes in the present group: `ranks[k]` is rank k of torch.distributed."""
+        return tuple(self._assembly.ranks)
+
+    @property
+    def waiting(self) -> tuple[int, ...]:
+        """The processes that are back and want to join. The same on all ranks after each step."""
+        cores = [communicator._core for communicator in self._communicators]  # None: closed
+        return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
+
+    def train(
+        self,
+        module: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object],
+        steps: int,
+        rule: RuleLike = DEFAULT_RULE,
+        *,
+        step: int = 0,
+        scheduler: LRScheduler | None = None,
+        on_join: Callable[[Robust, int], object] | None = None,
+        ddp_options: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> None:
+        """Calls `take_step(ddp, optimizer, step)` for each step from `step` to `steps` - 1.
+
+        It joins the other processes, wraps `module` in DDP and robustifies it. It does so again
+        when a process fails or returns. `take_step` calls `optimizer.step()` at most once, and may
+        use the collectives of torch.distributed. If a failure interrupts it before the optimizer's
+        step, it is called again for the same step. Otherwise the step counts, and the rest of
+        `take_step` is skipped.
+
+        Args:
+            step: how many steps `module` has taken, if it comes from a checkpoint.
+            scheduler: a new learning rate scheduler. It is advanced to the job's step, and then
+                after each step of the optimizer. Do not step it or load its state yourself.
+            on_join: called as `on_join(robust, step)` in each new group, before its first step.
+                Build samplers and call byzccl.watch() there.
+            ddp_options: keywords for DistributedDataParallel. `init_sync` and `broadcast_buffers`
+                are False by default, because they would copy rank 0's values to all ranks.
+            options: keywords for byzccl.ddp.robustify, except `survive`.
+
+        Raises
+
+        - InvalidArgument for `survive`, a scheduler that has been stepped, and ReduceLROnPlateau
+        - any exception of the callbacks that is not a communication failure, unchanged
+        - the last communication failure, if ten groups in a row fail without completing a step
+        - the errors of join() and robustify
+        """
+        if "survive" in options:
+            raise InvalidArgument(
+                "train() takes no `survive`: it forms a new group after a failure"
+            )
+        steps, step = integer_of(steps, "steps"), integer_of(step, "step")
+        defaults = {"init_sync": False, "broadcast_buffers": False}
+        is_shared = options.get("robust_buffers") or (ddp_options or {}).get("broadcast_buffers")
+        if not is_shared and any(_keeps_statistics(part) for part in module.modules()):
+            _logger.warning(
+                "each rank keeps running statistics of its own, so a restarted process does not "
+                "get them from the others. Pass robust_buffers=True to share them"
+            )
+
+        def wrap() -> tuple[DistributedDataParallel, Robust]:
+            ddp = DistributedDataParallel(module, **(defaults | dict(ddp_options or {})))
+            return ddp, robustify(ddp, rule, **options)
+
+        def join(step: int, expected: Sequence[int]) -> int:
+            return self._join(module, optimizer, step, (), expected)
+
+        loop = Loop(self, optimizer, Progress(optimizer, scheduler), take_step, on_join, wrap)
+        loop.run(join, step, steps)
+
+    def join(
+        self,
+        module: torch.nn.Module,
+        optimizer: torch.optim.Optimizer | None = None,
+        step: int = 0,
+    ) -> int:
+        """Forms a group with the other processes, and takes over the state of the survivors.
+
+        Call it at the start, when `waiting` is not empty after a step, and after a communication
+        failure. It makes a new default group of torch.distributed, over Gloo, and ends what used
+        the old one: build the model's DDP again. `step` counts the optimizer's steps so far.
+
+        The survivors at the latest step vote on the parameters, the buffers and the optimizer's
+        state, bit for bit, and every process gets the majority's values, as in check_replicas.
+        Restarted processes vote only if no process has survived.
+
+        The first group has all processes. Later ones may lack some, but have more than half.
+
+        Returns the step to go on with.
+
+        Raises
+
+        - TransportError if no such group can be formed: nobody came for twice the timeout
+        - DriftError if no majority holds the same or too few processes hold the latest step, and
+          the other errors of check_replicas
+        """
+        step = integer_of(step, "step")
+        left = [rank for each in self._communicators for rank in each.left]
+        return self._join(module, optimizer, step, left, self.waiting)
+
+    def _join(
+        self,
+        module: torch.nn.Module,
+        optimizer: torch.optim.Optimizer | None,
+        step: int,
+        left: Sequence[int],
+        expected: Sequence[int],
+    ) -> int:
+        """Waits for the ranks `left` and the processes `expected`; for all if none is expected."""
+
+        def enter(store: Store, rank: int, size: int, job: _C.Job, votes: bool) -> int:
+            self._excepthook = sys.excepthook  # torch wraps it each time
+            dist.init_process_group(
+                "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
+            )
+            jobs.form(group_of(None), job, self.rank, self._communicators)
+            # A store that hangs must not make this rank late for the others.
+            self._newcomers = _C.Newcomers(job, self._timeout / 4 // timedelta(milliseconds=1))
+            # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+            communicator = Communicator(
+                algorithm="ring", timeout=self._timeout, integrity="checked"
+            )
+            try:
+                return catch_up(communicator, module, optimizer, step, votes)
+            finally:
+                communicator.close()
+
+        agreed = self._assembly.join(left, expected, step, self._leave, enter)
+        if agreed < step - 1:  # One step is lost whenever only a few ranks have completed it.
+            _logger.warning(
+                "process %d was at step %d, but most of the job is at step %d, where it continues. "
+                "If that step came from a checkpoint, stop the job and give it to all processes",
+                self.rank,
+                step,
+                agreed,
+            )
+        return agreed
+
+    def _returned(self) -> list[int]:
+        """The processes that want to join. A collective, unless the group has all processes."""
+        if len(self.ranks) == self.size:
+            return []
+        seen = self._newcomers.look(range(len(self.ranks)))
+        dist.all_reduce(seen, dist.ReduceOp.MAX)
+        return [rank for rank, calls in enumerate(seen.tolist()) if calls]
+
+    def _leave(self) -> None:
+        """Ends what this process has in the old group."""
+        for communicator in list(self._communicators):
+            communicator.close()
+        self._communicators.clear()
+        if dist.is_initialized():
+            forget()
+            for group in list(c10d._world.pg_map):
+                disconnect(group)
+            dist.destroy_process_group()
+            sys.excepthook = self._excepthook
+        # torch names the default group by this count, and keeps it if init_process_group fails.
+        # A restarted process begins at 0, and would look for the others under another name.
+        if c10d._world.group_count:
+            c10d._world.group_count = 0

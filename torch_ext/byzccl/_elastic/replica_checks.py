@@ -1,0 +1,186 @@
+# SPDX-License-Identifier: MIT
+"""When replicas are compared: on a call, or every so many steps of a robustified model."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+from torch.nn.parallel import DistributedDataParallel
+
+from byzccl import _C
+from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._elastic import drift
+from byzccl._elastic.replica_parts import Part, parts_of
+from byzccl._inputs.arguments import group_of, integer_of, is_no_member, type_name
+from byzccl._inputs.timeouts import Timeout
+from byzccl.collectives import communicator_of
+from byzccl.communicator import Communicator
+from byzccl.errors import Drift, Error, InvalidArgument
+from byzccl.options import CommunicatorOptions
+
+
+def check_replicas(
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer | None = None,
+    group: dist.ProcessGroup | None = None,
+    heal: bool = True,
+    *,
+    timeout: Timeout = None,
+) -> tuple[Drift, ...]:
+    """Compares the replicas of `module` on all ranks of `group`, bit for bit, and heals them.
+
+    Compared are its parameters and buffers, and the tensors and numbers in the state and the
+    parameter groups of `optimizer`, such as the learning rate. The ranks compare one digest of all
+    of them, and one of each tensor if they differ. docs/guide/drift.md says what that can miss, and
+    what a lying rank can do.
+
+    Returns the replicas that differed from what most ranks hold; they have that now. Only buffers
+    on which no majority agrees are left as they are: each rank has its own running statistics.
+
+    Call it on every rank, between steps. The first call with a group and a timeout meets the other
+    ranks, as with all_reduce. A rank outside the group gets a warning and ().
+
+    Raises on every rank
+
+    - DriftError if no majority agrees, or there is something to heal and `heal` is False
+    - MismatchError if the ranks hold tensors of other names, shapes or dtypes
+    - TransportError if a rank is lost: it is named once `timeout` has passed
+    - InvalidArgument if a tensor is not dense (other ranks get a MismatchError)
+
+    Args:
+        group: the ranks whose replicas should be equal; None for the default group. Of a DTensor
+            each rank compares the part that it holds, so take the group that replicates it.
+        timeout: as in all_reduce.
+    """
+    if is_no_member(group):
+        c10d._warn_not_in_group("byzccl.check_replicas")
+        return ()
+    member = group_of(group)
+    if not isinstance(module, torch.nn.Module):
+        raise InvalidArgument(f"module must be a torch.nn.Module, got {type_name(module)}")
+    ignored: Collection[str] = ()
+    if isinstance(module, DistributedDataParallel):
+        ignored = module.parameters_to_ignore
+        module = module.module
+    first = next(module.parameters(), torch.empty(0, device="cpu"))
+    # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+    options = CommunicatorOptions(algorithm="ring", timeout=timeout, integrity="checked")
+    communicator = communicator_of(member, first.device, options)
+    return _check(
+        ReductionSequence(communicator), lambda: parts_of(module, optimizer, ignored), heal
+    )
+
+
+@torch.no_grad()
+def _check(
+    exchanges: ReductionSequence, parts: Callable[[], Sequence[Part]], heal: bool
+) -> tuple[Drift, ...]:
+    with exchanges.communicator._given():
+        found = parts()
+    return drift.check(exchanges, found, heal)
+
+
+class _EveryFewSteps:
+    """Checks the replicas of one DDP when enough reductions have begun.
+
+    All ranks find it due before the same forward pass: the next one that leads to a reduction. A
+    signal's handler may end it between any two lines; the forward pass is then made again, and the
+    check goes on.
+    """
+
+    def __init__(
+        self, replicas: Replicas, every: int, run: Callable[[ReductionSequence], object]
+    ) -> None:
+        self._every = every
+        self._run = run
+        self._due = replicas.begun() + every
+        self._last: tuple[int, ReductionSequence] | None = None
+
+    def __call__(self, replicas: Replicas, model: DistributedDataParallel) -> None:
+        begun = replicas.begun()
+        reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
+        # Ranks that have joined take no steps. Nothing tells when the context ends.
+        if begun < self._due or not reduces or model._join_config.enable:
+            return
+        if self._last is None or self._last[0] != begun:
+            self._last = (begun, ReductionSequence(replicas.communicator))
+        try:
+            self._run(self._last[1])
+        except Error:  # all ranks have it, and none goes on with this check
+            self._due = begun + self._every
+            raise
+        self._due = begun + self._every
+
+
+class _InACopy:
+    """A forward pre-hook in models that release 0.2.0 pickled."""
+
+    def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
+        pass
+
+
+def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communicator:
+    """Returns a communicator of `group` in which each rank votes: this one, or else a new one.
+
+    Raises InvalidArgument if there are more ranks than a rule takes.
+    """
+    if communicator.ranks_per_voter == 1:
+        return communicator
+    if communicator.size > _C.most_vectors:
+        raise InvalidArgument(
+            "robust_buffers and check_replicas compare single ranks, not voters, and take at most "
+            f"{_C.most_vectors} ranks, got {communicator.size}"
+        )
+    options = replace(communicator._options, ranks_per_voter=1)
+    return Communicator(group, device=communicator.device, **vars(options))
+
+
+class Replicas:
+    """The replicas of one robustified DDP, compared over the communicator of its gradients.
+
+    Where ranks vote together, a second communicator compares them.
+    """
+
+    def __init__(
+        self, model: DistributedDataParallel, communicator: Communicator, hook: _C.ReducerHook
+    ) -> None:
+        self.model = weakref.ref(model)
+        self.communicator = communicator
+        self._hook = hook
+        self._checks: _EveryFewSteps | None = None
+
+    def begun(self) -> int:
+        """Reductions of gradients so far, the same on all ranks between two steps."""
+        return self._hook.begun
+
+    def check(
+        self, optimizer: torch.optim.Optimizer | None, every: int | None, heal: bool
+    ) -> tuple[Drift, ...]:
+        """Does the work of Robust.check_replicas."""
+        model = self.model()
+        if model is None:
+            raise Error("the model whose replicas were to be checked is gone")
+        self.communicator = among_ranks(self.communicator, model.process_group)
+        with self.communicator._given():
+            steps = None if every is None else integer_of(every, "every")
+            if steps is not None and steps < 0:
+                raise InvalidArgument(f"every must not be negative, got {steps}")
+        module, ignored = model.module, model.parameters_to_ignore
+
+        def run(exchanges: ReductionSequence) -> tuple[Drift, ...]:
+            return _check(exchanges, lambda: parts_of(module, optimizer, ignored), heal)
+
+        drifts = run(ReductionSequence(self.communicator))
+        if steps is not None:
+            self._checks = _EveryFewSteps(self, steps, run) if steps else None
+        return drifts
+
+    def check_if_due(self, model: DistributedDataParallel) -> None:
+        """Before each forward pass."""
+        if self._checks is not None:
+            self._checks(self, model)

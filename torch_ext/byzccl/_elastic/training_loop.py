@@ -1,0 +1,152 @@
+# SPDX-License-Identifier: MIT
+"""The loop of Rendezvous.train: it counts each step once, and rejoins after a failure."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from byzccl._distributed.gloo_failures import is_connection_error
+from byzccl.ddp import Robust
+from byzccl.errors import InvalidArgument, TransportError
+
+if TYPE_CHECKING:
+    from byzccl._elastic.rendezvous import Rendezvous
+
+_logger = logging.getLogger("byzccl")
+
+_MOST_FAILURES = 10
+"""In a row, without a completed step. A failure that returns in every group must end the job."""
+
+
+class Progress:
+    """The number of completed steps, and a scheduler that is always at that step."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, scheduler: LRScheduler | None) -> None:
+        self.step = 0
+        self._optimizer, self._scheduler = optimizer, scheduler
+        self._initial = {} if scheduler is None else copy.deepcopy(scheduler.state_dict())
+        if isinstance(scheduler, ReduceLROnPlateau) or self._initial.get("last_epoch", 0) != 0:
+            raise InvalidArgument(
+                "train() advances the scheduler to the job's step, so it needs one that depends "
+                "only on the step and has not been stepped or loaded from a checkpoint"
+            )
+
+    def complete(self, step: int) -> None:
+        """Counts `step`, unless it has been counted."""
+        if self.step == step:
+            self._advance(1)
+
+    def move_to(self, step: int) -> None:
+        if self._scheduler is not None and step != self.step:
+            if step < self.step:
+                self._scheduler.load_state_dict(copy.deepcopy(self._initial))
+                self.step = 0
+            # Many schedulers compute a rate from the previous one, which join() has overwritten.
+            rates = self._scheduler.get_last_lr()
+            for group, rate in zip(self._optimizer.param_groups, rates, strict=True):
+                if isinstance(group["lr"], torch.Tensor):
+                    group["lr"].fill_(rate)
+                else:
+                    group["lr"] = rate
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler.step\(\)`")
+                self._advance(step - self.step)
+        self.step = step
+
+    def _advance(self, steps: int) -> None:
+        self.step += steps
+        if self._scheduler is not None:
+            for _ in range(steps):
+                self._scheduler.step()
+
+
+class _GroupFailed(Exception):
+    """A communication failure, which is the cause. `suspects` are ranks of the group."""
+
+    def __init__(self, error: RuntimeError, suspects: Sequence[int]) -> None:
+        self.error, self.suspects = error, suspects
+
+
+@dataclass
+class Loop:
+    """A failure ends the whole group: every rank closes its connections, which makes all ranks that
+    wait for it fail too. With `survive=True` some ranks could instead be reconnecting while others
+    wait for them in a collective of the program, until the timeout."""
+
+    rendezvous: Rendezvous
+    optimizer: torch.optim.Optimizer
+    progress: Progress
+    take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object]
+    on_join: Callable[[Robust, int], object] | None
+    wrap: Callable[[], tuple[DistributedDataParallel, Robust]]
+
+    def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
+        """`join(step, expected)` forms a group, and returns its step."""
+        failures = 0
+        began = join(step, ())
+        while True:
+            self.progress.move_to(began)
+            ranks = self.rendezvous.ranks
+            try:
+                returned = self._train_in_group(steps)
+                if not returned:
+                    return
+                failures, expected = 0, [*ranks, *returned]
+            except _GroupFailed as failed:
+                failures = failures + 1 if self.progress.step == began else 0
+                if failures == _MOST_FAILURES:
+                    raise failed.error from None
+                _logger.warning("rejoining at step %d: %s", self.progress.step, failed.error)
+                lost = {ranks[suspect] for suspect in failed.suspects}
+                expected = [rank for rank in ranks if rank not in lost] if lost else []
+            try:
+                began = join(self.progress.step, expected)
+            except TransportError:
+                if self.progress.step < steps:
+                    raise
+                return  # the others passed the last barrier, and have ended
+
+    def _train_in_group(self, steps: int) -> list[int]:
+        """Returns the processes that want to join, or none after the last step."""
+        ddp = robust = None
+        try:
+            ddp, robust = self.wrap()
+            self.optimizer.zero_grad()  # an interrupted step may have left gradients
+            if self.on_join is not None:
+                self.on_join(robust, self.progress.step)
+            while self.progress.step < steps:
+                self._take_step(ddp, self.progress.step)
+                if returned := self.rendezvous._returned():
+                    return returned
+            dist.barrier()  # a rank whose last step has failed still needs the others
+            return []
+        except RuntimeError as error:
+            # Out of backward() a TransportError comes as a plain RuntimeError.
+            cause = error if robust is None or isinstance(error, TransportError) else robust.error
+            if not isinstance(cause, TransportError) and not is_connection_error(error):
+                raise
+            if robust is not None:
+                robust.communicator.abort("it has left the group after a failure")
+            # The suspects of another TransportError may be ranks of another group.
+            named = (
+                cause.suspects if isinstance(cause, TransportError) and cause is not error else ()
+            )
+            raise _GroupFailed(error, named) from error
+        finally:
+            if ddp is not None:  # the program may still refer to it
+                ddp._remove_autograd_hooks()
+
+    def _take_step(self, ddp: DistributedDataParallel, step: int) -> None:
+        with self.optimizer.register_step_post_hook(lambda *_: self.progress.complete(step)):
+            self.take_step(ddp, self.optimizer, step)
+        self.progress.complete(step)  # a GradScaler may have skipped the optimizer's step

@@ -1,0 +1,94 @@
+# SPDX-License-Identifier: MIT
+"""Paths, files and text as users bring them."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import io
+import os
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, cast
+
+from byzccl._inputs.input_limits import MIB, MOST_TEXT_BYTES
+
+_MOST_MESSAGE = 1000
+_GZIP = b"\x1f\x8b"
+_UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
+
+def user_path(text: str | os.PathLike[str]) -> Path:
+    """The path with its leading ~ expanded, which no shell does in --out=~/x or in a file."""
+    return Path(os.path.expanduser(text))
+
+
+def printable(text: str) -> str:
+    """The text with escapes such as \\x1b for what a terminal would obey or hide."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def error_line(error: BaseException) -> str:
+    """The message as one short, printable line, although it may quote any input."""
+    text = " ".join(line.strip() for line in str(error).strip().split("\n"))
+    if len(text) > _MOST_MESSAGE:  # the cause is at its start or its end
+        text = f"{text[: _MOST_MESSAGE // 2]} ... {text[-_MOST_MESSAGE // 2 :]}"
+    return printable(text)
+
+
+@contextmanager
+def open_bytes(path: Path) -> Iterator[BinaryIO]:
+    """The content of a file or a pipe, unpacked while it is read if it is gzip.
+
+    Raises OSError, and ValueError for a damaged gzip file.
+    """
+    with path.open("rb") as file:
+        if path.suffix != ".gz" and not file.peek(2).startswith(_GZIP):
+            yield file
+            return
+        try:
+            with gzip.GzipFile(fileobj=file) as unpacked:
+                yield cast(BinaryIO, unpacked)
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+            raise ValueError(f"{path} is not a whole gzip file: {error}") from None
+
+
+@contextmanager
+def open_lines(path: Path) -> Iterator[BinaryIO]:
+    """Like open_bytes(), for text of any length: UTF-16 arrives as UTF-8."""
+    with open_bytes(path) as file:
+        if cast(io.BufferedReader, file).peek(2).startswith(_UTF16):
+            yield io.BytesIO(_text(file, path, MOST_TEXT_BYTES).encode())
+        else:
+            yield file
+
+
+def read_text(path: Path, most: int = MOST_TEXT_BYTES) -> str:
+    """A whole text file, without a byte order mark and with "\\n" for every line end.
+
+    Raises OSError, and ValueError if it has more than `most` bytes or is neither UTF-8 nor UTF-16.
+    """
+    with open_bytes(path) as file:
+        return _text(file, path, most)
+
+
+def read_at_most(file: BinaryIO, count: int) -> bytearray:
+    """Takes memory only for the bytes that the file really has, which file.read(count) does not."""
+    content = bytearray()
+    while piece := file.read(min(MIB, count - len(content))):
+        content += piece
+    return content
+
+
+def _text(file: BinaryIO, path: Path, most: int) -> str:
+    content = read_at_most(file, most + 1)
+    if len(content) > most:
+        raise ValueError(f"{path} is larger than the limit of {most // MIB} MiB")
+    try:
+        text = content.decode("utf-16" if content.startswith(_UTF16) else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{path}, line {line}: this is not UTF-8; save it as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")

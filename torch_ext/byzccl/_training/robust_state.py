@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: MIT
+"""The state of a Robust in a checkpoint. It may come from anywhere: it is checked before use.
+
+Momentum belongs to one rank, and the rest is equal on all. torch.distributed.checkpoint (DCP) keeps
+one copy of each key, and loads only the keys that the loading job's state_dict() already has. So
+the momentum that counts is stored under the rank's own key, as one tuple, which DCP does not split.
+The entry "momentum" shows the same tensors, and counts only in states that have no such key.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from byzccl._inputs.arguments import integer_of, tensor_of, type_name
+from byzccl.errors import InvalidArgument
+
+_VERSION = 1
+_BY_RANK = "momentum_by_rank"
+
+_logger = logging.getLogger("byzccl")
+
+Counts = tuple[int, list[int], list[int]]
+Outputs = list[tuple[str, torch.Tensor]]
+
+
+class State(NamedTuple):
+    counts: Counts
+    outputs: Outputs
+    """The previous output of the rule, by the name of the parameter."""
+    momentum: Outputs
+
+
+def write(rule: str, state: State) -> dict[str, Any]:
+    """Plain types and tensors, which torch.load(weights_only=True) reads."""
+    steps, excluded, broken = state.counts
+    return {
+        "version": _VERSION,
+        "rule": rule,
+        "steps": steps,
+        "excluded": excluded,
+        "broken": broken,
+        "parameters": {name: {"previous": output} for name, output in state.outputs},
+        "momentum": dict(state.momentum),
+    }
+
+
+def read(state: object, size: int) -> State:
+    """Reads a state of `size` voters.
+
+    Raises InvalidArgument if it is of another version or number of ranks, or none at all.
+    """
+    entries = _mapping(state, "state")
+    version = entries.get("version")
+    if version != _VERSION:
+        got = version if isinstance(version, int) else type_name(version)
+        raise InvalidArgument(f"state of version {got}, expected {_VERSION}")
+    counts = (
+        _count(_entry(entries, "steps"), "steps"),
+        _counts(_entry(entries, "excluded"), "excluded", size),
+        _counts(_entry(entries, "broken"), "broken", size),
+    )
+    outputs = []
+    for name, kept in _by_name(_entry(entries, "parameters"), "parameters"):
+        previous = _entry(_mapping(kept, "parameters"), "previous")
+        outputs.append((name, tensor_of(previous, "previous")))
+    # States from before there was momentum have none.
+    return State(counts, outputs, _momentum(entries.get("momentum", {})))
+
+
+def owned_by(rank: int, momentum: Outputs) -> dict[str, Any]:
+    """The entry of a state that says that `momentum` belongs to this global rank."""
+    return {_BY_RANK: {str(rank): tuple(momentum)}}
+
+
+def momentum_of(rank: int, state: Mapping[str, Any]) -> Outputs:
+    """The momentum of this global rank in a state. Logs a warning and returns none if it has none.
+
+    Raises InvalidArgument if the entry is malformed.
+    """
+    if _BY_RANK in state:
+        own = _mapping(state[_BY_RANK], _BY_RANK).get(str(rank))
+        if own is not None:
+            try:
+                by_name = dict(own)
+            except (TypeError, ValueError) as error:
+                raise InvalidArgument(f"{_BY_RANK} must hold pairs of name and tensor") from error
+            return _momentum(by_name)
+    elif momentum := _momentum(state.get("momentum", {})):
+        _logger.warning(
+            "rank %d loads momentum from a state of byzccl 0.2.0, which does not record its rank. "
+            'If another rank saved it, delete the entry "momentum" before you load it',
+            rank,
+        )
+        return momentum
+    _logger.warning(
+        "the state holds no momentum of rank %d, which therefore restarts from its next gradient. "
+        "To keep it, let every rank save and load its own state_dict()",
+        rank,
+    )
+    return []
+
+
+def has_momentum(state: Mapping[str, Any]) -> bool:
+    """Whether each rank has a part of its own in this state."""
+    return _BY_RANK in state
+
+
+def own_part(state: Mapping[str, Any]) -> dict[str, Any]:
+    """What a rank has to save itself where a framework saves only the state of rank 0."""
+    return {"steps": state["steps"], _BY_RANK: state[_BY_RANK]}
+
+
+def with_own_part(first: object, own: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Joins the state of rank 0 and this rank's own_part(), which may be missing or outdated."""
+    first = _mapping(first, "state")
+    if not has_momentum(first):  # byzccl 0.2.0 did not record the rank
+        momentum = _momentum(first.get("momentum", {}))
+        return {**first, **owned_by(0, momentum)} if momentum else first
+    if own is None or own.get("steps") != first.get("steps"):
+        return first
+    return {**first, **own}
+
+
+def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgument | None:
+    """The error for the first tensor that has no parameter of its name and shape, if any."""
+    for name, tensor in tensors:
+        if shapes.get(name) != tensor.shape:
+            shape = list(tensor.shape)
+            return InvalidArgument(f"state of a parameter {name} {shape}: the model has none")
+    return None
+
+
+def _momentum(value: object) -> Outputs:
+    return [(name, tensor_of(kept, "momentum")) for name, kept in _by_name(value, "momentum")]
+
+
+def _by_name(value: object, name: str) -> Iterator[tuple[str, object]]:
+    for parameter, kept in _mapping(value, name).items():
+        if not isinstance(parameter, str):
+            raise InvalidArgument(
+                f"the state names a parameter by {type_name(parameter)}, not by text"
+            )
+        yield parameter, kept
+
+
+def _mapping(value: object, name: str) -> Mapping[Any, Any]:
+    if not isinstance(value, Mapping):
+        raise InvalidArgument(f"{name} must be a dict from state_dict(), got {type_name(value)}")
+    return value
+
+
+def _entry(entries: Mapping[Any, Any], name: str) -> object:
+    if name not in entries:
+        raise InvalidArgument(f'the state has no "{name}"')
+    return entries[name]
+
+
+def _count(value: object, name: str) -> int:
+    count = integer_of(value, name)
+    if count < 0:
+        raise InvalidArgument(f"{name} must not be negative, got {count}")
+    return count
+
+
+def _counts(value: object, name: str, size: int) -> list[int]:
+    if not isinstance(value, Sequence) or isinstance(value, (str, bytes)):
+        raise InvalidArgument(f"{name} must be a list of integers, got {type_name(value)}")
+    if len(value) != size:
+        raise InvalidArgument(f"state of {len(value)} ranks, the group has {size}")
+    return [_count(each, name) for each in value]

@@ -1,0 +1,437 @@
+# SPDX-License-Identifier: MIT
+"""Looks at every step before the next one begins, and says which rank is bad."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, replace
+from itertools import groupby
+from typing import Protocol
+
+from byzccl import _C
+from byzccl._compiler import outside_compiler
+from byzccl._inputs.user_input import user_path
+from byzccl._training.voters import Voters
+from byzccl._watch.equal_gradients import EqualGradients
+from byzccl._watch.rule_traits import blindness, protects, tolerated
+from byzccl._watch.run_log import RunLog
+from byzccl._watch.self_report import SelfReport, Testimonies
+from byzccl._watch.suspicion import (
+    Cause,
+    Limits,
+    RankRecord,
+    Reported,
+    Sight,
+    Spell,
+    Suspicion,
+    badness,
+    see,
+)
+from byzccl.errors import InvalidArgument, SuspectError
+
+_PATIENCE = 1.0
+"""Seconds to wait for a rank's word about its own gradient. It gives it before the same step."""
+
+_NOT_FINITE = "testimony"
+"""The topic of the testimonies about a gradient that is not finite."""
+
+_logger = logging.getLogger("byzccl")
+
+
+def reason(record: RankRecord, m: int) -> str:
+    """Why it has become a suspect, as the rest of a sentence."""
+    times = record.times_farther
+    if math.isfinite(times):
+        said = f"is {_farther(times)}"
+    elif math.isfinite(record.reach):
+        said = "differs from most, which are equal"
+    else:
+        said = "sent a gradient that is not finite"
+        if not record.bad_parameter:
+            said += " or cannot be squared"
+            if record.deviating_parameter:
+                said += f" in {record.deviating_parameter}"
+        else:
+            said += f", first in {record.bad_parameter}"
+            if record.bad_bucket is not None:
+                said += f" (bucket {record.bad_bucket})"
+            if record.bad_parameters > 1:
+                said += f" of {record.bad_parameters} parameters"
+    return f"{said}, {_ordinal(record.recently)} time in {m} steps"
+
+
+def reason_for(cause: Cause, record: RankRecord, limits: Limits) -> str:
+    """Why it has become a suspect by that criterion, and where, as the rest of a sentence."""
+    if cause == "zeros":
+        count = f"{_ordinal(record.zeros)} time in {limits.m} steps"
+        return f"sent a gradient that is exactly zero, {count}"
+    if cause == "rare":
+        count = f"{_ordinal(record.huge_outliers)} time in {limits.long:,} steps"
+        said = f"is {_farther(record.times_farther)}, {count}"
+    else:
+        said = reason(record, limits.m)
+    if record.deviating_parameter and math.isfinite(record.reach):
+        said += f", and deviates most in {record.deviating_parameter}"
+    return said
+
+
+def not_enforced(rule: str, sight: Sight) -> str:
+    """What the rule would have done to a suspect's gradient in a step, as a clause."""
+    done = "left out" if sight.excluded else "limited" if sight.flagged else "accepted"
+    return f"{rule} would have {done} its gradient, but is not enforced"
+
+
+def lasting_reason(spell: Spell) -> str:
+    """Why it is no suspect by chance, as the rest of a sentence."""
+    return (
+        f"was far out in {spell.steps} steps in a row, and in step {spell.last} "
+        f"{_farther(spell.times_farther)}"
+    )
+
+
+def _farther(times: float) -> str:
+    figure = f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
+    return f"{figure} times farther out than most"
+
+
+def _ordinal(count: int) -> str:
+    endings = {1: "st", 2: "nd", 3: "rd"}
+    return f"{count}{'th' if count % 100 in (11, 12, 13) else endings.get(count % 10, 'th')}"
+
+
+class Reduction(Protocol):
+    """One reduction of a step, of which there may be several."""
+
+    @property
+    def step(self) -> int: ...
+    @property
+    def report(self) -> Reported: ...
+    @property
+    def own(self) -> _C.NotFinite | SelfReport | None:
+        """Where this rank's own gradient was not finite, if that is known."""
+
+    @property
+    def deviating_parameter(self) -> str:
+        """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
+
+
+class Source(Protocol):
+    """Gives the reports of each step, as DDP's hook does."""
+
+    def watch(self, on: bool) -> None:
+        """Whether steps() has them from now on."""
+
+    def steps(self, first: int, all: bool = False) -> Sequence[Reduction]:
+        """Those from step `first` on, in order: the same on all ranks between the same two steps.
+
+        With `all` also those that have to be waited for.
+        """
+
+    def measure(self, every: int, rule: _C.Rule) -> None:
+        """Every so many steps it measures distances by `rule`, beside what it does anyway.
+
+        In every step, the threshold of `rule` says when this rank's own gradient is an outlier.
+        """
+
+    def ignore(self, ranks: Sequence[int]) -> None:
+        """From the next step on these ranks' gradients do not count."""
+
+
+class Watch:
+    """Keeps a record of each rank. byzccl.watch() gives `robust.watch` other settings."""
+
+    def __init__(
+        self,
+        owner: object,
+        source: Source,
+        voters: Voters,
+        *,
+        limits: Limits = Limits(),  # noqa: B008
+        policy: str = "warn",
+        on_exceed: str = "raise",
+        log: str | os.PathLike[str] | None = None,
+        on_suspect: Callable[[RankRecord], object] | None = None,
+    ) -> None:
+        """Ends with `owner`, which it does not keep alive. The rest is as in byzccl.watch()."""
+        self.source = source
+        self.voters = voters
+        self.policy = policy
+        self.limits = limits
+        self._suspicion = self._no_suspicion()
+        self._equal_gradients = EqualGradients(limits.k)
+        witness = voters.own if voters.member is None else voters.member
+        self._testimonies = Testimonies(voters.store, witness)
+        self._log = RunLog(log) if log is not None and voters.speaks() else None
+        self._spare_log = None if log is None or self._log else user_path(log).absolute()
+        """The file that this rank continues if all lower ranks are lost."""
+        self._began = time.time()
+        self._on_suspect = on_suspect
+        self._on_exceed = on_exceed
+        self._rule = ""
+        self._told: dict[int, RankRecord] = {}
+        """The record of each suspect at the step at which it became one."""
+        self._warned: set[int] = set()
+        """The suspects that a warning has called too many, while they are."""
+        self._excess: tuple[str, list[int]] | None = None
+        """Of the SuspectError, once there were more suspects than the rule tolerates."""
+        self._raised: set[int] = set()
+        self._ignored: set[int] = set()
+        self._closed = False
+        self._maker = os.getpid()
+        self._end = weakref.finalize(owner, self.close)
+        source.watch(True)
+
+    @outside_compiler
+    def look(self) -> None:
+        """Takes in the steps since the last call. For between steps, on every rank.
+
+        `robustify` calls it before each step. It waits for nothing, but for up to a second
+        when a rank has become a suspect and has yet to name the parameter. Raises SuspectError, on
+        all ranks alike, if the policy or `on_exceed` says so.
+        """
+        if self._closed:
+            return
+        self._take_in()
+        if self.policy != "warn" and not self._excess:
+            self._act()
+        if self._excess:
+            raise SuspectError(*self._excess)
+
+    def suspects(self) -> tuple[RankRecord, ...]:
+        """The ranks that are suspects now, ascending. On a CUDA device reports are read 64 at a
+        time: the newest steps may be missing.
+
+        A UserWarning says so if no outlier can be named, because no distances are measured.
+        """
+        self._take_in()
+        if self._suspicion.is_blind():
+            warnings.warn(blindness(self._rule), UserWarning, stacklevel=2)
+        return tuple(self._record(rank) for rank in self._suspicion.suspects())
+
+    def ranks(self) -> tuple[RankRecord, ...]:
+        """All ranks, suspects or not."""
+        self._take_in()
+        return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
+
+    def release(self, rank: int) -> None:
+        """Forgets what the rank did. If it was ignored, it counts again from the next step on.
+
+        Call it on every rank, between the same two steps.
+        """
+        n, kind = len(self.voters.machines), self.voters.kind
+        if rank not in range(n):
+            raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
+        self._take_in()
+        self._suspicion.forgive(rank)
+        self._told.pop(rank, None)
+        self._raised.discard(rank)
+        self._ignored.discard(rank)
+        if self._excess and rank in self._excess[1]:
+            self._excess = None
+        self.source.ignore(sorted(self._ignored))
+        if self._log:
+            self._log.write("released", step=self._suspicion.next_step, rank=rank)
+
+    def begin_anew(self) -> None:
+        """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
+        self._suspicion = self._no_suspicion()
+        self._equal_gradients = EqualGradients(self.limits.k)
+        self._told.clear()
+        self._warned.clear()
+        self._raised.clear()
+        self._excess = None
+
+    def close(self) -> None:
+        """Takes in the last steps, and looks no more. Waits for a CUDA device.
+
+        Ignored ranks stay ignored until they are released.
+        """
+        if self._closed or os.getpid() != self._maker:
+            return
+        self._take_in(all=True)
+        self._closed = True
+        self._end.detach()
+        self.source.watch(False)
+        if self._log:
+            self._log.close()
+
+    def _no_suspicion(self) -> Suspicion:
+        return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)
+
+    def _take_in(self, all: bool = False) -> None:
+        if self._closed:
+            return
+        self._count_lasting()  # a signal's handler may have cut the last call short
+        steps = self.source.steps(self._suspicion.next_step, all)
+        for step, several in groupby(steps, key=lambda reduction: reduction.step):
+            reductions = list(several)
+            reports = [reduction.report for reduction in reductions]
+            if self._spare_log and self.voters.speaks():
+                self._take_over_log(step, reports[0])
+            sights = self._suspicion.observe(step, reports, self._ignored, self.voters.may_join())
+            self._testify(step, sights[self.voters.own], reductions)
+            if self._log:
+                if not self._rule:
+                    self._start(self._log, reports[0])
+                self._log.step(step, sights, reports)
+                for owner, ranks in (healed for report in reports for healed in report.healed):
+                    self._log.write("healed", step=step, owner=owner, ranks=ranks)
+            self._rule = reports[0].rule
+            self._tell(step)
+            self._count_lasting()
+            for ranks in self._equal_gradients.observe(reports):
+                self._tell_equal(step, ranks)
+
+    def _start(self, log: RunLog, report: Reported) -> None:
+        voters = self.voters
+        log.start(
+            report.rule, self.policy, self.limits, voters.machines, voters.kind, report.enforced
+        )
+
+    def _take_over_log(self, step: int, report: Reported) -> None:
+        """Continues the lost rank's file, or starts one if this host does not share it."""
+        path, self._spare_log = self._spare_log, None
+        assert path is not None
+        try:
+            is_shared = path.exists() and path.stat().st_size and path.stat().st_mtime > self._began
+            self._log = RunLog(path)
+        except OSError as error:  # it must not end the training
+            _logger.warning("%s is not written any further: %s", path, error)
+            return
+        if self._rule and not is_shared:
+            self._start(self._log, report)
+        for record in self._told.values():
+            # The lost rank has not logged its last step.
+            if not is_shared or record.suspect_since == step - 1:
+                said = f"{record} {record.reason}"
+                self._log.write("suspect", step=record.suspect_since, said=said, **asdict(record))
+
+    def _testify(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
+        """Tells the others what only this rank knows, before it waits for any of them."""
+        if not own.finite:
+            said = (reduction.own for reduction in reductions)
+            self._testimonies.give(_NOT_FINITE, next((found for found in said if found), None))
+        if self._suspicion.since(self.voters.own) == step:
+            worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
+            parameter = "" if own.zero else worst.deviating_parameter
+            self._testimonies.give(f"deviation/{step}", SelfReport(parameter))
+
+    def _tell(self, step: int) -> None:
+        """Once of each rank that has become a suspect."""
+        suspects = self._suspicion.suspects()
+        for rank in sorted(self._told.keys() - suspects):
+            del self._told[rank]
+            if self._log:
+                self._log.write("well", step=step, rank=rank)
+        for rank in suspects:
+            if rank in self._told:
+                continue
+            record = self._record(rank, _PATIENCE)
+            why = reason_for(self._suspicion.cause(rank), record, self.limits)
+            self._told[rank] = record = replace(record, reason=why)
+            said = f"{record} {why}{self._consequence(suspects)}"
+            if not record.enforced:
+                said += f"; {not_enforced(self._rule, self._suspicion.sight(rank))}"
+            if self.voters.speaks():
+                _logger.warning("step %d: %s", step, said)
+            if self._log:
+                self._log.write("suspect", step=step, said=said, **asdict(record))
+            if self._on_suspect:
+                self._on_suspect(record)
+
+    def _tell_equal(self, step: int, ranks: Sequence[int]) -> None:
+        """It is no sign of a bad rank: as a rule their programs read the same data."""
+        said = f"{self._names(ranks)} have sent the same gradient {self.limits.k} times in a row"
+        if self.voters.speaks():
+            _logger.warning("step %d: %s: do they read the same data?", step, said)
+        if self._log:
+            self._log.write("equal", step=step, said=said, ranks=ranks)
+
+    def _count_lasting(self) -> None:
+        """For each step: of 64 that are read at once, the last may show nothing any more."""
+        if self.policy != "warn" or self._excess:
+            return
+        bad = {rank: lasting_reason(spell) for rank, spell in self._suspicion.lasting().items()}
+        n = len(self.voters.machines)
+        if not (bad and len(bad) > self._tolerated() and protects(self._rule, n)):
+            self._warned.clear()
+        elif not bad.keys() <= self._warned:
+            self._exceed(self._suspicion.next_step - 1, bad)
+
+    def _exceed(self, step: int, bad: Mapping[int, str]) -> None:
+        ranks = sorted(bad)
+        evidence = [f"{self._record(rank)} {bad[rank]}" for rank in ranks]
+        said = (
+            f"{len(ranks)} {self.voters.kind}s are suspects, and {self._rule} tolerates "
+            f"{self._tolerated()}: {'; '.join(evidence)}"
+        )
+        if self._on_exceed == "raise":
+            way_on = 'To train on, add on_exceed="warn" to byzccl.watch(robust, ...) on every rank'
+            self._excess = f"step {step}: {said}. {way_on}", ranks
+        else:
+            self._warned.update(ranks)
+            if self.voters.speaks():
+                _logger.warning("step %d: %s. The training continues", step, said)
+        if self._log:
+            self._log.write("exceeded", step=step, said=said, ranks=ranks, evidence=evidence)
+
+    def _act(self) -> None:
+        """By the policy. All ranks have seen the same steps."""
+        suspects = set(self._suspicion.suspects())
+        if not suspects:
+            return
+        bad = (suspects | self._ignored) & set(self.voters.left())
+        if len(bad) > self._tolerated():
+            told = {rank: f"{r.reason} (step {r.suspect_since})" for rank, r in self._told.items()}
+            why = {rank: told.get(rank, "is ignored from earlier on") for rank in bad}
+            self._exceed(self._suspicion.next_step - 1, why)
+            return
+        if self.policy == "raise" and not suspects <= self._raised:
+            new = suspects - self._raised
+            self._raised |= new
+            raise SuspectError(f"bad gradients of {self._names(new)}", sorted(new))
+        if self.policy == "ignore" and not suspects <= self._ignored:
+            ignored = self._ignored | suspects
+            self.source.ignore(sorted(ignored))
+            self._ignored = ignored
+
+    def _consequence(self, suspects: Sequence[int]) -> str:
+        if len(suspects) > self._tolerated():
+            return f"; {len(suspects)} are suspects now, and {self._rule} tolerates less"
+        return "; its gradient is ignored until it is released" if self.policy == "ignore" else ""
+
+    def _tolerated(self) -> int:
+        return tolerated(self._rule, len(self.voters.machines))
+
+    def _names(self, ranks: Iterable[int]) -> str:
+        return ", ".join(str(self._record(rank)) for rank in sorted(ranks))
+
+    def _record(self, rank: int, seconds: float = 0.0) -> RankRecord:
+        record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
+        if rank in self._told:
+            record = replace(record, reason=self._told[rank].reason)
+        witness = rank
+        if self.voters.members:
+            if record.member is None:
+                return record
+            witness = record.member
+            record = replace(record, **self.voters.members[witness]._asdict())
+        if record.suspect_since is not None:
+            deviation = self._testimonies.of(f"deviation/{record.suspect_since}", witness, seconds)
+            record = replace(record, deviating_parameter=deviation.parameter)
+        if record.not_finite == 0:
+            return record
+        # The rank gave this testimony before the other one, so there is no second wait.
+        said = self._testimonies.of(_NOT_FINITE, witness)
+        return replace(
+            record,
+            bad_parameter=said.parameter,
+            bad_bucket=said.bucket,
+            bad_parameters=said.parameters,
+        )

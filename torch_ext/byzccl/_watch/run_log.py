@@ -1,0 +1,135 @@
+# SPDX-License-Identifier: MIT
+"""The file that a watch writes: one JSON object a line, by which anybody can follow a run."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, TextIO
+
+from byzccl._inputs.input_limits import MIB, MOST_LINE_BYTES
+from byzccl._inputs.user_input import user_path
+from byzccl._watch.suspicion import Limits, Reported, Sight, listed
+from byzccl.machine import Machine
+
+_logger = logging.getLogger("byzccl")
+_DECODER = json.JSONDecoder()
+# This cannot match inside a JSON string, where quotes are escaped.
+_BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
+
+Entry = dict[str, Any]
+"""`event` says what it is: "start", "step", "suspect", "well" (a suspect no more), "released",
+"exceeded" (too many suspects), "equal" (ranks that send the same gradient) or "healed".
+`time` is seconds of the Unix clock. Numbers that JSON lacks (NaN, infinity) are null."""
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, (list, tuple)):
+        return [_plain(one) for one in value]
+    if isinstance(value, dict):
+        return {name: _plain(one) for name, one in value.items()}
+    return value
+
+
+def _ends_in_mid_line(path: Path) -> bool:
+    with suppress(OSError):  # an empty file has no last byte
+        if path.is_file():
+            with path.open("rb") as file:
+                file.seek(-1, os.SEEK_END)
+                return file.read(1) != b"\n"
+    return False
+
+
+class RunLog:
+    """Appends to a file. Each line is there for readers at once."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        path = user_path(path)
+        self._file: TextIO | None = open(path, "a", encoding="utf-8")  # noqa: SIM115
+        if _ends_in_mid_line(path):  # the last job was cut off
+            self._file.write("\n")
+
+    def start(
+        self,
+        rule: str,
+        policy: str,
+        limits: Limits,
+        machines: Sequence[Machine],
+        kind: str = "rank",
+        enforced: bool = True,
+    ) -> None:
+        """Before the first step. `kind` is as in RankRecord."""
+        ranks = [machine._asdict() for machine in machines]
+        self.write(
+            "start", rule=rule, enforced=enforced, policy=policy, **limits._asdict(), kind=kind,
+            ranks=ranks,
+        )  # fmt: skip
+
+    def step(self, step: int, sights: Sequence[Sight], reports: Sequence[Reported]) -> None:
+        waited = [0.0] * len(sights)
+        for report in reports:
+            for rank, seconds in enumerate(listed(report.waits)):
+                waited[rank // report.ranks_per_voter] += seconds
+        self.write(
+            "step", step=step,
+            times_farther=[round(math.sqrt(sight.ratio), 2) for sight in sights],
+            not_finite=[rank for rank, sight in enumerate(sights) if not sight.finite],
+            excluded=[rank for rank, sight in enumerate(sights) if sight.excluded],
+            flagged=[rank for rank, sight in enumerate(sights) if sight.flagged],
+            zeros=[rank for rank, sight in enumerate(sights) if sight.zero],
+            waited=[round(seconds, 4) for seconds in waited],
+        )  # fmt: skip
+
+    def write(self, event: str, **content: Any) -> None:
+        entry = {"event": event, "time": round(time.time(), 3), **content}
+        if self._file is None:
+            return
+        try:
+            # In one piece: readers may look at any moment.
+            self._file.write(json.dumps(_plain(entry), separators=(",", ":")) + "\n")
+            self._file.flush()
+        except OSError as error:  # a full disk must not end the training
+            _logger.warning("%s is not written any further: %s", self._file.name, error)
+            self._file = None
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
+def entries(file: BinaryIO) -> Iterator[Entry]:
+    """The entries from the file's position on. Raises ValueError for a line beyond the limit.
+
+    An entry that is still being written is left for the next call. One that a crash cut off is
+    skipped, but not the entry that earlier versions appended to the same line.
+    """
+    while line := file.readline(MOST_LINE_BYTES + 1):
+        if len(line) > MOST_LINE_BYTES:
+            raise ValueError(f"this is no run log: a line exceeds {MOST_LINE_BYTES // MIB} MiB")
+        pieces = _BEFORE_ENTRY.split(line)
+        for piece in pieces:
+            if (entry := _entry(piece)) is not None:
+                yield entry
+        if not line.endswith(b"\n"):
+            if entry is None and file.seekable():
+                file.seek(-len(pieces[-1]), os.SEEK_CUR)
+            return
+
+
+def _entry(piece: bytes) -> Entry | None:
+    if not piece:
+        return None
+    try:
+        found, _ = _DECODER.raw_decode(piece.decode(errors="replace").lstrip("\ufeff \t"))
+    except (ValueError, RecursionError):
+        return None
+    return found if isinstance(found, dict) and "event" in found else None

@@ -1,0 +1,119 @@
+# SPDX-License-Identifier: MIT
+"""The log of a watch, summed up by rank."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from byzccl._watch.run_log import Entry
+from byzccl.machine import Machine
+
+
+@dataclass
+class RankView:
+    """One rank, over all steps of the run."""
+
+    machine: Machine
+    times_farther: float | None = None
+    """Than most, in the last step; None if it was not finite or not measured."""
+    farthest: float = 0.0
+    """The largest of them."""
+    not_finite: int = 0
+    """Steps."""
+    excluded: int = 0
+    """Steps in which it got no weight while others did."""
+    waited: float = 0.0
+    """Seconds that rank 0 waited for it."""
+    state: str = ""
+    """Such as "suspect since step 7"; empty while all is well."""
+    flagged: int = 0
+    """Steps in which the rule treated it as an outlier."""
+
+
+@dataclass
+class RunView:
+    """One run."""
+
+    rule: str
+    policy: str
+    ranks: list[RankView]
+    steps: int = 0
+    """How many."""
+    step: int = 0
+    """The newest."""
+    said: list[str] = field(default_factory=list)
+    """A line for each time that a rank became a suspect."""
+    exceeded: str = ""
+    """The evidence, if there were more suspects than the rule tolerates."""
+    times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
+    """When the newest steps were seen."""
+    kind: str = "rank"
+    """What the entries of `ranks` are: "rank", "replica" or "voter"."""
+    enforced: bool = True
+
+    @property
+    def title(self) -> str:
+        rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
+        return f"{rule}, {len(self.ranks)} {self.kind}s"
+
+    @property
+    def pace(self) -> float:
+        """Steps a second, lately."""
+        span = self.times[-1] - self.times[0] if self.times else 0.0
+        return (len(self.times) - 1) / span if span > 0 else 0.0
+
+    def add(self, entry: Entry) -> None:
+        match entry["event"]:
+            case "step":
+                self._add_step(entry)
+            case "suspect":
+                state = "ignored" if self.policy == "ignore" else "suspect"
+                self.ranks[entry["rank"]].state = f"{state} since step {entry['step']}"
+                self.said.append(f"step {entry['step']}: {entry['said']}")
+            case "exceeded":
+                self.exceeded = f"step {entry['step']}: {entry['said']}"
+            case "well" | "released":
+                self.ranks[entry["rank"]].state = ""
+
+    def _add_step(self, entry: Entry) -> None:
+        if (count := len(entry["times_farther"])) != len(self.ranks):
+            raise ValueError(
+                f"step {entry['step']} has {count} ranks, but its run started with "
+                f"{len(self.ranks)}: a start entry is lost, or two jobs write to this log"
+            )
+        self.steps += 1
+        self.step = entry["step"]
+        self.times.append(entry["time"])
+        for k, rank in enumerate(self.ranks):
+            rank.times_farther = entry["times_farther"][k]
+            rank.farthest = max(rank.farthest, rank.times_farther or 0.0)
+            rank.waited += entry["waited"][k]
+            rank.not_finite += k in entry["not_finite"]
+            rank.excluded += k in entry["excluded"]
+            rank.flagged += k in entry.get("flagged", ())
+
+
+def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | None:
+    """`view` with these entries, or the view of the run that begins among them; None before any.
+
+    A file may have several runs, one after the other: the newest counts. Raises ValueError for
+    entries that no watch has written, and for steps without any start.
+    """
+    has_steps = False
+    for entry in entries:
+        has_steps |= entry["event"] == "step"
+        try:
+            if entry["event"] == "start":
+                machines = (Machine(rank["host"], rank["gpu"]) for rank in entry["ranks"])
+                view = RunView(entry["rule"], entry["policy"], [RankView(m) for m in machines])
+                # Logs of earlier versions lack these two fields, and "flagged" in their steps.
+                view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
+            elif view is not None:
+                view.add(entry)
+        except (KeyError, IndexError, TypeError) as error:
+            raise ValueError(f"no entry of a watch: {str(entry)[:80]}") from error
+    if view is None and has_steps:
+        raise ValueError("the log has steps, but its first line, the start entry, is missing")
+    return view

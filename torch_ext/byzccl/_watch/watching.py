@@ -1,0 +1,118 @@
+# SPDX-License-Identifier: MIT
+"""byzccl.watch(): how the ranks of a robust model are watched."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Protocol
+
+from byzccl import _C
+from byzccl._inputs.arguments import integer_of, type_name
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks, tolerated
+from byzccl._watch.suspicion import Limits, RankRecord
+from byzccl.errors import InvalidArgument
+
+
+class Watched(Protocol):
+    """The result of robustify()."""
+
+    watch: Watch
+
+    @property
+    def rule(self) -> str: ...
+    @property
+    def enforce(self) -> bool: ...
+
+
+def watch(
+    robust: Watched,
+    *,
+    log: str | os.PathLike[str] | None = None,
+    policy: str = "warn",
+    on_exceed: str = "raise",
+    threshold: float = 9.0,
+    k: int = 3,
+    m: int = 20,
+    measure_every: int = 0,
+    on_suspect: Callable[[RankRecord], object] | None = None,
+) -> Watch:
+    """Says which ranks are bad, in words, in a file and by calls, and what is done about them.
+
+    `robust` is what robustify returned. It is watched from the start with the defaults, except that
+    `on_exceed` is "warn". This call replaces that watch; use the same settings on every rank.
+
+    A rank becomes a suspect if its gradient is not finite, or if its reach exceeds `threshold` M in
+    `k` of the last `m` steps (docs/rules.md, section 1: how far it is from most others, squared, so
+    9 means three times as far as is usual). It stays one until it has been well for m steps. Weight
+    0 makes no suspect: krum leaves out all ranks but one. A rank also becomes a suspect if its
+    gradient is exactly zero in `k` of `m` steps while the others' are not, or if its reach exceeds
+    100 `threshold` M in `k` of 50 `m` steps. Rank 0 then logs a warning of the logger "byzccl":
+
+        step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
+        steps, and deviates most in blocks.7.mlp.weight
+
+    Args:
+        log: a file to which rank 0 appends one JSON object for each step and for each suspect.
+            `python -m byzccl top FILE` and `python -m byzccl report FILE` show it. If rank 0 is
+            lost, the lowest surviving rank continues the file.
+        policy: "warn" only says so. "ignore" leaves the suspect's gradient out from the next step
+            on, until `Watch.release(rank)`. "raise" raises SuspectError.
+        on_exceed: for more suspects than the rule tolerates. With "raise" every forward pass from
+            then on raises SuspectError, on every rank. Under the policy "warn" a suspect counts
+            only once it was far out in m / 2 steps in a row (at least `k`), with finite gradients.
+            "warn" logs a warning instead; it needs the policy "warn".
+        measure_every: for rules that measure no distances between ranks, such as median: every so
+            many steps copies of the gradients are exchanged to measure them. Such a step takes one
+            more all-reduce, and memory for one more gradient. 0: never, and no outlier can be
+            named; a UserWarning says so. `k` and `m` count the steps that were measured.
+        on_suspect: called on every rank with each new suspect.
+
+    Raises InvalidArgument for values that make no sense, and for "ignore" with a plain mean or with
+    `enforce=False`.
+    """
+    limits = _limits(threshold, k, m)
+    every = integer_of(measure_every, "measure_every")
+    if every < 0:
+        raise InvalidArgument(f"measure_every must not be negative, got {every}")
+    if policy not in ("warn", "ignore", "raise"):
+        raise InvalidArgument(f'policy must be "warn", "ignore" or "raise", got {policy!r}')
+    if on_exceed not in ("raise", "warn"):
+        raise InvalidArgument(f'on_exceed must be "raise" or "warn", got {on_exceed!r}')
+    if on_exceed == "warn" and policy != "warn":
+        raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
+    if policy == "ignore" and not can_ignore(robust.rule):
+        raise InvalidArgument(f"{robust.rule} cannot ignore a gradient; guarded_mean(f=1) can")
+    if policy == "ignore" and not robust.enforce:
+        raise InvalidArgument(
+            'the policy "ignore" needs enforce=True: the plain mean ignores no rank'
+        )
+    if on_suspect is not None and not callable(on_suspect):
+        raise InvalidArgument(f"on_suspect must be callable, got {type_name(on_suspect)}")
+    old = robust.watch
+    n = len(old.voters.machines)
+    if every == 0 and not measures_ranks(robust.rule, n):
+        warnings.warn(blindness(robust.rule), UserWarning, stacklevel=2)
+    old.close()
+    new = Watch(
+        robust, old.source, old.voters,
+        limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
+    )  # fmt: skip
+    new._ignored |= old._ignored
+    finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
+    measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
+    new.source.measure(every, measuring)
+    robust.watch = new
+    return new
+
+
+def _limits(threshold: float, k: int, m: int) -> Limits:
+    limits = Limits(float(threshold), integer_of(k, "k"), integer_of(m, "m"))
+    if not limits.threshold >= 1:
+        raise InvalidArgument(f"threshold must be at least 1, got {limits.threshold:g}")
+    if not 1 <= limits.k <= limits.m:
+        raise InvalidArgument(f"k must be from 1 to m, got k = {limits.k}, m = {limits.m}")
+    return limits

@@ -1,0 +1,186 @@
+# SPDX-License-Identifier: MIT
+"""The backend "byzccl" of torch.distributed: another backend with robust sums."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection
+
+import torch
+import torch.distributed as dist
+from torch._C import _distributed_c10d as core
+from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
+
+from byzccl import _C
+from byzccl._distributed import launch_order
+from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl.errors import InvalidArgument
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, collect, refuse
+from byzccl.rule import RuleLike, core_rule
+
+NAME = "byzccl"
+
+
+COLLECTIVES = ("all_reduce", "reduce", "reduce_scatter")
+
+_UNSUPPORTED = {
+    "timeout": "is that of the process group: give it to init_process_group or new_group",
+    "enforce": "needs reports, and the calls of a process group give none",
+    "survive": "cannot apply: the inner backend needs all ranks",
+    **dict.fromkeys(
+        ("weights", "participating", "weight_cap", "momentum", "compress", "robust_buffers"),
+        "is for robustify: a process group cannot tell gradients from other sums",
+    ),
+}
+
+
+class Options(_C.BackendOptions):
+    """The options (`pg_options`) of a process group on the backend "byzccl".
+
+        dist.init_process_group("cpu:byzccl,cuda:byzccl", pg_options=byzccl.Options("krum(f=2)"))
+        dist.new_group(backend="byzccl", pg_options=byzccl.Options("krum(f=2)"))
+
+    In such a group SUM gives n times the aggregate of all ranks' tensors, and AVG the aggregate, if
+    the tensors are float16, bfloat16, float32 or float64. Each call selects by itself. Everything
+    else works as without byzccl.
+
+    Sums of torch that are not gradients, such as the norms in clip_grad_norm_, are exact. Other
+    sums of Partial DTensors are exact too, and a sum that is not recognized gets the rule; in both
+    cases the logger "byzccl" warns once for each call site.
+
+    Args:
+        rule: computes the sums. With None all sums are plain.
+        inner: the backends that do everything else, in the notation of torch.distributed. The
+            default is "cpu:gloo,cuda:nccl", or "cpu:gloo" without a GPU.
+        min_numel: a sum of fewer elements is plain. By default that is a single number, such as a
+            loss.
+        collectives: those with robust sums. The other sums are plain.
+        assume_gradients: declares that those Partial DTensors and unrecognized sums are gradients.
+            They get the rule without a warning.
+
+    byzccl.options.CommunicatorOptions describes the other keywords. With `ranks_per_voter`, a
+    robust reduce or reduce_scatter raises InvalidArgument; `collectives` can make them plain.
+
+    Raises InvalidArgument for an unknown rule or collective, for wrong types, and for an option
+    that cannot apply to a process group.
+    """
+
+    def __init__(
+        self,
+        rule: RuleLike | None = DEFAULT_RULE,
+        *,
+        inner: str | None = None,
+        min_numel: int = 2,
+        collectives: Collection[str] = COLLECTIVES,
+        assume_gradients: bool = False,
+        algorithm: str = CommunicatorOptions.algorithm,
+        integrity: str = CommunicatorOptions.integrity,
+        audit_rate: float | None = CommunicatorOptions.audit_rate,
+        sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+        ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+        **unsupported: object,
+    ) -> None:
+        options = collect(CommunicatorOptions, locals())
+        refuse("Options", unsupported, _UNSUPPORTED)
+        unknown = sorted(map(str, set(collectives) - set(COLLECTIVES)))
+        if isinstance(collectives, str) or unknown:
+            raise InvalidArgument(
+                f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
+            )
+        if not isinstance(assume_gradients, bool):
+            raise InvalidArgument(
+                f"assume_gradients must be True or False, got {type_name(assume_gradients)}"
+            )
+        super().__init__(
+            None if rule is None else core_rule(rule),
+            integer_of(min_numel, "min_numel"),
+            list(collectives),
+            options._core(),
+            assume_gradients,
+        )
+        self.inner = None if inner is None else text_of(inner, "inner")
+
+
+def register() -> None:
+    """Makes the backend known to torch.distributed. `import byzccl` does it."""
+    Backend.register_backend(NAME, _make, extended_api=True, devices=["cpu", "cuda"])
+
+
+def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
+    """Creates a group's backend for torch.distributed. `given` is the group's `pg_options`."""
+    import byzccl.backend._sums  # noqa: F401  # This is slow, so it must not wait for the first sum.
+
+    chosen = _unless_given(opts) if given is None else given
+    if not isinstance(chosen, _C.BackendOptions):
+        raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")
+    rule = None if chosen.rule is None else core_rule(chosen.rule)
+    if rule is not None:
+        rule.check_ranks(opts.group_size, chosen.communicator)
+    backends = _inner(getattr(chosen, "inner", None))
+    if rule is not None and "cuda" in backends:
+        launch_order.warn()
+    if not opts.global_ranks_in_group:  # of the default group; Gloo needs them for a split
+        opts.global_ranks_in_group = list(range(opts.group_size))
+    options = _C.BackendOptions(
+        rule, chosen.min_numel, chosen.collectives, chosen.communicator, chosen.assume_gradients
+    )
+    options._timeout = opts.timeout
+    options.group_name = GroupName(opts.group_id)
+    options.global_ranks_in_group = opts.global_ranks_in_group
+    store = opts.store
+    made = {}
+    for name in sorted(set(backends.values())):
+        opts.store = core.PrefixStore(f"{name}/", store)
+        made[name] = _make_inner(name, opts)
+    inner = [(device, made[name]) for device, name in backends.items()]
+    return _C.make_backend(store, opts.group_rank, opts.group_size, inner, options)
+
+
+def _unless_given(opts: core._DistributedBackendOptions) -> Options:
+    """Returns the options of a group that was created without any.
+
+    Such a group may have inherited the backend from the default group. Then it gets plain sums,
+    because a rule could do harm: a tensor-parallel group adds parts of one result, and HSDP sums a
+    gradient over two groups, of which only one may use a rule.
+    """
+    is_default = not opts.global_ranks_in_group
+    if is_default or NAME not in dist.get_backend_config():
+        return Options()
+    warnings.warn(
+        "this process group has inherited the backend byzccl, but no rule: its sums are plain. "
+        "pg_options=byzccl.Options(rule) makes them robust",
+        stacklevel=2,
+    )
+    return Options(None)
+
+
+def _inner(text: str | None) -> dict[str, str]:
+    """Returns the name of the inner backend for each type of device."""
+    if text is None:
+        with_gpu = torch.cuda.is_available() and dist.is_nccl_available()
+        text = "cpu:gloo,cuda:nccl" if with_gpu else "cpu:gloo"
+    backends = BackendConfig(Backend(text)).get_device_backend_map()
+    if NAME in backends.values():
+        raise InvalidArgument(f"inner must name other backends than {NAME}, got {text}")
+    return {device: str(name) for device, name in backends.items()}
+
+
+def _make_inner(name: str, opts: core._DistributedBackendOptions) -> core.Backend:
+    plugin = Backend._plugins.get(name.upper())  # since 2.14 also torch's own backends
+    store, rank, size, timeout = opts.store, opts.group_rank, opts.group_size, opts.timeout
+    if plugin is not None:
+        arguments = (opts, None) if plugin.extended_api else (store, rank, size, timeout)
+        backend: core.Backend = plugin.creator_fn(*arguments)
+        return backend
+    if name == Backend.GLOO:
+        gloo = core.ProcessGroupGloo(store, rank, size, timeout)
+        gloo.options.global_ranks_in_group = opts.global_ranks_in_group
+        gloo.options.group_name = GroupName(opts.group_id)
+        return gloo
+    if name == Backend.NCCL:
+        options = core.ProcessGroupNCCL.Options()
+        options._timeout = timeout
+        options.global_ranks_in_group = opts.global_ranks_in_group
+        options.group_name = GroupName(opts.group_id)
+        return core.ProcessGroupNCCL(store, rank, size, options)
+    raise InvalidArgument(f"inner must name backends that torch can create here, got {name}")

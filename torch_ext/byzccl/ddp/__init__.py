@@ -1,0 +1,390 @@
+# SPDX-License-Identifier: MIT
+"""Robust gradients for DistributedDataParallel."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from byzccl import _C, _compatibility, report
+from byzccl._distributed import injection, jobs
+from byzccl._distributed.injection import Tamper
+from byzccl._elastic.replica_checks import Replicas, among_ranks
+from byzccl._inputs import votes
+from byzccl._inputs.timeouts import Timeout
+from byzccl._training import coverage, robust_state
+from byzccl._training.voters import ranks
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.suspicion import RankRecord
+from byzccl.communicator import Communicator
+from byzccl.ddp import _buffers
+from byzccl.ddp._copies import Copied, connect, release
+from byzccl.ddp._managed import check_not_split, managed_device, managed_parameters
+from byzccl.ddp._survival import check_start, check_survival
+from byzccl.ddp._wrappers import ddp_of, modules_of
+from byzccl.errors import Drift, Error, QuorumLostError, TransportError
+from byzccl.options import (
+    DEFAULT_RULE,
+    CommunicatorOptions,
+    RanksPerVoter,
+    StepOptions,
+    collect,
+    compressed_dtype,
+    refuse,
+)
+from byzccl.rule import RuleLike, core_rule
+
+_UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
+
+
+class Robust:
+    """The communication hook of one DDP module: one selection a step, over the whole gradient.
+
+    Each bucket is exchanged as soon as DDP hands it over, while the backward pass goes on. The rule
+    selects when every parameter that DDP manages has been seen; then all buckets become the
+    aggregate. With `mean` a step equals DDP's own up to rounding.
+
+    The hook runs no Python, except an injected `tamper`. So what a signal handler raises
+    (KeyboardInterrupt, a timer, a preemption) comes when `backward()` is complete, as with plain
+    DDP.
+
+    A failed reduction raises RuntimeError out of `backward()`; the original is in `error`. The
+    gradients of that step are unspecified: skip the optimizer's step. The next step begins cleanly,
+    unless it was a TransportError other than QuorumLostError: then build the model's DDP anew. The
+    exception of a tamper comes when the step is complete: an Exception as RuntimeError, others as
+    they are.
+    """
+
+    def __init__(
+        self,
+        model: DistributedDataParallel,
+        rule: RuleLike,
+        communicator: Communicator,
+        tamper: Tamper | None = None,
+        *,
+        compress: torch.dtype | None = None,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        momentum: float = StepOptions.momentum,
+        enforce: bool = StepOptions.enforce,
+    ) -> None:
+        step = collect(StepOptions, locals() | {"compress": None})  # that one is a dtype here
+        self.communicator = communicator
+        self._rule = core_rule(rule)
+        self._enforce = step.enforce
+        self._assigned_error: tuple[int, BaseException | None] | None = None
+        with _compatibility.injecting(tamper=tamper):
+            tamper = injection.current().tamper
+        self._voters = communicator.size // communicator.ranks_per_voter
+        self._has_momentum = step.momentum > 0
+        self._global_rank = jobs.own_rank()
+        parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
+        self._shapes = {name: parameter.shape for name, parameter in parameters}
+        ids = set(map(id, managed))
+        self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
+        """This holds only the parameters whose gradients are reduced."""
+        self._hook = _C.ReducerHook(
+            model.reducer,
+            communicator._open(),
+            self._rule,
+            parameters,
+            bool(model.skip_all_reduce_unused_params),
+            tamper,
+            compress=compress,
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
+        )
+        self._reducer = weakref.ref(model.reducer)
+        coverage.guard(model.reducer, managed)
+        self._coverage = coverage.Coverage([model.module])
+        self._replicas = Replicas(model, communicator, self._hook)
+        self._participating = True
+        self.weights = weights
+        self.participating = participating
+        if model.logger is not None:  # DDP's constructor makes it
+            model.logger._set_comm_hook_name("byzccl")
+        voters = ranks(communicator, self._replicas.model)
+        self.watch = Watch(self, self._hook, voters, on_exceed="warn")
+        """Keeps a record of each rank; byzccl.watch() gives it other settings."""
+        connect(model, self._before_forward)
+
+    @property
+    def rule(self) -> str:
+        """Canonical text. A new rule counts from the next step on; set it on all ranks at once."""
+        return self._rule.text
+
+    @rule.setter
+    def rule(self, rule: RuleLike) -> None:
+        core = core_rule(rule)
+        self._hook.use_rule(core)
+        self._rule = core
+
+    @property
+    def enforce(self) -> bool:
+        """False if gradients are the plain mean, and the rule only reports."""
+        return self._enforce
+
+    @property
+    def weights(self) -> float | None:
+        """How many samples or tokens this rank's gradient is the mean of; None: ranks count alike.
+
+        A new value counts from the next step on, so set it before each backward pass. 0: this rank
+        does not participate.
+        """
+        return self._weights
+
+    @weights.setter
+    def weights(self, weights: float | None) -> None:
+        self._weights = None if weights is None else votes.number_of(weights, "weights")
+        self._hook.use_vote(self._participating, self._weights)
+
+    @property
+    def participating(self) -> bool:
+        """Whether the rule sees this rank's gradient, from the next step on."""
+        return self._participating
+
+    @participating.setter
+    def participating(self, participating: bool) -> None:
+        self._participating = votes.flag_of(participating, "participating")
+        self._hook.use_vote(self._participating, self._weights)
+
+    @property
+    def error(self) -> BaseException | None:
+        """The exception of the last step; None if it went well.
+
+        A value that is assigned holds until the next step begins.
+        """
+        error = self._hook.error()
+        if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
+            self.communicator.failure = error
+        if self._assigned_error is not None and self._assigned_error[0] == self._hook.begun:
+            return self._assigned_error[1]
+        return error
+
+    @error.setter
+    def error(self, error: BaseException | None) -> None:
+        self._assigned_error = (self._hook.begun, error)
+
+    def report(self) -> report.Report | None:
+        """Returns the last step's report; None before the first. Waits for a CUDA device."""
+        last = self._hook.report()
+        return None if last is None else report.read(last)
+
+    @property
+    def lost(self) -> tuple[int, ...]:
+        """The ranks that training has gone on without."""
+        left = self.communicator.left
+        return tuple(rank for rank in range(self.communicator.size) if rank not in left)
+
+    @property
+    def excluded(self) -> tuple[int, ...]:
+        """In how many steps each rank, or voter, got no weight while others did.
+
+        Stays 0 for column rules. On a CUDA device this waits for the steps so far.
+        """
+        _, excluded, _ = self._hook.counts()
+        return tuple(excluded)
+
+    def check_replicas(
+        self,
+        optimizer: torch.optim.Optimizer | None = None,
+        *,
+        every: int | None = None,
+        heal: bool = True,
+    ) -> tuple[Drift, ...]:
+        """Compares the model on all ranks bit for bit and heals it, as byzccl.check_replicas.
+
+        It uses the communicator of the gradients, and trusts owners and relays as far as they do.
+        With `ranks_per_voter` the first call makes a second communicator, among all ranks.
+
+        With `every` it does so again after that many reductions of gradients, always before a
+        forward pass, which then raises what this call would. Steps in between cost nothing. Another
+        call with `every` replaces the former; 0 ends it.
+
+        Parameters and buffers that DDP ignores are left out. A model that was in a Join context is
+        checked only on a call: ranks that have joined hold older values until the context ends.
+        """
+        return self._replicas.check(optimizer, every, heal)
+
+    def suspects(self) -> tuple[RankRecord, ...]:
+        """The ranks that seem to be bad now, as `watch.suspects()`."""
+        return self.watch.suspects()
+
+    def _before_forward(self) -> None:
+        model = self._replicas.model()
+        assert model is not None  # it is the caller
+        if model.reducer is not self._reducer():
+            raise Error(
+                "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
+                "gradients: build a new DistributedDataParallel, and call robustify on that"
+            )
+        if self.communicator.survives:
+            check_start(self.lost, self._hook.begun, model)
+        if torch.is_grad_enabled():
+            self._coverage.check()
+        self.watch.look()
+        self._replicas.check_if_due(model)
+
+    def __reduce__(self) -> tuple[type[Copied], tuple[()]]:
+        return Copied, ()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the counts, the memory of the rule and this rank's momentum, for a checkpoint.
+
+        Only the momentum differs between ranks. The keys are complete before the first step, so
+        torch.distributed.checkpoint can load into a new job.
+        """
+        outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
+        if self._rule.needs_previous(self._voters):
+            outputs = self._or_zeros(outputs)  # the rule starts from zero
+        own = {}
+        if self._has_momentum:
+            own = robust_state.owned_by(self._global_rank, momentum)
+            if self._hook.begun == 0:
+                momentum = self._or_zeros(momentum)
+        state = robust_state.State(self._hook.counts(), outputs, momentum)
+        return robust_state.write(self.rule, state) | own
+
+    def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
+        """Adds zeros for the reduced parameters that have no tensor yet."""
+        known, device = dict(tensors), self.communicator.device
+        for name, dtype in self._dtypes.items():
+            if name not in known:
+                known[name] = torch.zeros(self._shapes[name], dtype=dtype, device=device)
+        return list(known.items())
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes a state_dict(). Raises InvalidArgument if its version, size or model differ.
+
+        The momentum of another rank is never loaded: this rank then logs a warning, and restarts
+        its momentum from its next gradient. Memory that the rule does not use may be of any model.
+        """
+        counts, outputs, shown = robust_state.read(state, self._voters)
+        if error := robust_state.misfit(outputs, self._shapes):
+            if self._rule.needs_previous(self._voters):
+                raise error
+            outputs = []
+        momentum = []
+        if self._has_momentum:
+            if error := robust_state.misfit(shown, self._shapes):
+                raise error
+            momentum = robust_state.momentum_of(self._global_rank, state)
+        self._hook.load(counts, outputs, momentum)
+        self.watch.begin_anew()
+
+
+def _warn_of_rare_buckets(rule: RuleLike, communicator: Communicator) -> None:
+    voters = communicator.size // communicator.ranks_per_voter
+    if communicator.algorithm == "sketched" and core_rule(rule).is_separable(voters):
+        warnings.warn(
+            f'with algorithm="sketched", {core_rule(rule).text} decides for each bucket, so a '
+            "bucket whose parameters only f ranks or fewer have used gets a zero gradient. If the "
+            'model has such buckets, use algorithm="sharded"',
+            stacklevel=3,
+        )
+
+
+def robustify(
+    model: DistributedDataParallel | object,
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    survive: bool = StepOptions.survive,
+    momentum: float = StepOptions.momentum,
+    compress: str | None = StepOptions.compress,
+    robust_buffers: bool = StepOptions.robust_buffers,
+    tamper: Tamper | None = None,
+    delay_ms: int = 0,
+    deceit: str = "none",
+    **unsupported: object,
+) -> Robust:
+    """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
+
+    `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
+    torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
+    first backward pass. If `model` has trainable parameters that no rule guards, now or later, the
+    next step logs a warning that names them. To try an adversary, use byzccl.attack.inject;
+    `tamper`, `delay_ms` and `deceit` are deprecated forms of it.
+
+    byzccl.options describes the keywords. If `weights` or `participating` change, set the
+    attributes of the result before each backward pass.
+
+    Parameters may differ in dtype: each bucket is measured and combined in its own, and the rule
+    selects once over all of them. On a CUDA device gradients travel over an NCCL communicator of
+    byzccl's own, whatever the backend of the model's group is. No step waits for the device, except
+    with `survive`, with `integrity` and with a rule that keeps its previous output
+    (centered_clipping).
+
+    Raises InvalidArgument if
+
+    - the hook would not see every gradient: the Python reducer, delayed all-reduce, DDP's mixed
+      precision, an optimizer in the backward pass
+    - a gradient is sparse, complex or on another device
+    - the model has another hook
+    - tensor parallelism splits a parameter, unless `enforce` is False
+    - `robust_buffers` are wanted and a buffer is sparse or quantized
+    - `survive` is wanted and the rule has no f, or DDP needs all ranks in every step: it broadcasts
+      buffers, or looks for unused parameters
+    - the rule is unknown, needs more voters, or cannot run by the algorithm
+    - an option cannot apply, such as `mesh`
+    """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, _UNSUPPORTED)
+    ddp = ddp_of(model)
+    device, group = managed_device(ddp), ddp.process_group
+    core_rule(rule).check_ranks(group.size(), options._core())
+    if step.enforce:
+        check_not_split(ddp)
+    if step.robust_buffers:
+        _buffers.check_buffers(ddp)
+    if step.survive:
+        core_rule(rule).check_surviving()
+        check_survival(ddp, step.robust_buffers)
+    with _compatibility.injecting(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
+        faults = injection.current()
+        communicator = Communicator(group, device=device, **vars(options))
+    core_rule(rule).check_ranks(group.size(), communicator._options._core())  # "node" is known now
+    if step.enforce and ddp.find_unused_parameters:
+        _warn_of_rare_buckets(rule, communicator)
+    if step.survive:
+        jobs.survive(communicator, group)
+    of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
+    release(ddp)
+    _buffers.detach(ddp)
+    with injection.inject(**vars(faults)):
+        robust = Robust(
+            ddp,
+            rule,
+            communicator,
+            compress=compressed_dtype(step.compress),
+            weights=step.weights,
+            participating=step.participating,
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
+        )
+    holders = modules_of(model)
+    robust._coverage = coverage.Coverage([ddp.module, *holders])
+    if of_buffers is not None:
+        robust._replicas.communicator = of_buffers
+        _buffers.attach(ddp, of_buffers, robust._hook)
+        _buffers.warn_of_unreached(ddp, holders)
+    else:
+        _buffers.warn_of_broadcasts(ddp)
+    return robust

@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: MIT
+"""The conditions under which a hook can reduce the gradients of a DDP module."""
+
+from __future__ import annotations
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from byzccl.ddp._copies import is_copy, is_robust
+from byzccl.errors import InvalidArgument
+
+_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+
+_ADVICE = {  # by a part of the hook's name
+    "bf16_compress": 'leave it out, and call robustify with compress="bf16"',
+    "fp16_compress": 'leave it out, and call robustify with compress="fp16"',
+    "powerSGD": "leave it out, as it needs sums over all ranks, which no rule can guard",
+}
+
+
+def check_alone(model: DistributedDataParallel) -> None:
+    """Raises InvalidArgument if the model has a communication hook, with what to do instead."""
+    if not model._comm_hooks:
+        return
+    name = getattr(model._comm_hooks[0][0], "__name__", "an object")
+    advice = [text for part, text in _ADVICE.items() if part in name]
+    raise InvalidArgument(
+        f"the model has a communication hook already ({name}), and DDP takes one: "
+        + (advice[0] if advice else "build DDP anew, without it")
+    )
+
+
+def _sparse_names(model: DistributedDataParallel) -> list[str]:
+    """Of the parameters whose gradients DDP expects to be sparse."""
+    parameters, are_sparse = model._build_params_for_reducer()
+    sparse = {id(p) for p, is_sparse in zip(parameters, are_sparse, strict=True) if is_sparse}
+    return [name for name, p in model.module.named_parameters() if id(p) in sparse]
+
+
+def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
+    """Those that DDP's Reducer reduces: neither ignored nor frozen when DDP was built.
+
+    Raises InvalidArgument if one of them has sparse gradients.
+    """
+    sparse = _sparse_names(model)
+    if sparse:
+        raise InvalidArgument(
+            f"gradients must be dense, got an embedding with sparse=True: {', '.join(sparse)}"
+        )
+    try:
+        # The Reducer's own, as ddp.parameters() has more.
+        buckets = model.reducer._get_zeros_like_grad_buckets()
+    except RuntimeError as error:  # it has no zeros of sparse gradients
+        raise InvalidArgument(
+            "gradients must be dense: an embedding with sparse=True was frozen after DDP had been "
+            "built; build DDP anew"
+        ) from error
+    return [parameter for bucket in buckets for parameter in bucket.parameters()]
+
+
+def check_not_split(model: DistributedDataParallel) -> None:
+    """Raises InvalidArgument if tensor parallelism has split a parameter that DDP manages."""
+    managed = {id(parameter) for parameter in managed_parameters(model)}
+    for name, parameter in model.module.named_parameters():
+        # For DDP, torch turns a DTensor into its local part and notes the mesh in _st_info.
+        mesh = getattr(getattr(parameter, "_st_info", parameter), "device_mesh", None)
+        if id(parameter) in managed and mesh is not None and mesh.size() > 1:
+            raise InvalidArgument(
+                f"the parameter {name} is split by tensor parallelism: the ranks of one replica "
+                "would select independently, and their copies of unsplit parameters would drift "
+                "apart. enforce=False only reports, and is accepted"
+            )
+
+
+def managed_device(model: DistributedDataParallel) -> torch.device:
+    """Where the gradients that DDP manages lie.
+
+    Raises InvalidArgument where the hook would not see every gradient, or the library reduce none.
+    """
+    if model._use_python_reducer:
+        raise InvalidArgument("optimize_ddp='python_reducer' ignores what a hook returns")
+    if model._delay_all_reduce_params:
+        raise InvalidArgument("delay_all_reduce_named_params averages those past the hook")
+    if model.mixed_precision is not None:
+        raise InvalidArgument("DDP's mixed_precision needs the hook for itself")
+    if any(hasattr(p, "_in_backward_optimizers") for p in model._module_parameters):
+        raise InvalidArgument("an optimizer in the backward pass needs the hook for itself")
+    if is_robust(model):
+        raise InvalidArgument(
+            "the model has a communication hook already, that of robustify: call it once, and set "
+            "robust.rule for another rule"
+        )
+    if not is_copy(model):
+        check_alone(model)
+    managed = managed_parameters(model)
+    dtypes = sorted({str(p.dtype) for p in managed if p.dtype not in _DTYPES})
+    if dtypes:
+        raise InvalidArgument(
+            f"gradients must be float16, bfloat16, float32 or float64, got {', '.join(dtypes)}"
+        )
+    devices = sorted({str(p.device) for p in managed})
+    if len(devices) != 1 or managed[0].device.type not in ("cpu", "cuda"):
+        raise InvalidArgument(
+            f"gradients must be on the CPU or on one CUDA device, got {', '.join(devices)}"
+        )
+    device: torch.device = managed[0].device
+    return device

@@ -1,0 +1,40 @@
+# SPDX-License-Identifier: MIT
+"""Which models can train on without ranks that are lost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from byzccl.ddp import _buffers
+from byzccl.errors import InvalidArgument, TransportError
+
+
+def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | None) -> None:
+    """Raises TransportError if ranks were lost before DDP has agreed with them on its buckets.
+
+    It does so before its second step, or the third with a static graph, and would wait for them.
+    """
+    if not lost or ddp is None or begun > 1 + ddp.static_graph or not torch.is_grad_enabled():
+        return
+    raise TransportError(
+        f"ranks {', '.join(map(str, lost))} were lost in the first steps, in which DDP itself "
+        "needs all: build it anew, over a group of the others",
+        lost,
+    )
+
+
+def check_survival(ddp: DistributedDataParallel, robust_buffers: bool) -> None:
+    """Raises InvalidArgument if DDP's own collectives need every rank in every step."""
+    if ddp.find_unused_parameters:
+        raise InvalidArgument(
+            "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in "
+            "each step which parameters they used, and waits for those that are lost"
+        )
+    if ddp.broadcast_buffers and _buffers.named(ddp) and not robust_buffers:
+        raise InvalidArgument(
+            "survive=True needs robust_buffers=True, or a DDP with broadcast_buffers=False: DDP "
+            "broadcasts its buffers to all ranks in each step, and waits for those that are lost"
+        )

@@ -1,0 +1,396 @@
+# SPDX-License-Identifier: MIT
+"""Robust gradients for models under FSDP2 (fully_shard), and under HSDP."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ReduceOp
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
+
+from byzccl._inputs.timeouts import Timeout
+from byzccl._training import coverage, robust_state
+from byzccl._training.voters import Voters, ranks, replicas
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.suspicion import RankRecord
+from byzccl.communicator import Communicator
+from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
+from byzccl.fsdp._hsdp import MeshCommunicator, Replicas, Unreduced
+from byzccl.fsdp._selections import Selections, is_in_backward
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.pending import Pending
+from byzccl.report import Report, read
+from byzccl.rule import RuleLike
+
+_ReduceOp: TypeAlias = dist.ReduceOp | dist.ReduceOp.RedOpType
+
+_UNSUPPORTED = {
+    "robust_buffers": "is for DDP: under fully_shard no rank sends buffers",
+    "compress": "is for DDP: give fully_shard a MixedPrecisionPolicy with reduce_dtype",
+    "survive": "is for DDP: under fully_shard a lost rank takes its part of the model along",
+    "momentum": "is for DDP: under fully_shard no rank has the memory for a whole gradient",
+    "ranks_per_voter": "is for DDP: under HSDP, the ranks of each replica vote as one",
+}
+
+
+def _factor(op: _ReduceOp, n: int) -> float:
+    """Times the aggregate, that stands for what torch computes by `op`."""
+    if op == ReduceOp.AVG:
+        return 1
+    if op == ReduceOp.SUM:
+        return n
+    if op == ReduceOp.PREMUL_SUM:
+        state: Any = op.__getstate__()
+        return n * float(state[1])
+    raise InvalidArgument(f"FSDP reduces gradients by a mean or a sum, got {op}")
+
+
+class RobustReduceScatter(ReduceScatter):
+    """FSDP calls this for one parameter group. The gradient of each rank is one vote."""
+
+    def __init__(self, name: str, communicator: Communicator, selections: Selections) -> None:
+        self._name = name
+        self._communicator = communicator
+        self._selections = selections
+
+    def allocate(
+        self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device
+    ) -> torch.Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: dist.ProcessGroup,
+        op: _ReduceOp,
+        async_op: bool = False,
+    ) -> None:
+        """Returns when the current stream has the result, or on the CPU when it is there."""
+        selections = self._selections
+        selections.begin(input_tensor)
+
+        def start(rule: str) -> Pending:
+            ballot = selections.ballot()
+            return self._communicator._reduce_scatter(output_tensor, input_tensor, rule, ballot)
+
+        def measure(rule: str) -> Pending:
+            unused = torch.empty_like(output_tensor)
+            return self._communicator.reduce_scatter(unused, input_tensor, rule)
+
+        if selections.select(self._name, start, measure):
+            output_tensor.mul_(_factor(op, selections.n))
+        else:
+            output_tensor.fill_(torch.nan)
+
+
+class Robust:
+    """Takes the place of the mean in one model.
+
+    Under FSDP the rule selects in each reduce-scatter: once for every parameter group, over the
+    gradients of all ranks. Under HSDP it selects once a backward pass, over those of all replicas
+    (docs/guide/fsdp.md has the exceptions). With `mean` a step equals FSDP's own up to rounding.
+
+    A failed reduction raises its error out of `backward()`; `error` has it, too. The gradients of
+    that step are unspecified: skip the optimizer's step. The next step begins cleanly, unless it
+    was a TransportError: then build the model anew.
+    """
+
+    def __init__(
+        self,
+        selections: Selections,
+        communicators: Sequence[Communicator],
+        voters: Voters | None,
+    ) -> None:
+        """`voters`: None if those of one selection are not those of another."""
+        self.communicators = tuple(communicators)
+        """One for each mesh whose ranks share parameters."""
+        self._selections = selections
+        self._watch = (
+            None if voters is None else Watch(self, selections.watched, voters, on_exceed="warn")
+        )
+
+    @property
+    def rule(self) -> str:
+        """Canonical text. A new rule counts from the next step on; set it on all ranks at once."""
+        return self._selections.rule
+
+    @rule.setter
+    def rule(self, rule: RuleLike) -> None:
+        self._selections.use(rule)
+
+    @property
+    def enforce(self) -> bool:
+        """False if gradients are the plain mean, and the rule only reports."""
+        return self._selections.step.enforce
+
+    @property
+    def weights(self) -> float | None:
+        """How many samples or tokens this rank's gradient is the mean of; None: ranks count alike.
+
+        Set it before each backward pass. HSDP refuses weights.
+        """
+        return self._selections.step.weights
+
+    @weights.setter
+    def weights(self, weights: float | None) -> None:
+        self._selections.use_step(replace(self._selections.step, weights=weights))
+
+    @property
+    def participating(self) -> bool:
+        """Whether the rule sees this rank's gradient, from the next step on. HSDP refuses False."""
+        return self._selections.step.participating
+
+    @participating.setter
+    def participating(self, participating: bool) -> None:
+        self._selections.use_step(replace(self._selections.step, participating=participating))
+
+    @property
+    def error(self) -> Exception | None:
+        """The exception of the last backward pass; None if it went well."""
+        return self._selections.error
+
+    def report(self) -> Report | None:
+        """Returns the last selection's report; None before the first. Waits for a CUDA device."""
+        last = self._selections.tally.last()
+        return None if last is None else read(last)
+
+    def reports(self) -> dict[str, Report]:
+        """Returns each parameter group's last report, by the name of its module.
+
+        A selection over the whole model has the name "", as the model itself.
+        """
+        return self._selections.reports()
+
+    @property
+    def excluded(self) -> tuple[int, ...]:
+        """In how many selections each rank, or replica, got no weight while others did.
+
+        Stays 0 for column rules. On a CUDA device this waits for the selections so far.
+        """
+        _, excluded, _ = self._selections.tally.counts()
+        return tuple(excluded)
+
+    @property
+    def watch(self) -> Watch:
+        """Keeps a record of each rank, or replica; byzccl.watch() gives it other settings.
+
+        Raises InvalidArgument if parameters are sharded over different groups of ranks.
+        """
+        if self._watch is None:
+            raise InvalidArgument(
+                "parameters are sharded over different groups of ranks, so nobody keeps a record"
+            )
+        return self._watch
+
+    @watch.setter
+    def watch(self, watch: Watch) -> None:
+        self._watch = watch
+
+    def suspects(self) -> tuple[RankRecord, ...]:
+        """The ranks, or replicas, that seem to be bad now, as `watch.suspects()`."""
+        return self.watch.suspects()
+
+    def _look(self) -> None:
+        if self._watch is not None:
+            self._watch.look()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns what a checkpoint needs to go on with the counts. The same on every rank."""
+        counts = self._selections.tally.counts()
+        return robust_state.write(self.rule, robust_state.State(counts, [], []))
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes a state_dict(). Raises InvalidArgument if its version or size differ."""
+        self._selections.tally.load(robust_state.read(state, self._selections.n).counts)
+        if self._watch is not None:
+            self._watch.begin_anew()
+
+
+class _Steps:
+    """What happens between the steps of one model. The model keeps it, and `robust`, alive.
+
+    The reductions drive it, so it does not depend on which forward method the program calls.
+    """
+
+    def __init__(
+        self, model: torch.nn.Module, groups: list[ParameterGroup], robust: Robust,
+        replicas: Replicas | None,
+    ) -> None:  # fmt: skip
+        self._robust = robust
+        self._replicas = replicas
+        self._selections = robust._selections
+        self._coverage = coverage.Coverage([model])
+        self._warned = False
+        for group in groups:
+            for module, name in group.places():
+                coverage.guard_by_name(module, name)
+            group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
+        self._selections.before_step = self._before_step
+        for module in {model, *outermost(model)}:
+            # Before FSDP's own hook, which an error would interrupt.
+            hook: Callable[..., None] = torch.compiler.disable(self._before_forward)
+            module.register_forward_pre_hook(hook, prepend=True)
+
+    def _reduction(self, group: ParameterGroup) -> object:
+        return group.reduce_scatter if self._replicas is None else group.all_reduce_hook
+
+    def _before_reduction(self, group: ParameterGroup, ours: object) -> None:
+        self._selections.enter()
+        if self._reduction(group) is not ours:
+            what = "reduce-scatter" if self._replicas is None else "all-reduce hook"
+            self._selections.fail_later(
+                Error(
+                    f'the {what} of "{group.name}" was replaced after robustify, so no rule '
+                    "reduces its gradients: byzccl needs it for itself"
+                )
+            )
+        elif self._replicas is None and group.all_reduce_hook is not None and not self._warned:
+            self._warned = True
+            logging.getLogger("byzccl").warning(
+                'an all-reduce hook was set on "%s" after robustify, and no rule guards what it '
+                "adds to the gradients. To reduce over replicas, give robustify the whole mesh",
+                group.name,
+            )
+
+    def _before_forward(self, *_: object) -> None:
+        """Lets the watch raise before the work of a step is done."""
+        if not is_in_backward():  # where activations are recomputed
+            self._selections.abandon_step()
+            self._robust._look()
+
+    def _before_step(self) -> None:
+        if self._replicas is not None:
+            self._replicas.forget()
+        self._coverage.check()
+        self._robust._look()
+
+
+def _over_shards(
+    groups: list[ParameterGroup], rule: RuleLike, options: CommunicatorOptions, step: StepOptions
+) -> Robust:
+    """Each rank's gradient is a vote, and each gets its shard of the aggregate."""
+    sizes = {g.shard_group.size() for g in groups if g.shard_group is not None}
+    if len(sizes) != 1:
+        raise InvalidArgument(
+            f"every parameter must be sharded over as many ranks, got {sorted(sizes)}"
+        )
+    (n,) = sizes
+    selections = Selections(rule, n, dist.get_rank(groups[0].shard_group), options, step)
+    communicators: dict[tuple[dist.ProcessGroup, torch.device], Communicator] = {}
+    for group in groups:
+        assert group.shard_group is not None
+        key = (group.shard_group, group.device)
+        if key not in communicators:
+            communicators[key] = Communicator(
+                group.shard_group, device=group.device, **vars(options)
+            )
+        reduction = RobustReduceScatter(group.name, communicators[key], selections)
+        group.module.set_custom_reduce_scatter(reduction)
+    several = {tuple(dist.get_process_group_ranks(group)) for group, _ in communicators}
+    found = list(communicators.values())
+    return Robust(selections, found, ranks(found[0]) if len(several) == 1 else None)
+
+
+def _over_replicas(
+    groups: list[ParameterGroup],
+    rule: RuleLike,
+    options: CommunicatorOptions,
+    step: StepOptions,
+    mesh: DeviceMesh | None,
+) -> tuple[Robust, Replicas]:
+    """Each replica's gradient is a vote, and each rank gets its shard of the aggregate."""
+    meshes = [ranks_of(group.mesh if mesh is None else mesh) for group in groups]
+    if not all(torch.equal(each, meshes[0]) for each in meshes):
+        raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
+    n, shards = meshes[0].shape
+    own = (meshes[0] == dist.get_rank()).any(dim=1).nonzero().item()
+    options = replace(options, parts=shards)
+    selections = Selections(rule, n, int(own), options, step)
+    communicator = MeshCommunicator(meshes[0], groups[0], options)
+    reduction = Replicas(communicator, selections)
+    for group in groups:
+        if group.replicate_group is not None:
+            group.mesh.replicate_process_group = Unreduced(group.replicate_group)
+        group.module.set_all_reduce_hook(partial(reduction.reduce, group))
+    voters = replicas(communicator, shards, communicator.global_ranks)
+    return Robust(selections, [communicator], voters), reduction
+
+
+def robustify(
+    model: torch.nn.Module,
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    mesh: DeviceMesh | None = None,
+    **unsupported: object,
+) -> Robust:
+    """Replaces the mean of gradients by the robust aggregate of `rule`, in all of `model`.
+
+    `model` is what fully_shard was applied to, wholly or in parts, or a module that holds it, such
+    as torch.compile(model). Call this once, on every rank, after the last fully_shard and before
+    the first forward pass. If `model` has trainable parameters that no rule guards, now or later,
+    the next backward pass logs a warning that names them.
+
+    If the parameters are sharded over all ranks (FSDP), each rank is one vote, and n is the number
+    of ranks. If there are several replicas (HSDP), each replica is one, and n is their number: one
+    bad rank makes its replica bad.
+
+    byzccl.options describes the keywords.
+
+    Raises InvalidArgument if
+
+    - fully_shard was applied to nothing in the model
+    - somebody else has changed how its gradients are reduced
+    - its parameters have different meshes: under FSDP, of different sizes
+    - tensor or expert parallelism splits them, too
+    - the rule is unknown, needs more votes, cannot run by the algorithm, or needs its previous
+      output (centered_clipping)
+    - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
+    - `weights` or `participating` is given under HSDP
+
+    Args:
+        mesh: for HSDP where fully_shard got only the dimension of the shards: the mesh with two
+            dimensions, (replicate, shard).
+    """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, _UNSUPPORTED)
+    groups = groups_of(model)
+    if not groups:
+        raise InvalidArgument("nothing in the model has parameters under fully_shard")
+    for group in groups:
+        if group.is_split_further:
+            raise InvalidArgument(
+                f'parameters of "{group.name}" are split by tensor or expert parallelism as well: '
+                "the ranks of one vote would select by themselves, and drift apart"
+            )
+        if not group.reduces_by_torch:
+            raise InvalidArgument(
+                f'the gradients of "{group.name}" are reduced by something else already: a custom '
+                "reduce-scatter or an all-reduce hook"
+            )
+    replicated = {group.replicate_group is not None for group in groups}
+    if len(replicated) != 1:
+        raise InvalidArgument("some parameters have replicas and some have none")
+    if mesh is None and replicated == {False}:
+        robust, reduction = _over_shards(groups, rule, options, step), None
+    else:
+        robust, reduction = _over_replicas(groups, rule, options, step, mesh)
+    _Steps(model, groups, robust, reduction)
+    return robust

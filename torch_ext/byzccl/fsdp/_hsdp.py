@@ -1,0 +1,218 @@
+# SPDX-License-Identifier: MIT
+"""HSDP: the gradient of each replica is one vote, though its shards lie on several ranks.
+
+FSDP takes the mean over the ranks of a replica. Over the replicas it would take the mean as well;
+here the rule stands in its place.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ReduceOp
+
+from byzccl._distributed import launch_order
+from byzccl.communicator import Communicator
+from byzccl.errors import InvalidArgument
+from byzccl.fsdp._groups import ParameterGroup
+from byzccl.fsdp._selections import Selections, at_end_of_backward, is_in_backward
+from byzccl.options import CommunicatorOptions
+from byzccl.pending import Exchange, Pending
+
+_logger = logging.getLogger("byzccl")
+
+
+class Unreduced(dist.ProcessGroup):
+    """In place of the group over which FSDP takes the mean of the replicas: each keeps its own."""
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
+
+    def allreduce(  # type: ignore[override]
+        self, tensors: list[torch.Tensor], options: Any = None
+    ) -> None:
+        """A sum becomes as large as if all gradients were equal."""
+        if options.reduceOp == ReduceOp.SUM:
+            for tensor in tensors:
+                tensor.mul_(self.size())
+
+
+class _Reduced:
+    """The gradient of one parameter group, from FSDP's reduction until the rule has selected."""
+
+    def __init__(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
+        self.buffer = buffer
+        """[d] What FSDP has reduced, and makes the gradients of."""
+        self._stream = torch.cuda.current_stream(buffer.device) if buffer.is_cuda else None
+        self._parameters = group.parameters
+        # Gradients of earlier backward passes are no part of this one's vote.
+        self._earlier = [parameter.grad for parameter in self._parameters]
+        for parameter in self._parameters:
+            parameter.grad = None
+        self._new: list[Any] = []
+
+    def complete(self) -> torch.Tensor:
+        """FSDP has made the gradients, and the current stream goes on behind that."""
+        if self._stream is not None:
+            torch.cuda.current_stream(self.buffer.device).wait_stream(self._stream)
+        self._new = [parameter.grad for parameter in self._parameters]
+        return self.buffer
+
+    def land(self) -> None:
+        """The buffer has the aggregate: so will the gradients, if they are not parts of it."""
+        for gradient in self._new:
+            if gradient is None:
+                continue
+            local = gradient.to_local()
+            if local.untyped_storage().data_ptr() != self.buffer.untyped_storage().data_ptr():
+                # FSDP has converted the buffer as a whole.
+                where = (local.size(), local.stride(), local.storage_offset())
+                local.copy_(self.buffer.as_strided(*where))
+
+    def accumulate(self) -> None:
+        """Adds the gradients to what there was before."""
+        for parameter, earlier, new in zip(self._parameters, self._earlier, self._new, strict=True):
+            if earlier is not None:
+                if new is not None:
+                    earlier.to_local().add_(new.to_local())
+                parameter.grad = earlier
+
+
+def _why_not_wait(group: ParameterGroup) -> str:
+    """Why the gradient is needed before the backward pass is over; empty if it is not."""
+    if not is_in_backward():
+        return "FSDP reduces it outside of the backward pass"
+    if group.is_offloaded:
+        return "FSDP offloads its gradients at once"
+    if group.device.type == "cuda" and (settings := launch_order.serial()):
+        # FSDP's all-gathers would run beside the exchange, in another order on each rank.
+        return f"{settings[0]} forbids overlapping collectives"
+    if any(p._post_accumulate_grad_hooks for p in group.parameters):
+        return "a post-accumulate-grad hook reads its gradients at once"
+    if len({p.dtype for p in group.parameters if p.requires_grad}) > 1:
+        return "its trainable parameters differ in dtype"
+    return ""
+
+
+class Replicas:
+    """FSDP's all-reduce hook."""
+
+    def __init__(self, communicator: Communicator, selections: Selections) -> None:
+        self._communicator = communicator
+        self._selections = selections
+        self._exchange: Exchange | None = None
+        self._reduced: list[_Reduced] = []
+        self._copies: list[torch.Tensor] = []
+        """Of the gradients that were sent, in a step whose distances a watch wants."""
+        self._reasons: set[str] = set()
+        """These reasons for selecting by parameter group have been logged."""
+
+    def reduce(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
+        """The rule selects once a backward pass; here, if the gradient cannot wait for its end."""
+        if buffer.is_cuda:
+            # Up to torch 2.14 FSDP may let go of the buffer while this stream still reads it, and
+            # the next reduction would write over it.
+            buffer.record_stream(torch.cuda.current_stream(buffer.device))
+        self._selections.begin(buffer)
+        reason = _why_not_wait(group)
+        if not reason:
+            self._send()
+            self._reduced.append(_Reduced(group, buffer))
+            at_end_of_backward(self._finish)
+        else:
+            if reason not in self._reasons:
+                self._reasons.add(reason)
+                _logger.warning(
+                    "HSDP selects separately for the parameter group %r and others like it, not "
+                    "once for the whole model, because %s",
+                    group.name,
+                    reason,
+                )
+            self._finish()
+            self._copy(buffer)
+            ballot = self._selections.ballot()
+            self._select(
+                group.name, lambda rule: self._communicator._all_reduce(buffer, rule, None, ballot)
+            )
+
+    def _send(self) -> None:
+        """The gradient that was reduced last travels from now on."""
+        if not self._reduced:
+            return
+        if self._exchange is None:
+            selections = self._selections
+            self._exchange = self._communicator._begin(selections.rule, selections.ballot())
+        gradient = self._reduced[-1].complete()
+        self._copy(gradient)
+        self._exchange.add(gradient)
+
+    def _copy(self, gradient: torch.Tensor) -> None:
+        if self._selections.watched.measuring() is not None:
+            self._copies.append(gradient.clone())
+
+    def _select(self, name: str, start: Callable[[str], Pending]) -> bool:
+        try:
+            return self._selections.select(name, start, self._measure)
+        finally:
+            self._copies = []  # also of a selection that failed: the next one has its own
+
+    def _measure(self, rule: str) -> Pending:
+        exchange = self._communicator.begin(rule)
+        for copy in self._copies:
+            exchange.add(copy)
+        return exchange.finish()
+
+    @torch.no_grad()
+    def _finish(self) -> None:
+        """A no-op when nothing is under way."""
+        if not self._reduced:
+            return
+        try:
+            self._send()
+        finally:
+            exchange, self._exchange = self._exchange, None
+            reduced, self._reduced = self._reduced, []
+        assert exchange is not None
+        if not self._select("", lambda _: exchange.finish()):
+            return
+        for each in reduced:
+            each.land()
+        for each in reversed(reduced):  # a group may be reduced twice
+            each.accumulate()
+
+    def forget(self) -> None:
+        """Before a step: what is still here is of a backward pass that did not end."""
+        self._exchange, self._reduced, self._copies = None, [], []
+
+
+class MeshCommunicator(Communicator):
+    """Numbers the ranks replica by replica, whatever their order in the job is."""
+
+    def __init__(
+        self, ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
+    ) -> None:
+        """Over all `ranks` [replicas, shards], for the gradients of groups such as `like`."""
+        shards = like.shard_group
+        own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
+        # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.
+        rows = (ranks.sort().values if own == sorted(own) else ranks).tolist()
+        if own not in rows:
+            raise InvalidArgument(
+                f"a replica lies on ranks {own}, but the mesh has replicas on {ranks.tolist()}"
+            )
+        self.global_ranks = [rank for row in rows for rank in row]
+        """This maps each rank of the communicator to its global rank."""
+        everybody = sorted(self.global_ranks)
+        group = dist.group.WORLD
+        if everybody != list(range(dist.get_world_size())):
+            group = dist.new_group(everybody, backend="gloo", use_local_synchronization=True)
+        own_group = like.replicate_group if shards is None else shards
+        assert own_group is not None
+        super().__init__(group, device=like.device, **vars(options._for_group(own_group)))
+
+    def _renumber(self, rank: int) -> int:
+        return rank if rank < 0 else self.global_ranks.index(sorted(self.global_ranks)[rank])

@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: MIT
+"""What a rule decides for a model whose gradients are reduced in Python, and what goes wrong."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch.autograd import Variable
+
+from byzccl import _C, report
+from byzccl._distributed import injection
+from byzccl.errors import Error, InvalidArgument, TransportError
+from byzccl.fsdp._watch import WatchedSelections
+from byzccl.options import CommunicatorOptions, StepOptions
+from byzccl.pending import Pending
+from byzccl.rule import RuleLike, core_rule
+
+
+def is_in_backward() -> bool:
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+def at_end_of_backward(call: Callable[[], None]) -> None:
+    """Calls it after what FSDP does at the end of the user's backward pass. Only in such a pass.
+
+    Reentrant activation checkpointing runs an inner pass within a node of the outer one. That node
+    is still the current one when the inner pass ends, and hands the call on to its own pass.
+    """
+
+    def at_end() -> None:
+        outer = torch._C._current_autograd_node()
+        if outer is None:
+            call()
+            return
+
+        def hand_on(*_: object) -> None:
+            handle.remove()
+            at_end_of_backward(call)
+
+        handle = outer.register_hook(hand_on)
+
+    Variable._execution_engine.queue_callback(at_end)
+
+
+def _nothing() -> None:
+    pass
+
+
+class Selections:
+    """The rule, the reports of its selections by name, and the error of the last backward pass."""
+
+    def __init__(
+        self, rule: RuleLike, n: int, voter: int, options: CommunicatorOptions, step: StepOptions
+    ) -> None:
+        """`voter` is this process's of the n."""
+        self.n = n
+        self._options = options
+        self.use_step(step)
+        self.rule = ""
+        """Canonical text."""
+        self.use(rule)
+        self.tally = _C.StepStatistics(n)
+        self.watched = WatchedSelections(voter)
+        self.error: Exception | None = None
+        self._tamper = injection.current().tamper
+        self._pending: dict[str, _C.Pending] = {}
+        self.before_step: Callable[[], None] = _nothing
+        """Called before the first reduction of each backward pass."""
+        self._task = -1
+        """The autograd graph task that was seen last."""
+        self._in_step = False
+
+    def use(self, rule: RuleLike) -> None:
+        """From the next selection on. Raises InvalidArgument if n votes cannot be reduced by it."""
+        core = core_rule(rule)
+        core.check_ranks(self.n * self._options.parts, self._options._core())
+        if core.needs_previous(self.n):
+            raise InvalidArgument(
+                f"{core.text} needs its previous output, which nobody keeps under FSDP; "
+                "clip(tau=..)+mean clips around zero"
+            )
+        self.rule = core.text
+
+    def use_step(self, step: StepOptions) -> None:
+        """From the next selection on. Raises InvalidArgument if these votes cannot count so."""
+        if self._options.parts > 1 and (step.weights is not None or not step.participating):
+            raise InvalidArgument(
+                "weights and participating are for DDP and FSDP: under HSDP the gradient of a "
+                "replica lies on several ranks, and all replicas count alike"
+            )
+        self.step = step
+
+    def ballot(self) -> _C.Ballot:
+        """Returns this rank's ballot for the next selection."""
+        return self.step._ballot(finds_zeros=True)
+
+    def enter(self) -> None:
+        """Before FSDP reduces a parameter group. Begins a step if this is a new backward pass."""
+        task = torch._C._current_graph_task_id()
+        if task == -1:  # finalize_backward() completes the last pass, and errors are raised at once
+            self.error = None
+        elif task != self._task:
+            self._task = task
+            at_end_of_backward(self._end_step)
+            if not self._in_step:
+                self._in_step, self.error = True, None
+                try:
+                    self.before_step()
+                except Exception as error:
+                    self.fail_later(error)
+
+    def _end_step(self) -> None:
+        # FSDP may reduce more groups in later callbacks of this task.
+        self._task, self._in_step = torch._C._current_graph_task_id(), False
+
+    def abandon_step(self) -> None:
+        """Outside of a backward pass: the last one is over, even if an exception ended it."""
+        self._in_step = False
+
+    def begin(self, gradient: torch.Tensor) -> None:
+        """Before `gradient` is sent. An injected fault changes it here."""
+        self.enter()
+        if self._tamper is not None:
+            try:
+                self._tamper(gradient)
+            except Exception as error:  # the other ranks wait for this gradient all the same
+                self.fail_later(error)
+        self.watched.begin(gradient)
+
+    def select(
+        self, name: str, start: Callable[[str], Pending], measure: Callable[[str], Pending]
+    ) -> bool:
+        """Waits for the reduction that `start` begins by a rule, and returns whether it went well.
+
+        Its report is read when somebody asks for it. `measure` begins one of copies of the same
+        gradients, if a watch wants their distances.
+        """
+        measured = None
+        try:
+            pending = start(self.rule)
+            pending.wait()
+            if (rule := self.watched.measuring()) is not None:
+                measured = measure(rule)
+                measured.wait()
+        except TransportError as error:
+            self.error = error
+            raise  # at once: FSDP's next all-gather might wait for a lost rank
+        except Error as error:
+            self.fail_later(error)
+            return False
+        self._pending[name] = pending._core
+        self.tally.add(pending._core)
+        self.watched.add(name, pending._core, None if measured is None else measured._core)
+        return True
+
+    def reports(self) -> dict[str, report.Report]:
+        return {name: report.read(pending.report()) for name, pending in self._pending.items()}
+
+    def fail_later(self, error: Exception) -> None:
+        """Raises the first such error when the backward pass is over.
+
+        FSDP does not recover from an exception in the middle of one: later passes would leave out
+        what it does at their end.
+        """
+        if self.error is None:
+            self.error = error
+        if not is_in_backward():
+            raise error
+        at_end_of_backward(self._raise)
+
+    def _raise(self) -> None:
+        if self.error is not None:
+            raise self.error

@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: MIT
+"""The selections of each step under FSDP2 and HSDP, as a watch reads them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import torch
+
+from byzccl import _C
+from byzccl._watch.self_report import SelfReport
+from byzccl._watch.suspicion import Floats
+
+_LATE = 64
+"""So many steps are read at once on a GPU, where reading waits for the device."""
+
+
+@dataclass(frozen=True)
+class SeenReport:
+    """The fields of a selection's report that a watch reads. Each is converted when it is read."""
+
+    chosen: _C.Report
+    measured: _C.Report
+    """The same one, unless the rule measures no distances and another reduction did."""
+
+    @property
+    def rule(self) -> str:
+        return self.chosen.rule
+
+    @property
+    def n(self) -> int:
+        return self.chosen.n
+
+    @property
+    def failed(self) -> bool:
+        return self.chosen.failed
+
+    @property
+    def typical_reach(self) -> float:
+        return self.measured.typical_reach
+
+    @property
+    def weights(self) -> Floats:
+        return self.chosen.weights
+
+    @property
+    def scores(self) -> Floats:
+        return self.measured.scores
+
+    @property
+    def reach(self) -> Floats:
+        return self.measured.reach
+
+    @property
+    def distances(self) -> Floats:
+        return self.measured.distances
+
+    @property
+    def waits(self) -> Floats:
+        """Of the ranks of a replica, together."""
+        waits = self.chosen.waits
+        shards = len(waits) // self.n
+        return [sum(waits[i : i + shards]) for i in range(0, len(waits), shards or 1)]
+
+    @property
+    def healed(self) -> Sequence[tuple[int, Sequence[int]]]:
+        return self.chosen.healed
+
+    @property
+    def participating(self) -> Sequence[int]:
+        return self.chosen.participating
+
+    @property
+    def flagged(self) -> Sequence[int]:
+        return self.chosen.flagged
+
+    @property
+    def zeros(self) -> Sequence[int]:
+        return self.chosen.zeros
+
+    @property
+    def norms(self) -> Floats:
+        return self.chosen.norms
+
+    @property
+    def ranks_per_voter(self) -> int:
+        return self.chosen.ranks_per_voter
+
+    @property
+    def enforced(self) -> bool:
+        return self.chosen.enforced
+
+
+class Selected:
+    """One selection, read when somebody asks."""
+
+    def __init__(
+        self, step: int, module: str, voter: int, chosen: _C.Pending, measured: _C.Pending | None
+    ) -> None:
+        self.step = step
+        self.deviating_parameter = module
+        """The watch reads it from the selection in which this rank was the largest outlier."""
+        self._module = module
+        self._voter = voter
+        self._chosen = chosen
+        self._measured = measured
+
+    @cached_property
+    def report(self) -> SeenReport:
+        chosen = self._chosen.report()
+        return SeenReport(chosen, chosen if self._measured is None else self._measured.report())
+
+    @property
+    def own(self) -> SelfReport | None:
+        """The module stands for its parameters: FSDP has packed their gradients together."""
+        if not self._module or self._voter not in self.report.measured.broken:
+            return None
+        return SelfReport(self._module)
+
+
+class WatchedSelections:
+    """A step is all that is reduced before somebody looks: at the latest the next backward pass."""
+
+    def __init__(self, voter: int) -> None:
+        self._voter = voter
+        self._step = 0
+        self._kept: deque[Selected] | None = None
+        self._late = False
+        self._every = 0
+        self._first = 0
+        self._measuring = ""
+        self._ignored: Collection[int] = ()
+
+    def begin(self, gradient: torch.Tensor) -> None:
+        """Before `gradient` is sent."""
+        self._late = gradient.is_cuda
+        if self._voter in self._ignored:
+            gradient.fill_(torch.nan)  # the rule leaves out what is not finite
+
+    def measuring(self) -> str | None:
+        """A rule that measures distances in this step, beside the model's own; None: not now."""
+        watched = self._kept is not None  # otherwise no steps are counted
+        now = watched and self._every > 0 and (self._step - self._first) % self._every == 0
+        return self._measuring if now else None
+
+    def add(self, module: str, chosen: _C.Pending, measured: _C.Pending | None) -> None:
+        if self._kept is not None:
+            self._kept.append(Selected(self._step, module, self._voter, chosen, measured))
+
+    # As byzccl._watch.rank_watch.Source:
+
+    def watch(self, on: bool) -> None:
+        self._kept = deque() if on else None
+
+    def steps(self, first: int, all: bool = False) -> Sequence[Selected]:
+        kept = self._kept
+        if not kept:
+            return ()
+        if kept[-1].step == self._step:
+            self._step += 1
+        if self._late and not all and self._step - kept[0].step < _LATE:
+            return ()
+        found = [selected for selected in kept if selected.step >= first]
+        kept.clear()
+        return found
+
+    def measure(self, every: int, rule: _C.Rule) -> None:
+        self._every, self._measuring, self._first = every, rule.text, self._step
+
+    def ignore(self, ranks: Sequence[int]) -> None:
+        self._ignored = frozenset(ranks)

@@ -1,0 +1,213 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/backend/reduction_queue.hpp"
+
+#include <ATen/core/LegacyTypeDispatch.h>
+#include <ATen/core/jit_type.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <string>
+#include <utility>
+
+#include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/ddp/reducer_step.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/refusal.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// Without its device in the future, a CUDA tensor would be read too early.
+std::vector<at::Device> devices_of(const std::vector<at::Tensor>& tensors) {
+  const at::Device device = tensors.front().device();
+  return device.is_cpu() ? std::vector<at::Device>{} : std::vector{device};
+}
+
+}  // namespace
+
+ReductionWork::ReductionWork(int rank, c10d::OpType type, const char* title,
+                             const std::vector<at::Tensor>& inputs, std::vector<at::Tensor> results,
+                             std::uint64_t number)
+    : Work(rank, type, title, inputs),
+      results_(std::move(results)),
+      number_(number),
+      future_(c10::make_intrusive<c10::ivalue::Future>(
+          c10::ListType::create(c10::TensorType::get()), devices_of(results_))) {
+  for (const auto* tensors : {&inputs, &results_}) {
+    for (const at::Tensor& tensor : *tensors) {
+      if (tensor.has_storage()) storages_.push_back(tensor.storage().unsafeGetStorageImpl());
+    }
+  }
+}
+
+bool ReductionWork::uses(const at::Tensor& tensor) const {
+  return tensor.has_storage() && std::count(storages_.begin(), storages_.end(),
+                                            tensor.storage().unsafeGetStorageImpl()) > 0;
+}
+
+/// The future comes first, as in torch's own Works: after wait() it is always completed.
+void ReductionWork::end(const std::exception_ptr& error) noexcept {
+  try {
+    if (error) {
+      future_->setError(for_torch(error));
+    } else {
+      future_->markCompleted(c10::IValue(results_));
+    }
+  } catch (...) {  // a callback of the future has thrown
+  }
+  finish(error);
+}
+
+namespace {
+
+/// Ends a meeting. Not an Error, because the meeting takes those for errors of the store.
+struct IsOver {};
+
+/// How long a group that is being destroyed waits for the ranks of its first reduction.
+constexpr std::chrono::seconds kTimeToMeet{3};
+
+}  // namespace
+
+ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                               int global_rank, CommunicatorOptions options, at::Device device)
+    : device_(device),
+      options_(std::move(options)),
+      party_{.store = store,
+             .rank = rank,
+             .size = size,
+             .timeout = options_.timeout,
+             .device = c10::DeviceTypeName(device.type(), true),
+             .interrupt =
+                 [this] {
+                   if (Clock::now() >= meeting_ends_.load()) throw IsOver();
+                 },
+             .ranks_per_voter = options_.ranks_per_voter,
+             .global_rank = global_rank},
+      thread_(
+          std::make_unique<InOrder<Task>>([this](Task task) { run_and_complete(std::move(task)); },
+                                          [device] { return own_stream(device); })) {}
+
+ReductionQueue::~ReductionQueue() {
+  meeting_ends_ = std::min(meeting_ends_.load(), Clock::now() + kTimeToMeet);
+  if (getpid() == maker_) return;
+  (void)thread_.release();
+  (void)communicator_.release();
+  (void)new std::shared_ptr(std::move(transport_));
+}
+
+void ReductionQueue::push(std::unique_ptr<Reduction> reduction,
+                          c10::intrusive_ptr<ReductionWork> work,
+                          std::chrono::milliseconds timeout) {
+  if (getpid() != maker_) {
+    throw Error(concat("the process group was made in process ", maker_, " and is used in ",
+                       getpid(), ", which was forked from it: there, make one of its own"));
+  }
+  Task task{std::move(reduction), std::move(work), timeout, {}};
+  if (!device_.is_cpu()) {
+    current_stream(device_);  // throws if a graph captures it
+    const c10::impl::VirtualGuardImpl of_device(device_.type());
+    task.ready.emplace(device_.type()).record(of_device.getStream(device_));
+  }
+  const std::lock_guard lock(mutex_);
+  pending_.push_back(task.work);
+  thread_->push(std::move(task));
+}
+
+std::vector<c10::intrusive_ptr<ReductionWork>> ReductionQueue::pending() {
+  std::vector<c10::intrusive_ptr<ReductionWork>> works;
+  if (getpid() != maker_) return works;
+  const std::lock_guard lock(mutex_);
+  if (std::this_thread::get_id() == thread_id_) return works;
+  for (const auto& work : pending_) {
+    if (!work->has_ended()) works.push_back(work);
+  }
+  return works;
+}
+
+void ReductionQueue::abort(std::string_view reason) noexcept {
+  meeting_ends_ = Clock::now();
+  const std::lock_guard lock(mutex_);
+  if (!aborted_) aborted_ = reason;
+  if (communicator_) communicator_->abort(reason);
+}
+
+void ReductionQueue::run_and_complete(Task task) noexcept {
+  {
+    const std::lock_guard lock(mutex_);
+    thread_id_ = std::this_thread::get_id();
+  }
+  std::exception_ptr error;
+  try {
+    run(task);
+  } catch (const TransportError&) {
+    failure_ = error = std::current_exception();
+  } catch (...) {
+    error = std::current_exception();
+  }
+  task.work->end(error);
+  const std::lock_guard lock(mutex_);
+  pending_.pop_front();
+}
+
+void ReductionQueue::run(const Task& task) {
+  // This thread is not in inference mode, even if the caller is.
+  const at::AutoDispatchBelowADInplaceOrView without_autograd;
+  if (task.ready) {
+    const c10::impl::VirtualGuardImpl of_device(device_.type());
+    task.ready->block(of_device.getStream(device_));
+  }
+  Communicator& communicator = this->communicator(task.timeout);
+  Pending pending =
+      refuse_on_error(communicator, [&] { return task.reduction->begin(communicator); });
+  pending.wait();
+  task.reduction->finish();
+}
+
+Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
+  if (failure_) std::rethrow_exception(failure_);
+  if (communicator_ && timeout == options_.timeout) return *communicator_;
+  options_.timeout = party_.timeout = timeout;
+  try {
+    if (!transport_) connect();
+    replace_communicator();
+    return *communicator_;
+  } catch (const IsOver&) {
+    const Error error("the process group ended before all its ranks had met for a robust sum");
+    failure_ = std::make_exception_ptr(error);
+    if (options_.warn) options_.warn(error.what());  // nobody may be left to wait for the sum
+  } catch (const std::exception&) {
+    failure_ = std::current_exception();
+  }
+  std::rethrow_exception(failure_);
+}
+
+void ReductionQueue::connect() {
+  MeetingResult met = meet(party_);
+  options_.ranks_per_voter = met.ranks_per_voter;
+  transport_ = c10d_transport(std::move(met.backend), party_.store, met.store_host);
+  if (!device_.is_cpu()) transport_ = cuda_transport(transport_, device_, party_.timeout);
+}
+
+/// A communicator keeps its timeout, so another timeout needs a new communicator over the same
+/// connections. That takes no message: the other ranks need not replace theirs.
+void ReductionQueue::replace_communicator() {
+  if (communicator_ && !device_.is_cpu()) {  // earlier reductions may still run on the device
+    const c10::impl::VirtualGuardImpl of_device(device_.type());
+    of_device.synchronizeStream(of_device.getStream(device_));
+  }
+  std::unique_ptr<Communicator> old;
+  {
+    const std::lock_guard lock(mutex_);
+    if (communicator_ && aborted_) return;
+    old.swap(communicator_);
+  }
+  if (old) options_.first_step += old->calls();
+  old.reset();  // A transport serves one communicator at a time.
+  auto made = std::make_unique<Communicator>(transport_, options_, device_);
+  const std::lock_guard lock(mutex_);
+  communicator_ = std::move(made);
+  if (aborted_) communicator_->abort(*aborted_);
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,125 @@
+// SPDX-License-Identifier: MIT
+// Runs the robust reductions of a c10d group on one device.
+
+#pragma once
+
+#include <ATen/core/ivalue.h>
+#include <c10/core/Event.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <byzccl/clock.hpp>
+#include <chrono>
+#include <cstdint>
+#include <deque>
+#include <exception>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <thread>
+#include <torch/csrc/distributed/c10d/Work.hpp>
+#include <vector>
+
+#include "torch_ext/csrc/backend/reduction.hpp"
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/common/in_order.hpp"
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
+
+namespace byzccl::torch {
+
+/// wait() throws the library's own errors. The future has them in the form of for_torch().
+class ReductionWork final : public c10d::Work {
+ public:
+  /// @param title    in torch's profiler
+  /// @param results  the value of the future
+  /// @param number   counts the reductions of the group
+  ReductionWork(int rank, c10d::OpType type, const char* title,
+                const std::vector<at::Tensor>& inputs, std::vector<at::Tensor> results,
+                std::uint64_t number);
+
+  /// Completes the Work. Call it once. On a CUDA device the results must be ready in the order of
+  /// this thread's current stream.
+  void end(const std::exception_ptr& error) noexcept;
+
+  /// Unlike isCompleted(), this is already true while the callbacks of the future run.
+  bool has_ended() const { return future_->completed(); }
+  /// Whether the reduction reads or writes the storage of `tensor`.
+  bool uses(const at::Tensor& tensor) const;
+
+  void synchronize() override { future_->wait(); }
+  std::vector<at::Tensor> result() override { return results_; }
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override { return future_; }
+  std::uint64_t getSequencenumber() const override { return number_; }
+
+ private:
+  std::vector<const c10::StorageImpl*> storages_;  // only compared, so no input is kept alive
+  const std::vector<at::Tensor> results_;
+  const std::uint64_t number_;
+  const c10::intrusive_ptr<c10::ivalue::Future> future_;
+};
+
+/// Runs reductions one after the other, on a thread of its own. The ranks meet there as well, in
+/// the first reduction. So an asynchronous call never blocks its caller.
+class ReductionQueue {
+ public:
+  /// @param store  shared by the queues of all ranks, and used by nobody else
+  /// @param global_rank  as in MeetingOptions
+  ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int global_rank,
+                 CommunicatorOptions options, at::Device device);
+  /// Waits until all reductions have ended. If the ranks have not met yet, they have a few seconds
+  /// to do so; then the reductions fail, with a warning. In a forked process it does nothing,
+  /// because the thread does not exist there.
+  ~ReductionQueue();
+  ReductionQueue(const ReductionQueue&) = delete;
+  ReductionQueue& operator=(const ReductionQueue&) = delete;
+
+  /// Completes `work` when the reduction has ended. On a CUDA device the tensors are read in the
+  /// order of torch's current stream.
+  /// @param timeout  as in CommunicatorOptions, for this reduction
+  /// @throws Error in a forked process, InvalidArgument if a CUDA graph captures the stream
+  void push(std::unique_ptr<Reduction> reduction, c10::intrusive_ptr<ReductionWork> work,
+            std::chrono::milliseconds timeout);
+
+  /// The Works that are not completed yet. There are none for a callback of one of their futures,
+  /// which runs on the queue's thread and so must not wait for them.
+  std::vector<c10::intrusive_ptr<ReductionWork>> pending();
+
+  /// Makes all reductions fail, on all ranks: those that were pushed, and all later ones.
+  void abort(std::string_view reason) noexcept;
+
+ private:
+  struct Task {
+    std::unique_ptr<Reduction> reduction;
+    c10::intrusive_ptr<ReductionWork> work;
+    std::chrono::milliseconds timeout;
+    std::optional<c10::Event> ready;  ///< on a CUDA device, when the tensors may be read
+  };
+
+  void run(const Task& task);
+  void run_and_complete(Task task) noexcept;
+  Communicator& communicator(std::chrono::milliseconds timeout);
+  void connect();
+  void replace_communicator();
+
+  const pid_t maker_ = getpid();
+  const at::Device device_;
+  std::atomic<Deadline> meeting_ends_ = Deadline::max();
+
+  // Only the thread uses these.
+  CommunicatorOptions options_;
+  MeetingOptions party_;
+  std::shared_ptr<Transport> transport_;
+  std::exception_ptr failure_;  // set if the ranks failed to meet, or have lost one of them
+
+  std::mutex mutex_;  // guards the next four. The communicator itself is used by the thread alone
+  std::unique_ptr<Communicator> communicator_;
+  std::optional<std::string> aborted_;
+  std::deque<c10::intrusive_ptr<ReductionWork>> pending_;
+  std::thread::id thread_id_;
+
+  std::unique_ptr<InOrder<Task>> thread_;  // last, so that it ends before the members that it uses
+};
+
+}  // namespace byzccl::torch

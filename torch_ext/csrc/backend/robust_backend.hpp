@@ -1,0 +1,158 @@
+// SPDX-License-Identifier: MIT
+// The c10d backend "byzccl": other backends with robust sums.
+
+#pragma once
+
+#include <byzccl/rule.hpp>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <torch/csrc/distributed/c10d/Store.hpp>
+#include <unordered_map>
+#include <vector>
+
+#include "torch_ext/csrc/backend/forwarding_backend.hpp"
+#include "torch_ext/csrc/backend/reduction.hpp"
+#include "torch_ext/csrc/backend/reduction_queue.hpp"
+
+namespace byzccl::torch {
+
+struct BackendOptions : c10d::Backend::Options {
+  BackendOptions() : Options("byzccl") {}
+#if BYZCCL_TORCH_SINCE(14)
+  c10::intrusive_ptr<Options> clone() const override {
+    return c10::make_intrusive<BackendOptions>(*this);
+  }
+#endif
+
+  std::optional<Rule> rule;              ///< without one, every call is forwarded
+  std::int64_t min_numel = 0;            ///< sums of fewer elements are forwarded
+  std::vector<std::string> collectives;  ///< those with robust sums; others are forwarded
+  bool assume_gradients = false;         ///< for Host::review
+  /// For the robust sums. The group's timeout and the host's `warn` replace those in here.
+  CommunicatorOptions communicator;
+};
+
+/// A floating-point sum that a group with a rule is asked for.
+struct SumCall {
+  const at::Tensor& first;  ///< of its tensors
+  /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
+  std::string_view obstacle;
+  bool assume_gradients;
+};
+
+/// The program around a backend: callbacks into its language, such as Python, and its rank.
+struct Host {
+  /// As CommunicatorOptions::warn.
+  std::function<void(const std::string&)> warn = {};
+  /// Called before threads are joined. Releases a lock that they may need to end, such as Python's
+  /// GIL; destroying the result takes the lock again.
+  std::function<std::shared_ptr<void>()> release_lock = {};
+  /// This process's rank in the default group, by which `kRanksOfNode` finds its node.
+  int global_rank = -1;
+  /// Called on the thread that asks for a sum. If it returns false, the sum is forwarded. It must
+  /// return the same on all ranks.
+  std::function<bool(const SumCall&)> review = {};
+};
+
+/// Computes sums of floating-point tensors by a rule, and forwards every other call. SUM gives n
+/// times the aggregate, AVG the aggregate, PREMUL_SUM n times the aggregate of the multiplied
+/// tensors. Each call selects by itself.
+///
+/// Robust sums have connections of their own, which the first one opens. A barrier waits for
+/// those that are pending, and another forwarded call for those that use the same storage.
+class RobustBackend final : public ForwardingBackend {
+ public:
+  /// @param store  shared by the backends of all ranks, and used by nobody else
+  RobustBackend(c10::intrusive_ptr<c10d::Store> store, int rank, int size, InnerBackends inner,
+                c10::intrusive_ptr<BackendOptions> options, Host host);
+  ~RobustBackend() override;
+
+  WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override;
+  WorkPtr allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override;
+  WorkPtr allreduce_coalesced(Tensors& tensors,
+                              const c10d::AllreduceCoalescedOptions& options) override;
+  WorkPtr reduce(Tensors& tensors, const c10d::ReduceOptions& options) override;
+  WorkPtr reduce_scatter(Tensors& out, TensorLists& in,
+                         const c10d::ReduceScatterOptions& options) override;
+  WorkPtr _reduce_scatter_base(at::Tensor& out, at::Tensor& in,
+                               const c10d::ReduceScatterOptions& options) override;
+  WorkPtr reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in,
+                                          const c10d::ReduceScatterOptions& options) override;
+
+  WorkPtr barrier(const c10d::BarrierOptions& options) override;
+  void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override;
+  void waitForPendingWorks() override;
+
+  /// A copy, because torch writes to it before a split.
+  c10::intrusive_ptr<Options> getBackendOptions() override {
+    const std::lock_guard lock(mutex_);
+    return c10::make_intrusive<BackendOptions>(*options_);
+  }
+  c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const std::vector<int>& ranks,
+                                          const c10::intrusive_ptr<Options>& options) override;
+  c10::intrusive_ptr<c10d::Backend> merge(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const c10::intrusive_ptr<Options>& options,
+                                          const int& rank, const int& size) override;
+  c10::intrusive_ptr<c10d::Backend> shrink(const std::vector<std::int64_t>& excluded, int flags,
+                                           const c10::intrusive_ptr<Options>& options) override;
+
+  void setTimeout(std::chrono::milliseconds timeout) override;
+  std::uint64_t getSequenceNumberForGroup() override;
+  void abort() override;
+  void shutdown() override;
+  bool supportsTimeEstimation() const override {
+    return !options_->rule && ForwardingBackend::supportsTimeEstimation();
+  }
+#if BYZCCL_TORCH_HAS_COMPLETION_HOOKS
+  /// False if there are robust sums, because they call no hooks. torch then polls the Works.
+  bool supportsCompletionHooks() const override {
+    return !options_->rule && ForwardingBackend::supportsCompletionHooks();
+  }
+#endif
+#if BYZCCL_TORCH_SINCE(16)
+  /// False if there are robust sums, because their Works know no duration.
+  bool collectivesTimingEnabled() const override {
+    return !options_->rule && ForwardingBackend::collectivesTimingEnabled();
+  }
+#endif
+
+ private:
+  /// The robust sum that this call gets; nothing if the call is to be forwarded.
+  std::optional<Sum> sum_for(std::string_view collective, const Tensors& tensors,
+                             const c10d::ReduceOp& operation) const;
+  /// @param timeout  of the call; c10d::kUnsetTimeout stands for the group's
+  WorkPtr submit(std::unique_ptr<Reduction> reduction, c10d::OpType type, const char* title,
+                 const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
+  std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
+  void before_forwarding(const Tensors& tensors) override;
+  void end_queues();
+  std::shared_ptr<void> release_lock() const {
+    return host_.release_lock ? host_.release_lock() : nullptr;
+  }
+  /// A backend like this one around `inner`; null if there is none, as this rank is no member.
+  c10::intrusive_ptr<c10d::Backend> around(InnerBackends inner,
+                                           c10::intrusive_ptr<c10d::Store> store,
+                                           const c10::intrusive_ptr<Options>& given) const;
+
+  const c10::intrusive_ptr<c10d::Store> store_;
+  const c10::intrusive_ptr<BackendOptions> options_;
+  const Host host_;
+
+  std::mutex mutex_;  // guards the next three, and the timeout in `options_`
+  std::unordered_map<at::Device, std::unique_ptr<ReductionQueue>> queues_;
+  std::uint64_t sums_ = 0;
+  bool is_over_ = false;
+
+  // The last split.
+  c10::intrusive_ptr<c10d::Store> split_store_;
+  c10::weak_intrusive_ptr<c10d::Backend> split_;
+  int shrinks_ = 0;
+};
+
+}  // namespace byzccl::torch

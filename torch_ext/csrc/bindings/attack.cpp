@@ -1,0 +1,114 @@
+// SPDX-License-Identifier: MIT
+// Bindings for adversaries, and for the faults that a program injects into its own messages.
+
+#include "torch_ext/csrc/bindings/bindings.hpp"
+
+#include <ATen/ops/empty.h>
+
+#include <byzccl/attack.hpp>
+#include <byzccl/attack_transport.hpp>
+#include <byzccl/error.hpp>
+#include <byzccl/rule.hpp>
+#include <chrono>
+#include <optional>
+#include <stdexcept>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// For threads without the GIL. Null for None.
+std::function<void(std::int64_t)> caller_of(py::object function) {
+  if (function.is_none()) return nullptr;
+  return [shared = share(std::move(function))](std::int64_t sent) {
+    const py::gil_scoped_acquire gil;
+    try {
+      (*shared)(sent);
+    } catch (const py::error_already_set& error) {  // not to be dropped without the GIL
+      throw std::runtime_error(error.what());
+    }
+  };
+}
+
+}  // namespace
+
+std::shared_ptr<Transport> over(const Wire& wire, std::shared_ptr<Transport> transport) {
+  BYZCCL_CHECK(wire.delay_ms >= 0, "delay_ms must not be negative, got ", wire.delay_ms);
+  if (wire.delay_ms > 0) {
+    transport = delayed_transport(std::move(transport), std::chrono::milliseconds(wire.delay_ms));
+  }
+  if (wire.before_message) {
+    transport = reporting_transport(std::move(transport), wire.before_message);
+  }
+  const Attack attack = Attack::parse(wire.deceit);
+  if (attack.kind == AttackKind::kNone) return transport;
+  return deceiving_transport(std::move(transport), attack);
+}
+
+void bind_wire(py::module_& m) {
+  py::class_<Wire>(m, "Wire").def(
+      py::init([](std::int64_t delay_ms, const std::string& deceit, py::object function) {
+        return Wire{delay_ms, deceit, caller_of(std::move(function))};
+      }),
+      py::arg("delay_ms") = 0, py::arg("deceit") = "none", py::arg("before_message") = py::none());
+}
+
+namespace {
+
+/// One attack as (name, description, on_messages, asks_rule, [(parameter, default)]).
+py::list list_attacks() {
+  py::list table;
+  for (const AttackInfo& info : byzccl::attack_table()) {
+    py::list parameters;
+    for (const AttackParameter& parameter : info.parameters) {
+      parameters.append(py::make_tuple(parameter.name, parameter.fallback));
+    }
+    table.append(
+        py::make_tuple(info.name, info.description, info.on_messages, info.asks_rule, parameters));
+  }
+  return table;
+}
+
+at::Tensor craft(Adversary& adversary, const at::Tensor& honest, const AttackContext& context) {
+  check_device(honest, "honest", at::kCPU);
+  const StackRows rows(honest);
+  follow_torch_threads();
+  at::Tensor out = at::empty(honest.sizes().slice(1), honest.options());
+  adversary.craft(rows.x, rows.d, rows.dtype, context, out.mutable_data_ptr());
+  return out;
+}
+
+}  // namespace
+
+void bind_attack(py::module_& m) {
+  py::class_<Adversary>(m, "Adversary")
+      .def(py::init([](const std::string& attack) { return Adversary(Attack::parse(attack)); }),
+           py::arg("attack"))
+      .def(
+          "craft",
+          [](Adversary& adversary, const at::Tensor& honest, int n, int f, int rank,
+             std::int64_t step, const std::optional<std::string>& rule, int receiver,
+             const std::vector<double>& weights) {
+            AttackContext context{.n = n,
+                                  .f = f,
+                                  .step = step,
+                                  .rank = rank,
+                                  .receiver = receiver,
+                                  .weights = weights};
+            if (rule) context.rule = Rule::parse(*rule);
+            return craft(adversary, honest, context);
+          },
+          py::arg("honest"), py::arg("n"), py::arg("f"), py::arg("rank"), py::arg("step"),
+          py::arg("rule"), py::arg("receiver"), py::arg("weights"));
+  m.def("attack_table", &list_attacks);
+  m.def(
+      "canonical_attack", [](const std::string& attack) { return to_text(Attack::parse(attack)); },
+      py::arg("attack"));
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,287 @@
+// SPDX-License-Identifier: MIT
+// The Python module byzccl._C: the communicator, and what the other files bind.
+
+#include <torch/csrc/utils/pybind.h>
+
+#include <torch/headeronly/version.h>
+#include <algorithm>
+#include <array>
+#include <byzccl/byzccl.hpp>
+#include <cstddef>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "csrc/recovery/survival.hpp"
+#include "torch_ext/csrc/bindings/bindings.hpp"
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/rendezvous/descriptors.hpp"
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
+#include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+#include "torch_ext/csrc/tensor/digests.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/refusal.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
+#include "torch_ext/csrc/transport/gloo_backend.hpp"
+
+namespace {
+
+using byzccl::torch::BlockingReduction;
+using byzccl::torch::Communicator;
+using byzccl::torch::Exchange;
+using byzccl::torch::Holder;
+using byzccl::torch::Job;
+using byzccl::torch::MeetingTuple;
+using byzccl::torch::NoGil;
+using byzccl::torch::Pending;
+using byzccl::torch::refuse_on_error;
+using byzccl::torch::see_signals;
+using byzccl::torch::TimedStore;
+using byzccl::torch::Wire;
+
+/// An option that is not given keeps the default of the core.
+byzccl::CommunicatorOptions options_of(const std::string& algorithm,
+                                       std::optional<std::int64_t> timeout_ms,
+                                       const std::string& integrity,
+                                       std::optional<double> audit_rate,
+                                       std::optional<std::uint64_t> sketch_seed,
+                                       int ranks_per_voter, std::int64_t chunk_bytes,
+                                       const std::string& fused, int parts) {
+  BYZCCL_CHECK(chunk_bytes >= 0, "chunk_bytes must not be negative, got ", chunk_bytes);
+  byzccl::CommunicatorOptions options;
+  options.algorithm = byzccl::parse_algorithm(algorithm);
+  if (timeout_ms) options.timeout = std::chrono::milliseconds(*timeout_ms);
+  options.integrity = byzccl::parse_integrity(integrity);
+  if (audit_rate) options.audit_rate = *audit_rate;
+  options.sketch_seed = sketch_seed;
+  options.ranks_per_voter = ranks_per_voter;
+  options.chunk_bytes = static_cast<std::size_t>(chunk_bytes);
+  options.fused = byzccl::parse_fused(fused);
+  options.parts = parts;
+  options.warn = byzccl::torch::log_warning;
+  return options;
+}
+
+std::unique_ptr<Communicator> make(const MeetingTuple& met,
+                                   const c10::intrusive_ptr<c10d::Store>& store,
+                                   const byzccl::CommunicatorOptions& options, const Wire& wire,
+                                   const at::Device& device) {
+  auto transport = byzccl::torch::c10d_transport(std::get<0>(met), store, std::get<1>(met));
+  if (device.is_cpu()) {
+    transport = over(wire, std::move(transport));
+  } else {
+    BYZCCL_CHECK(wire.delay_ms == 0 && wire.deceit == "none" && !wire.before_message,
+                 "delay_ms, deceit and before_message are for tensors on the CPU, the device is ",
+                 device.str());
+    transport = byzccl::torch::cuda_transport(std::move(transport), device, options.timeout);
+  }
+  return std::make_unique<Communicator>(std::move(transport), options, device);
+}
+
+/// The descriptors that a communicator of `size` ranks takes, those that this process may still
+/// open, and its limit; nothing where the system sets or tells none.
+std::optional<std::array<std::size_t, 3>> descriptors(int size) {
+  const auto room = byzccl::torch::descriptor_room();
+  if (!room) return std::nullopt;
+  const std::size_t devices = byzccl::torch::gloo_interfaces().size();
+  return std::array{byzccl::torch::descriptors_needed(size, std::max<std::size_t>(1, devices)),
+                    room->free, room->limit};
+}
+
+MeetingTuple meet(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                  std::int64_t timeout_ms, const at::Device& device, const std::string& what,
+                  int store_host, const std::string& machine, int ranks_per_voter,
+                  int global_rank) {
+  BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
+  const py::gil_scoped_release release;
+  auto met = byzccl::torch::meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
+                                  c10::DeviceTypeName(device.type(), true), see_signals, what,
+                                  store_host, machine, ranks_per_voter, global_rank});
+  return {std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter};
+}
+
+/// Versions of compiler and libraries, at compile time and here; "cuda" 0: built without, or
+/// "cuda_unloadable".
+py::dict build_info() {
+  py::dict info;
+#ifdef __clang__
+  info["compiler"] = __VERSION__;
+#else
+  info["compiler"] = "g++ " __VERSION__;
+#endif
+  info["torch"] = TORCH_VERSION;
+  info["kind"] = byzccl::kind();
+  const byzccl::torch::CudaBuild cuda = byzccl::torch::cuda_build();
+  info["cuda"] = cuda.compiled_runtime;
+  info["cuda_runtime"] = cuda.runtime;
+  info["cuda_driver"] = cuda.driver;
+  info["cuda_architectures"] = cuda.architectures;
+  info["nccl"] = cuda.compiled_nccl;
+  info["nccl_runtime"] = cuda.nccl;
+  info["cuda_unloadable"] = cuda.unloadable;
+  return info;
+}
+
+void bind_communicator(py::module_& m) {
+  py::class_<Pending, Holder<Pending>>(m, "Pending")
+      .def("wait",
+           [](Pending& pending) {
+             byzccl::torch::await(pending);
+             const py::gil_scoped_release release;
+             pending.wait();
+           })
+      .def("done", &Pending::done, NoGil())
+      .def("report", [](Pending& pending) {
+        byzccl::torch::await(pending);
+        const py::gil_scoped_release release;
+        return pending.report();
+      });
+
+  py::class_<Exchange, Holder<Exchange>>(m, "Exchange")
+      .def("add", &Exchange::add, py::arg("tensor"), py::arg("previous") = std::nullopt, NoGil())
+      .def("refuse", &Exchange::refuse, py::arg("mistake"), NoGil())
+      .def("finish", &Exchange::finish, NoGil());
+
+  byzccl::torch::bind_wire(m);
+
+  py::class_<byzccl::Ballot>(m, "Ballot")
+      .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
+                       bool enforce, bool exact, bool finds_zeros) {
+             byzccl::Ballot ballot{{participates, weight}, weight_cap};
+             ballot.enforce = enforce;
+             ballot.exact = exact;
+             ballot.finds_zeros = finds_zeros;
+             return ballot;
+           }),
+           py::arg("participates") = true, py::arg("weight") = std::nullopt,
+           py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
+           py::arg("exact") = false, py::arg("finds_zeros") = false);
+
+  const py::class_<Job> job(m, "Job");  // from an Membership, for survive()
+
+  // Shared: a Reducer's hook uses it for as long as it is there.
+  py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")
+      .def(py::init([](const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
+                       const byzccl::CommunicatorOptions& options, const Wire& wire,
+                       const at::Device& device) {
+             const py::gil_scoped_release release;
+             return std::shared_ptr<Communicator>(make(met, store, options, wire, device).release(),
+                                                  byzccl::torch::WithoutGil<Communicator>());
+           }),
+           py::arg("met"), py::arg("store"), py::arg("options"), py::arg("wire") = Wire(),
+           py::arg("device") = at::Device(at::kCPU))
+      .def_property_readonly("rank", &Communicator::rank)
+      .def_property_readonly("size", &Communicator::size)
+      .def_property_readonly("algorithm",
+                             [](const Communicator& c) { return byzccl::to_text(c.algorithm()); })
+      // Without the GIL, which another thread may need to let go of tensors meanwhile.
+      .def_property_readonly("bytes_sent", py::cpp_function(&Communicator::bytes_sent, NoGil()))
+      .def_property_readonly("bytes_received",
+                             py::cpp_function(&Communicator::bytes_received, NoGil()))
+      .def(
+          "all_reduce",
+          [](Communicator& c, at::Tensor tensor, const byzccl::Rule& rule,
+             std::optional<at::Tensor> previous, const byzccl::Ballot& ballot) {
+            return refuse_on_error(c, [&] {
+              return c.all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
+            });
+          },
+          py::arg("tensor"), py::arg("rule"), py::arg("previous") = std::nullopt,
+          py::arg("ballot") = byzccl::Ballot(), NoGil())
+      .def(
+          "reduce",
+          [](Communicator& c, at::Tensor tensor, const byzccl::Rule& rule, int root) {
+            return refuse_on_error(c, [&] { return c.reduce(std::move(tensor), rule, root); });
+          },
+          py::arg("tensor"), py::arg("rule"), py::arg("root"), NoGil())
+      .def(
+          "reduce_scatter",
+          [](Communicator& c, at::Tensor out, at::Tensor in, const byzccl::Rule& rule,
+             const byzccl::Ballot& ballot) {
+            return refuse_on_error(
+                c, [&] { return c.reduce_scatter(std::move(out), std::move(in), rule, ballot); });
+          },
+          py::arg("output"), py::arg("input"), py::arg("rule"),
+          py::arg("ballot") = byzccl::Ballot(), NoGil())
+      .def(
+          "begin",
+          [](Communicator& c, const byzccl::Rule& rule, const byzccl::Ballot& ballot) {
+            return refuse_on_error(c, [&] { return c.begin(rule, ballot); });
+          },
+          py::arg("rule"), py::arg("ballot") = byzccl::Ballot(), NoGil())
+      .def("empty_like", &Communicator::empty_like, py::arg("tensor"), NoGil())
+      .def(
+          "refuse", [](Communicator& c, const std::string& mistake) { c.refuse(mistake); },
+          py::arg("mistake"), NoGil())
+      .def(
+          "abort", [](Communicator& c, const std::string& reason) { c.abort(reason); },
+          py::arg("reason"), NoGil())
+      .def("survive", &byzccl::torch::survive, py::arg("store"), py::arg("job") = std::nullopt,
+           NoGil())
+      .def_property_readonly(
+          "waiting",
+          py::cpp_function([](const Communicator& c) { return c.survival()->waiting(); }, NoGil()))
+      .def_property_readonly("left", py::cpp_function(&Communicator::left, NoGil()));
+
+  py::class_<BlockingReduction, Holder<BlockingReduction>>(m, "BlockingReduction")
+      .def(py::init([](std::shared_ptr<Communicator> communicator, const byzccl::Rule& rule,
+                       std::vector<at::Tensor> tensors, const byzccl::Ballot& ballot) {
+             return Holder<BlockingReduction>(
+                 new BlockingReduction(std::move(communicator), rule, std::move(tensors), ballot));
+           }),
+           py::arg("communicator"), py::arg("rule"), py::arg("tensors"),
+           py::arg("ballot") = byzccl::Ballot())
+      .def("run", &BlockingReduction::run, NoGil())
+      .def("is_done", &BlockingReduction::is_done);
+}
+
+}  // namespace
+
+PYBIND11_MODULE(_C, m) {
+  py::register_exception_translator(&byzccl::torch::translate);
+  py::class_<byzccl::CommunicatorOptions>(m, "CommunicatorOptions")
+      .def(py::init(&options_of), py::arg("algorithm"), py::arg("timeout_ms"), py::arg("integrity"),
+           py::arg("audit_rate"), py::arg("sketch_seed"), py::arg("ranks_per_voter"),
+           py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"));
+  m.attr("ranks_of_node") = byzccl::kRanksOfNode;
+  m.attr("most_vectors") = byzccl::kMaxVectors;
+  byzccl::torch::bind_rule(m);
+  byzccl::torch::bind_report(m);
+  bind_communicator(m);
+  m.def("meet", &meet, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout_ms"),
+        py::arg("device"), py::arg("what") = "communicator", py::arg("store_host") = -1,
+        py::arg("machine") = "", py::arg("ranks_per_voter") = 1, py::arg("global_rank") = -1);
+  // For short messages between ranks, beside their collectives. Each call ends in time.
+  py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
+      .def(py::init([](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms) {
+             return Holder<TimedStore>(
+                 new TimedStore(std::move(store), std::chrono::milliseconds(limit_ms)));
+           }),
+           py::arg("store"), py::arg("limit_ms"))
+      .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
+      .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
+      .def("remove", &TimedStore::remove, py::arg("keys"), NoGil())
+      .def(
+          "get",
+          [](TimedStore& store, const std::string& key) -> std::optional<py::bytes> {
+            std::optional<std::string> value;
+            {
+              const py::gil_scoped_release release;
+              value = store.get(key);
+            }
+            return value ? std::optional(py::bytes(*value)) : std::nullopt;
+          },
+          py::arg("key"));
+  byzccl::torch::bind_replicas(m);
+  byzccl::torch::bind_node(m);
+  byzccl::torch::bind_reducer(m);
+  byzccl::torch::bind_backend(m);
+  m.def("descriptors", &descriptors, py::arg("size"));
+  m.def("digests", &byzccl::torch::digests, py::arg("tensors"), NoGil());
+  m.def("build_info", &build_info);
+  m.def("automatic_fused", &byzccl::describe_automatic_fused);
+  byzccl::torch::bind_attack(m);
+  m.attr("version") = BYZCCL_VERSION;
+}

@@ -1,0 +1,171 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/bindings/bindings.hpp"
+
+#include <torch/csrc/Exceptions.h>
+
+#include <functional>
+#include <memory>
+#include <optional>
+#include <stdexcept>
+#include <string>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/ddp/step_statistics.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// An Exception of Python's that leaves the backward pass as RuntimeError, like all that goes wrong
+/// in a step.
+class Raised : public std::runtime_error {
+ public:
+  explicit Raised(const py::error_already_set& error)
+      : std::runtime_error(error.what()), value(share(error.value())) {}
+  std::shared_ptr<py::object> value;
+};
+
+/// KeyboardInterrupt and its like leave the backward pass as they are.
+std::function<void(const at::Tensor&)> tamper_by(py::object function) {
+  if (function.is_none()) return nullptr;
+  return [shared = share(std::move(function))](const at::Tensor& buffer) {
+    const py::gil_scoped_acquire gil;
+    try {
+      (*shared)(buffer);
+    } catch (py::error_already_set& error) {
+      if (error.matches(PyExc_Exception)) throw Raised(error);
+      error.restore();
+      python_error as_it_is;
+      as_it_is.persist();
+      throw as_it_is;
+    }
+  };
+}
+
+/// The exception object that stands for `error`; None for null.
+py::object object_of(const std::exception_ptr& error) {
+  if (!error) return py::none();
+  try {
+    translate(error);
+  } catch (python_error& raised) {
+    raised.restore();
+  } catch (const Raised& raised) {
+    return *raised.value;
+  } catch (const std::exception& raised) {
+    py::set_error(PyExc_RuntimeError, raised.what());
+  }
+  return py::error_already_set().value();
+}
+
+using Counts = std::tuple<std::int64_t, std::vector<std::int64_t>, std::vector<std::int64_t>>;
+
+Counts tuple_of(StepCounts counts) {
+  return {counts.steps, std::move(counts.excluded), std::move(counts.broken)};
+}
+
+StepCounts counts_of(Counts tuple) {
+  auto [steps, excluded, broken] = std::move(tuple);
+  return {steps, std::move(excluded), std::move(broken)};
+}
+
+std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
+                                       const std::shared_ptr<Communicator>& communicator,
+                                       const Rule& rule, NamedTensors parameters,
+                                       bool buckets_may_be_skipped, py::object tamper,
+                                       std::optional<at::ScalarType> compress, double weight_cap,
+                                       double momentum, bool enforce) {
+  ReducerHookOptions options{rule,
+                             weight_cap,
+                             momentum,
+                             std::move(parameters),
+                             buckets_may_be_skipped,
+                             tamper_by(std::move(tamper)),
+                             compress,
+                             enforce};
+  const py::gil_scoped_release release;
+  std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
+                                    WithoutGil<ReducerHook>());
+  attach(hook, reducer);
+  return hook;
+}
+
+}  // namespace
+
+void bind_reducer(py::module_& m) {
+  py::class_<NotFinite>(m, "NotFinite")
+      .def_readonly("bucket", &NotFinite::bucket)
+      .def_readonly("parameter", &NotFinite::parameter)
+      .def_readonly("parameters", &NotFinite::parameters);
+
+  py::class_<StepReport, std::shared_ptr<StepReport>>(m, "StepReport")
+      .def_readonly("step", &StepReport::step)
+      .def_readonly("report", &StepReport::report)
+      .def_readonly("own", &StepReport::own)
+      .def_readonly("deviating_parameter", &StepReport::deviating_parameter);
+
+  py::class_<ReducerHook, std::shared_ptr<ReducerHook>>(m, "ReducerHook")
+      .def(py::init(&attach_to), py::arg("reducer"), py::arg("communicator"), py::arg("rule"),
+           py::arg("parameters"), py::arg("buckets_may_be_skipped") = false,
+           py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
+           py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true)
+      .def(
+          "use_rule", [](ReducerHook& hook, const Rule& rule) { hook.use_rule(rule); },
+          py::arg("rule"))
+      .def(
+          "use_vote",
+          [](ReducerHook& hook, bool participates, std::optional<double> weight) {
+            hook.use_vote({participates, weight});
+          },
+          py::arg("participates"), py::arg("weight"))
+      .def("ignore", &ReducerHook::ignore, py::arg("ranks"))
+      .def("error", [](const ReducerHook& hook) { return object_of(hook.error()); })
+      .def("report", &ReducerHook::report, NoGil())
+      .def(
+          "counts", [](ReducerHook& hook) { return tuple_of(hook.counts()); }, NoGil())
+      .def("watch", &ReducerHook::watch, py::arg("on"))
+      .def("steps", &ReducerHook::steps, py::arg("first"), py::arg("all") = false, NoGil())
+      .def("measure", &ReducerHook::measure, py::arg("every"), py::arg("rule"))
+      .def("previous_outputs", &ReducerHook::previous_outputs, NoGil())
+      .def("momentum", &ReducerHook::momentum, NoGil())
+      .def(
+          "load",
+          [](ReducerHook& hook, Counts counts, const NamedTensors& previous_outputs,
+             const NamedTensors& momentum) {
+            hook.load(counts_of(std::move(counts)), previous_outputs, momentum);
+          },
+          py::arg("counts"), py::arg("previous_outputs"), py::arg("momentum"), NoGil())
+      .def("read_reports_late", &ReducerHook::read_reports_late, py::arg("late"))
+      .def_property_readonly("begun", &ReducerHook::begun)
+      .def_property_readonly("unread", &ReducerHook::unread);
+
+  py::class_<StepStatistics, Holder<StepStatistics>>(m, "StepStatistics")
+      .def(py::init([](int ranks) { return Holder<StepStatistics>(new StepStatistics(ranks)); }),
+           py::arg("ranks"))
+      .def(
+          "add",
+          [](StepStatistics& tally, Pending pending) {
+            tally.add_unread([pending = std::move(pending)]() mutable {
+              StepReport step;
+              step.report = pending.report();
+              return step;
+            });
+          },
+          py::arg("pending"), NoGil())
+      .def(
+          "last",
+          [](StepStatistics& tally) {
+            const StepStatistics::Step last = tally.last();
+            return last ? std::optional(last->report) : std::nullopt;
+          },
+          NoGil())
+      .def(
+          "counts", [](StepStatistics& tally) { return tuple_of(tally.counts()); }, NoGil())
+      .def(
+          "load",
+          [](StepStatistics& tally, Counts counts) { tally.load(counts_of(std::move(counts))); },
+          py::arg("counts"), NoGil());
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,188 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/bindings/bindings.hpp"
+
+#include <pybind11/functional.h>
+
+#include <memory>
+#include <tuple>
+
+#include "torch_ext/csrc/elastic/drift.hpp"
+#include "torch_ext/csrc/elastic/membership.hpp"
+#include "torch_ext/csrc/elastic/newcomers.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// A function that Python can call. A py::cpp_function would leak: pybind11 3.0.1, which torch 2.11
+/// brings, never frees the object of its record.
+struct Landing {
+  ReductionSequence::Land land;
+};
+
+/// Reduces by a byzccl._distributed.reduction_sequence.ReductionSequence. Made and destroyed with
+/// the GIL, and used without.
+class PythonExchanges final : public ReductionSequence {
+ public:
+  explicit PythonExchanges(const py::object& exchanges)
+      : PythonExchanges(exchanges, exchanges.attr("communicator").attr("_open")()) {}
+
+ private:
+  PythonExchanges(py::object exchanges, py::object core)
+      : ReductionSequence(core.cast<Communicator&>()),
+        exchanges_(std::move(exchanges)),
+        core_(std::move(core)) {}
+
+  at::Tensor reduce(const at::Tensor& tensor, const std::string& rule, const Land& land) override {
+    const py::gil_scoped_acquire gil;
+    return exchanges_.attr("reduce")(tensor, rule, Landing{land}).cast<at::Tensor>();
+  }
+
+  void forget_last_but_one() override {
+    const py::gil_scoped_acquire gil;
+    exchanges_.attr("forget_last_but_one")();
+  }
+
+  const py::object exchanges_;
+  const py::object core_;  // lives on if another thread closes the communicator
+};
+
+/// Returns what `call` makes of the exchanges, without the GIL.
+template <class Call>
+auto over_exchanges(const py::object& given, const Call& call) {
+  PythonExchanges exchanges(given);
+  const py::gil_scoped_release release;
+  return call(exchanges);
+}
+
+/// Of a byzccl._elastic.replica_parts.Part.
+ReplicaPart read_part(py::handle part) {
+  return {part.attr("name").cast<std::string>(), part.attr("tensor").cast<at::Tensor>(),
+          part.attr("take").cast<std::function<void(const at::Tensor&)>>(),
+          part.attr("is_buffer").cast<bool>()};
+}
+
+std::vector<ReplicaPart> read_parts(const py::iterable& given) {
+  std::vector<ReplicaPart> parts;
+  for (const py::handle part : given) parts.push_back(read_part(part));
+  return parts;
+}
+
+void bind_drift(py::module_& m) {
+  py::class_<Landing>(m, "_Landing")
+      .def(
+          "__call__", [](const Landing& to, const at::Tensor& result) { return to.land(result); },
+          NoGil());
+  m.def(
+      "gather",
+      [](const py::object& exchanges, const at::Tensor& own) {
+        const auto table =
+            over_exchanges(exchanges, [&](ReductionSequence& e) { return e.gather(own); });
+        return std::tuple(table.rows, table.ranks);
+      },
+      py::arg("exchanges"), py::arg("own"));
+  m.def(
+      "majority",
+      [](const py::object& exchanges, const at::Tensor& own) {
+        const auto most =
+            over_exchanges(exchanges, [&](ReductionSequence& e) { return e.majority(own); });
+        return std::tuple(most.rows, most.held);
+      },
+      py::arg("exchanges"), py::arg("own"));
+  m.def(
+      "agree_on_step",
+      [](const py::object& exchanges, std::int64_t step, const std::vector<bool>& has_state) {
+        const CommonStep common = over_exchanges(
+            exchanges, [&](ReductionSequence& e) { return agree_on_step(e, step, has_state); });
+        return std::tuple(common.step, common.has_state);
+      },
+      py::arg("exchanges"), py::arg("step"), py::arg("has_state"));
+
+  py::class_<Differences>(m, "Differences")
+      .def_readonly("places", &Differences::places)
+      .def_property_readonly("drifts", [](const Differences& d) { return to_python(d.drifts); });
+  m.def(
+      "compare_replicas",
+      [](const py::object& exchanges, const py::iterable& given, bool heal) {
+        const std::vector<ReplicaPart> parts = read_parts(given);
+        return over_exchanges(
+            exchanges, [&](ReductionSequence& e) { return compare_replicas(e, parts, heal); });
+      },
+      py::arg("exchanges"), py::arg("parts"), py::arg("heal"));
+  m.attr("healed_piece") = kHealedPiece;
+  m.def(
+      "outvote",
+      [](const py::object& exchanges, const py::object& given, std::int64_t piece) {
+        const ReplicaPart part = read_part(given);
+        over_exchanges(exchanges, [&](ReductionSequence& e) { outvote(e, part, piece); });
+      },
+      py::arg("exchanges"), py::arg("part"), py::arg("piece"));
+  m.def(
+      "confirm_healed",
+      [](const py::object& exchanges, const py::iterable& given, const Differences& found) {
+        const std::vector<ReplicaPart> parts = read_parts(given);
+        over_exchanges(exchanges, [&](ReductionSequence& e) { confirm_healed(e, parts, found); });
+      },
+      py::arg("exchanges"), py::arg("parts"), py::arg("found"));
+}
+
+/// An error of Python that may mean that a rank is lost. If ranks give up, the caller gets that
+/// one.
+struct PythonLoss : TransportError {
+  explicit PythonLoss(const py::error_already_set& error)
+      : TransportError(py::str(error.value()).cast<std::string>()), original(error) {}
+  py::error_already_set original;
+};
+
+/// Calls enter(store, rank, size, job, votes). Gloo tells of a lost rank by a plain RuntimeError.
+std::int64_t enter_group(const py::function& enter, const Membership::Group& group) {
+  const py::gil_scoped_acquire gil;
+  try {
+    return enter(group.store, group.rank, group.size, group.job, group.votes).cast<std::int64_t>();
+  } catch (const py::error_already_set& error) {
+    const py::module_ errors = py::module_::import("byzccl.errors");
+    if (!error.matches(PyExc_RuntimeError) || error.matches(errors.attr("DriftError"))) throw;
+    throw PythonLoss(error);
+  }
+}
+
+void bind_assembly(py::module_& m) {
+  py::class_<Membership, Holder<Membership>>(m, "Membership")
+      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
+                       std::int64_t timeout_ms) {
+             return Holder<Membership>(
+                 new Membership(store, rank, size, least, std::chrono::milliseconds(timeout_ms)));
+           }),
+           py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("least"),
+           py::arg("timeout_ms"))
+      .def_property_readonly("ranks", &Membership::ranks)
+      .def(
+          "join",
+          [](Membership& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
+             std::int64_t step, const std::function<void()>& leave, const py::function& enter) {
+            const Membership::Process process{
+                leave, [&](const Membership::Group& group) { return enter_group(enter, group); },
+                log_warning, see_signals};
+            try {
+              const py::gil_scoped_release release;
+              return assembly.join(left, waiting, step, process);
+            } catch (const PythonLoss& loss) {
+              throw loss.original;
+            }
+          },
+          py::arg("left"), py::arg("waiting"), py::arg("step"), py::arg("leave"), py::arg("enter"));
+  py::class_<Newcomers, Holder<Newcomers>>(m, "Newcomers")
+      .def(py::init([](const Job& job, std::int64_t limit_ms) {
+             return Holder<Newcomers>(new Newcomers(job, std::chrono::milliseconds(limit_ms)));
+           }),
+           py::arg("job"), py::arg("limit_ms"))
+      .def("look", &Newcomers::look, py::arg("left"), NoGil());
+}
+
+}  // namespace
+
+void bind_replicas(py::module_& m) {
+  bind_drift(m);
+  bind_assembly(m);
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,96 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/bindings/bindings.hpp"
+
+#include <byzccl/aggregate.hpp>
+#include <functional>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/tensor/local_call.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// The report of an explain(), until it is read.
+struct UnreadReport {
+  std::function<Report()> read;
+};
+
+UnreadReport explain(const at::Tensor& stack, const Rule& rule, std::int64_t own, std::int64_t step,
+                     const std::optional<at::Tensor>& previous, std::vector<double> weights,
+                     std::optional<std::vector<std::int64_t>> participating, double weight_cap) {
+  const CallerArguments arguments{
+      own, step, previous, std::move(weights), std::move(participating), weight_cap};
+  if (stack.is_cuda()) return {explain_on_cuda(stack, rule, arguments)};
+  check_device(stack, "stack", at::kCPU);
+  const LocalCall call(stack, rule, arguments);
+  follow_torch_threads();
+  const auto& [owner, x, d, dtype] = call.rows;
+  return {[report = byzccl::explain(x, d, dtype, rule, nullptr, call.caller)] { return report; }};
+}
+
+}  // namespace
+
+void bind_report(py::module_& m) {
+  py::class_<Report>(m, "Report")
+      .def_readonly("rule", &Report::rule)
+      .def_readonly("algorithm", &Report::algorithm)
+      .def_readonly("fused", &Report::fused)
+      .def_readonly("n", &Report::n)
+      .def_readonly("participating", &Report::participating)
+      .def_readonly("d", &Report::d)
+      .def_readonly("step", &Report::step)
+      .def_readonly("failed", &Report::failed)
+      .def_readonly("failure", &Report::failure)
+      .def_readonly("typical_reach", &Report::typical_reach)
+      .def_readonly("weights", &Report::weights)
+      .def_readonly("previous_weight", &Report::previous_weight)
+      .def_readonly("scores", &Report::scores)
+      .def_readonly("reach", &Report::reach)
+      .def_readonly("distances", &Report::distances)
+      .def_readonly("broken", &Report::broken)
+      .def_readonly("flagged", &Report::flagged)
+      .def_readonly("nan_columns", &Report::nan_columns)
+      .def_property_readonly("healed",
+                             [](const Report& report) {
+                               py::list all;
+                               for (const Healed& healed : report.healed) {
+                                 all.append(py::make_tuple(healed.owner, healed.ranks));
+                               }
+                               return all;
+                             })
+      .def_readonly("bytes_sent", &Report::bytes_sent)
+      .def_readonly("enforced", &Report::enforced)
+      .def_readonly("ranks_per_voter", &Report::ranks_per_voter)
+      .def_readonly("norms", &Report::norms)
+      .def_readonly("zeros", &Report::zeros)
+      .def_readonly("waits", &Report::waits)
+      .def_property_readonly("phases",
+                             [](const Report& report) {
+                               py::dict phases;
+                               for (const byzccl::Phase& phase : report.phases) {
+                                 phases[py::str(phase.name)] = phase.seconds;
+                               }
+                               return phases;
+                             })
+      .def_property_readonly("spans", [](const Report& report) {
+        py::list spans;
+        for (const byzccl::Span& span : report.spans) {
+          spans.append(py::make_tuple(span.phase, span.add, span.begin, span.end));
+        }
+        return spans;
+      });
+
+  py::class_<UnreadReport, Holder<UnreadReport>>(m, "Explained")
+      .def("read", [](const UnreadReport& explained) { return explained.read(); }, NoGil());
+  m.def("explain", &explain, py::arg("stack"), py::arg("rule"), py::arg("own") = -1,
+        py::arg("step") = 0, py::arg("previous") = std::nullopt,
+        py::arg("weights") = std::vector<double>(), py::arg("participating") = std::nullopt,
+        py::arg("weight_cap") = kWeightCap, NoGil());
+}
+
+}  // namespace byzccl::torch

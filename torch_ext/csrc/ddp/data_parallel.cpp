@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: MIT
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <cstddef>
+#include <optional>
+#include <string>
+#include <unordered_map>
+#include <utility>
+
+#include "torch_ext/csrc/byzccl_data_parallel.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/common/rule_checks.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// A first bucket that is small leaves early.
+constexpr std::int64_t kFirstBucketBytes = c10d::kDefaultFirstBucketBytes;
+/// Parameters are sent together up to this size, to give all replicas the same.
+constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
+
+NamedTensors trained(const NamedTensors& parameters) {
+  NamedTensors those;
+  for (const auto& parameter : parameters) {
+    if (parameter.second.requires_grad()) those.push_back(parameter);
+  }
+  BYZCCL_CHECK(!those.empty(), "the module has no parameter that requires a gradient");
+  return those;
+}
+
+std::vector<at::Tensor> tensors_of(const NamedTensors& named) {
+  std::vector<at::Tensor> tensors;
+  for (const auto& [name, tensor] : named) tensors.push_back(tensor);
+  return tensors;
+}
+
+/// Runs collectives of the process group. Their errors are torch's, and name nobody.
+template <class Collectives>
+void over_the_group(const Collectives& collectives) {
+  try {
+    collectives();
+  } catch (const std::exception& error) {
+    throw TransportError(concat("the replicas could not begin alike: ", message_of(error)));
+  }
+}
+
+void take_over_rank_0(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
+                      const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  c10d::verify_params_across_processes(group, tensors_of(parameters), std::nullopt);
+  std::vector<at::Tensor> all = std::move(buffers);
+  for (const auto& [name, parameter] : parameters) all.push_back(parameter.detach());
+  over_the_group([&] { c10d::broadcast_coalesced(group, all, kBroadcastBytes); });
+}
+
+std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                               const DataParallelOptions& options,
+                                               at::Device device) {
+  if (options.survive) {
+    check_surviving_rule(options.rule);
+    BYZCCL_CHECK(!options.find_unused_parameters,
+                 "survive goes without find_unused_parameters: the Reducer asks all ranks in each "
+                 "step which parameters they used, and waits for those that are lost");
+  }
+  const std::shared_ptr communicator = make_communicator(group, options.communicator, device);
+  if (options.survive) survive(communicator, group);
+  return communicator;
+}
+
+std::unique_ptr<c10d::Reducer> make_reducer(const std::vector<at::Tensor>& parameters,
+                                            const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                            const DataParallelOptions& options) {
+  const std::vector<bool> sparse(parameters.size(), false);
+  const std::int64_t first = std::min(kFirstBucketBytes, options.bucket_bytes);
+  auto [buckets, limits] = c10d::compute_bucket_assignment_by_size(
+      parameters, {static_cast<std::size_t>(first), static_cast<std::size_t>(options.bucket_bytes)},
+      sparse);
+  // Gradients come from the last layer on.
+  std::reverse(buckets.begin(), buckets.end());
+  return std::make_unique<c10d::Reducer>(parameters, std::move(buckets), group, sparse,
+                                         options.bucket_bytes, options.find_unused_parameters,
+                                         /*gradient_as_bucket_view=*/false,
+                                         std::unordered_map<std::size_t, std::string>{}, first,
+                                         /*skip_all_reduce_unused_params=*/false,
+                                         /*use_python_reducer=*/false, std::vector<std::int64_t>{});
+}
+
+/// A Reducer agrees with all ranks on the order of its buckets after the first step, and would wait
+/// for lost ones. This one does so now, and takes it that gradients come from the last layer on.
+std::unique_ptr<c10d::Reducer> make_surviving_reducer(
+    std::vector<at::Tensor> parameters, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+    const DataParallelOptions& options) {
+  std::reverse(parameters.begin(), parameters.end());
+  auto reducer = make_reducer(parameters, group, options);
+  reducer->push_rebuilt_params_for_all_indices();
+  over_the_group([&] { reducer->rebuild_buckets(); });
+  return reducer;
+}
+
+std::unique_ptr<c10d::Reducer> begin_replica(const NamedTensors& parameters,
+                                             std::vector<at::Tensor> buffers,
+                                             const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                             const DataParallelOptions& options) {
+  if (options.init_sync) take_over_rank_0(parameters, std::move(buffers), group);
+  const std::vector<at::Tensor> tensors = tensors_of(trained(parameters));
+  return options.survive ? make_surviving_reducer(tensors, group, options)
+                         : make_reducer(tensors, group, options);
+}
+
+}  // namespace
+
+RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
+                                       std::vector<at::Tensor> buffers,
+                                       const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                       DataParallelOptions options)
+    : find_unused_parameters_(options.find_unused_parameters),
+      // First: it names a rank that does not come.
+      communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
+      reducer_(begin_replica(parameters, std::move(buffers), group, options)),
+      hook_(std::make_shared<ReducerHook>(*reducer_, communicator_,
+                                          ReducerHookOptions{.rule = std::move(options.rule),
+                                                             .weight_cap = options.weight_cap,
+                                                             .momentum = options.momentum,
+                                                             .parameters = trained(parameters),
+                                                             .tamper = std::move(options.tamper),
+                                                             .compress = options.compress,
+                                                             .enforce = options.enforce})) {
+  attach(hook_, *reducer_);
+}
+
+void RobustDataParallel::backward(const at::Tensor& loss) {
+  reducer_->rebuild_buckets();  // once, in the order in which the first backward pass had gradients
+  reducer_->prepare_for_backward(find_unused_parameters_ ? std::vector<at::Tensor>{loss}
+                                                         : std::vector<at::Tensor>{});
+  const std::int64_t before = hook_->begun();
+  try {
+    loss.backward();
+  } catch (const std::exception&) {  // torch keeps the words of the hook's error, but not its type
+    const std::exception_ptr error = hook_->error();
+    if (error && hook_->begun() > before) std::rethrow_exception(error);
+    throw;
+  }
+}
+
+}  // namespace byzccl::torch

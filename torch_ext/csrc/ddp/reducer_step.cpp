@@ -1,0 +1,79 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/reducer_step.hpp"
+
+#include <c10/core/StreamGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+
+#include "torch_ext/csrc/common/backward_errors.hpp"
+
+namespace byzccl::torch {
+
+std::int64_t count_managed(const c10d::Reducer& reducer) {
+  std::int64_t count = 0;
+  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets()) {
+    count += static_cast<std::int64_t>(bucket.getParameters().size());
+  }
+  return count;
+}
+
+void ReducerStep::retain(PendingBucket& bucket) {
+  bucket.given = bucket.sent.clone();
+  const at::Device device = bucket.given.device();
+  if (device.is_cpu()) return;
+  if (!retained) retained.emplace(device.type());
+  retained->record(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+}
+
+void ReducerStep::reduce_again(Communicator& communicator) {
+  watched.measured.reset();
+  if (retained) {  // this thread has a stream of its own
+    const at::Device device = communicator.device();
+    retained->block(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+  }
+  std::exception_ptr error;
+  try {
+    Exchange anew = communicator.begin(rule, ballot);
+    for (PendingBucket& bucket : buckets) {
+      bucket.sent = bucket.given.clone();  // the lost exchange may still hold the old one
+      anew.add(bucket.sent, bucket.room ? bucket.room->previous() : std::nullopt);
+    }
+    pending = anew.finish();
+  } catch (const std::exception&) {
+    error = std::current_exception();
+  }
+  watched.finish(communicator);
+  if (error) std::rethrow_exception(error);
+}
+
+void ReducerStep::wait() {
+  pending->wait();
+  if (watched.measured) watched.measured->wait();
+}
+
+void ReducerStep::decompress() const {
+  for (const PendingBucket& bucket : buckets) torch::decompress(bucket.sent, bucket.buffer);
+}
+
+void ReducerStep::keep_outputs(PreviousOutputs& outputs) const {
+  for (const PendingBucket& bucket : buckets) {
+    if (bucket.room) outputs.keep(bucket.buffer, *bucket.room);
+  }
+}
+
+void ReducerStep::end() {
+  for (PendingBucket& bucket : buckets) {
+    if (failure) {
+      bucket.done->setError(for_torch(failure));
+    } else {
+      bucket.done->markCompleted(bucket.buffer);
+    }
+  }
+}
+
+std::shared_ptr<void> own_stream(at::Device device) {
+  if (device.is_cpu()) return nullptr;
+  const c10::impl::VirtualGuardImpl of_device(device.type());
+  return std::make_shared<c10::StreamGuard>(of_device.getStreamFromGlobalPool(device));
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,116 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/step_statistics.hpp"
+
+#include <utility>
+
+namespace byzccl::torch {
+namespace {
+
+/// Each holds memory of the device.
+constexpr std::size_t kMostUnread = 64;
+/// Steps that a watcher has not fetched: one that has gone must not fill the memory.
+constexpr std::size_t kMostKept = 2 * kMostUnread;
+
+}  // namespace
+
+StepStatistics::StepStatistics(int ranks) {
+  const auto n = static_cast<std::size_t>(ranks);
+  counts_.excluded.resize(n);
+  counts_.broken.resize(n);
+}
+
+void StepStatistics::keep(StepReport step) {
+  const std::lock_guard lock(mutex_);
+  const Report& report = step.report;
+  step.step = counts_.steps++;
+  for (const int rank : report.broken) ++counts_.broken.at(static_cast<std::size_t>(rank));
+  // Column rules tell none. After a failure nobody had a say, and nobody in particular is to blame.
+  if (!report.failed && !report.weights.empty()) {
+    for (const int rank : report.participating) {
+      counts_.excluded.at(rank) += report.weights.at(rank) == 0;
+    }
+  }
+  last_ = std::make_shared<StepReport>(std::move(step));
+  if (!watched_) return;
+  kept_.push_back(last_);
+  if (kept_.size() > kMostKept) kept_.pop_front();
+}
+
+void StepStatistics::add(StepReport step) {
+  read();  // those before it
+  keep(std::move(step));
+  const std::lock_guard lock(mutex_);
+  told_ = counts_.steps;
+}
+
+void StepStatistics::add_unread(Reading reading) {
+  {
+    const std::lock_guard lock(mutex_);
+    unread_.push_back(std::move(reading));
+    // By their count, not by how many lie there: all ranks read at the same steps, whoever has
+    // asked for a report in between.
+    if (++late_ % kMostUnread != 0) return;
+  }
+  read();
+  const std::lock_guard lock(mutex_);
+  told_ = counts_.steps;
+}
+
+StepStatistics::Reading StepStatistics::next_unread() {
+  const std::lock_guard lock(mutex_);
+  if (unread_.empty()) return nullptr;
+  Reading next = std::move(unread_.front());
+  unread_.pop_front();
+  return next;
+}
+
+void StepStatistics::read() {
+  const std::lock_guard reading(reading_);
+  while (const Reading next = next_unread()) keep(next());
+}
+
+StepStatistics::Step StepStatistics::last() {
+  read();
+  const std::lock_guard lock(mutex_);
+  return last_;
+}
+
+StepCounts StepStatistics::counts() {
+  read();
+  const std::lock_guard lock(mutex_);
+  return counts_;
+}
+
+void StepStatistics::watch(bool on) {
+  const std::lock_guard lock(mutex_);
+  watched_ = on;
+  kept_.clear();
+}
+
+std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool all) {
+  if (all) read();
+  const std::lock_guard lock(mutex_);
+  while (!kept_.empty() && kept_.front()->step < first) kept_.pop_front();
+  std::vector<Step> steps;
+  for (const Step& step : kept_) {
+    if (all || step->step < told_) steps.push_back(step);
+  }
+  return steps;
+}
+
+void StepStatistics::load(StepCounts counts) {
+  const std::lock_guard reading(reading_);
+  const std::lock_guard lock(mutex_);
+  unread_.clear();
+  late_ = 0;
+  kept_.clear();
+  counts_ = std::move(counts);
+  told_ = counts_.steps;
+}
+
+std::size_t StepStatistics::unread() const {
+  const std::lock_guard lock(mutex_);
+  return unread_.size();
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,212 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/watched_step.hpp"
+
+#include <ATen/OpMathType.h>
+#include <ATen/core/grad_mode.h>
+#include <ATen/ops/_foreach_norm.h>
+#include <ATen/ops/isfinite.h>
+#include <ATen/ops/stack.h>
+#include <ATen/ops/where.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstddef>
+#include <iterator>
+#include <limits>
+#include <utility>
+
+namespace byzccl::torch {
+namespace {
+
+constexpr double kInfinity = std::numeric_limits<double>::infinity();
+
+/// Euclidean, in at least 32 bits, since the norm of an outlier overflows float16.
+at::Tensor norms_of(at::TensorList tensors) {
+  return at::stack(at::_foreach_norm(tensors, 2, at::toOpMathType(tensors[0].scalar_type())));
+}
+
+}  // namespace
+
+void OwnGradient::add(const c10d::GradBucket& bucket) {
+  const at::NoGradGuard no_grad;
+  Bucket entry;
+  entry.index = static_cast<int>(bucket.getIndex());
+  entry.readable = !options_.late && !options_.altered;
+  std::vector<at::Tensor> gradients;
+  const std::vector<at::Tensor> all = bucket.getGradients();
+  const std::vector<at::Tensor> parameters = bucket.getParameters();
+  for (std::size_t i = 0; i < all.size(); ++i) {
+    if (all[i].numel() == 0) continue;  // it has no largest value
+    entry.parameters.push_back(parameters[i]);
+    gradients.push_back(all[i]);
+    const at::Tensor& kept = parameters[i].grad();
+    if (kept.defined() && kept.is_alias_of(all[i])) entry.readable = false;
+  }
+  if (entry.parameters.empty()) return;
+  if (options_.late || (options_.expects_outlier && !entry.readable)) {
+    entry.norms = norms_of(gradients);
+  }
+  if (options_.late) {
+    entry.largest = at::stack(at::_foreach_norm(gradients, kInfinity));
+  } else {
+    entry.buffer = bucket.getBuffer();
+    entry.parts = std::move(gradients);
+  }
+  buckets_.push_back(std::move(entry));
+}
+
+std::vector<bool> OwnGradient::find_finite(const Bucket& bucket) {
+  std::vector<bool> finite;
+  if (bucket.largest.defined()) {
+    const at::Tensor each = at::isfinite(bucket.largest).cpu();
+    for (std::int64_t i = 0; i < each.numel(); ++i) finite.push_back(each[i].item<bool>());
+    return finite;
+  }
+  for (const at::Tensor& parameter : bucket.parameters) {
+    const at::Tensor& gradient = parameter.grad();
+    finite.push_back(!gradient.defined() || gradient.is_alias_of(bucket.buffer) ||
+                     at::isfinite(gradient).all().item<bool>());
+  }
+  return finite;
+}
+
+std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
+  const at::NoGradGuard no_grad;
+  std::optional<NotFinite> found;
+  for (const Bucket& bucket : buckets_) {
+    const std::vector<bool> finite = find_finite(bucket);
+    for (std::size_t i = 0; i < finite.size(); ++i) {
+      if (finite[i]) continue;
+      if (!found) found = NotFinite{bucket.index, names.name_of(bucket.parameters[i]), 0};
+      ++found->parameters;
+    }
+  }
+  return found;
+}
+
+at::Tensor OwnGradient::deviations(const Bucket& bucket) {
+  if (bucket.parts.empty()) return bucket.norms;
+  if (!bucket.readable && !bucket.norms.defined()) return {};
+  // Where the aggregate is not finite, another rank may be the cause, so the own norm has to do.
+  const at::Tensor aggregate = norms_of(bucket.parts);
+  if (!bucket.readable) {
+    return at::where(at::isfinite(aggregate), (bucket.norms - aggregate).abs(), bucket.norms);
+  }
+  std::vector<at::Tensor> own;
+  std::vector<at::Tensor> distances;
+  for (std::size_t i = 0; i < bucket.parts.size(); ++i) {
+    const at::Tensor& part = bucket.parts[i];
+    const at::Tensor& kept = bucket.parameters[i].grad();
+    // The bucket has the parameter's memory order, which getGradients() does not show.
+    const at::Tensor& parameter = bucket.parameters[i];
+    const at::Tensor result = parameter.is_non_overlapping_and_dense()
+                                  ? part.as_strided(parameter.sizes(), parameter.strides())
+                                  : part;
+    own.push_back(kept.defined() ? kept : part.new_zeros({1}));
+    distances.push_back(norms_of({own.back() - result})[0]);
+  }
+  return at::where(at::isfinite(aggregate), at::stack(distances), norms_of(own));
+}
+
+std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
+  const at::NoGradGuard no_grad;
+  const at::Tensor* worst = nullptr;
+  double most = 0;
+  for (const Bucket& bucket : buckets_) {
+    const at::Tensor found = deviations(bucket);
+    if (!found.defined()) return {};  // The outlier may lie in this bucket.
+    const at::Tensor each = found.to(at::kCPU, at::kDouble);
+    for (std::size_t i = 0; i < bucket.parameters.size(); ++i) {
+      const double value = each.const_data_ptr<double>()[i];
+      const double deviation = std::isnan(value) ? kInfinity : value;
+      if (deviation <= most) continue;
+      most = deviation;
+      worst = &bucket.parameters[i];
+    }
+  }
+  return worst ? names.name_of(*worst) : std::string();
+}
+
+namespace {
+
+/// For how many steps another outlier is expected after one, and after a huge one. They match the
+/// two windows in which Python's watch counts outliers by default.
+constexpr std::int64_t kAlertSteps = 20;
+constexpr std::int64_t kLongAlertSteps = 1000;
+constexpr double kThreshold = 9;  // that of the default watch
+constexpr double kHuge = 100;     // times the threshold
+
+/// For a rule that measures no distances between ranks.
+void add_distances(Report& report, Report measured) {
+  report.typical_reach = measured.typical_reach;
+  report.scores = std::move(measured.scores);
+  report.reach = std::move(measured.reach);
+  report.distances = std::move(measured.distances);
+  report.broken = std::move(measured.broken);
+  report.bytes_sent += measured.bytes_sent;
+}
+
+bool contains(const std::vector<int>& ranks, int rank) {
+  return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
+}
+
+}  // namespace
+
+void WatchedStep::add(const c10d::GradBucket& bucket) {
+  if (own) own->add(bucket);
+  if (measuring) copies.push_back(bucket.getBuffer().clone());
+}
+
+void WatchedStep::finish(Communicator& communicator) {
+  if (!measuring) return;
+  Exchange exchange = communicator.begin(*measuring);
+  for (at::Tensor& copy : copies)
+    exchange.add(communicator.survival() ? copy.clone() : std::move(copy));
+  measured = exchange.finish();
+}
+
+StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& names) {
+  StepReport told;
+  told.report = std::move(report);
+  if (measured) add_distances(told.report, measured->report());
+  if (!own) return told;
+  const Report& seen = told.report;
+  const bool broken = contains(seen.broken, row);
+  // Behind bucketing, the reaches are those of buckets and not of rows.
+  const double reach = std::ssize(seen.reach) == seen.n ? seen.reach.at(row) : 0;
+  const double limit = threshold * seen.typical_reach;
+  if (broken) told.own = own->find(names);
+  if (broken || reach > limit) {
+    told.deviating_parameter = own->find_deviating(names);
+    *alert = std::max(alert->load(), reach > kHuge * limit ? kLongAlertSteps : kAlertSteps);
+  }
+  return told;
+}
+
+void Watching::watch(bool on) {
+  const std::lock_guard lock(mutex_);
+  watched_ = on;
+}
+
+void Watching::measure(std::int64_t every, Rule rule, std::int64_t begun) {
+  const std::lock_guard lock(mutex_);
+  every_ = every;
+  first_ = begun;
+  rule_ = std::move(rule);
+}
+
+WatchedStep Watching::begin(std::int64_t begun, bool late) {
+  const std::lock_guard lock(mutex_);
+  WatchedStep step;
+  if (every_ > 0 && (begun - first_) % every_ == 0) step.measuring = rule_;
+  if (!watched_) return step;
+  // As in the watch, only the steps that measure distances count.
+  const bool expects_outlier = (every_ == 0 || step.measuring) && *alert_ > 0;
+  if (expects_outlier) --*alert_;
+  step.own.emplace(OwnGradient::Options{late, altered_, expects_outlier});
+  step.threshold = rule_.threshold.value_or(kThreshold);
+  step.alert = alert_;
+  return step;
+}
+
+}  // namespace byzccl::torch

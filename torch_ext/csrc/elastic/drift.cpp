@@ -1,0 +1,202 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/elastic/drift.hpp"
+
+#include <ATen/ATen.h>
+
+#include <algorithm>
+#include <cstddef>
+
+#include "csrc/recovery/members.hpp"
+#include "torch_ext/csrc/tensor/digests.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+using ReplicaParts = std::vector<ReplicaPart>;
+
+constexpr const char* kNoNames = "nobody can be named, as a rank lies or is lost";
+
+at::Tensor as_words(const std::vector<std::int64_t>& numbers) {
+  return at::tensor(numbers, at::kLong);
+}
+
+std::int64_t word_at(const ReductionSequence::Table& table, int rank, int column) {
+  return table.rows[rank][column].item<std::int64_t>();
+}
+
+/// [k] int64: equal where the bits of the k tensors are, whatever their dtype is.
+at::Tensor digests_of_bits(std::vector<at::Tensor> tensors) {
+  for (at::Tensor& tensor : tensors) {
+    tensor = tensor.contiguous().view(-1);
+    if (tensor.element_size() == 1) tensor = tensor.view(at::kByte).to(at::kShort);
+    const auto width = tensor.element_size();
+    tensor = tensor.view(width == 2 ? at::kHalf : width == 4 ? at::kFloat : at::kDouble);
+  }
+  return digests(tensors);
+}
+
+/// [1] int64: a digest of what the parts are, whatever they hold.
+at::Tensor kinds_of(const ReplicaParts& parts) {
+  std::string text;
+  for (const ReplicaPart& part : parts) {
+    text += concat(part.name, " ", part.tensor.scalar_type(), " ", part.tensor.sizes(), "\n");
+  }
+  text += "end";
+  return digests_of_bits({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)});
+}
+
+/// The ranks whose rows begin with the same word.
+DriftError::Camps camps_of(const ReductionSequence::Table& table) {
+  DriftError::Camps camps;
+  for (const int rank : table.ranks) {
+    const auto camp = std::find_if(camps.begin(), camps.end(), [&](const auto& ranks) {
+      return word_at(table, ranks.front(), 0) == word_at(table, rank, 0);
+    });
+    (camp == camps.end() ? camps.emplace_back() : *camp).push_back(rank);
+  }
+  std::stable_sort(camps.begin(), camps.end(),
+                   [](const auto& a, const auto& b) { return a.size() > b.size(); });
+  return camps;
+}
+
+std::string ranks_text(const std::vector<int>& ranks) {
+  return concat(ranks.size() > 1 ? "ranks " : "rank ", recovery::listed(ranks));
+}
+
+std::string drift_text(const Drift& drift) {
+  return concat("rank ", drift.rank, " in ", drift.first,
+                drift.tensors > 1 ? concat(" and ", drift.tensors - 1, " more") : "");
+}
+
+/// The text of each item; kNoNames if there are none.
+template <class Items, class Text>
+std::string said_of(const Items& items, const char* between, const Text& text) {
+  std::string all;
+  for (const auto& item : items) all += concat(all.empty() ? "" : between, text(item));
+  return all.empty() ? kNoNames : all;
+}
+
+MismatchError other_kinds(const std::string& held) {
+  return MismatchError(concat("replicas hold tensors of other names, shapes or dtypes: ", held,
+                              ". An optimizer has no state before its first step: load that of "
+                              "another rank, or a checkpoint"));
+}
+
+void check_kinds(ReductionSequence& exchanges, const at::Tensor& kinds, std::int64_t count) {
+  const ReductionSequence::Table table = exchanges.gather(at::cat({kinds, as_words({count})}));
+  const DriftError::Camps camps = camps_of(table);
+  if (camps.size() < 2) return;
+  throw other_kinds(said_of(camps, "; ", [&](const std::vector<int>& camp) {
+    return concat(word_at(table, camp.front(), 1), " on ", ranks_text(camp));
+  }));
+}
+
+DriftError no_majority(ReductionSequence& exchanges, const ReplicaPart& part) {
+  const DriftError::Camps camps = camps_of(exchanges.gather(digests_of_bits({part.tensor})));
+  return DriftError(concat("replicas differ in ", part.name, ", and no majority agrees: ",
+                           said_of(camps, " | ", ranks_text), ". Load a checkpoint on all of them"),
+                    {}, camps);
+}
+
+/// Gathers each rank's own report of which parts are `wrong` [k].
+std::vector<Drift> drifts_of(ReductionSequence& exchanges, const ReplicaParts& parts,
+                             const at::Tensor& wrong) {
+  const ReductionSequence::Table table =
+      exchanges.gather(at::stack({wrong.to(at::kInt).argmax(), wrong.sum()}));
+  std::vector<Drift> drifts;
+  for (const int rank : table.ranks) {
+    const std::int64_t first = word_at(table, rank, 0);
+    const std::int64_t count = word_at(table, rank, 1);
+    if (first < 0 || count <= 0 || count > std::ssize(parts) - first) continue;
+    drifts.push_back({rank, parts[static_cast<std::size_t>(first)].name, count});
+  }
+  return drifts;
+}
+
+}  // namespace
+
+Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& parts, bool heal) {
+  std::vector<at::Tensor> tensors;
+  for (const ReplicaPart& part : parts) tensors.push_back(part.tensor);
+  const at::Tensor kinds = kinds_of(parts);
+  const at::Tensor own = digests_of_bits(tensors);
+  const at::Tensor differs = exchanges.differ(at::cat({kinds, digests_of_bits({own})}));
+  if (!differs.any().item<bool>()) return {};
+  if (differs[0].item<bool>()) check_kinds(exchanges, kinds, std::ssize(parts));
+
+  const ReductionSequence::Majority most = exchanges.majority(at::cat({kinds, own}).unsqueeze(1));
+  // A liar has spoiled the rows that would have shown it.
+  if (!most.held[0].item<bool>() || !most.rows[0].equal(kinds)) {
+    throw other_kinds(concat(parts.size(), " on this rank"));
+  }
+  const at::Tensor held = most.held.slice(0, 1);
+  for (const int place : places_of(held.logical_not())) {
+    const ReplicaPart& part = parts[static_cast<std::size_t>(place)];
+    if (!part.is_buffer) throw no_majority(exchanges, part);
+  }
+  const at::Tensor right = most.rows.select(1, 0).slice(0, 1);
+  const at::Tensor wrong = (own != right).logical_and(held);
+  const at::Tensor anywhere = exchanges.anybody(wrong);
+  if (!anywhere.any().item<bool>()) return {};
+  const std::vector<Drift> drifts = drifts_of(exchanges, parts, wrong);
+  if (heal) return {drifts, places_of(anywhere), right.masked_select(anywhere)};
+  throw DriftError(
+      "replicas differ from what most ranks hold: " + said_of(drifts, "; ", drift_text), drifts);
+}
+
+void outvote(ReductionSequence& exchanges, const ReplicaPart& part, std::int64_t piece) {
+  const Communicator& communicator = exchanges.communicator();
+  const int kept = communicator.algorithm() == Algorithm::kRing ? communicator.size() : 1;
+  const at::Tensor flat = part.tensor.contiguous();
+  for (const at::Tensor& bits : bits_of(flat.view(-1)).unsqueeze(0).split(piece / kept, 1)) {
+    const at::Tensor held = exchanges.majority(bits, [&](const ReductionSequence::Majority& most) {
+      if (most.held.item<bool>() && !bits.equal(most.rows)) {
+        bits.copy_(most.rows);
+        part.take(flat);
+      }
+      return most.held;
+    });
+    if (!held.item<bool>()) throw no_majority(exchanges, part);
+  }
+}
+
+void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
+                    const Differences& found) {
+  if (found.places.empty()) return;
+  std::vector<at::Tensor> healed;
+  for (const int place : found.places) {
+    healed.push_back(parts.at(static_cast<std::size_t>(place)).tensor);
+  }
+  const bool is_wrong = !digests_of_bits(healed).equal(found.right);
+  const Communicator& communicator = exchanges.communicator();
+  const at::Tensor wrong = exchanges.gather(as_words({is_wrong})).rows.select(1, 0) != 0;
+  wrong[communicator.rank()].fill_(is_wrong);  // even if a liar has spoiled this row
+  if (const std::vector<int> still = places_of(wrong); !still.empty()) {
+    throw DriftError(ranks_text(still) +
+                     " did not keep the majority's values: memory there is at fault, or what the "
+                     "values travel through");
+  }
+  if (const auto& warn = communicator.options().warn) {
+    warn("replicas differed, and now have what most ranks hold: " +
+         said_of(found.drifts, "; ", drift_text));
+  }
+}
+
+CommonStep agree_on_step(ReductionSequence& exchanges, std::int64_t step,
+                         const std::vector<bool>& has_state) {
+  std::vector<std::int64_t> own{step};
+  own.insert(own.end(), has_state.begin(), has_state.end());
+  const ReductionSequence::Majority most = exchanges.majority(as_words(own).unsqueeze(0));
+  if (most.held.item<bool>()) {
+    const at::Tensor row = most.rows[0].contiguous();
+    const auto* const words = row.const_data_ptr<std::int64_t>();
+    return {words[0], std::vector<bool>(words + 1, words + own.size())};
+  }
+  const ReductionSequence::Table table = exchanges.gather(as_words({step}));
+  throw DriftError("no majority of the ranks is at the same step: " +
+                   said_of(table.ranks, ", ", [&](int rank) {
+                     return concat("rank ", rank, " at ", word_at(table, rank, 0));
+                   }));
+}
+
+}  // namespace byzccl::torch

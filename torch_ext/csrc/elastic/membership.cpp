@@ -1,0 +1,257 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/elastic/membership.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <byzccl/pause.hpp>
+#include <charconv>
+#include <optional>
+#include <random>
+#include <sstream>
+#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
+
+#include "csrc/recovery/members.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// Stands for the group before the first one.
+const std::string kBeforeFirst = "first";
+/// Six times as much must fit the clock.
+constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
+/// Between two looks, for each four ranks. So all together ask the store 40 times a second and
+/// rank.
+constexpr std::chrono::milliseconds kPause{100};
+constexpr int kRanksPerPause = 4;
+
+std::string fresh_name() {
+  std::random_device random;
+  return concat(std::hex, random(), "-", random(), "-", random(), "-", random());
+}
+
+/// "<random>/<step>", and "+" behind that for a survivor. It is new for every attempt to join, so a
+/// process never enters a group that was listed for an earlier attempt.
+std::string caller_name(recovery::Claim claim) {
+  return concat(fresh_name(), "/", claim.step, claim.is_survivor ? "+" : "");
+}
+
+/// Anybody may have written the names. An unreadable step counts as 0.
+recovery::Claims claims_of(const recovery::HeartbeatNames& names) {
+  recovery::Claims claims;
+  for (const auto& [rank, name] : names) {
+    recovery::Claim& claim = claims[rank] = {.is_survivor = name.ends_with('+')};
+    std::from_chars(name.data() + (name.find('/') + 1), name.data() + name.size(), claim.step);
+  }
+  return claims;
+}
+
+bool lists(const recovery::HeartbeatNames& names, int rank, const std::string& name) {
+  const auto found = names.find(rank);
+  return found != names.end() && found->second == name;
+}
+
+/// The words of a text that has a space after each.
+std::vector<std::string> words_in(const std::string& text) {
+  std::vector<std::string> words;
+  std::istringstream stream(text);
+  for (std::string word; std::getline(stream, word, ' ');) words.push_back(word);
+  return words;
+}
+
+/// A formation as Membership::read() takes it.
+std::string new_formation(const recovery::HeartbeatNames& names) {
+  std::string text = fresh_name() + " ";
+  for (const auto& [rank, name] : names) text += concat(rank, " ", name, " ");
+  return text;
+}
+
+TransportError no_formation() {
+  return TransportError("the store holds no list of the next group's ranks");
+}
+
+}  // namespace
+
+Membership::Membership(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
+                       std::chrono::milliseconds timeout)
+    : store_(c10::make_intrusive<c10d::PrefixStore>("byzccl/rendezvous", store)),
+      rank_(rank),
+      size_(size),
+      least_(std::max(least, size / 2 + 1)),
+      timeout_(std::min(timeout, kLongestWait)),
+      words_(store_, timeout_) {
+  BYZCCL_CHECK(0 <= rank && rank < size, "rank must be in 0 .. size-1, got ", rank, " of ", size);
+  BYZCCL_CHECK(least <= size, "least must be at most size, got ", least, " of ", size);
+  BYZCCL_CHECK(timeout.count() >= 1, "timeout must be at least 1 ms, got ", timeout.count());
+}
+
+std::vector<int> Membership::ranks() const {
+  const std::lock_guard lock(mutex_);
+  return ranks_;
+}
+
+std::int64_t Membership::join(const std::vector<int>& left, const std::vector<int>& waiting,
+                              std::int64_t step, const Process& process) {
+  const std::vector<int> all = recovery::Members::all(size_).ranks;
+  std::set<int> wanted(waiting.begin(), waiting.end());
+  for (const int rank : left) wanted.insert(ranks_.at(static_cast<std::size_t>(rank)));
+  if (waiting.empty()) wanted.insert(all.begin(), all.end());
+  for (int losses = 1;; ++losses) {
+    process.leave();
+    // A process may hang in an old group for the timeout. While Gloo connects to one that has died,
+    // it waits five times as long.
+    const auto patience = (losses == 1 ? 2 : 6) * timeout_;
+    const std::string name = caller_name({step, is_survivor_});
+    const Formation formation = gather(wanted, name, patience, process);
+    try {
+      const Group group = form(formation, process);
+      is_survivor_ = group.votes;  // the state of the others is incomplete until they have entered
+      const std::int64_t agreed = process.enter(group);
+      is_survivor_ = true;
+      return agreed;
+    } catch (const TransportError& loss) {
+      if (losses == size_) throw;
+      if (process.warn) process.warn(concat("the ranks of the job meet again: ", loss.what()));
+      wanted.insert(all.begin(), all.end());
+    }
+  }
+}
+
+/// The next group with this process. The first group needs all processes.
+Membership::Formation Membership::gather(const std::set<int>& wanted, const std::string& name,
+                                         std::chrono::milliseconds patience,
+                                         const Process& process) {
+  const recovery::Heartbeat calling(words_, rank_, name);
+  recovery::HeartbeatMonitor callers(words_, size_);
+  recovery::HeartbeatNames here;
+  while (callers.quiet() < patience) {
+    if (process.interrupt) process.interrupt();
+    const Formation last = newest(name);
+    if (lists(last.names, rank_, name)) return last;
+    here = callers.look();
+    // Members of the last group still call until they have read its list.
+    std::erase_if(here, [&](const auto& one) { return lists(last.names, one.first, one.second); });
+    const bool is_first = last.id == kBeforeFirst;
+    if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, callers.quiet()))) {
+      words_.put_first(last.id + "/next", new_formation(here));
+      continue;
+    }
+    for (int ranks = 0; ranks < size_; ranks += kRanksPerPause) {
+      pause_for(kPause);
+      if (process.interrupt) process.interrupt();
+    }
+  }
+  std::vector<int> missing = recovery::Members::all(size_).ranks;
+  std::erase_if(missing, [&](int rank) { return here.contains(rank); });
+  throw TransportError(concat("process ", rank_, " of the job found no group to join in ",
+                              std::chrono::duration<double>(patience).count(),
+                              " s; of these it heard nothing: ", recovery::listed(missing)));
+}
+
+/// A quorum of survivors forms a group once all `wanted` processes have arrived, or when none has
+/// arrived for a tenth of the timeout. Fewer survivors wait 1.5 timeouts, because a process may
+/// still hang in the old group. Without survivors, a group needs all processes.
+bool Membership::may_lack_some(const recovery::HeartbeatNames& here, const std::set<int>& wanted,
+                               Clock::duration quiet) const {
+  if (std::ssize(here) < least_) return false;
+  const recovery::Claims claims = claims_of(here);
+  if (!recovery::has_quorum(claims, size_))
+    return recovery::has_survivor(claims) && quiet > 3 * timeout_ / 2;
+  return quiet > timeout_ / 10 ||
+         std::ranges::all_of(wanted, [&](int rank) { return here.contains(rank); });
+}
+
+/// The group that lists this process under `name`, or else the last one that was written down. The
+/// last one has no names once it has met.
+Membership::Formation Membership::newest(const std::string& name) {
+  Formation last{words_.get("formed").value_or(kBeforeFirst), {}};
+  std::set<std::string> seen{last.id};
+  while (const std::optional<std::string> text = words_.get(last.id + "/next")) {
+    const bool is_first = last.id == kBeforeFirst;
+    last = read(*text);
+    last.is_first = is_first;
+    if (!seen.insert(last.id).second) throw no_formation();
+    if (lists(last.names, rank_, name)) break;
+  }
+  return last;
+}
+
+/// A member that calls under another name was restarted or has given up, and will never arrive.
+void Membership::check_members(const Formation& formation) {
+  for (const auto& [rank, name] : formation.names) {
+    const std::string word = words_.get(recovery::heartbeat_key(rank)).value_or("");
+    if (!word.empty() && !word.starts_with(name + " ")) {
+      throw TransportError(concat("process ", rank, " has left the group that was being formed"));
+    }
+  }
+}
+
+/// Anybody may have written it.
+Membership::Formation Membership::read(const std::string& text) const {
+  const std::vector<std::string> words = words_in(text);
+  if (words.size() % 2 == 0) throw no_formation();
+  Formation formation{words.front(), {}};
+  for (std::size_t i = 1; i < words.size(); i += 2) {
+    int rank = -1;
+    std::from_chars(words[i].data(), words[i].data() + words[i].size(), rank);
+    if (rank < 0 || rank >= size_) throw no_formation();
+    formation.names[rank] = words[i + 1];
+  }
+  return formation;
+}
+
+Membership::Group Membership::form(const Formation& formation, const Process& process) {
+  std::vector<int> ranks;
+  for (const auto& [rank, name] : formation.names) ranks.push_back(rank);
+  const auto place = static_cast<int>(std::find(ranks.begin(), ranks.end(), rank_) - ranks.begin());
+  const auto size = static_cast<int>(ranks.size());
+  const auto part = [&](const char* name) {
+    return c10::make_intrusive<c10d::PrefixStore>(concat(formation.id, "/", name), store_);
+  };
+  const auto pause = kPause * (1 + size_ / kRanksPerPause);
+  Deadline next_look = Clock::now() + pause;
+  const auto interrupt = [&] {
+    if (process.interrupt) process.interrupt();
+    if (Clock::now() < next_look) return;
+    check_members(formation);
+    next_look = Clock::now() + pause;
+  };
+  meet({part("meeting"), place, size, timeout_, "cpu", interrupt, "group"});
+  words_.put("formed", formation.id);
+  if (place == 0) clean(formation.id);
+  recovery::Claims claims = claims_of(formation.names);
+  if (formation.is_first) {
+    for (auto& [rank, claim] : claims) claim.is_survivor = false;  // only a liar says otherwise
+  }
+  const bool votes = std::ranges::binary_search(recovery::state_sources(claims, size_), rank_);
+  const std::lock_guard lock(mutex_);
+  ranks_ = ranks;
+  return {part("group"), place, size, Job(store_, size_, ranks), votes};
+}
+
+/// Removes what older groups left. Another process may read at this moment which group came next:
+/// it would wait for the key if that was removed. So those keys go when a further group is formed.
+void Membership::clean(const std::string& present) {
+  std::vector<std::string> keys;
+  try {
+    keys = store_->listKeys();
+  } catch (const c10::Error& error) {
+    throw TransportError("the store does not list its keys: " + message_of(error));
+  }
+  const std::vector<std::string> old = words_in(words_.get("links").value_or(""));
+  std::string links;
+  std::vector<std::string> stale;
+  for (const std::string& key : keys) {
+    if (key.ends_with("/next") && std::find(old.begin(), old.end(), key) == old.end()) {
+      links += key + " ";
+    } else if (key != "formed" && key != "links" && !key.starts_with(recovery::kHeartbeatKeys) &&
+               !key.starts_with(present + "/")) {
+      stale.push_back(key);
+    }
+  }
+  words_.remove(stale);
+  words_.put("links", links);
+}
+
+}  // namespace byzccl::torch

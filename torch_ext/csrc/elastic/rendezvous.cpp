@@ -1,0 +1,97 @@
+// SPDX-License-Identifier: MIT
+// The Rendezvous of C++ programs. Python's has the same Membership, and compares replicas alike.
+
+#include <byzccl/error.hpp>
+#include <cstddef>
+#include <set>
+#include <utility>
+
+#include "csrc/recovery/survival.hpp"
+#include "torch_ext/csrc/byzccl_rendezvous.hpp"
+#include "torch_ext/csrc/elastic/drift.hpp"
+#include "torch_ext/csrc/elastic/membership.hpp"
+#include "torch_ext/csrc/elastic/replica_parts.hpp"
+#include "torch_ext/csrc/rendezvous/job_group.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+std::int64_t catch_up(ReductionSequence& exchanges, const NamedTensors& parameters,
+                      const NamedTensors& buffers, ::torch::optim::Optimizer* optimizer,
+                      std::int64_t step) {
+  const CommonStep common =
+      agree_on_step(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{});
+  if (optimizer) match_state(*optimizer, common.has_state);
+  const std::vector<ReplicaPart> parts = parts_of(parameters, buffers, optimizer);
+  const Differences found = compare_replicas(exchanges, parts, /*heal=*/true);
+  for (const int place : found.places) outvote(exchanges, parts[static_cast<std::size_t>(place)]);
+  confirm_healed(exchanges, parts, found);
+  return common.step;
+}
+
+/// All ranks that `ask` gives for a communicator of the group, ascending. The group may be null.
+template <class Ask>
+std::vector<int> of_communicators(const c10::intrusive_ptr<JobGroup>& group, const Ask& ask) {
+  if (!group) return {};
+  std::set<int> all;
+  for (const auto& communicator : group->communicators) {
+    for (const int rank : ask(*communicator)) all.insert(rank);
+  }
+  return {all.begin(), all.end()};
+}
+
+}  // namespace
+
+struct Rendezvous::State {
+  Membership assembly;
+  const RendezvousOptions options;
+  c10::intrusive_ptr<JobGroup> group = {};
+
+  void leave() {
+    if (group) group->communicators.clear();  // the program may still hold the group
+    group.reset();
+  }
+};
+
+Rendezvous::Rendezvous(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                       RendezvousOptions options)
+    : state_(new State{{store, rank, size, options.least, options.timeout}, std::move(options)}) {}
+
+Rendezvous::~Rendezvous() { state_->leave(); }
+
+std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors& buffers,
+                              ::torch::optim::Optimizer* optimizer, std::int64_t step) {
+  parts_of(parameters, buffers, optimizer);  // finds mistakes before anybody waits
+  const RendezvousOptions& options = state_->options;
+  const auto enter = [&](const Membership::Group& met) {
+    const auto group = c10::make_intrusive<JobGroup>(met.store, met.rank, met.size, met.job);
+    connect_over_gloo(*group, options.timeout);
+    // The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+    const auto communicator = make_communicator(group, {.algorithm = Algorithm::kRing,
+                                                        .integrity = Integrity::kChecked,
+                                                        .timeout = options.timeout,
+                                                        .warn = options.warn});
+    ReductionSequence exchanges(*communicator, met.votes);
+    const std::int64_t common = catch_up(exchanges, parameters, buffers, optimizer, step);
+    state_->group = group;
+    return common;
+  };
+  const std::vector<int> left =
+      of_communicators(state_->group, [](const Communicator& each) { return each.left(); });
+  return state_->assembly.join(left, waiting(), step,
+                               {[this] { state_->leave(); }, enter, options.warn, nullptr});
+}
+
+c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {
+  if (!state_->group) throw Error("this process is in no group: call join() first");
+  return state_->group;
+}
+
+std::vector<int> Rendezvous::ranks() const { return state_->assembly.ranks(); }
+
+std::vector<int> Rendezvous::waiting() const {
+  return of_communicators(state_->group,
+                          [](const Communicator& each) { return each.survival()->waiting(); });
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,53 @@
+// SPDX-License-Identifier: MIT
+// A communicator or a node from a store alone: the ranks talk over a Gloo backend that is theirs
+// only.
+
+#include <utility>
+
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
+
+namespace byzccl::torch {
+
+namespace {
+
+std::shared_ptr<Transport> transport_of(MeetingResult met, const MeetingOptions& meeting,
+                                        at::Device device) {
+  auto transport = c10d_transport(std::move(met.backend), meeting.store, met.store_host);
+  if (device.is_cpu()) return transport;
+  return cuda_transport(std::move(transport), device, meeting.timeout);
+}
+
+}  // namespace
+
+std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device) {
+  return transport_of(meet(meeting), meeting, device);
+}
+
+std::unique_ptr<Communicator> make_communicator(const MeetingOptions& meeting,
+                                                CommunicatorOptions options, at::Device device) {
+  MeetingOptions of_voters = meeting;
+  of_voters.ranks_per_voter = options.ranks_per_voter;
+  MeetingResult met = meet(of_voters);
+  options.ranks_per_voter = met.ranks_per_voter;
+  return std::make_unique<Communicator>(transport_of(std::move(met), meeting, device),
+                                        std::move(options), device);
+}
+
+std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::Store>& store,
+                                                int rank, int size, CommunicatorOptions options,
+                                                at::Device device) {
+  const MeetingOptions meeting{
+      store, rank, size, options.timeout, device.is_cpu() ? "cpu" : "cuda", nullptr};
+  return make_communicator(meeting, options, device);
+}
+
+std::unique_ptr<Node> make_node(const NodeGroup& group, std::int64_t count, DType dtype,
+                                NodeOptions options) {
+  MeetingResult met =
+      meet({group.store, group.rank, group.size, group.timeout, "cpu", nullptr, "node"});
+  auto transport = c10d_transport(std::move(met.backend), group.store, met.store_host);
+  return std::make_unique<Node>(std::move(transport), count, dtype, std::move(options));
+}
+
+}  // namespace byzccl::torch

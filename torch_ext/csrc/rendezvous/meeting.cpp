@@ -1,0 +1,452 @@
+// SPDX-License-Identifier: MIT
+// How the ranks of a communicator or a node find each other: all come, all connect, all have met,
+// all leave.
+
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
+
+#include <system_error>
+
+#include <algorithm>
+#include <byzccl/meeting_failure.hpp>
+#include <byzccl/nodes.hpp>
+#include <byzccl/transport.hpp>
+#include <charconv>
+#include <cstddef>
+#include <exception>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "csrc/recovery/members.hpp"
+#include "torch_ext/csrc/common/backoff.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/rendezvous/connecting.hpp"
+#include "torch_ext/csrc/rendezvous/descriptors.hpp"
+#include "torch_ext/csrc/store/store_host.hpp"
+#include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/transport/gloo_backend.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+struct Arrival {
+  std::string device;   ///< "cpu" or "cuda": where its tensors are
+  std::string machine;  ///< in words, for people; may be empty
+  /// Its option `ranks_per_voter`: empty for 1, a number, or for "node" the word of node_of().
+  std::string voter = {};
+};
+
+std::string to_text(const Arrival& arrival);
+/// Nothing if the text names no device. Anybody may have written it: what it says of the machine is
+/// cut and made printable.
+std::optional<Arrival> read_arrival(const std::string& text);
+
+constexpr std::size_t kLongestMachine = 200;
+
+bool is_device_name(const std::string& text) {
+  return !text.empty() && text.size() < 32 &&
+         std::all_of(text.begin(), text.end(), [](char c) { return c >= 'a' && c <= 'z'; });
+}
+
+std::string to_text(const Arrival& arrival) {
+  return arrival.device + (arrival.voter.empty() ? "" : "/") + arrival.voter + ' ' +
+         arrival.machine;
+}
+
+std::optional<Arrival> read_arrival(const std::string& text) {
+  const std::size_t space = std::min(text.find(' '), text.size());
+  const std::size_t slash = std::min(text.find('/'), space);
+  Arrival arrival{text.substr(0, slash), text.substr(std::min(space + 1, text.size()))};
+  if (slash < space) arrival.voter = text.substr(slash + 1, space - slash - 1);
+  if (!is_device_name(arrival.device)) return std::nullopt;
+  for (std::string* const words : {&arrival.machine, &arrival.voter}) {
+    words->resize(std::min(words->size(), kLongestMachine));
+    std::replace_if(words->begin(), words->end(), [](char c) { return c < ' ' || c > '~'; }, '?');
+  }
+  return arrival;
+}
+
+/// Somebody has failed: all others give their word, and read the verdict.
+inline const std::string kFailing = "failing";
+
+/// The store, where a rank's word why it fails also rings for those who only look whether somebody
+/// does: not before the word is there, or they would judge without it.
+class Alarm : public Store {
+ public:
+  explicit Alarm(std::shared_ptr<TimedStore> timed) : timed_(std::move(timed)) {}
+  void put(const std::string& key, const std::string& value) override { timed_->put(key, value); }
+  std::optional<std::string> get(const std::string& key) override { return timed_->get(key); }
+  std::string put_first(const std::string& key, const std::string& value) override {
+    std::string stands = timed_->put_first(key, value);
+    timed_->put(kFailing, "");
+    return stands;
+  }
+
+ private:
+  std::shared_ptr<TimedStore> timed_;
+};
+
+/// A rank that has no messages yet, only the store: what agree_on_failure() needs.
+class StoreOnlyTransport : public Transport {
+ public:
+  StoreOnlyTransport(std::shared_ptr<TimedStore> timed, int rank, int size)
+      : alarm_(std::move(timed)), rank_(rank), size_(size) {}
+  int rank() const override { return rank_; }
+  int size() const override { return size_; }
+  Store& store() override { return alarm_; }
+  std::unique_ptr<Work> send(int peer, const void* /*data*/, std::size_t /*bytes*/,
+                             Channel /*channel*/) override {
+    throw PeerError(peer, false, "not connected yet");
+  }
+  std::unique_ptr<Work> recv(int peer, void* /*data*/, std::size_t /*bytes*/,
+                             Channel /*channel*/) override {
+    throw PeerError(peer, false, "not connected yet");
+  }
+  void abort() noexcept override {}
+
+ private:
+  Alarm alarm_;
+  int rank_;
+  int size_;
+};
+
+using std::chrono::milliseconds;
+using Kind = MeetingFailure::Kind;
+
+/// The steps of a rank; each is the name of its key.
+constexpr std::string_view kCome = "come";
+constexpr std::string_view kMet = "met";
+constexpr std::string_view kLeft = "left";
+const std::string kOutcome = "outcome";  ///< the first one stands, so nobody goes on alone
+const std::string kInVain = "not all have met";
+const std::string kHost = "host";  ///< the rank that hosts the store, if one does
+
+/// This rank cannot come, for a reason of its own.
+class LocalError : public Error {
+ public:
+  using Error::Error;
+};
+
+std::string key(std::string_view stage, int rank) { return concat(stage, "/", rank); }
+
+class Meeting {
+ public:
+  explicit Meeting(const MeetingOptions& options)
+      : options_(options),
+        timed_(
+            std::make_shared<TimedStore>(options.store, std::min(options.timeout, kLongestOfGloo))),
+        store_transport_(timed_, options.rank, options.size),
+        host_(options.store_host) {}
+
+  MeetingResult hold() {
+    if (options_.ranks_per_voter == 1) check_descriptors(options_.size);
+    tell_host();
+    timed_->put(key(kCome, options_.rank),
+                to_text({options_.device, options_.machine, own_voter()}));
+    await(kCome, "each must create the " + options_.what);
+    if (options_.rank == 0) remove_old_verdict();
+    if (host_ < 0) host_ = store_host();
+    check_devices();
+    const int ranks_per_voter = agree_on_voters();
+    auto backend = connect_all(ranks_per_voter);
+    timed_->put(key(kMet, options_.rank), "");
+    await(kMet, "the others have connected");
+    if (!is_outcome("all have met")) did_not_meet();
+    leave_nothing();
+    return {std::move(backend), host_, std::move(machines_), ranks_per_voter};
+  }
+
+  ~Meeting() {
+    for (const auto& connecting : connecting_) connecting->give_up();
+  }
+  Meeting(const Meeting&) = delete;
+  Meeting& operator=(const Meeting&) = delete;
+
+  /// The other ranks learn what keeps this one from coming, and all name it.
+  [[noreturn]] void give_up(const std::string& why) {
+    fail({Kind::kGaveUp, options_.rank, why}, headline());
+  }
+
+  /// The store has failed: this rank can tell nobody, but it may know whose process that is.
+  [[noreturn]] void lose_store(const std::string& why) const {
+    const bool known = host_ >= 0 && host_ != options_.rank;
+    const std::string whose =
+        known ? concat("rank ", host_, " hosts it") : "no other rank is known to host it";
+    throw TransportError(concat(headline(), ", because ", why, "; ", whose),
+                         known ? std::vector<int>{host_} : std::vector<int>{});
+  }
+
+  /// The other ranks learn that this one has gone.
+  void leave() noexcept {
+    announce_failure(store_transport_, "it was interrupted while the ranks met");
+  }
+
+ private:
+  std::vector<std::string> keys(std::string_view stage) const {
+    std::vector<std::string> all;
+    for (int rank = 0; rank < options_.size; ++rank) all.push_back(key(stage, rank));
+    return all;
+  }
+
+  std::vector<int> missing(std::string_view stage) {
+    std::vector<int> ranks;
+    for (int rank = 0; rank < options_.size; ++rank) {
+      if (!timed_->has({key(stage, rank)})) ranks.push_back(rank);
+    }
+    return ranks;
+  }
+
+  void check_descriptors(int connected) const {
+    const std::string lack = lack_of_descriptors(
+        options_.what, connected, std::max<std::size_t>(1, gloo_interfaces().size()));
+    if (!lack.empty()) throw LocalError(lack);
+  }
+
+  bool is_outcome(const std::string& outcome) {
+    return timed_->put_first(kOutcome, outcome) == outcome;
+  }
+
+  /// Once in a while: has this process been interrupted, has another rank failed?
+  bool has_failed() {
+    if (options_.interrupt) options_.interrupt();
+    return timed_->has({kFailing}) && is_outcome(kInVain);
+  }
+
+  void await(std::string_view stage, std::string_view remark) {
+    const Deadline end = deadline_after(options_.timeout);
+    const std::vector<std::string> wanted = keys(stage);
+    int next = 0;
+    for (Backoff pause; !timed_->has(wanted); pause.sleep()) {
+      if (has_failed()) did_not_meet();
+      const Deadline now = Clock::now();
+      if (now >= end - options_.timeout / 2) {
+        while (next < options_.size && timed_->has({key(stage, next)})) ++next;
+        if (next < options_.size) awaited_ = {next};
+      }
+      if (now < end) continue;
+      const MeetingFailure seen{.missed = missing(stage)};
+      if (seen.missed.empty() || !is_outcome(kInVain)) return;
+      did_not_meet(seen, remark);
+    }
+  }
+
+  std::string headline() const {
+    return concat("rank ", options_.rank, " did not meet all ", options_.size,
+                  " ranks of the group");
+  }
+
+  /// How far each rank got.
+  std::string progress() {
+    const std::vector<int> absent = missing(kCome);
+    if (!absent.empty()) return "of these have not come: " + recovery::listed(absent);
+    return "all have come, and of these it is not known that they have connected: " +
+           recovery::listed(missing(kMet));
+  }
+
+  [[noreturn]] void did_not_meet(const MeetingFailure& seen, std::string_view remark) {
+    fail(seen, concat(headline(), "; ", progress(), "; ", remark));
+  }
+  [[noreturn]] void did_not_meet() {
+    did_not_meet({.kind = Kind::kFoundFailing, .missed = awaited_}, "another rank gave up before");
+  }
+
+  void check_devices() {
+    std::map<std::string, std::vector<int>> ranks_by_device;
+    const auto texts = timed_->get_all(keys(kCome));
+    for (int rank = 0; rank < options_.size; ++rank) {
+      std::optional<Arrival> arrival =
+          read_arrival(texts.at(static_cast<std::size_t>(rank)).value_or(""));
+      if (!arrival) {
+        fail({Kind::kBrokeProtocol, rank, "it names no device that its tensors are on"},
+             headline());
+      }
+      ranks_by_device[arrival->device].push_back(rank);
+      machines_.push_back(std::move(arrival->machine));
+      voters_.push_back(std::move(arrival->voter));
+    }
+    if (ranks_by_device.size() == 1) return;
+    std::string said;
+    for (const auto& [device, ranks] : ranks_by_device) {
+      said += concat(said.empty() ? "" : "; ", device, " on [", recovery::listed(ranks), "]");
+    }
+    leave_nothing();
+    stay({});
+    throw MismatchError("ranks reduce tensors of different devices: " + said);
+  }
+
+  /// As Arrival::voter.
+  std::string own_voter() const {
+    if (options_.ranks_per_voter == 1) return "";
+    if (options_.ranks_per_voter != kRanksOfNode) return std::to_string(options_.ranks_per_voter);
+    try {
+      return node_of(options_.global_rank < 0 ? options_.rank : options_.global_rank);
+    } catch (const InvalidArgument& error) {
+      throw LocalError(error.what());
+    }
+  }
+
+  /// All ranks have read the same arrivals, so all return the same number or throw the same error.
+  int agree_on_voters() {
+    const auto option_in = [](const std::string& voter) {
+      return voter.empty() ? "1" : voter.find(':') == std::string::npos ? voter : "node";
+    };
+    try {
+      for (std::size_t rank = 1; rank < voters_.size(); ++rank) {
+        if (option_in(voters_[rank]) == option_in(voters_.front())) continue;
+        throw MismatchError(
+            concat("ranks disagree on ranks_per_voter: ", option_in(voters_.front()),
+                   " from rank 0; ", option_in(voters_[rank]), " from rank ", rank));
+      }
+      const int size = options_.ranks_per_voter == kRanksOfNode ? ranks_of_each_node(voters_)
+                                                                : options_.ranks_per_voter;
+      check_ranks_per_voter(size, options_.size);
+      return size;
+    } catch (const Error&) {
+      leave_nothing();
+      stay({});
+      throw;
+    }
+  }
+
+  c10::intrusive_ptr<c10d::Backend> connect_all(int ranks_per_voter) {
+    const int voters = options_.size / ranks_per_voter;
+    if (ranks_per_voter == 1 || voters == 1) {
+      if (options_.ranks_per_voter != 1) check_descriptors(options_.size);
+      return connect(options_.rank, options_.size, "");
+    }
+    check_descriptors(ranks_per_voter + voters);
+    const int voter = options_.rank / ranks_per_voter;
+    const int member = options_.rank % ranks_per_voter;
+    auto members = connect(member, ranks_per_voter, concat("voter/", voter, "/"));
+    return join_for_voters(std::move(members),
+                           connect(voter, voters, concat("member/", member, "/")));
+  }
+
+  c10::intrusive_ptr<c10d::Backend> connect(int rank, int size, std::string prefix) {
+    const Deadline end = deadline_after(options_.timeout);
+    const auto connecting = std::make_shared<Connecting>(
+        timed_, rank, size, std::min(options_.timeout, kLongestOfGloo), std::move(prefix));
+    connecting_.push_back(connecting);
+    connecting->start();
+    Backoff pause;
+    milliseconds spent{0};
+    while (!connecting->done_by(pause_end(end, pause, spent))) {
+      if (spent < kQuick) continue;
+      if (has_failed()) did_not_meet();
+      if (Clock::now() < end) continue;
+      if (connecting->has_device()) did_not_meet({}, "Gloo still connects");
+      give_up(
+          "Gloo still looks up the address of its machine's name; GLOO_SOCKET_IFNAME names an "
+          "interface that needs no such look-up");
+    }
+    using Result = Connecting::ConnectResult;
+    if (connecting->outcome() == Result::kNoDevice) give_up(connecting->message());
+    if (connecting->outcome() == Result::kNotConnected) did_not_meet({}, connecting->message());
+    return connecting->take();
+  }
+
+  static Deadline pause_end(Deadline end, Backoff& pause, milliseconds& spent) {
+    const milliseconds next = pause.next();
+    spent += next;
+    return std::min(end, Clock::now() + next);
+  }
+
+  [[noreturn]] void fail(const MeetingFailure& seen, const std::string& context) {
+    timed_->has({kFailing});  // throws if the store is out of reach, and nothing can be agreed on
+    const TransportError verdict = agree_on_failure(
+        store_transport_, seen, std::min(options_.timeout, kLongestOfGloo), context);
+    timed_->put(key(kLeft, options_.rank), "");
+    stay(verdict.suspects());
+    throw TransportError(verdict);
+  }
+
+  /// All have met, or have seen that they cannot: who is the last to say so removes all keys.
+  void leave_nothing() {
+    for (const auto& connecting : connecting_) timed_->remove(connecting->written());
+    timed_->put(key(kLeft, options_.rank), "");
+    if (!timed_->has(keys(kLeft))) return;
+    for (const std::string_view stage : {kCome, kMet, kLeft}) timed_->remove(keys(stage));
+    timed_->remove({kHost, kOutcome});
+  }
+
+  /// A store that outlives the ranks may still hold the verdict of an earlier run under the same
+  /// keys. All ranks have arrived, so none reads it, and none can use the store before this one has
+  /// connected. A failure of this meeting sets kFailing first, and is kept.
+  void remove_old_verdict() {
+    const std::vector<std::string> old = keys_of_failure(store_transport_);
+    if (!old.empty() && !timed_->has({kFailing})) timed_->remove(old);
+  }
+
+  /// Before this rank has come: then all know when all have.
+  void tell_host() {
+    if (!hosts(*options_.store)) return;
+    const std::string mine = std::to_string(options_.rank);
+    // A process that was forked from the host holds its socket, and takes itself for it.
+    if (timed_->put_first(kHost, mine) != mine) timed_->put(kHost, "several");
+  }
+
+  int store_host() {
+    const std::string text = timed_->get(kHost).value_or("");
+    int rank = -1;
+    const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), rank);
+    const bool known = error == std::errc() && end == text.data() + text.size();
+    return known && rank >= 0 && rank < options_.size ? rank : -1;
+  }
+
+  /// If the store ends with this process: until all but the suspects have read what it holds.
+  void stay(const std::vector<int>& suspects) {
+    std::vector<std::string> awaited;
+    for (int rank = 0; rank < options_.size; ++rank) {
+      if (std::find(suspects.begin(), suspects.end(), rank) == suspects.end()) {
+        awaited.push_back(key(kLeft, rank));
+      }
+    }
+    stay_for_readers(*options_.store, *timed_, awaited, key(kLeft, options_.rank));
+  }
+
+  /// Gloo counts a timeout in nanoseconds, from now on.
+  static constexpr milliseconds kLongestOfGloo = std::chrono::hours(24 * 365);
+  /// Connecting takes less as a rule, and is not worth a question to the store until then.
+  static constexpr milliseconds kQuick{100};
+
+  const MeetingOptions& options_;
+  std::shared_ptr<TimedStore> timed_;
+  StoreOnlyTransport store_transport_;
+  std::vector<std::shared_ptr<Connecting>> connecting_;
+  int host_;                  ///< the rank that hosts the store; -1: none that is known
+  std::vector<int> awaited_;  ///< the last that kept this rank waiting for half of its time
+  std::vector<std::string> machines_;  ///< by rank
+  std::vector<std::string> voters_;    ///< by rank, as Arrival::voter
+};
+
+}  // namespace
+
+MeetingResult meet(const MeetingOptions& options) {
+  Meeting meeting(options);
+  try {
+    try {
+      return meeting.hold();
+    } catch (const LocalError& error) {
+      meeting.give_up(error.what());
+    } catch (const std::system_error& error) {  // no thread, no memory
+      meeting.give_up(message_of(error));
+    }
+  } catch (const TransportError&) {
+    throw;
+  } catch (const MismatchError&) {
+    throw;
+  } catch (const InvalidArgument&) {
+    throw;
+  } catch (const Error& error) {  // of the store
+    meeting.lose_store(error.what());
+  } catch (...) {  // of the interrupt
+    meeting.leave();
+    throw;
+  }
+}
+
+}  // namespace byzccl::torch

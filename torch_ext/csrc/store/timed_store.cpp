@@ -1,0 +1,167 @@
+// SPDX-License-Identifier: MIT
+// A store over a c10d::Store.
+
+#include "torch_ext/csrc/store/timed_store.hpp"
+
+#include <algorithm>
+#include <condition_variable>
+#include <exception>
+#include <mutex>
+#include <thread>
+#include <utility>
+
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/store/store_address.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// An answer takes a millisecond; a connection that gives none for this long is taken for busy.
+constexpr std::chrono::milliseconds kBusyAfter{1000};
+
+}  // namespace
+
+/// The connections to the store.
+struct TimedStore::Lines {
+  c10::intrusive_ptr<c10d::Store> shared;
+  std::string name;  ///< of the store
+  std::mutex mutex;
+  c10::intrusive_ptr<c10d::Store> own;  ///< made when it is first needed
+
+  c10d::Store& open(bool of_its_own) {
+    if (!of_its_own) return *shared;
+    const std::lock_guard lock(mutex);
+    if (!own) own = shared->clone();
+    return *own;
+  }
+};
+
+/// A question, and the first answer to it.
+struct TimedStore::Call {
+  Question question;
+  std::mutex mutex;
+  std::condition_variable answered;
+  bool done = false;
+  Answer answer;
+  std::exception_ptr error;
+
+  void settle(Answer with, std::exception_ptr failure) {
+    const std::lock_guard lock(mutex);
+    if (done) return;
+    answer = std::move(with);
+    error = std::move(failure);
+    done = true;
+    answered.notify_all();
+  }
+
+  bool await(Deadline end) {
+    std::unique_lock lock(mutex);
+    return answered.wait_until(lock, end, [this] { return done; });
+  }
+};
+
+TimedStore::TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit,
+                       int host)
+    : lines_(std::make_shared<Lines>()), limit_(limit), host_(host) {
+  lines_->name = name_of(*store);
+  lines_->shared = std::move(store);
+}
+
+void TimedStore::start(std::shared_ptr<Lines> lines, bool own, std::shared_ptr<Call> call) {
+  std::thread([lines = std::move(lines), own, call = std::move(call)] {
+    try {
+      call->settle(call->question(lines->open(own)), nullptr);
+    } catch (const std::exception& error) {
+      call->settle({},
+                   std::make_exception_ptr(Error(concat(lines->name, ": ", message_of(error)))));
+    } catch (...) {
+      call->settle(
+          {}, std::make_exception_ptr(Error(concat(lines->name, " failed without saying why"))));
+    }
+  }).detach();
+}
+
+TimedStore::Answer TimedStore::ask(Question question) {
+  if (const std::lock_guard lock(mutex_); unanswered_ && !unanswered_->await(Clock::now())) {
+    throw Error(concat(lines_->name, " did not answer before, and has not answered since"));
+  }
+  const auto call = std::make_shared<Call>();
+  call->question = std::move(question);
+  const Deadline begin = Clock::now();
+  const Deadline end = begin + limit_;
+  bool settled = false;
+  try {
+    if (!busy_) {
+      start(lines_, false, call);
+      settled = call->await(std::min(end, begin + kBusyAfter));
+    }
+    if (!settled && Clock::now() < end) {
+      busy_ = true;
+      start(lines_, true, call);
+      settled = call->await(end);
+    }
+  } catch (const std::system_error& error) {
+    throw Error(concat("no thread could be started to ask ", lines_->name, ": ", error.what()));
+  }
+  if (!settled) {
+    const std::lock_guard lock(mutex_);
+    unanswered_ = call;
+    throw Error(concat(lines_->name, " did not answer within ", limit_.count(), " ms"));
+  }
+  const std::lock_guard lock(call->mutex);
+  if (call->error) std::rethrow_exception(call->error);
+  return call->answer;
+}
+
+void TimedStore::put(const std::string& key, const std::string& value) {
+  ask([key, value](c10d::Store& store) -> Answer {
+    store.set(key, value);
+    return std::nullopt;
+  });
+}
+
+std::optional<std::string> TimedStore::get(const std::string& key) {
+  const Answer answer = ask([key](c10d::Store& store) -> Answer {
+    if (!store.check({key})) return std::nullopt;  // get alone would wait for it
+    return std::vector{store.get_to_str(key)};
+  });
+  return answer ? std::optional(answer->front()) : std::nullopt;
+}
+
+std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<std::string>& keys) {
+  const Answer all = ask([keys](c10d::Store& store) -> Answer {
+    if (!store.check(keys)) return std::nullopt;
+    std::vector<std::string> values;
+    for (const auto& bytes : store.multiGet(keys)) values.emplace_back(bytes.begin(), bytes.end());
+    return values;
+  });
+  if (all) return {all->begin(), all->end()};
+  std::vector<std::optional<std::string>> values;
+  for (const std::string& key : keys) values.push_back(get(key));
+  return values;
+}
+
+std::string TimedStore::put_first(const std::string& key, const std::string& value) {
+  // With nothing expected, every store writes an absent key and answers with what stands.
+  const Answer answer = ask([key, value](c10d::Store& store) -> Answer {
+    return std::vector{store.compareSet(key, "", value)};
+  });
+  return answer->front();
+}
+
+bool TimedStore::has(const std::vector<std::string>& keys) {
+  return ask([keys](c10d::Store& store) -> Answer {
+           if (store.check(keys)) return std::vector<std::string>{};
+           return std::nullopt;
+         })
+      .has_value();
+}
+
+void TimedStore::remove(const std::vector<std::string>& keys) {
+  ask([keys](c10d::Store& store) -> Answer {
+    for (const std::string& key : keys) store.deleteKey(key);
+    return std::nullopt;
+  });
+}
+
+}  // namespace byzccl::torch

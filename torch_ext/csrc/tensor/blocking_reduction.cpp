@@ -1,0 +1,58 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+
+#include <optional>
+
+#include "csrc/recovery/survival.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+std::vector<at::Tensor> copies_of(const std::vector<at::Tensor>& tensors,
+                                  Communicator& communicator) {
+  try {
+    std::vector<at::Tensor> all;
+    for (const at::Tensor& tensor : tensors) all.push_back(tensor.detach().clone());
+    return all;
+  } catch (const std::exception& error) {  // such as a lack of memory, on this rank alone
+    communicator.refuse(message_of(error));
+    throw;
+  }
+}
+
+void restore(const std::vector<at::Tensor>& tensors, const std::vector<at::Tensor>& given) {
+  const c10::InferenceMode anywhere;  // the tensors may have been made in it
+  for (std::size_t i = 0; i < given.size(); ++i) tensors[i].copy_(given[i]);
+}
+
+}  // namespace
+
+Pending reduce_whole(Communicator& communicator, const Rule& rule,
+                     const std::vector<at::Tensor>& tensors, const Ballot& ballot) {
+  std::optional<Pending> pending;
+  const auto begin = [&]() -> Pending& {
+    Exchange exchange = communicator.begin(rule, ballot);
+    for (const at::Tensor& tensor : tensors) exchange.add(tensor);
+    return pending.emplace(exchange.finish());
+  };
+  if (const std::shared_ptr<recovery::Survival> survival = communicator.survival()) {
+    const std::vector<at::Tensor> given = copies_of(tensors, communicator);
+    begin();  // outside: this rank may be the only one with a mistake in its tensors
+    survival->settle(rule, 1, [&](bool again) {
+      if (again) restore(tensors, given);
+      (again ? begin() : *pending).await_result();
+    });
+  } else {
+    begin().wait();
+  }
+  return *pending;
+}
+
+void BlockingReduction::run() {
+  if (done_) return;
+  reduce_whole(*communicator_, rule_, tensors_, ballot_);
+  done_ = true;
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,340 @@
+// SPDX-License-Identifier: MIT
+// The communicator for tensors: checks them, keeps them alive, passes pointers on.
+
+#include <c10/core/DeviceGuard.h>
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "csrc/recovery/members.hpp"
+#include "csrc/recovery/survival.hpp"
+#include "csrc/recovery/survivors.hpp"
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
+
+namespace byzccl::torch {
+
+/// One reduction and the tensors that it may touch until it is done.
+struct Pending::InFlight {
+  InFlight(at::Device where, std::weak_ptr<byzccl::Communicator> whose,
+           std::shared_ptr<std::mutex> turns, std::shared_ptr<const recovery::Members> among)
+      : device(where), core(std::move(whose)), turn(std::move(turns)), members(std::move(among)) {}
+
+  at::Device device;
+  std::weak_ptr<byzccl::Communicator> core;
+  std::shared_ptr<std::mutex> turn;  ///< the communicator's: guards tensors, and one call at a time
+  std::shared_ptr<const recovery::Members> members;
+  std::vector<at::Tensor> tensors = {};
+  std::optional<byzccl::Pending> pending = {};
+
+  ~InFlight();
+
+  /// The next call of the core takes its tensors in the order of torch's current stream.
+  void follow_stream() const {
+    if (device.is_cpu()) return;
+    CUstream_st* const stream = current_stream(device);
+    if (const auto communicator = core.lock()) communicator->use_stream(stream);
+  }
+
+  /// Lets go of the tensors: on a CUDA device, whose memory goes on only after the reduction.
+  void wait() {
+    CUstream_st* const stream = device.is_cpu() ? nullptr : current_stream(device);
+    end([&] { pending->wait(stream); });
+    const std::vector<at::Tensor> done = take_tensors();
+    if (device.is_cpu()) return;
+    for (const at::Tensor& tensor : done) record_current_stream(tensor);
+  }
+
+  Report await_result() {
+    Report report = end([&] { return recovery::await_result(*pending); });
+    wait();
+    return members->for_callers(std::move(report));
+  }
+
+  /// Returns what `look` does. After an error the tensors are let go of, and ranks have the numbers
+  /// that callers know.
+  template <class Look>
+  auto end(const Look& look) -> decltype(look()) {
+    try {
+      return look();
+    } catch (const TransportError& error) {
+      if (!pending->in_use()) take_tensors();
+      throw members->for_callers(error);
+    } catch (const MismatchError& error) {
+      if (!pending->in_use()) take_tensors();
+      throw MismatchError(members->for_callers(std::string(error.what())));
+    } catch (...) {
+      if (!pending->in_use()) take_tensors();
+      throw;
+    }
+  }
+
+  /// Of several threads that wait for one reduction, one gets them.
+  std::vector<at::Tensor> take_tensors() {
+    const std::lock_guard lock(*turn);
+    return std::exchange(tensors, {});
+  }
+
+  void* keep(at::Tensor tensor) {
+    tensors.push_back(std::move(tensor));
+    return tensors.back().data_ptr();
+  }
+  const void* keep(std::optional<at::Tensor> tensor) {
+    return tensor ? keep(std::move(*tensor)) : nullptr;
+  }
+};
+
+namespace {
+
+/// Of tensors that a device would not let go of: their memory has no other owner any more.
+void keep_for_good(std::vector<at::Tensor> tensors) {
+  static std::mutex mutex;
+  static auto& kept = *new std::vector<std::vector<at::Tensor>>;
+  const std::lock_guard lock(mutex);
+  kept.push_back(std::move(tensors));
+}
+
+}  // namespace
+
+Pending::InFlight::~InFlight() {
+  if (pending && pending->in_use()) keep_for_good(std::move(tensors));
+}
+
+void Pending::wait() { flight_->wait(); }
+Report Pending::await_result() { return flight_->await_result(); }
+bool Pending::wait_for(std::chrono::milliseconds time) const {
+  return flight_->pending->wait_for(time);
+}
+bool Pending::done() const { return flight_->pending->done(); }
+Report Pending::report() {
+  try {
+    return flight_->members->for_callers(flight_->pending->report());
+  } catch (const TransportError& error) {
+    throw flight_->members->for_callers(error);
+  }
+}
+
+namespace {
+
+/// The library writes to `tensor` behind autograd's back.
+void mark_written(const at::Tensor& tensor) {
+  if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
+}
+
+void check_with_previous(const at::Tensor& tensor, const std::optional<at::Tensor>& previous,
+                         at::Device device) {
+  check_flat(tensor, "tensor", device);
+  if (!previous) return;
+  check_flat(*previous, "previous", device);
+  BYZCCL_CHECK(previous->scalar_type() == tensor.scalar_type(),
+               "previous must have the tensor's dtype");
+  BYZCCL_CHECK(previous->numel() == tensor.numel(),
+               "previous must have as many elements as tensor, ", "got ", previous->numel(),
+               " and ", tensor.numel());
+}
+
+}  // namespace
+
+void Exchange::add(at::Tensor tensor, std::optional<at::Tensor> previous) {
+  const std::lock_guard lock(*flight_->turn);
+  try {
+    check_with_previous(tensor, previous, flight_->device);
+    flight_->follow_stream();
+  } catch (const InvalidArgument& error) {
+    core_.refuse(error.what());
+    throw;
+  }
+  mark_written(tensor);
+  const std::int64_t d = tensor.numel();
+  const DType dtype = dtype_of(tensor.scalar_type());
+  void* const x = flight_->keep(std::move(tensor));
+  core_.add(x, d, dtype, flight_->keep(std::move(previous)));
+}
+
+void Exchange::refuse(const std::string& mistake) {
+  const std::lock_guard lock(*flight_->turn);
+  core_.refuse(mistake);
+}
+
+Pending Exchange::finish() {
+  const std::lock_guard lock(*flight_->turn);
+  follow_torch_threads();
+  flight_->follow_stream();
+  flight_->pending = core_.finish();
+  return Pending(flight_);
+}
+
+Communicator::Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options,
+                           at::Device device)
+    : device_(device),
+      options_(std::move(options)),
+      rank_(transport->rank()),
+      size_(transport->size()),
+      members_(std::make_shared<const recovery::Members>(recovery::Members::all(size_))) {
+  const c10::DeviceGuard guard(device);
+  core_ = std::make_shared<byzccl::Communicator>(std::move(transport), options_);
+}
+
+Communicator::~Communicator() {
+  if (survival_) survival_->end();
+}
+
+std::shared_ptr<byzccl::Communicator> Communicator::core() const {
+  const std::lock_guard lock(*turn_);
+  return core_;
+}
+
+std::shared_ptr<const recovery::Members> Communicator::members() const {
+  const std::lock_guard lock(*turn_);
+  return members_;
+}
+
+std::vector<int> Communicator::left() const { return members()->ranks; }
+std::vector<int> Communicator::lost() const { return members()->lost(); }
+
+void Communicator::go_on(recovery::Members left, std::shared_ptr<Transport> transport,
+                         std::int64_t first_step) {
+  const c10::DeviceGuard guard(device_);
+  const auto members = std::make_shared<const recovery::Members>(std::move(left));
+  CommunicatorOptions options = options_;
+  options.first_step = first_step;
+  if (options_.warn) {
+    options.warn = [warn = options_.warn, members](const std::string& text) {
+      warn(members->for_callers(text));
+    };
+  }
+  auto core = std::make_shared<byzccl::Communicator>(std::move(transport), options);
+  const std::lock_guard lock(*turn_);
+  members_ = members;
+  core_.swap(core);  // the old one ends without the lock
+}
+
+at::Tensor Communicator::empty_like(const at::Tensor& tensor) const {
+  dtype_of(tensor.scalar_type());  // refuses others
+  const std::shared_ptr<void> memory = core()->allocate(tensor.nbytes());
+  return at::from_blob(
+      memory.get(), tensor.sizes(), [memory](void*) {},
+      at::TensorOptions().dtype(tensor.scalar_type()).device(device_), device_);
+}
+
+void Communicator::check_complete() const {
+  BYZCCL_CHECK(members_->are_all(),
+               "ranks were lost: there is all_reduce, and no other collective");
+}
+
+template <class F>
+void Communicator::check(F&& checks) {
+  try {
+    checks();
+  } catch (const InvalidArgument& error) {
+    refuse(error.what());
+    throw;
+  }
+}
+
+/// Work is done in the order of the calls: when one is, so are all before it, but for what a device
+/// would not let go of.
+void Communicator::drop_ended() {
+  const auto ended = std::find_if(flights_.rbegin(), flights_.rend(), [](const auto& flight) {
+    return flight->pending && !flight->pending->in_use();
+  });
+  flights_.erase(std::remove_if(flights_.begin(), ended.base(),
+                                [](const auto& flight) {
+                                  return !flight->pending || !flight->pending->in_use();
+                                }),
+                 ended.base());
+}
+
+std::shared_ptr<Pending::InFlight> Communicator::launch() {
+  follow_torch_threads();
+  const auto flight = std::make_shared<Pending::InFlight>(device_, core_, turn_, members_);
+  check([&] { flight->follow_stream(); });  // first: a graph's capture is no time to look at events
+  drop_ended();
+  return flights_.emplace_back(flight);
+}
+
+void Communicator::refuse(std::string_view mistake) noexcept {
+  try {
+    core_->begin(Rule::parse("mean")).refuse(mistake);
+  } catch (const std::exception&) {  // an exchange is open: the mistake is not a call of its own
+  }
+}
+
+Pending Communicator::all_reduce(at::Tensor tensor, const Rule& rule,
+                                 std::optional<at::Tensor> previous, const Ballot& ballot) {
+  if (!survival_) return all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
+  {
+    const std::lock_guard lock(*turn_);
+    check([&] {
+      check_surviving_rule(rule);
+      BYZCCL_CHECK(!previous, "after survive(), all_reduce goes without previous");
+    });
+  }
+  return reduce_whole(*this, rule, {std::move(tensor)}, ballot);
+}
+
+Pending Communicator::all_reduce_once(at::Tensor tensor, const Rule& rule,
+                                      std::optional<at::Tensor> previous, const Ballot& ballot) {
+  const std::lock_guard lock(*turn_);
+  check([&] { check_with_previous(tensor, previous, device_); });
+  mark_written(tensor);
+  const std::int64_t d = tensor.numel();
+  const DType dtype = dtype_of(tensor.scalar_type());
+  auto flight = launch();
+  void* const x = flight->keep(std::move(tensor));
+  const void* const v = flight->keep(std::move(previous));
+  flight->pending = core_->all_reduce(x, d, dtype, rule, v, members_->for_core(ballot));
+  return Pending(std::move(flight));
+}
+
+Pending Communicator::reduce(at::Tensor tensor, const Rule& rule, int root) {
+  const std::lock_guard lock(*turn_);
+  check([&] {
+    check_complete();
+    check_flat(tensor, "tensor", device_);
+  });
+  mark_written(tensor);
+  const std::int64_t d = tensor.numel();
+  const DType dtype = dtype_of(tensor.scalar_type());
+  auto flight = launch();
+  flight->pending = core_->reduce(flight->keep(std::move(tensor)), d, dtype, rule, root);
+  return Pending(std::move(flight));
+}
+
+Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule,
+                                     const Ballot& ballot) {
+  const std::lock_guard lock(*turn_);
+  check([&] {
+    check_complete();
+    check_flat(in, "in", device_);
+    check_flat(out, "out", device_);
+    BYZCCL_CHECK(out.scalar_type() == in.scalar_type(), "out and in must have the same dtype");
+    BYZCCL_CHECK(out.numel() * size() == in.numel(), "in must have n times the elements of out, ",
+                 "got ", in.numel(), " and ", out.numel(), " with n = ", size());
+  });
+  const std::int64_t d = in.numel();
+  mark_written(out);
+  const DType dtype = dtype_of(in.scalar_type());
+  auto flight = launch();
+  const void* from = flight->keep(std::move(in));
+  void* to = flight->keep(std::move(out));
+  flight->pending = core_->reduce_scatter(from, to, d, dtype, rule, ballot);
+  return Pending(std::move(flight));
+}
+
+Exchange Communicator::begin(const Rule& rule, const Ballot& ballot) {
+  const std::lock_guard lock(*turn_);
+  auto flight = launch();
+  return {std::move(flight), core_->begin(rule, members_->for_core(ballot))};
+}
+
+}  // namespace byzccl::torch

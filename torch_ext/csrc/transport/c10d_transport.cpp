@@ -1,0 +1,455 @@
+// SPDX-License-Identifier: MIT
+// A transport over c10d: messages by the send and recv of a backend, its Store by a c10d::Store.
+
+#include <ATen/ops/from_blob.h>
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <byzccl/transport.hpp>
+#include <chrono>
+#include <condition_variable>
+#include <cstddef>
+#include <list>
+#include <memory>
+#include <mutex>
+#include <new>
+#include <random>
+#include <set>
+#include <string>
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/store/store_host.hpp"
+#include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/transport/gloo_backend.hpp"
+#include "torch_ext/csrc/transport/wire.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+struct PostedPiece {
+  int peer;
+  c10::intrusive_ptr<c10d::Work> work;  ///< null once done
+  std::string failure;                  ///< the backend refused it at once
+};
+
+/// The state that a transport and its pieces share.
+struct PieceQueue {
+  std::mutex mutex;
+  std::condition_variable quiet;
+  std::set<PostedPiece*> pending;
+  int waiting = 0;
+  bool aborted = false;
+};
+
+/// A piece of a message under way.
+class Piece {
+ public:
+  Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted);
+  ~Piece() { forget(); }
+  Piece(const Piece&) = delete;
+  Piece& operator=(const Piece&) = delete;
+
+  /// As those of byzccl::Work.
+  void wait(Deadline deadline);
+  bool is_lost();
+  bool is_done();
+
+ private:
+  void forget();
+
+  const std::shared_ptr<PieceQueue> traffic_;
+  PostedPiece posted_;
+};
+
+using std::chrono::milliseconds;
+
+/// Empty if all went well.
+std::string wait_for(c10d::Work& work, Deadline deadline) {
+  // At least 1 ms: 0 would mean the backend's own timeout.
+  const auto left =
+      std::max(milliseconds(1), std::chrono::ceil<milliseconds>(deadline - Clock::now()));
+  try {
+    return work.wait(left) ? "" : "the transport was aborted";
+  } catch (const std::exception& error) {
+    return message_of(error);
+  }
+}
+
+Piece::Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted)
+    : traffic_(std::move(traffic)), posted_(std::move(posted)) {
+  const std::lock_guard lock(traffic_->mutex);
+  if (posted_.work) traffic_->pending.insert(&posted_);
+}
+
+void Piece::wait(Deadline deadline) {
+  c10::intrusive_ptr<c10d::Work> work;
+  {
+    const std::lock_guard lock(traffic_->mutex);
+    if (traffic_->aborted) throw PeerError(posted_.peer, false, "the transport was aborted");
+    if (!posted_.failure.empty()) throw PeerError(posted_.peer, false, posted_.failure);
+    if (!posted_.work) return;
+    work = posted_.work;
+    ++traffic_->waiting;
+  }
+  const std::string failure = wait_for(*work, deadline);
+  const bool late = Clock::now() >= deadline;
+  work.reset();
+  forget();
+  bool aborted = false;
+  {
+    const std::lock_guard lock(traffic_->mutex);
+    --traffic_->waiting;
+    traffic_->quiet.notify_all();
+    aborted = traffic_->aborted;
+    posted_.failure = failure;
+  }
+  if (failure.empty()) return;
+  throw PeerError(posted_.peer, late && !aborted, aborted ? "the transport was aborted" : failure);
+}
+
+/// An interrupted wait ends at once: with an error if the connection is closed.
+bool Piece::is_lost() {
+  const std::lock_guard lock(traffic_->mutex);
+  if (!posted_.failure.empty()) return true;
+  if (!posted_.work || traffic_->aborted) return false;
+  try {
+    posted_.work->abort();
+    posted_.work->wait(milliseconds(1));
+    return false;
+  } catch (const std::exception& error) {
+    posted_.failure = message_of(error);
+    return true;
+  }
+}
+
+/// Gloo tells only by waiting, and a wait that fails closes all connections.
+bool Piece::is_done() {
+  const std::lock_guard lock(traffic_->mutex);
+  if (!posted_.failure.empty() || traffic_->aborted) return false;
+  if (!posted_.work) return true;
+  posted_.failure = wait_for(*posted_.work, Clock::now());
+  if (!posted_.failure.empty()) return false;
+  traffic_->pending.erase(&posted_);
+  posted_.work.reset();
+  return true;
+}
+
+/// Drops the backend's Work, which waits until nobody touches the buffer.
+void Piece::forget() {
+  c10::intrusive_ptr<c10d::Work> work;
+  const std::lock_guard lock(traffic_->mutex);
+  traffic_->pending.erase(&posted_);
+  work = std::move(posted_.work);
+}
+
+/// Each slot takes the longest message there is, whatever is expected: what a peer sends is data
+/// and never writes past an end. Pages that no message touches cost nothing, so thousands may be
+/// out at a time; those given back are kept for the next, but only a few of them. Any thread.
+class Slots : public std::enable_shared_from_this<Slots> {
+ public:
+  class GiveBack {
+   public:
+    explicit GiveBack(std::shared_ptr<Slots> owner = nullptr) : owner_(std::move(owner)) {}
+    void operator()(std::byte* memory) const noexcept { owner_->give_back(memory); }
+
+   private:
+    std::shared_ptr<Slots> owner_;
+  };
+  using Slot = std::unique_ptr<std::byte, GiveBack>;
+
+  explicit Slots(std::size_t bytes) : bytes_(bytes) {}
+  ~Slots();
+  Slots(const Slots&) = delete;
+  Slots& operator=(const Slots&) = delete;
+
+  /// @throws std::bad_alloc
+  Slot take();
+
+ private:
+  void give_back(std::byte* memory) noexcept;
+
+  const std::size_t bytes_;
+  std::mutex mutex_;
+  std::vector<std::byte*> free_;
+};
+
+/// Given back beyond these, a slot's pages go to the system.
+constexpr std::size_t kMostFree = 64;
+
+Slots::~Slots() {
+  for (std::byte* const memory : free_) munmap(memory, bytes_);
+}
+
+Slots::Slot Slots::take() {
+  {
+    const std::lock_guard lock(mutex_);
+    if (!free_.empty()) {
+      std::byte* const memory = free_.back();
+      free_.pop_back();
+      return Slot(memory, GiveBack(shared_from_this()));
+    }
+    free_.reserve(kMostFree);  // so that giving back cannot fail
+  }
+  void* const memory = mmap(nullptr, bytes_, PROT_READ | PROT_WRITE,
+                            MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (memory == MAP_FAILED) throw std::bad_alloc();
+  // A short message is to cost a page, not a huge one.
+  madvise(memory, bytes_, MADV_NOHUGEPAGE);
+  return Slot(static_cast<std::byte*>(memory), GiveBack(shared_from_this()));
+}
+
+void Slots::give_back(std::byte* memory) noexcept {
+  {
+    const std::lock_guard lock(mutex_);
+    if (free_.size() < kMostFree) {
+      free_.push_back(memory);
+      return;
+    }
+  }
+  munmap(memory, bytes_);
+}
+
+using std::chrono::milliseconds;
+
+constexpr milliseconds kStoreLimit{5'000};
+
+bool any_is_lost(std::list<Piece>& pieces) {
+  return std::any_of(pieces.begin(), pieces.end(), [](Piece& piece) { return piece.is_lost(); });
+}
+bool all_are_done(std::list<Piece>& pieces) {
+  return std::all_of(pieces.begin(), pieces.end(), [](Piece& piece) { return piece.is_done(); });
+}
+
+/// The last one first: they move in their order, so whoever waits wakes up once for all.
+void wait_for(std::list<Piece>& pieces, Deadline deadline) {
+  for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
+}
+
+class C10dSend : public Work {
+ public:
+  explicit C10dSend(Slots::Slot closing) : closing_(std::move(closing)) {}
+  void wait(Deadline deadline) override { wait_for(pieces, deadline); }
+  bool is_lost() override { return any_is_lost(pieces); }
+  bool is_done() override { return all_are_done(pieces); }
+
+ private:
+  const Slots::Slot closing_;
+
+ public:
+  std::list<Piece> pieces;  // last: they go before what they are sent from
+};
+
+class C10dRecv : public Work {
+ public:
+  C10dRecv(const wire::Frame& frame, void* data, Slots::Slot closing)
+      : frame_(frame), data_(static_cast<std::byte*>(data)), closing_(std::move(closing)) {}
+  void wait(Deadline deadline) override {
+    wait_for(pieces, deadline);
+    if (!closing_) return;  // it was waited for already
+    const std::string fault = wire::open(frame_, data_, closing_.get());
+    if (!fault.empty()) throw ProtocolError(frame_.from, fault);
+    closing_.reset();
+  }
+  bool is_lost() override { return any_is_lost(pieces); }
+  bool is_done() override { return all_are_done(pieces); }
+
+ private:
+  wire::Frame frame_;
+  std::byte* data_;
+  Slots::Slot closing_;
+
+ public:
+  std::list<Piece> pieces;  // last: they go before what they are received into
+};
+
+class NothingToMove : public Work {
+ public:
+  void wait(Deadline) override {}
+  bool is_done() override { return true; }
+};
+
+class C10dTransport : public Transport {
+ public:
+  C10dTransport(c10::intrusive_ptr<c10d::Backend> backend,
+                const c10::intrusive_ptr<c10d::Store>& store, int store_host)
+      : backend_(std::move(backend)),
+        store_(store),
+        timed_(store, kStoreLimit, store_host),
+        sent_(static_cast<std::size_t>(backend_->getSize())),
+        received_(sent_) {}
+
+  int rank() const override { return backend_->getRank(); }
+  int size() const override { return backend_->getSize(); }
+  bool reaches(int peer) const override { return torch::reaches(*backend_, peer); }
+  Store& store() override { return timed_; }
+
+  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
+                             Channel channel) override {
+    if (bytes == 0) return std::make_unique<NothingToMove>();
+    const Way way{peer, channel, number_of(sent_, peer, channel), &c10d::Backend::send};
+    const wire::Frame frame = frame_of(rank(), peer, way, bytes);
+    Slots::Slot closing = slot_for(bytes);
+    wire::close(frame, static_cast<const std::byte*>(data), closing.get());
+    std::byte* const place = closing.get();
+    auto work = std::make_unique<C10dSend>(std::move(closing));
+    post(way, static_cast<std::byte*>(const_cast<void*>(data)), place, wire::Layout(bytes),
+         wire::Layout(bytes).closing_bytes(), work->pieces);
+    return work;
+  }
+
+  std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
+    if (bytes == 0) return std::make_unique<NothingToMove>();
+    const Way way{peer, channel, number_of(received_, peer, channel), &c10d::Backend::recv};
+    const wire::Frame frame = frame_of(peer, rank(), way, bytes);
+    Slots::Slot closing = slot_for(bytes);
+    std::byte* const place = closing.get();
+    wire::prepare(bytes, static_cast<std::byte*>(data), place, random_);
+    auto work = std::make_unique<C10dRecv>(frame, data, std::move(closing));
+    post(way, static_cast<std::byte*>(data), place, wire::Layout(bytes), wire::kSlotBytes,
+         work->pieces);
+    return work;
+  }
+
+  void abort() noexcept override {
+    std::vector<c10::intrusive_ptr<c10d::Work>> works;
+    {
+      std::unique_lock lock(traffic_->mutex);
+      if (!traffic_->aborted) {
+        traffic_->aborted = true;
+        for (PostedPiece* posted : traffic_->pending) works.push_back(posted->work);
+      }
+    }
+    for (const auto& work : works) quietly([&] { work->abort(); });
+    works.clear();
+    close_pairs();
+    std::unique_lock lock(traffic_->mutex);
+    traffic_->quiet.wait(lock, [&] { return traffic_->waiting == 0; });
+    for (PostedPiece* posted : traffic_->pending) works.push_back(std::move(posted->work));
+    traffic_->pending.clear();
+  }
+
+  void stay_for_others(const std::vector<int>& suspects) noexcept override {
+    quietly([&] {
+      const auto key = [](int rank) { return concat("byzccl/read/", rank); };
+      timed_.put(key(rank()), "");
+      std::vector<std::string> others;
+      for (int peer = 0; peer < size(); ++peer) {
+        if (std::find(suspects.begin(), suspects.end(), peer) == suspects.end()) {
+          others.push_back(key(peer));
+        }
+      }
+      stay_for_readers(*store_, timed_, others, key(rank()));
+    });
+  }
+
+ private:
+  using Start = c10::intrusive_ptr<c10d::Work> (c10d::Backend::*)(std::vector<at::Tensor>&, int,
+                                                                  int);
+
+  /// Where a message goes, and the number of its first piece.
+  struct Way {
+    int peer;
+    Channel channel;
+    std::uint64_t& number;
+    Start start;
+  };
+
+  /// The pages of a slot stay resident once they are touched. Long closing pieces are therefore
+  /// kept to slots of their own, and do not spread over the many that headers need.
+  Slots::Slot slot_for(std::size_t bytes) {
+    constexpr std::size_t kShort = std::size_t{32} << 10;
+    return (wire::Layout(bytes).rest <= kShort ? short_slots_ : long_slots_)->take();
+  }
+
+  /// Pieces so far, by peer and channel.
+  using Numbers = std::vector<std::array<std::uint64_t, kChannels>>;
+  static std::uint64_t& number_of(Numbers& numbers, int peer, Channel channel) {
+    return numbers.at(static_cast<std::size_t>(peer)).at(static_cast<std::size_t>(channel));
+  }
+
+  /// @throws InvalidArgument  there are too many bytes for one message
+  static wire::Frame frame_of(int from, int to, const Way& way, std::size_t bytes) {
+    BYZCCL_CHECK(bytes <= wire::kMostBytes, "a message has at most ", wire::kMostBytes,
+                 " bytes, got ", bytes);
+    return {.channel = way.channel,
+            .from = from,
+            .to = to,
+            .number = way.number + wire::Layout(bytes).pieces,
+            .bytes = bytes};
+  }
+
+  void post(const Way& way, std::byte* data, std::byte* closing, const wire::Layout& layout,
+            std::size_t closing_bytes, std::list<Piece>& pieces) {
+    for (std::size_t piece = 0; piece < layout.pieces; ++piece) {
+      pieces.emplace_back(traffic_, start(way, data + piece * wire::kPiece, wire::kPiece));
+    }
+    pieces.emplace_back(traffic_, start(way, closing, closing_bytes));
+  }
+
+  /// Each piece has a tag of its own, so that two of one pair can never be mistaken.
+  PostedPiece start(const Way& way, std::byte* data, std::size_t bytes) {
+    PostedPiece posted{way.peer, {}, {}};
+    try {
+      std::vector<at::Tensor> tensors{
+          at::from_blob(data, {static_cast<std::int64_t>(bytes)}, at::kByte)};
+      posted.work = ((*backend_).*way.start)(tensors, way.peer, wire::tag(way.channel, way.number));
+    } catch (const std::exception& error) {
+      posted.failure = message_of(error);
+    }
+    ++way.number;
+    return posted;
+  }
+
+  /// Gloo has no call that closes connections. A wait that runs out of time closes those of the
+  /// whole group over one interface, and so the peers learn of it. A wait for a rank that is gone
+  /// fails at once, and closes nothing.
+  void close_pairs() noexcept {
+    if (closed_.exchange(true) || size() < 2) return;
+    for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
+      for (int offset = 1; offset < size(); ++offset) {
+        if (!reaches((rank() + offset) % size())) continue;
+        quietly([&] {
+          char byte = 0;
+          std::vector<at::Tensor> tensors{at::from_blob(&byte, {1}, at::kByte)};
+          const int tag = static_cast<int>(wire::kLastTag - set);
+          backend_->recv(tensors, (rank() + offset) % size(), tag)->wait(milliseconds(1));
+        });
+      }
+    }
+  }
+
+  template <class F>
+  static void quietly(F&& f) noexcept {
+    try {
+      f();
+    } catch (const std::exception&) {  // what is closed already cannot be closed, or asked, again
+    }
+  }
+
+  c10::intrusive_ptr<c10d::Backend> backend_;
+  c10::intrusive_ptr<c10d::Store> store_;
+  TimedStore timed_;
+  std::shared_ptr<PieceQueue> traffic_ = std::make_shared<PieceQueue>();
+  const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
+  const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
+  Numbers sent_;
+  Numbers received_;
+  std::random_device random_;
+  std::atomic<bool> closed_{false};
+};
+
+}  // namespace
+
+std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
+                                          const c10::intrusive_ptr<c10d::Store>& store,
+                                          int store_host) {
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host);
+}
+
+}  // namespace byzccl::torch
