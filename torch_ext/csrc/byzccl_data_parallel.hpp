@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Data-parallel training in C++, as DistributedDataParallel and robustify do it in Python.
+// Data-parallel training in C++: the counterpart of DistributedDataParallel with robustify.
 
 #pragma once
 
@@ -13,20 +13,20 @@ namespace byzccl::torch {
 
 struct DataParallelOptions {
   Rule rule = Rule::parse("guarded_mean(f=1)");
-  /// How the gradients travel; among others, how long a rank may keep the others waiting.
+  /// Options of the gradient exchange, including its timeout.
   CommunicatorOptions communicator = {};
-  /// Gradients are sent in buckets of so many bytes, while the backward pass goes on.
+  /// The bucket size. Buckets are sent while the backward pass continues.
   std::int64_t bucket_bytes = std::int64_t{25} << 20;
   /// Whether a step may leave parameters without a gradient.
   bool find_unused_parameters = false;
   /// As in ReducerHookOptions.
   std::function<void(const at::Tensor&)> tamper = nullptr;
-  /// If ranks are lost, the others connect anew and repeat the step from the same gradients:
-  /// backward() takes longer, and throws nothing. It needs a rule with f, a store that outlives the
-  /// lost ranks, and goes without `find_unused_parameters`.
+  /// If ranks are lost, the others reconnect and repeat the step with the same gradients:
+  /// backward() takes longer but does not throw. This requires a rule with f and a store that
+  /// outlives the lost ranks, and cannot be combined with `find_unused_parameters`.
   bool survive = false;
   /// Whether the constructor gives every replica the parameters and buffers of rank 0. Turn it off
-  /// after Rendezvous::join(): the replicas are equal then, and rank 0 may lie.
+  /// after Rendezvous::join(): the replicas are already equal, and rank 0 may be malicious.
   bool init_sync = true;
   /// These four are as in ReducerHookOptions. Weights and participation change from step to step:
   /// give them to hook().use_vote().
@@ -44,7 +44,8 @@ struct DataParallelOptions {
 ///     optimizer.step();
 ///
 /// The constructor gives every replica the parameters and buffers of rank 0. After that each rank
-/// keeps its own buffers. All ranks of the group make their replicas and steps in the same order.
+/// keeps its own buffers. All ranks of the group must create their replicas and run their steps in
+/// the same order.
 class RobustDataParallel {
  public:
   /// `module` is a torch::nn::Module, whose parameters are on one device.
@@ -58,20 +59,20 @@ class RobustDataParallel {
                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {});
 
-  /// Computes the gradients of `loss`. When it returns, each is what the ranks agree on. To add up
-  /// gradients over several passes first, call loss.backward() for all but the last of them.
-  /// @throws TransportError   ranks are lost; with `survive`, only if the others cannot go on with
-  ///                          this one
-  /// @throws QuorumLostError  with `survive`: too few ranks are left
-  /// @throws what else hook().error() has
+  /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. To
+  /// accumulate gradients over several passes, call loss.backward() for all but the last pass.
+  /// @throws TransportError   if ranks are lost; with `survive`, only if the others cannot continue
+  ///                          with this rank
+  /// @throws QuorumLostError  with `survive`, if too few ranks remain
+  /// @throws any other exception that hook().error() returns
   void backward(const at::Tensor& loss);
 
-  /// The ranks that the others train on without, ascending. Those keep their numbers.
+  /// The lost ranks, in ascending order. The surviving ranks keep their numbers.
   std::vector<int> lost() const { return communicator_->lost(); }
 
-  /// Reports, counts, and what else can be asked of the steps.
+  /// The hook, which provides the reports and statistics of the steps.
   ReducerHook& hook() { return *hook_; }
-  /// Gradients travel over this communicator. The program may use it, too, between steps.
+  /// The communicator that reduces the gradients. The program may also use it between steps.
   Communicator& communicator() { return *communicator_; }
 
  private:

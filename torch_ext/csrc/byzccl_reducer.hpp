@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// byzccl under c10d::Reducer, which DistributedDataParallel and training loops in C++ share. No
-// Python.
+// The byzccl hook for c10d::Reducer, which both DistributedDataParallel and C++ training loops use.
+// This header does not depend on Python.
 
 #pragma once
 
@@ -23,7 +23,7 @@ namespace byzccl::torch {
 
 using NamedTensors = std::vector<std::pair<std::string, at::Tensor>>;
 
-/// Of a module's named_parameters() or named_buffers().
+/// Converts the result of a module's named_parameters() or named_buffers().
 template <class Dict>
 NamedTensors named_tensors(const Dict& dict) {
   NamedTensors tensors;
@@ -36,56 +36,56 @@ struct ReducerHookOptions {
   double weight_cap = kWeightCap;  ///< as Ballot::weight_cap
   /// In [0, 1): this rank sends m = momentum m + (1 - momentum) gradient instead of its gradient.
   double momentum = 0;
-  /// All that the Reducer may hand over. Needed by rules that need their previous output, and by
-  /// momentum, which are kept by parameter.
+  /// All parameters that the Reducer manages. Momentum and rules that use their previous output
+  /// require them, because both keep their state per parameter.
   NamedTensors parameters = {};
   /// The Reducer's skip_all_reduce_unused_params.
   bool buckets_may_be_skipped = false;
-  /// Called with each bucket's buffer before it leaves, and may change it: an adversary for
-  /// experiments. Its exception leaves the backward pass once that is complete.
+  /// An adversary for experiments: called with each bucket's buffer before it is sent, and may
+  /// modify it. If it throws, the backward pass completes and then rethrows the exception.
   std::function<void(const at::Tensor&)> tamper = nullptr;
-  /// float16 or bfloat16: gradients of more bits travel and are compared as that. The aggregate
-  /// comes back in their own type.
+  /// float16 or bfloat16: wider gradients are sent and compared in this dtype. The aggregate is
+  /// converted back to their own dtype.
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;  ///< as Ballot::enforce
 };
 
-/// The counts of a hook over its steps.
+/// Statistics over all steps of a hook.
 struct StepCounts {
-  std::int64_t steps = 0;              ///< that gave a report
-  std::vector<std::int64_t> excluded;  ///< [n] of them, those that gave a rank no weight but others
-  std::vector<std::int64_t> broken;    ///< [n] of them, those in which a rank's row was broken
+  std::int64_t steps = 0;              ///< steps that produced a report
+  std::vector<std::int64_t> excluded;  ///< [n] successful steps that gave a participant weight 0
+  std::vector<std::int64_t> broken;    ///< [n] steps in which a voter's vector was broken
 };
 
-/// Where a rank's own gradient was not finite.
+/// Where this rank's gradient contained NaN or Inf.
 struct NotFinite {
-  int bucket = 0;         ///< the first such one, as the Reducer counts them
-  std::string parameter;  ///< the first such one in it
-  int parameters = 0;     ///< over all buckets, how many had a value that was not finite
+  int bucket = 0;         ///< the first affected bucket, by the Reducer's index
+  std::string parameter;  ///< the first affected parameter in that bucket
+  int parameters = 0;     ///< the number of affected parameters in all buckets
 };
 
-/// One step, for those who watch them all.
+/// The record of one step, as ReducerHook::steps() returns it.
 struct StepReport {
-  std::int64_t step = 0;  ///< that gave a report before
+  std::int64_t step = 0;  ///< the number of earlier steps that produced a report
   Report report;
-  /// Of this rank, where its row was broken; nothing if that cannot be told.
+  /// Set if this rank's vector was broken and the non-finite values could be located.
   std::optional<NotFinite> own;
   /// If this rank was an outlier, the parameter in which its gradient deviated most; else empty.
   std::string deviating_parameter = {};
 };
 
-/// The communication hook of one Reducer: one selection a step, over the whole gradient.
+/// The communication hook of one Reducer. The rule selects once per step, over the whole gradient.
 ///
-/// Each bucket's exchange starts as soon as the Reducer hands the bucket over, and nothing waits in
-/// the hook. When every parameter that the Reducer manages was handed over, a thread of the hook's
-/// own waits for the reduction and completes the buckets' futures, on which the Reducer waits. Each
-/// bucket's buffer then holds the aggregate.
+/// Each bucket's exchange starts as soon as the Reducer passes the bucket in, and the hook never
+/// blocks. After the last parameter that the Reducer manages, the hook's own thread waits for the
+/// reduction and completes the buckets' futures, on which the Reducer waits. Each bucket's buffer
+/// then holds the aggregate.
 ///
-/// A reduction that fails is a std::runtime_error out of the backward pass, named after the
-/// library's error, which error() gives.
+/// If a reduction fails, the backward pass throws a std::runtime_error whose message names the type
+/// of the library's error. error() returns the original exception.
 class ReducerHook {
  public:
-  /// Does not keep the communicator: once that is gone, each step fails.
+  /// The hook does not own the communicator. Once that is destroyed, every step fails.
   ReducerHook(const c10d::Reducer& reducer, std::weak_ptr<Communicator> communicator,
               ReducerHookOptions options);
   /// Joins the thread.
@@ -93,46 +93,51 @@ class ReducerHook {
   ReducerHook(const ReducerHook&) = delete;
   ReducerHook& operator=(const ReducerHook&) = delete;
 
-  /// Of the steps that begin from now on.
+  /// Sets the rule for steps that begin after this call.
   void use_rule(Rule rule);
-  /// How this rank's gradient counts, likewise.
+  /// Sets this rank's participation and weight for steps that begin after this call.
   void use_vote(Vote vote);
-  /// Ranks that are known to be Byzantine, likewise, and the same on all ranks: as Ballot::ignored.
+  /// Ignores ranks that are known to be Byzantine in steps that begin after this call. All ranks
+  /// must pass the same list. See Ballot::ignored.
   void ignore(std::vector<int> ranks);
 
-  /// Reductions that have begun so far.
+  /// The number of reductions that have begun so far.
   std::int64_t begun() const;
-  /// The exception of the last step; null if it went well.
+  /// The exception of the last step, or null if it succeeded.
   std::exception_ptr error() const;
-  /// Of the last step that gave one. On a CUDA device this waits for it.
+  /// The most recent report, if there is one. On a CUDA device this waits for its step.
   std::optional<Report> report();
-  /// On a CUDA device this waits for the steps so far.
+  /// The statistics of all steps so far. On a CUDA device this waits for those steps.
   StepCounts counts();
 
-  /// From now on steps() has every step, or none.
+  /// Turns the recording of steps for steps() on or off.
   void watch(bool on);
-  /// The steps from `first` on; earlier ones are forgotten, and so are all but the newest hundred.
-  /// Waits for nothing, and gives the same steps on all ranks that ask between the same two. On a
-  /// CUDA device, where reading a report waits, they come 64 at a time. With `all` it waits for the
-  /// rest.
+  /// Returns the recorded steps from `first` on, and discards earlier ones. Only the newest 128 are
+  /// kept. The call does not block, and returns the same steps on all ranks that call it between
+  /// the same two steps. On a CUDA device, where reading a report blocks, steps become available 64
+  /// at a time. With `all` the call also waits for the remaining ones.
   std::vector<std::shared_ptr<StepReport>> steps(std::int64_t first, bool all);
-  /// Every so many steps, from the next one on, the distances between the ranks' gradients are
-  /// measured for the report: by `rule`, in an exchange of copies. 0: never. All ranks do so at
-  /// once.
+  /// Measures the distances between the ranks' gradients for the report once in `every` steps,
+  /// starting with the next one; 0 means never. The measurement applies `rule` to copies of the
+  /// gradients in a second exchange. All ranks must call this at the same step.
   void measure(std::int64_t every, Rule rule);
 
   /// The last output for each parameter's gradient; empty if the rule needs none.
   NamedTensors previous_outputs() const;
-  /// This rank's momentum for each parameter's gradient; empty without.
+  /// This rank's momentum for each parameter's gradient; empty if momentum is off.
   NamedTensors momentum() const;
-  /// Goes on from there. @throws InvalidArgument if a name or shape is not the model's
+  /// Restores saved state.
+  /// @throws InvalidArgument if a name or shape does not match the model
   void load(StepCounts counts, const NamedTensors& previous_outputs,
             const NamedTensors& momentum = {});
 
-  /// Leaves reports unread until they are asked for or many have gathered, as on a CUDA device,
-  /// where reading one waits.
+  // The next two are not part of the supported interface. They remain because release 0.2.0
+  // declared them.
+
+  /// Defers reading reports until they are requested or many have accumulated, as on a CUDA device,
+  /// where reading one blocks.
   void read_reports_late(bool late);
-  /// Reports that lie unread.
+  /// The number of reports that have not been read yet.
   std::size_t unread() const;
 
  private:
@@ -141,29 +146,32 @@ class ReducerHook {
   const std::unique_ptr<Impl> impl_;
 };
 
-/// Makes `hook` that of the Reducer which its constructor was given. Before the first backward
-/// pass.
+/// Registers `hook` with the Reducer that was passed to its constructor. Call this before the first
+/// backward pass.
 void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer);
 
-/// The group of `size` ranks that a Reducer on the CPU needs beside the hook: over it goes in which
-/// order its buckets are, and which parameters were used, without any rule. It has a Gloo backend
-/// of its own, which a program cannot make itself: torch comes without Gloo's headers. The store is
-/// as in make_communicator(), and not the same one.
+/// Creates the process group of `size` ranks that a Reducer on the CPU needs in addition to the
+/// hook. The Reducer uses it, without any rule, to agree on the bucket order and on which
+/// parameters were used. The group has its own Gloo backend, which a program cannot create itself
+/// because torch ships without Gloo's headers. `store` has the same requirements as in
+/// make_communicator(), but must not be the same store.
 ///
 /// @throws TransportError
 c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
     const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
     std::chrono::milliseconds timeout);
 
-/// The communicator of a group's ranks, which meet in its store. The group itself is not used: it
-/// may have any backend. The ranks make their communicators of one group in the same order.
-/// @throws InvalidArgument if the group has no store, else as make_communicator() of a store
+/// Creates a communicator for the ranks of a group, with a rendezvous in the group's store. The
+/// group's backend is not used and may be of any type. All ranks must create the communicators of
+/// one group in the same order.
+/// @throws InvalidArgument if the group has no store; otherwise as the overload that takes a store
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                 CommunicatorOptions options = {},
                                                 at::Device device = at::kCPU);
 
-/// survive() for a communicator of a group's ranks, which meet anew in the group's store. Over the
-/// group of a Rendezvous they also see who wants to come back. In the same order on all ranks.
+/// survive() for a communicator of a group's ranks, which reconnect through the group's store. If
+/// the group comes from a Rendezvous, they also detect processes that want to rejoin. All ranks
+/// must make these calls in the same order.
 ///
 ///     const std::shared_ptr communicator = make_communicator(group);
 ///     survive(communicator, group);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The processes of a training job in C++: where they meet, and how a lost one comes back.
+// Rendezvous for the processes of a C++ training job, including those that rejoin after a failure.
 
 #pragma once
 
@@ -19,17 +19,17 @@ class Optimizer;
 namespace byzccl::torch {
 
 struct RendezvousOptions {
-  /// How long one process may keep the others waiting. One that comes back waits twice as long for
-  /// the end of a step.
+  /// How long one process may keep the others waiting. A rejoining process waits twice as long for
+  /// the current step to end.
   std::chrono::milliseconds timeout{300'000};
-  /// No group is formed of fewer processes, and never one of half of them or fewer. Give the number
-  /// that the rule needs, and the others wait for lost ones when they are too few.
+  /// The minimum group size; a group also always has more than half of the job's processes. Set it
+  /// to the number that the rule needs, so that too few survivors wait for lost processes.
   int least = 1;
-  /// Hears whose replica differed, who is late, and that the processes must meet again.
+  /// Receives warnings about differing replicas, stragglers and repeated rendezvous.
   std::function<void(const std::string&)> warn = nullptr;
 };
 
-/// Where the processes of a training job meet: at first, and whenever a lost one is back.
+/// Forms the group of a training job: at the start, and again whenever a lost process returns.
 ///
 ///     Rendezvous rendezvous(store, rank, size);
 ///     for (std::int64_t step = 0; step < steps;) {
@@ -39,14 +39,14 @@ struct RendezvousOptions {
 ///       for (; step < steps && rendezvous.waiting().empty(); ++step) ...  // one step
 ///     }
 ///
-/// A process that is started anew does the same. docs/guide/recovering.md has the limits. One
-/// thread at a time may use it and its group.
+/// A restarted process runs the same code. See docs/guide/recovering.md for the limits. Only one
+/// thread at a time may use a Rendezvous and its group.
 class Rendezvous {
  public:
-  /// Waits for nobody yet.
+  /// The constructor does not wait for other processes.
   /// @param store  shared by all processes of the job; it must outlive each of them
-  /// @param rank   the number of this process in the job, which it keeps when it is started anew
-  /// @param size   how many processes the job has, lost ones included
+  /// @param rank   the number of this process in the job, which it keeps across restarts
+  /// @param size   the number of processes in the job, including lost ones
   /// @throws InvalidArgument
   Rendezvous(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
              RendezvousOptions options = {});
@@ -54,9 +54,9 @@ class Rendezvous {
   Rendezvous(const Rendezvous&) = delete;
   Rendezvous& operator=(const Rendezvous&) = delete;
 
-  /// Forms a group with the other processes, and takes over what most survivors at the latest step
-  /// hold: parameters, buffers, the optimizer's state and learning rates, and the step. Returns the
-  /// step. Restarted processes vote only if no process has survived.
+  /// Forms a group with the other processes, and adopts the state that most survivors at the latest
+  /// step hold: parameters, buffers, the optimizer's state and learning rates, and the step.
+  /// Returns the step. Restarted processes vote only if no process has survived.
   ///
   /// Call it at the start, when waiting() is not empty after a step, and after a TransportError.
   /// Destroy the replicas and communicators of the old group first. The first group has all
@@ -64,27 +64,30 @@ class Rendezvous {
   ///
   /// @param module     a torch::nn::Module
   /// @param optimizer  torch's SGD, Adam, AdamW, Adagrad or RMSprop
-  /// @throws InvalidArgument  another optimizer, or a tensor that is not dense; before it waits
-  /// @throws TransportError   no such group can be formed: nobody came for twice the timeout
-  /// @throws DriftError       no majority holds the same, or too few hold the latest step
-  /// @throws MismatchError    the ranks hold tensors of other names, shapes or dtypes
+  /// @throws InvalidArgument  before waiting, for any other optimizer or a tensor that is not dense
+  /// @throws TransportError   if no group can be formed: no process arrived for twice the timeout
+  /// @throws DriftError       if no majority holds the same state, or too few hold the latest step
+  /// @throws MismatchError    if the ranks' tensors differ in name, shape or dtype
   template <class Module>
   std::int64_t join(const Module& module, ::torch::optim::Optimizer& optimizer,
                     std::int64_t step = 0) {
     return join(named_tensors(module.named_parameters()), named_tensors(module.named_buffers()),
                 &optimizer, step);
   }
-  /// The same for any tensors, which are overwritten in place. Buffers on which no majority agrees
-  /// are left as they are. `optimizer` may be null: add the state of another one to `parameters`.
+  /// join() for arbitrary tensors, which are overwritten in place. Buffers on which no majority
+  /// agrees are left unchanged. `optimizer` may be null; for an unsupported optimizer, add its
+  /// state to `parameters`.
   std::int64_t join(const NamedTensors& parameters, const NamedTensors& buffers,
                     ::torch::optim::Optimizer* optimizer, std::int64_t step = 0);
 
-  /// That of the last join(), over Gloo. @throws Error if there is none
+  /// The Gloo process group that the last join() formed.
+  /// @throws Error if there is none
   c10::intrusive_ptr<c10d::ProcessGroup> group() const;
-  /// The processes in it: ranks()[k] is its rank k.
+  /// The processes in group(): process ranks()[k] has rank k in it.
   std::vector<int> ranks() const;
-  /// The processes that are back and want to join, ascending. The same on all ranks after each step
-  /// of a replica with `survive`, or each all_reduce after survive(communicator, group()).
+  /// The processes that are waiting to rejoin, in ascending order. The list is the same on all
+  /// ranks after each step of a replica with `survive`, and after each all_reduce that follows
+  /// survive(communicator, group()).
   std::vector<int> waiting() const;
 
  private:

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // A c10d backend that wraps one backend for each type of device, and forwards every call to it.
-// tests/python/backend/test_backend_virtuals.py checks that no virtual of torch's header is missing.
+// tests/python/backend/test_backend_virtuals.py checks that no virtual of torch's header is
+// missing.
 
 #pragma once
 
@@ -36,8 +37,8 @@ void for_each_backend(const InnerBackends& inner, const Call& call) {
 
 using WorkPtr = c10::intrusive_ptr<c10d::Work>;
 
-/// A Work that is done when all of `works` are. Null stands for a call that is done already. Its
-/// future has no tensors.
+/// Returns a Work that completes when all of `works` have. Null stands for a call that is already
+/// complete. The future of a joined Work holds no tensors.
 WorkPtr join(std::vector<WorkPtr> works);
 
 class ForwardingBackend : public c10d::Backend {
@@ -120,7 +121,7 @@ class ForwardingBackend : public c10d::Backend {
   WorkPtr recvAnysource(Tensors& tensors, int tag) override {
     return on(tensors, [&](auto& inner) { return inner.recvAnysource(tensors, tag); });
   }
-  /// If the caller names devices, their backend does it.
+  /// If the caller specifies devices, the accelerator's backend runs the barrier.
   WorkPtr barrier(const c10d::BarrierOptions& options) override {
     return (options.device_ids.empty() ? first() : main()).barrier(options);
   }
@@ -159,8 +160,8 @@ class ForwardingBackend : public c10d::Backend {
   }
 #endif
 
-  // In a region of coalesced calls, those on other devices than the main one start at once. The
-  // Work of the region waits for them too.
+  // In a coalescing region, calls on devices other than the main one start immediately. The
+  // region's Work waits for them too.
   bool supportsCoalescing() const override { return main().supportsCoalescing(); }
   void startCoalescing() override {
     main().startCoalescing();
@@ -193,7 +194,7 @@ class ForwardingBackend : public c10d::Backend {
   void registerOnCompletionHook(
       std::function<void(std::shared_ptr<c10d::WorkInfo>)>&& hook) override {
     main().registerOnCompletionHook(std::move(hook));
-    onCompletionHook_ = [](const auto&) {};  // hasHooks(), which is not virtual, looks here
+    onCompletionHook_ = [](const auto&) {};  // the non-virtual hasHooks() checks this member
   }
   void waitForPendingWorks() override { main().waitForPendingWorks(); }
   void enableCollectivesTiming() override { main().enableCollectivesTiming(); }
@@ -201,7 +202,7 @@ class ForwardingBackend : public c10d::Backend {
     Backend::setGroupUid(uid);
     each([&](auto& inner) { inner.setGroupUid(uid); });
 #if !BYZCCL_TORCH_SINCE(14)
-    // torch has set the device before, by a call that is not virtual.
+    // torch has already set the device through a non-virtual call.
     each([&](auto& inner) { inner.setBoundDeviceId(getBoundDeviceId()); });
 #endif
   }
@@ -237,7 +238,7 @@ class ForwardingBackend : public c10d::Backend {
   void addEphemeralTimeout(const std::chrono::milliseconds& timeout) override {
     each([&](auto& inner) { inner.addEphemeralTimeout(timeout); });
   }
-  // Its ranks are fixed: they have met, and share connections.
+  // The ranks are fixed once they have connected to each other.
   bool supportsReconfigure() const override { return false; }
   c10d::ReconfigureHandle get_reconfigure_handle() const override { refuse_to_reconfigure(); }
   WorkPtr reconfigure(const c10d::ReconfigureOptions& /*options*/) override {
@@ -270,7 +271,8 @@ class ForwardingBackend : public c10d::Backend {
 #endif
 
  protected:
-  /// The backend for tensors on such devices. @throws InvalidArgument if there is none
+  /// Returns the backend for this type of device.
+  /// @throws InvalidArgument if there is none
   c10d::Backend& of(at::DeviceType type) const {
     const auto found = inner_.find(type);
     BYZCCL_CHECK(found != inner_.end(), "this group has no backend for tensors on ",

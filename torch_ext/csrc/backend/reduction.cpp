@@ -23,7 +23,7 @@ void multiply(const Sum& sum, const at::Tensor& aggregate) {
   if (sum.times != 1) aggregate.mul_(sum.times);
 }
 
-/// Copies elements of `from`, from the index `at` on, to `target`, unless both are one tensor.
+/// Fills `target` with the elements of `from` from index `at` on, unless both are the same tensor.
 void copy_part(const at::Tensor& from, std::int64_t at, const at::Tensor& target) {
   if (from.is_same(target)) return;
   target.copy_(from.view(-1).narrow(0, at, target.numel()).view(target.sizes()));
@@ -170,7 +170,7 @@ std::unique_ptr<Reduction> parts_reduction(Sum sum, at::Tensor output,
                       "this rank's input, got ", output.numel(), " and ", own.numel());
     std::int64_t most = 0;
     for (const at::Tensor& part : parts) most = std::max(most, part.numel());
-    // The zeros behind a shorter part are the same on all ranks, and change no distance.
+    // The zero padding of a shorter part is the same on all ranks, so it changes no distance.
     at::Tensor rows = at::zeros({communicator.size(), most}, own.options());
     for (std::size_t k = 0; k < n; ++k) {
       rows[static_cast<std::int64_t>(k)].narrow(0, 0, parts[k].numel()).copy_(parts[k].reshape(-1));

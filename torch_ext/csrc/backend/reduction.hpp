@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// c10d's sums, computed by a rule.
+// Implements c10d's sum collectives with a robust rule.
 
 #pragma once
 
@@ -14,14 +14,14 @@
 
 namespace byzccl::torch {
 
-/// `times` the aggregate of all ranks' tensors, each of which is first multiplied by `factor`.
+/// A robust sum: `times` * the aggregate of all ranks' tensors, each first multiplied by `factor`.
 struct Sum {
   Rule rule;
   int times = 1;                          ///< n for sums, 1 for averages
-  std::optional<at::Tensor> factor = {};  ///< PREMUL_SUM's, without dimensions
+  std::optional<at::Tensor> factor = {};  ///< the scalar factor of PREMUL_SUM
 };
 
-/// The robust form of `operation` over n ranks. Nothing if it is not a sum.
+/// Returns the robust form of `operation` over n ranks, or nullopt if it is not a sum.
 std::optional<Sum> sum_of(const c10d::ReduceOp& operation, const Rule& rule, int n);
 
 /// One reduction, from the call of a communicator to the result in the caller's tensors.
@@ -30,7 +30,7 @@ class Reduction {
   virtual ~Reduction() = default;
   /// If this throws, the caller must tell the other ranks, which wait for this one.
   virtual Pending begin(Communicator& communicator) = 0;
-  /// Writes the sum to the caller's tensors, once the aggregate is there.
+  /// Writes the sum to the caller's tensors. Call it once the aggregate is ready.
   virtual void finish() = 0;
 };
 
@@ -45,8 +45,8 @@ std::unique_ptr<Reduction> root_reduction(Sum sum, at::Tensor tensor, int root);
 std::unique_ptr<Reduction> scatter_reduction(Sum sum, std::vector<at::Tensor> outputs,
                                              std::vector<at::Tensor> inputs);
 
-/// Each rank has a tensor for every rank: `parts` [n], which may differ in size. `output` becomes
-/// the sum of those for this rank.
+/// `parts` [n] holds one tensor for every rank, and their sizes may differ. `output` becomes the
+/// sum of all ranks' parts for this rank.
 std::unique_ptr<Reduction> parts_reduction(Sum sum, at::Tensor output,
                                            std::vector<at::Tensor> parts);
 

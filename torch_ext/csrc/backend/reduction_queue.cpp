@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Implements ReductionWork and ReductionQueue.
+
 #include "torch_ext/csrc/backend/reduction_queue.hpp"
 
 #include <ATen/core/LegacyTypeDispatch.h>
@@ -18,7 +20,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// Without its device in the future, a CUDA tensor would be read too early.
+/// The devices for a future. Unless it knows its device, a CUDA result could be read too early.
 std::vector<at::Device> devices_of(const std::vector<at::Tensor>& tensors) {
   const at::Device device = tensors.front().device();
   return device.is_cpu() ? std::vector<at::Device>{} : std::vector{device};
@@ -46,7 +48,7 @@ bool ReductionWork::uses(const at::Tensor& tensor) const {
                                             tensor.storage().unsafeGetStorageImpl()) > 0;
 }
 
-/// The future comes first, as in torch's own Works: after wait() it is always completed.
+/// As in torch's own Works, the future completes first, so it is always complete after wait().
 void ReductionWork::end(const std::exception_ptr& error) noexcept {
   try {
     if (error) {
@@ -61,7 +63,7 @@ void ReductionWork::end(const std::exception_ptr& error) noexcept {
 
 namespace {
 
-/// Ends a meeting. Not an Error, because the meeting takes those for errors of the store.
+/// Cancels a rendezvous. It is not an Error, because meet() treats those as errors of the store.
 struct IsOver {};
 
 /// How long a group that is being destroyed waits for the ranks of its first reduction.
@@ -73,17 +75,17 @@ ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int
                                int global_rank, CommunicatorOptions options, at::Device device)
     : device_(device),
       options_(std::move(options)),
-      party_{.store = store,
-             .rank = rank,
-             .size = size,
-             .timeout = options_.timeout,
-             .device = c10::DeviceTypeName(device.type(), true),
-             .interrupt =
-                 [this] {
-                   if (Clock::now() >= meeting_ends_.load()) throw IsOver();
-                 },
-             .ranks_per_voter = options_.ranks_per_voter,
-             .global_rank = global_rank},
+      meeting_options_{.store = store,
+                       .rank = rank,
+                       .size = size,
+                       .timeout = options_.timeout,
+                       .device = c10::DeviceTypeName(device.type(), true),
+                       .interrupt =
+                           [this] {
+                             if (Clock::now() >= meeting_ends_.load()) throw IsOver();
+                           },
+                       .ranks_per_voter = options_.ranks_per_voter,
+                       .global_rank = global_rank},
       thread_(
           std::make_unique<InOrder<Task>>([this](Task task) { run_and_complete(std::move(task)); },
                                           [device] { return own_stream(device); })) {}
@@ -151,7 +153,7 @@ void ReductionQueue::run_and_complete(Task task) noexcept {
 }
 
 void ReductionQueue::run(const Task& task) {
-  // This thread is not in inference mode, even if the caller is.
+  // Bypass autograd, because this thread is not in inference mode even if the caller is.
   const at::AutoDispatchBelowADInplaceOrView without_autograd;
   if (task.ready) {
     const c10::impl::VirtualGuardImpl of_device(device_.type());
@@ -167,7 +169,7 @@ void ReductionQueue::run(const Task& task) {
 Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
   if (failure_) std::rethrow_exception(failure_);
   if (communicator_ && timeout == options_.timeout) return *communicator_;
-  options_.timeout = party_.timeout = timeout;
+  options_.timeout = meeting_options_.timeout = timeout;
   try {
     if (!transport_) connect();
     replace_communicator();
@@ -183,14 +185,14 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
 }
 
 void ReductionQueue::connect() {
-  MeetingResult met = meet(party_);
+  MeetingResult met = meet(meeting_options_);
   options_.ranks_per_voter = met.ranks_per_voter;
-  transport_ = c10d_transport(std::move(met.backend), party_.store, met.store_host);
-  if (!device_.is_cpu()) transport_ = cuda_transport(transport_, device_, party_.timeout);
+  transport_ = c10d_transport(std::move(met.backend), meeting_options_.store, met.store_host);
+  if (!device_.is_cpu()) transport_ = cuda_transport(transport_, device_, meeting_options_.timeout);
 }
 
-/// A communicator keeps its timeout, so another timeout needs a new communicator over the same
-/// connections. That takes no message: the other ranks need not replace theirs.
+/// A communicator's timeout is fixed, so a different timeout needs a new communicator over the same
+/// connections. This sends no message, and the other ranks need not replace theirs.
 void ReductionQueue::replace_communicator() {
   if (communicator_ && !device_.is_cpu()) {  // earlier reductions may still run on the device
     const c10::impl::VirtualGuardImpl of_device(device_.type());

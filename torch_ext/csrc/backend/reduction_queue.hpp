@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Runs the robust reductions of a c10d group on one device.
+// The queue that runs the robust reductions of a c10d group on one device, and the c10d::Work that
+// stands for each of them.
 
 #pragma once
 
@@ -29,12 +30,13 @@
 
 namespace byzccl::torch {
 
-/// wait() throws the library's own errors. The future has them in the form of for_torch().
+/// The Work of one robust reduction. wait() throws the library's own errors, while the future holds
+/// them as converted by for_torch().
 class ReductionWork final : public c10d::Work {
  public:
-  /// @param title    in torch's profiler
+  /// @param title    the name shown in torch's profiler
   /// @param results  the value of the future
-  /// @param number   counts the reductions of the group
+  /// @param number   the sequence number among the group's reductions
   ReductionWork(int rank, c10d::OpType type, const char* title,
                 const std::vector<at::Tensor>& inputs, std::vector<at::Tensor> results,
                 std::uint64_t number);
@@ -60,17 +62,17 @@ class ReductionWork final : public c10d::Work {
   const c10::intrusive_ptr<c10::ivalue::Future> future_;
 };
 
-/// Runs reductions one after the other, on a thread of its own. The ranks meet there as well, in
-/// the first reduction. So an asynchronous call never blocks its caller.
+/// Runs reductions in order on its own thread. The rendezvous also runs there, during the first
+/// reduction, so an asynchronous call never blocks its caller.
 class ReductionQueue {
  public:
   /// @param store  shared by the queues of all ranks, and used by nobody else
   /// @param global_rank  as in MeetingOptions
   ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int global_rank,
                  CommunicatorOptions options, at::Device device);
-  /// Waits until all reductions have ended. If the ranks have not met yet, they have a few seconds
-  /// to do so; then the reductions fail, with a warning. In a forked process it does nothing,
-  /// because the thread does not exist there.
+  /// Waits until all reductions have ended. An unfinished rendezvous gets a few more seconds; then
+  /// the reductions fail with a warning. In a forked process the destructor does nothing, because
+  /// the thread does not exist there.
   ~ReductionQueue();
   ReductionQueue(const ReductionQueue&) = delete;
   ReductionQueue& operator=(const ReductionQueue&) = delete;
@@ -82,8 +84,8 @@ class ReductionQueue {
   void push(std::unique_ptr<Reduction> reduction, c10::intrusive_ptr<ReductionWork> work,
             std::chrono::milliseconds timeout);
 
-  /// The Works that are not completed yet. There are none for a callback of one of their futures,
-  /// which runs on the queue's thread and so must not wait for them.
+  /// Returns the Works that have not completed. In a callback of one of their futures the result is
+  /// empty, because the callback runs on the queue's thread and must not wait for them.
   std::vector<c10::intrusive_ptr<ReductionWork>> pending();
 
   /// Makes all reductions fail, on all ranks: those that were pushed, and all later ones.
@@ -94,7 +96,7 @@ class ReductionQueue {
     std::unique_ptr<Reduction> reduction;
     c10::intrusive_ptr<ReductionWork> work;
     std::chrono::milliseconds timeout;
-    std::optional<c10::Event> ready;  ///< on a CUDA device, when the tensors may be read
+    std::optional<c10::Event> ready;  ///< on a CUDA device: marks when the inputs are ready
   };
 
   void run(const Task& task);
@@ -107,13 +109,13 @@ class ReductionQueue {
   const at::Device device_;
   std::atomic<Deadline> meeting_ends_ = Deadline::max();
 
-  // Only the thread uses these.
+  // Only the queue's thread uses these.
   CommunicatorOptions options_;
-  MeetingOptions party_;
+  MeetingOptions meeting_options_;
   std::shared_ptr<Transport> transport_;
-  std::exception_ptr failure_;  // set if the ranks failed to meet, or have lost one of them
+  std::exception_ptr failure_;  // set if the rendezvous failed or a rank was lost
 
-  std::mutex mutex_;  // guards the next four. The communicator itself is used by the thread alone
+  std::mutex mutex_;  // guards the next four; only the queue's thread runs reductions
   std::unique_ptr<Communicator> communicator_;
   std::optional<std::string> aborted_;
   std::deque<c10::intrusive_ptr<ReductionWork>> pending_;

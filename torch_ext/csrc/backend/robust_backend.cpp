@@ -18,7 +18,7 @@ using std::chrono::milliseconds;
 using Options = c10d::Backend::Options;
 using c10d::OpType;
 
-/// 24.8 days. Clocks and sockets take no longer timeout.
+/// 24.8 days: the longest timeout that clocks and sockets accept.
 constexpr milliseconds kLongest{(std::int64_t{1} << 31) - 1};
 
 // Names of collectives in BackendOptions.
@@ -45,7 +45,7 @@ InnerBackends remake(const InnerBackends& inner, const Make& make) {
   return all;
 }
 
-/// Options for a new group that is made from `inner`: its own, with the timeout and name in
+/// Options for a group derived from `inner`: those of `inner`, with the timeout and name of
 /// `given`.
 c10::intrusive_ptr<Options> options_of(c10d::Backend& inner, const Options& given) {
   c10::intrusive_ptr<Options> options = copy_options(inner);
@@ -91,7 +91,7 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
   } else if (numel < options_->min_numel) {
     obstacle = "min_numel";
   }
-  // Also with an obstacle: the host warns of a gradient that is not protected.
+  // The review runs even with an obstacle, so that the host can warn of an unprotected gradient.
   const bool takes_rule =
       !host_.review || host_.review({tensors.front(), obstacle, options_->assume_gradients});
   return takes_rule && obstacle.empty() ? sum : std::nullopt;
@@ -131,8 +131,8 @@ void RobustBackend::before_forwarding(const Tensors& tensors) {
     const auto is_used = [&](const at::Tensor& tensor) { return sum->uses(tensor); };
     if (std::none_of(tensors.begin(), tensors.end(), is_used)) continue;
     const auto without_lock = release_lock();
-    // This does not throw the sum's error: ranks on which the sum has ended already make the
-    // forwarded call, so this one must make it too.
+    // This does not throw the sum's error: ranks on which the sum has already ended make the
+    // forwarded call, so this rank must make it too.
     sum->getFuture()->wait();
   }
 }
@@ -165,7 +165,7 @@ WorkPtr RobustBackend::allreduce(Tensors& tensors, const c10d::AllreduceOptions&
 }
 
 WorkPtr RobustBackend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
-  sum_for(kAllReduce, tensors, options.reduceOp);  // for its warning
+  sum_for(kAllReduce, tensors, options.reduceOp);  // only for the host's warning
   return ForwardingBackend::allreduce_sparse(tensors, options);
 }
 

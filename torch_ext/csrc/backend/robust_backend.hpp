@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The c10d backend "byzccl": other backends with robust sums.
+// The c10d backend "byzccl", which wraps other backends and makes their sums robust.
 
 #pragma once
 
@@ -33,19 +33,19 @@ struct BackendOptions : c10d::Backend::Options {
   std::int64_t min_numel = 0;            ///< sums of fewer elements are forwarded
   std::vector<std::string> collectives;  ///< those with robust sums; others are forwarded
   bool assume_gradients = false;         ///< for Host::review
-  /// For the robust sums. The group's timeout and the host's `warn` replace those in here.
+  /// Options for the robust sums. The group's timeout and Host::warn override those set here.
   CommunicatorOptions communicator;
 };
 
-/// A floating-point sum that a group with a rule is asked for.
+/// A floating-point sum requested from a group that has a rule.
 struct SumCall {
-  const at::Tensor& first;  ///< of its tensors
+  const at::Tensor& first;  ///< the first tensor of the call
   /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
   std::string_view obstacle;
   bool assume_gradients;
 };
 
-/// The program around a backend: callbacks into its language, such as Python, and its rank.
+/// What a backend needs from the host program: callbacks into its language, and its global rank.
 struct Host {
   /// As CommunicatorOptions::warn.
   std::function<void(const std::string&)> warn = {};
@@ -59,12 +59,12 @@ struct Host {
   std::function<bool(const SumCall&)> review = {};
 };
 
-/// Computes sums of floating-point tensors by a rule, and forwards every other call. SUM gives n
-/// times the aggregate, AVG the aggregate, PREMUL_SUM n times the aggregate of the multiplied
-/// tensors. Each call selects by itself.
+/// Computes sums of floating-point tensors with a rule, and forwards every other call. SUM gives n
+/// times the aggregate, AVG the aggregate, and PREMUL_SUM n times the aggregate of the multiplied
+/// tensors. The rule selects separately in each call.
 ///
-/// Robust sums have connections of their own, which the first one opens. A barrier waits for
-/// those that are pending, and another forwarded call for those that use the same storage.
+/// Robust sums use their own connections, which the first sum opens. A barrier waits for all
+/// pending sums, and any other forwarded call waits for those that use the same storage.
 class RobustBackend final : public ForwardingBackend {
  public:
   /// @param store  shared by the backends of all ranks, and used by nobody else
@@ -88,7 +88,7 @@ class RobustBackend final : public ForwardingBackend {
   void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override;
   void waitForPendingWorks() override;
 
-  /// A copy, because torch writes to it before a split.
+  /// Returns a copy, because torch modifies the result before a split.
   c10::intrusive_ptr<Options> getBackendOptions() override {
     const std::lock_guard lock(mutex_);
     return c10::make_intrusive<BackendOptions>(*options_);
@@ -116,17 +116,17 @@ class RobustBackend final : public ForwardingBackend {
   }
 #endif
 #if BYZCCL_TORCH_SINCE(16)
-  /// False if there are robust sums, because their Works know no duration.
+  /// False if there are robust sums, because their Works do not record a duration.
   bool collectivesTimingEnabled() const override {
     return !options_->rule && ForwardingBackend::collectivesTimingEnabled();
   }
 #endif
 
  private:
-  /// The robust sum that this call gets; nothing if the call is to be forwarded.
+  /// Returns the robust sum for this call, or nullopt if the call must be forwarded.
   std::optional<Sum> sum_for(std::string_view collective, const Tensors& tensors,
                              const c10d::ReduceOp& operation) const;
-  /// @param timeout  of the call; c10d::kUnsetTimeout stands for the group's
+  /// @param timeout  the call's timeout; c10d::kUnsetTimeout selects the group's
   WorkPtr submit(std::unique_ptr<Reduction> reduction, c10d::OpType type, const char* title,
                  const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
   std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
@@ -135,7 +135,8 @@ class RobustBackend final : public ForwardingBackend {
   std::shared_ptr<void> release_lock() const {
     return host_.release_lock ? host_.release_lock() : nullptr;
   }
-  /// A backend like this one around `inner`; null if there is none, as this rank is no member.
+  /// Wraps `inner` in a backend like this one. Returns null if `inner` is empty, which means that
+  /// this rank is not in the new group.
   c10::intrusive_ptr<c10d::Backend> around(InnerBackends inner,
                                            c10::intrusive_ptr<c10d::Store> store,
                                            const c10::intrusive_ptr<Options>& given) const;

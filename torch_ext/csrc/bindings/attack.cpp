@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Bindings for adversaries, and for the faults that a program injects into its own messages.
+// Python bindings for adversaries, and for faults that a program injects into its own messages.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -22,14 +22,14 @@
 namespace byzccl::torch {
 namespace {
 
-/// For threads without the GIL. Null for None.
+/// Wraps a Python function for threads that do not hold the GIL. Returns null for None.
 std::function<void(std::int64_t)> caller_of(py::object function) {
   if (function.is_none()) return nullptr;
   return [shared = share(std::move(function))](std::int64_t sent) {
     const py::gil_scoped_acquire gil;
     try {
       (*shared)(sent);
-    } catch (const py::error_already_set& error) {  // not to be dropped without the GIL
+    } catch (const py::error_already_set& error) {  // must be destroyed with the GIL held
       throw std::runtime_error(error.what());
     }
   };
@@ -60,7 +60,7 @@ void bind_wire(py::module_& m) {
 
 namespace {
 
-/// One attack as (name, description, on_messages, asks_rule, [(parameter, default)]).
+/// Lists each attack as (name, description, on_messages, asks_rule, [(parameter, default)]).
 py::list list_attacks() {
   py::list table;
   for (const AttackInfo& info : byzccl::attack_table()) {

@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for the c10d backend "byzccl", and its callbacks into Python.
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <chrono>
@@ -19,12 +21,14 @@
 namespace byzccl::torch {
 namespace {
 
-/// A thread may need the GIL to end, because it drops tensors that Python knows.
+/// Releases the GIL if it is held. A thread may need it to exit, because it frees tensors that have
+/// Python objects.
 std::shared_ptr<void> release_gil() {
   return PyGILState_Check() != 0 ? std::make_shared<py::gil_scoped_release>() : nullptr;
 }
 
-/// Tensors are not handed to Python, where other threads would then need the GIL to drop them.
+/// Asks Python whether a sum takes the rule. It passes no tensors, because other threads would then
+/// need the GIL to free them.
 bool review_sum(const SumCall& call) {
   if (Py_IsInitialized() == 0) return true;
   const py::gil_scoped_acquire gil;

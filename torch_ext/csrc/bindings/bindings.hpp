@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// What the files of the Python module byzccl._C share. Each bind_ function adds one area.
+// Declarations shared by the files of the Python module byzccl._C. Each bind_ function adds one
+// area of the module.
 
 #pragma once
 
@@ -24,8 +25,8 @@
 
 namespace byzccl::torch {
 
-/// Destroying one of these may join a thread or end a backend, which must not happen under the GIL.
-/// In a forked child there is no such thread, and a join would never end: there it is left alone.
+/// A deleter that releases the GIL, because a destructor may join a thread or shut down a backend.
+/// In a forked child it leaks the object: the thread does not exist there, and a join would hang.
 template <class T>
 struct WithoutGil {
   pid_t maker = getpid();
@@ -33,7 +34,7 @@ struct WithoutGil {
   void operator()(T* object) const {
     if (getpid() != maker) return;
     std::optional<py::gil_scoped_release> release;
-    if (PyGILState_Check() != 0) release.emplace();  // not so where torch drops what it shares
+    if (PyGILState_Check() != 0) release.emplace();  // torch may drop its reference without the GIL
     delete object;
   }
 };
@@ -42,7 +43,7 @@ using Holder = std::unique_ptr<T, WithoutGil<T>>;
 
 using NoGil = py::call_guard<py::gil_scoped_release>;
 
-/// A Python object for threads that may not hold the GIL.
+/// Wraps a Python object so that threads without the GIL can hold and release it.
 inline std::shared_ptr<py::object> share(py::object object) {
   return {new py::object(std::move(object)), [](py::object* shared) {
             const py::gil_scoped_acquire gil;
@@ -50,41 +51,42 @@ inline std::shared_ptr<py::object> share(py::object object) {
           }};
 }
 
-/// A MeetingResult (meeting.hpp) as Python hands it on: the backend, the rank that hosts the store
-/// or -1, the machine of each rank in words, and the ranks per voter.
+/// A MeetingResult (rendezvous/meeting.hpp) as Python passes it around: the backend, the rank that
+/// hosts the store or -1, a description of each rank's machine, and the ranks per voter.
 using MeetingTuple =
     std::tuple<c10::intrusive_ptr<c10d::Backend>, int, std::vector<std::string>, int>;
 
-/// Sets Python's error to an exception of the library. @throws any other, as it is
+/// Sets Python's error indicator from an exception of the library. Rethrows any other exception.
 void translate(std::exception_ptr error);
 
-/// As byzccl.Drift.
+/// Converts to a list of byzccl.Drift.
 py::list to_python(const std::vector<Drift>& drifts);
 
-/// Between two looks for signals.
+/// The interval between two checks for signals.
 inline constexpr std::chrono::milliseconds kSlice{50};
 
-/// Returns when Pending::wait would not wait for other ranks any more. The caller has the GIL;
-/// other threads run meanwhile, and signal handlers do within a moment.
-/// @throws what a handler raised, KeyboardInterrupt for one; the reduction goes on
+/// Returns once Pending::wait would no longer wait for other ranks. The caller must hold the GIL.
+/// Other threads run meanwhile, and signal handlers run within kSlice.
+/// @throws what a handler raised, such as KeyboardInterrupt; the reduction continues
 void await(const Pending& pending);
 
-/// Throws the exception of a signal's handler, if there is one. With or without the GIL.
+/// Runs pending signal handlers and throws what they raise. The GIL may or may not be held.
 void see_signals();
 
-/// Logs a warning of the logger "byzccl". From any thread, without the GIL; nothing once the
-/// interpreter ends.
+/// Logs a warning to the logger "byzccl". Any thread may call it without holding the GIL. It does
+/// nothing once the interpreter has shut down.
 void log_warning(const std::string& text);
 
 /// Faults in a rank's messages, for tests and experiments.
 struct Wire {
-  std::int64_t delay_ms = 0;    ///< each is held back
+  std::int64_t delay_ms = 0;    ///< the delay of each message
   std::string deceit = "none";  ///< an attack on messages
-  /// Called before each leaves, with the number of those before it; may be null.
+  /// Called before each send with the number of messages sent so far; may be null.
   std::function<void(std::int64_t sent)> before_message = nullptr;
 };
 
-/// `transport` with these faults. @throws InvalidArgument
+/// Wraps `transport` so that it has the faults in `wire`.
+/// @throws InvalidArgument
 std::shared_ptr<Transport> over(const Wire& wire, std::shared_ptr<Transport> transport);
 
 void bind_wire(py::module_& m);
@@ -92,16 +94,17 @@ void bind_wire(py::module_& m);
 /// Adds Adversary, attack_table() and canonical_attack().
 void bind_attack(py::module_& m);
 
-/// The c10d backend and its options.
+/// Adds the c10d backend and its options.
 void bind_backend(py::module_& m);
 
 /// Adds Node.
 void bind_node(py::module_& m);
 
-/// Adds ReducerHook. Communicator must be there.
+/// Adds ReducerHook and StepStatistics. Communicator must already be bound.
 void bind_reducer(py::module_& m);
 
-/// Adds Membership, and the functions of reduction_sequence.hpp and drift.hpp.
+/// Adds Membership, Newcomers, and the functions of elastic/reduction_sequence.hpp and
+/// elastic/drift.hpp.
 void bind_replicas(py::module_& m);
 
 /// Adds Report, Explained and explain().

@@ -13,8 +13,8 @@
 namespace byzccl::torch {
 namespace {
 
-/// A message may quote what the system said, in whatever encoding.
-py::str words_of(const Error& error) {
+/// Decodes the message leniently, because it may quote system text in any encoding.
+py::str decoded_message(const Error& error) {
   const std::string_view what = error.what();
   return py::reinterpret_steal<py::str>(
       PyUnicode_DecodeUTF8(what.data(), static_cast<Py_ssize_t>(what.size()), "replace"));
@@ -22,19 +22,19 @@ py::str words_of(const Error& error) {
 
 void raise(const char* name, const Error& error) {
   const py::object type = py::module_::import("byzccl.errors").attr(name);
-  py::set_error(type, words_of(error));
+  py::set_error(type, decoded_message(error));
 }
 
 void raise_with_suspects(const char* name, const TransportError& error) {
   const py::object type = py::module_::import("byzccl.errors").attr(name);
-  py::set_error(type, type(words_of(error), error.suspects(), error.contested()));
+  py::set_error(type, type(decoded_message(error), error.suspects(), error.contested()));
 }
 
 void raise_with_drifts(const DriftError& error) {
   py::list camps;
   for (const std::vector<int>& camp : error.camps()) camps.append(py::tuple(py::cast(camp)));
   const py::object type = py::module_::import("byzccl.errors").attr("DriftError");
-  py::set_error(type, type(words_of(error), to_python(error.drifts()), camps));
+  py::set_error(type, type(decoded_message(error), to_python(error.drifts()), camps));
 }
 
 }  // namespace
@@ -61,8 +61,8 @@ void translate(std::exception_ptr error) {
     raise_with_suspects("TransportError", thrown);
   } catch (const QuorumError& thrown) {
     const py::object type = py::module_::import("byzccl.errors").attr("QuorumError");
-    py::set_error(type, type(words_of(thrown), thrown.missing(), thrown.passed(), thrown.gone(),
-                             thrown.next_step(), thrown.timed_out()));
+    py::set_error(type, type(decoded_message(thrown), thrown.missing(), thrown.passed(),
+                             thrown.gone(), thrown.next_step(), thrown.timed_out()));
   } catch (const CudaError& thrown) {
     raise("CudaError", thrown);
   } catch (const NcclError& thrown) {
@@ -95,7 +95,7 @@ void see_signals() {
 void log_warning(const std::string& text) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;
-  // The system's own words may have any encoding.
+  // The text may quote system messages in any encoding.
   const py::object words = py::bytes(text).attr("decode")("utf-8", "replace");
   py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", words);
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The Python module byzccl._C: the communicator, and what the other files bind.
+// The entry point of the Python module byzccl._C. It binds the communicator, the rendezvous and the
+// store, and calls the bind_ functions of the other files.
 
 #include <torch/csrc/utils/pybind.h>
 
@@ -80,8 +81,8 @@ std::unique_ptr<Communicator> make(const MeetingTuple& met,
   return std::make_unique<Communicator>(std::move(transport), options, device);
 }
 
-/// The descriptors that a communicator of `size` ranks takes, those that this process may still
-/// open, and its limit; nothing where the system sets or tells none.
+/// Returns the number of file descriptors that a communicator of `size` ranks needs, the number
+/// that this process may still open, and its limit; nullopt if there is no known limit.
 std::optional<std::array<std::size_t, 3>> descriptors(int size) {
   const auto room = byzccl::torch::descriptor_room();
   if (!room) return std::nullopt;
@@ -102,8 +103,8 @@ MeetingTuple meet(const c10::intrusive_ptr<c10d::Store>& store, int rank, int si
   return {std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter};
 }
 
-/// Versions of compiler and libraries, at compile time and here; "cuda" 0: built without, or
-/// "cuda_unloadable".
+/// Returns the compiler version and the compile-time and run-time versions of the libraries. "cuda"
+/// is 0 if the build has no CUDA, or if loading it failed for the reason in "cuda_unloadable".
 py::dict build_info() {
   py::dict info;
 #ifdef __clang__
@@ -159,9 +160,9 @@ void bind_communicator(py::module_& m) {
            py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
            py::arg("exact") = false, py::arg("finds_zeros") = false);
 
-  const py::class_<Job> job(m, "Job");  // from an Membership, for survive()
+  const py::class_<Job> job(m, "Job");  // opaque: from a Membership, for survive()
 
-  // Shared: a Reducer's hook uses it for as long as it is there.
+  // The holder is a shared_ptr because a Reducer's hook refers to the communicator weakly.
   py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")
       .def(py::init([](const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
                        const byzccl::CommunicatorOptions& options, const Wire& wire,
@@ -176,7 +177,7 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly("size", &Communicator::size)
       .def_property_readonly("algorithm",
                              [](const Communicator& c) { return byzccl::to_text(c.algorithm()); })
-      // Without the GIL, which another thread may need to let go of tensors meanwhile.
+      // These release the GIL, which another thread may need meanwhile to free tensors.
       .def_property_readonly("bytes_sent", py::cpp_function(&Communicator::bytes_sent, NoGil()))
       .def_property_readonly("bytes_received",
                              py::cpp_function(&Communicator::bytes_received, NoGil()))
@@ -253,7 +254,7 @@ PYBIND11_MODULE(_C, m) {
   m.def("meet", &meet, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout_ms"),
         py::arg("device"), py::arg("what") = "communicator", py::arg("store_host") = -1,
         py::arg("machine") = "", py::arg("ranks_per_voter") = 1, py::arg("global_rank") = -1);
-  // For short messages between ranks, beside their collectives. Each call ends in time.
+  // For short messages between ranks outside their collectives. Every call has a timeout.
   py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
       .def(py::init([](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms) {
              return Holder<TimedStore>(

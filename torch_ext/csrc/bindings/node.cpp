@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for Node, NodeOptions and Quorum.
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <ATen/ops/from_blob.h>
@@ -41,7 +43,8 @@ std::unique_ptr<Node> make(const MeetingTuple& met, const c10::intrusive_ptr<c10
                                 dtype, options);
 }
 
-/// @throws InvalidArgument unless it is one of the node's vectors
+/// Returns the data of `tensor`.
+/// @throws InvalidArgument unless it is a flat CPU tensor with the node's dtype and size
 const void* vector_of(const Node& node, const at::Tensor& tensor, std::string_view name) {
   check_flat(tensor, name, at::kCPU);
   BYZCCL_CHECK(dtype_of(tensor.scalar_type()) == node.dtype(), name, " must be ",
@@ -52,10 +55,10 @@ const void* vector_of(const Node& node, const at::Tensor& tensor, std::string_vi
   return tensor.const_data_ptr();
 }
 
-/// Of `ms` from now on; torch's longest wait is less than a month.
+/// The deadline `ms` from now. torch's longest wait is less than a month.
 Deadline after(std::int64_t ms) { return Clock::now() + milliseconds(ms); }
 
-/// Waits in slices, between which signals' handlers run; what one raises is thrown.
+/// Waits in slices and runs signal handlers between them. Throws what a handler raises.
 template <class Wait>
 void wait_in_slices(Deadline deadline, const Wait& wait) {
   while (true) {
@@ -68,7 +71,7 @@ void wait_in_slices(Deadline deadline, const Wait& wait) {
   }
 }
 
-/// The tensor of a vector that came. It keeps the memory.
+/// Wraps a received vector in a tensor that keeps its memory alive.
 at::Tensor tensor_of(const Node& node, std::shared_ptr<const void> owner) {
   void* const data = const_cast<void*>(owner.get());
   return at::from_blob(
@@ -110,11 +113,11 @@ void publish(Node& node, int kind, std::int64_t step, const at::Tensor& tensor,
   }
 }
 
-/// (gone, why, late, replayed) of each rank.
+/// Returns (gone, why, late, replayed) for each rank.
 py::list accounts(const Node& node) {
   std::vector<PeerAccount> accounts;
   {
-    // The node's threads may wait for the interpreter while they let go of a tensor.
+    // The node's threads may wait for the GIL while they free a tensor.
     const py::gil_scoped_release release;
     accounts = node.accounts();
   }

@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for ReducerHook, its step reports and StepStatistics.
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <torch/csrc/Exceptions.h>
@@ -18,8 +20,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// An Exception of Python's that leaves the backward pass as RuntimeError, like all that goes wrong
-/// in a step.
+/// Wraps a Python Exception. The backward pass raises it as RuntimeError, like any failed step.
 class Raised : public std::runtime_error {
  public:
   explicit Raised(const py::error_already_set& error)
@@ -27,7 +28,8 @@ class Raised : public std::runtime_error {
   std::shared_ptr<py::object> value;
 };
 
-/// KeyboardInterrupt and its like leave the backward pass as they are.
+/// Wraps a Python tamper function. KeyboardInterrupt and other exceptions that do not derive from
+/// Exception propagate from the backward pass unchanged.
 std::function<void(const at::Tensor&)> tamper_by(py::object function) {
   if (function.is_none()) return nullptr;
   return [shared = share(std::move(function))](const at::Tensor& buffer) {
@@ -44,7 +46,7 @@ std::function<void(const at::Tensor&)> tamper_by(py::object function) {
   };
 }
 
-/// The exception object that stands for `error`; None for null.
+/// Returns the Python exception object for `error`, or None for null.
 py::object object_of(const std::exception_ptr& error) {
   if (!error) return py::none();
   try {
@@ -145,8 +147,8 @@ void bind_reducer(py::module_& m) {
            py::arg("ranks"))
       .def(
           "add",
-          [](StepStatistics& tally, Pending pending) {
-            tally.add_unread([pending = std::move(pending)]() mutable {
+          [](StepStatistics& statistics, Pending pending) {
+            statistics.add_unread([pending = std::move(pending)]() mutable {
               StepReport step;
               step.report = pending.report();
               return step;
@@ -155,16 +157,19 @@ void bind_reducer(py::module_& m) {
           py::arg("pending"), NoGil())
       .def(
           "last",
-          [](StepStatistics& tally) {
-            const StepStatistics::Step last = tally.last();
+          [](StepStatistics& statistics) {
+            const StepStatistics::Step last = statistics.last();
             return last ? std::optional(last->report) : std::nullopt;
           },
           NoGil())
       .def(
-          "counts", [](StepStatistics& tally) { return tuple_of(tally.counts()); }, NoGil())
+          "counts", [](StepStatistics& statistics) { return tuple_of(statistics.counts()); },
+          NoGil())
       .def(
           "load",
-          [](StepStatistics& tally, Counts counts) { tally.load(counts_of(std::move(counts))); },
+          [](StepStatistics& statistics, Counts counts) {
+            statistics.load(counts_of(std::move(counts)));
+          },
           py::arg("counts"), NoGil());
 }
 

@@ -1,4 +1,7 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for comparing and repairing replicas, and for forming groups (Membership and
+// Newcomers).
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <pybind11/functional.h>
@@ -13,14 +16,14 @@
 namespace byzccl::torch {
 namespace {
 
-/// A function that Python can call. A py::cpp_function would leak: pybind11 3.0.1, which torch 2.11
-/// brings, never frees the object of its record.
-struct Landing {
-  ReductionSequence::Land land;
+/// A callback that Python can call. A py::cpp_function would leak, because pybind11 3.0.1, which
+/// ships with torch 2.11, never frees its function record object.
+struct BoundConsumer {
+  ReductionSequence::Consumer consume;
 };
 
-/// Reduces by a byzccl._distributed.reduction_sequence.ReductionSequence. Made and destroyed with
-/// the GIL, and used without.
+/// Delegates reductions to a byzccl._distributed.reduction_sequence.ReductionSequence. It is
+/// constructed and destroyed with the GIL held, and used without it.
 class PythonExchanges final : public ReductionSequence {
  public:
   explicit PythonExchanges(const py::object& exchanges)
@@ -32,9 +35,10 @@ class PythonExchanges final : public ReductionSequence {
         exchanges_(std::move(exchanges)),
         core_(std::move(core)) {}
 
-  at::Tensor reduce(const at::Tensor& tensor, const std::string& rule, const Land& land) override {
+  at::Tensor reduce(const at::Tensor& tensor, const std::string& rule,
+                    const Consumer& consume) override {
     const py::gil_scoped_acquire gil;
-    return exchanges_.attr("reduce")(tensor, rule, Landing{land}).cast<at::Tensor>();
+    return exchanges_.attr("reduce")(tensor, rule, BoundConsumer{consume}).cast<at::Tensor>();
   }
 
   void forget_last_but_one() override {
@@ -43,10 +47,10 @@ class PythonExchanges final : public ReductionSequence {
   }
 
   const py::object exchanges_;
-  const py::object core_;  // lives on if another thread closes the communicator
+  const py::object core_;  // kept alive in case another thread closes the communicator
 };
 
-/// Returns what `call` makes of the exchanges, without the GIL.
+/// Runs `call` on the sequence without the GIL, and returns its result.
 template <class Call>
 auto over_exchanges(const py::object& given, const Call& call) {
   PythonExchanges exchanges(given);
@@ -54,7 +58,7 @@ auto over_exchanges(const py::object& given, const Call& call) {
   return call(exchanges);
 }
 
-/// Of a byzccl._elastic.replica_parts.Part.
+/// Converts a byzccl._elastic.replica_parts.Part.
 ReplicaPart read_part(py::handle part) {
   return {part.attr("name").cast<std::string>(), part.attr("tensor").cast<at::Tensor>(),
           part.attr("take").cast<std::function<void(const at::Tensor&)>>(),
@@ -68,9 +72,10 @@ std::vector<ReplicaPart> read_parts(const py::iterable& given) {
 }
 
 void bind_drift(py::module_& m) {
-  py::class_<Landing>(m, "_Landing")
+  py::class_<BoundConsumer>(m, "_Landing")
       .def(
-          "__call__", [](const Landing& to, const at::Tensor& result) { return to.land(result); },
+          "__call__",
+          [](const BoundConsumer& to, const at::Tensor& result) { return to.consume(result); },
           NoGil());
   m.def(
       "gather",
@@ -125,15 +130,14 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("parts"), py::arg("found"));
 }
 
-/// An error of Python that may mean that a rank is lost. If ranks give up, the caller gets that
-/// one.
+/// A Python error that may mean a lost rank. If the ranks give up, the caller gets the original.
 struct PythonLoss : TransportError {
   explicit PythonLoss(const py::error_already_set& error)
       : TransportError(py::str(error.value()).cast<std::string>()), original(error) {}
   py::error_already_set original;
 };
 
-/// Calls enter(store, rank, size, job, votes). Gloo tells of a lost rank by a plain RuntimeError.
+/// Calls enter(store, rank, size, job, votes). Gloo reports a lost rank as a plain RuntimeError.
 std::int64_t enter_group(const py::function& enter, const Membership::Group& group) {
   const py::gil_scoped_acquire gil;
   try {
@@ -145,7 +149,7 @@ std::int64_t enter_group(const py::function& enter, const Membership::Group& gro
   }
 }
 
-void bind_assembly(py::module_& m) {
+void bind_membership(py::module_& m) {
   py::class_<Membership, Holder<Membership>>(m, "Membership")
       .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
                        std::int64_t timeout_ms) {
@@ -157,14 +161,14 @@ void bind_assembly(py::module_& m) {
       .def_property_readonly("ranks", &Membership::ranks)
       .def(
           "join",
-          [](Membership& assembly, const std::vector<int>& left, const std::vector<int>& waiting,
+          [](Membership& membership, const std::vector<int>& left, const std::vector<int>& waiting,
              std::int64_t step, const std::function<void()>& leave, const py::function& enter) {
             const Membership::Process process{
                 leave, [&](const Membership::Group& group) { return enter_group(enter, group); },
                 log_warning, see_signals};
             try {
               const py::gil_scoped_release release;
-              return assembly.join(left, waiting, step, process);
+              return membership.join(left, waiting, step, process);
             } catch (const PythonLoss& loss) {
               throw loss.original;
             }
@@ -182,7 +186,7 @@ void bind_assembly(py::module_& m) {
 
 void bind_replicas(py::module_& m) {
   bind_drift(m);
-  bind_assembly(m);
+  bind_membership(m);
 }
 
 }  // namespace byzccl::torch

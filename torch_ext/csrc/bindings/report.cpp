@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for Report and explain().
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <byzccl/aggregate.hpp>
@@ -15,7 +17,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// The report of an explain(), until it is read.
+/// The report of an explain() call, which is read on demand.
 struct UnreadReport {
   std::function<Report()> read;
 };

@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for Rule, and for the tables of rules and pre-aggregations.
+
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <byzccl/rule.hpp>
@@ -26,7 +28,7 @@ py::tuple term_of(const Info& row, const Owner& owner) {
   return py::make_tuple(row.name, given);
 }
 
-/// All terms of a rule, itself last.
+/// Returns all terms of a rule: its pre-aggregations, then the rule itself.
 py::list terms_of(const Rule& rule) {
   py::list terms;
   for (const PreAggregationInfo& row : pre_aggregation_table()) {
@@ -53,8 +55,9 @@ py::list table_of(std::span<const Info> rows) {
   return table;
 }
 
-/// Whether `rule` takes distances of n vectors, and whether it sorts columns.
-/// @throws InvalidArgument if n breaks its bound
+/// Returns whether `rule` needs the distances between n vectors, and whether it has a
+/// coordinate-wise step.
+/// @throws InvalidArgument if n violates the rule's bound
 std::pair<bool, bool> plan_of(const Rule& rule, int n) {
   const Plan plan = byzccl::plan(rule, n);
   return {plan.needs_distances, plan.combiner == Combiner::kColumns || plan.needs_centre};

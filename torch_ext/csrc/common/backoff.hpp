@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Waiting for a change that can only be asked for again and again.
+// Helpers for polling: exponential backoff and deadlines.
 
 #pragma once
 
@@ -9,8 +9,8 @@
 
 namespace byzccl::torch {
 
-/// Pauses between two questions: the first are short, for a change that is near; the later ones
-/// spare the one who is asked.
+/// The pauses between polls. They start short, to see an early change quickly, and then grow, to
+/// limit the load on the server.
 class Backoff {
  public:
   std::chrono::milliseconds next() {
@@ -25,7 +25,7 @@ class Backoff {
   std::chrono::milliseconds pause_{1};
 };
 
-/// Now and `timeout`, which may be too long for the clock to count.
+/// Returns now + `timeout`, capped at one year so that the clock cannot overflow.
 inline Deadline deadline_after(std::chrono::milliseconds timeout) {
   constexpr std::chrono::hours kForever{24 * 365};
   return Clock::now() + std::min<std::chrono::milliseconds>(timeout, kForever);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How errors of a step leave the backward pass.
+// Propagates the errors of a step out of the backward pass.
 
 #pragma once
 
@@ -8,17 +8,17 @@
 
 namespace byzccl::torch {
 
-/// Runs `callback` when the backward pass under way is over, in the order of the calls. Its
-/// exception leaves the backward pass.
-/// @throws c10::Error if there is none, such as in the shadow of a rank that has joined
+/// Runs `callback` at the end of the current backward pass, in the order of registration. The
+/// backward pass rethrows its exception.
+/// @throws c10::Error outside a backward pass, such as when a joined rank shadows DDP's collectives
 void at_end_of_backward(std::function<void()> callback);
 
-/// As torch raises it: an error of the library as std::runtime_error with its type in the message.
-/// Others stay as they are.
+/// Converts an error of the library to a std::runtime_error with its type in the message, for torch
+/// to raise. Other exceptions are returned unchanged.
 std::exception_ptr for_torch(const std::exception_ptr& error);
 
-/// Called before the Reducer queues its own callback, which fills in the gradients: the error
-/// leaves the backward pass after that. False if there is none.
+/// Makes the backward pass throw `error` after the Reducer has written the gradients, even though
+/// the Reducer queues its own callback later. Returns false outside a backward pass.
 bool throw_after_backward(const std::exception_ptr& error);
 
 }  // namespace byzccl::torch

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A queue with a thread that empties it. Knows no torch: the C++ tests run it under TSan.
+// A queue with a worker thread. It does not depend on torch, so the C++ tests run it under TSan.
 
 #pragma once
 
@@ -13,19 +13,19 @@
 
 namespace byzccl::torch {
 
-/// Gives what is pushed to `take`, one after the other, on a thread of its own.
+/// Passes each pushed item to `take`, in order, on its own thread.
 template <class Item>
 class InOrder {
  public:
-  /// Neither may throw.
-  /// @param enter  what it returns on the thread is destroyed there, once all else is done
+  /// Neither function may throw.
+  /// @param enter  runs first on the thread; its result is destroyed there after the last item
   explicit InOrder(std::function<void(Item)> take,
                    std::function<std::shared_ptr<void>()> enter = nullptr)
       : take_(std::move(take)), thread_([this, enter = std::move(enter)] {
           const std::shared_ptr<void> scope = enter ? enter() : nullptr;
           loop();
         }) {}
-  /// Joins the thread, once all that was pushed is taken.
+  /// Processes all remaining items and joins the thread.
   ~InOrder() {
     {
       const std::lock_guard lock(mutex_);
@@ -37,7 +37,7 @@ class InOrder {
   InOrder(const InOrder&) = delete;
   InOrder& operator=(const InOrder&) = delete;
 
-  /// Does not wait. Any thread.
+  /// Does not block. Any thread may call it.
   void push(Item item) {
     const std::lock_guard lock(mutex_);
     items_.push_back(std::move(item));
@@ -63,7 +63,7 @@ class InOrder {
   std::condition_variable changed_;
   std::deque<Item> items_;
   bool stopping_ = false;
-  std::thread thread_;  // last: it starts when all else is there
+  std::thread thread_;  // last, so that it starts after the other members are constructed
 };
 
 }  // namespace byzccl::torch

@@ -9,9 +9,9 @@
 
 namespace byzccl::torch {
 
-/// Checks nothing where only the rendezvous can count the voters: under kRanksOfNode, and for a
-/// `ranks_per_voter` that it will refuse.
-/// @throws InvalidArgument if so many ranks cannot reduce by `rule` with these options
+/// Checks nothing if only the rendezvous can count the voters: with kRanksOfNode, or with a
+/// `ranks_per_voter` that the rendezvous will reject.
+/// @throws InvalidArgument if this number of ranks cannot use `rule` with these options
 inline void check_ranks(const Rule& rule, int ranks, const CommunicatorOptions& options) {
   const int together = options.ranks_per_voter * options.parts;
   if (together < 1 || ranks % together != 0) return;
@@ -21,9 +21,9 @@ inline void check_ranks(const Rule& rule, int ranks, const CommunicatorOptions& 
   check_algorithm(rule, n, options.algorithm);
 }
 
-/// Two liars can have an honest rank called lost. With a bound on n that ends before they are too
-/// many for the rule.
-/// @throws InvalidArgument if nothing says how many ranks the rule needs
+/// Two malicious ranks can get an honest rank evicted. A bound on n stops such evictions before the
+/// malicious ranks become too many for the rule.
+/// @throws InvalidArgument if the rule has no f, and therefore no such bound
 inline void check_surviving_rule(const Rule& rule) {
   BYZCCL_CHECK(rule.f, "survive=True needs a rule with f, such as trimmed_mean(f=1), and not ",
                to_text(rule), ": the rule's bound on n says how many ranks must be left");

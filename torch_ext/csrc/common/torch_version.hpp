@@ -8,5 +8,5 @@
 /// Whether torch is 2.MINOR or later.
 #define BYZCCL_TORCH_SINCE(MINOR) (TORCH_VERSION_MAJOR > 2 || TORCH_VERSION_MINOR >= MINOR)
 
-/// Whether Backend has them: torch 2.15 alone does.
+/// Whether c10d::Backend has completion hooks, which only torch 2.15 does.
 #define BYZCCL_TORCH_HAS_COMPLETION_HOOKS (BYZCCL_TORCH_SINCE(15) && !BYZCCL_TORCH_SINCE(16))

@@ -14,9 +14,9 @@
 namespace byzccl::torch {
 namespace {
 
-/// A first bucket that is small leaves early.
+/// The first bucket is small, so that its exchange starts early.
 constexpr std::int64_t kFirstBucketBytes = c10d::kDefaultFirstBucketBytes;
-/// Parameters are sent together up to this size, to give all replicas the same.
+/// The size up to which the initial broadcast coalesces tensors.
 constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
 
 NamedTensors trained(const NamedTensors& parameters) {
@@ -34,7 +34,7 @@ std::vector<at::Tensor> tensors_of(const NamedTensors& named) {
   return tensors;
 }
 
-/// Runs collectives of the process group. Their errors are torch's, and name nobody.
+/// Runs collectives of the process group. Their errors come from torch and blame no rank.
 template <class Collectives>
 void over_the_group(const Collectives& collectives) {
   try {
@@ -74,7 +74,7 @@ std::unique_ptr<c10d::Reducer> make_reducer(const std::vector<at::Tensor>& param
   auto [buckets, limits] = c10d::compute_bucket_assignment_by_size(
       parameters, {static_cast<std::size_t>(first), static_cast<std::size_t>(options.bucket_bytes)},
       sparse);
-  // Gradients come from the last layer on.
+  // Gradients become ready from the last layer to the first.
   std::reverse(buckets.begin(), buckets.end());
   return std::make_unique<c10d::Reducer>(parameters, std::move(buckets), group, sparse,
                                          options.bucket_bytes, options.find_unused_parameters,
@@ -84,8 +84,9 @@ std::unique_ptr<c10d::Reducer> make_reducer(const std::vector<at::Tensor>& param
                                          /*use_python_reducer=*/false, std::vector<std::int64_t>{});
 }
 
-/// A Reducer agrees with all ranks on the order of its buckets after the first step, and would wait
-/// for lost ones. This one does so now, and takes it that gradients come from the last layer on.
+/// A Reducer normally agrees on its bucket order with all ranks after the first step, where it
+/// would wait for lost ranks. This one agrees immediately, assuming that gradients become ready
+/// from the last layer to the first.
 std::unique_ptr<c10d::Reducer> make_surviving_reducer(
     std::vector<at::Tensor> parameters, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
     const DataParallelOptions& options) {
@@ -113,7 +114,7 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                        const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                        DataParallelOptions options)
     : find_unused_parameters_(options.find_unused_parameters),
-      // First: it names a rank that does not come.
+      // The communicator is created first, because it identifies a rank that does not arrive.
       communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
       reducer_(begin_replica(parameters, std::move(buffers), group, options)),
       hook_(std::make_shared<ReducerHook>(*reducer_, communicator_,
@@ -128,13 +129,13 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
 }
 
 void RobustDataParallel::backward(const at::Tensor& loss) {
-  reducer_->rebuild_buckets();  // once, in the order in which the first backward pass had gradients
+  reducer_->rebuild_buckets();  // happens once, in the gradient order of the first backward pass
   reducer_->prepare_for_backward(find_unused_parameters_ ? std::vector<at::Tensor>{loss}
                                                          : std::vector<at::Tensor>{});
   const std::int64_t before = hook_->begun();
   try {
     loss.backward();
-  } catch (const std::exception&) {  // torch keeps the words of the hook's error, but not its type
+  } catch (const std::exception&) {  // torch keeps the error's message, but not its type
     const std::exception_ptr error = hook_->error();
     if (error && hook_->begun() > before) std::rethrow_exception(error);
     throw;

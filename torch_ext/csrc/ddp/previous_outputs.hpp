@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The last output for each parameter's gradient, between the steps of a training: that of a rule,
-// or a worker's momentum.
+// Per-parameter state that is kept between training steps: the last output of a rule, or a worker's
+// momentum.
 
 #pragma once
 
@@ -15,15 +15,15 @@
 
 namespace byzccl::torch {
 
-/// The Reducer rebuilds its buckets after the first step; what is kept follows the parameters.
-/// Threads may share one.
+/// State is kept per parameter, because the Reducer rebuilds its buckets after the first step. The
+/// class is thread-safe.
 class PreviousOutputs {
  public:
-  /// Room for the output of one bucket, laid out as its buffer.
+  /// Storage for the output of one bucket, with the layout of the bucket's buffer.
   struct Room {
     at::Tensor flat;
-    NamedTensors parts = {};  ///< views of it by parameter
-    bool known = false;       ///< the room holds a previous output now
+    NamedTensors parts = {};  ///< views of `flat`, one per parameter
+    bool known = false;       ///< whether `flat` holds a previous output
 
     std::optional<at::Tensor> previous() const {
       return known ? std::optional(flat) : std::nullopt;
@@ -32,23 +32,24 @@ class PreviousOutputs {
 
   explicit PreviousOutputs(const NamedTensors& parameters);
 
-  /// In `type`, or in that of the bucket. @throws InvalidArgument if a parameter has no name
+  /// Returns the bucket's previous output in dtype `type`, by default that of the bucket.
+  /// @throws InvalidArgument if a parameter has no name
   Room recall(const c10d::GradBucket& bucket,
               std::optional<at::ScalarType> type = std::nullopt) const;
-  /// `buffer`, laid out as that of the bucket, holds the new output: it replaces the old one.
+  /// Replaces the bucket's previous output with `buffer`, which has the bucket's layout.
   void keep(const at::Tensor& buffer, const Room& bucket);
-  /// Empty for a parameter that it was not told of.
+  /// Returns an empty string for a parameter that was not passed to the constructor.
   std::string name_of(const at::Tensor& parameter) const;
 
-  /// Copies.
+  /// Returns copies of the stored outputs.
   NamedTensors state() const;
-  /// @throws InvalidArgument if a name or shape is not the model's
+  /// @throws InvalidArgument if a name or shape does not match the model
   void check(const NamedTensors& state) const;
-  /// A state that check() lets pass.
+  /// `state` must have passed check().
   void load(const NamedTensors& state);
 
  private:
-  // Compared alone: the Reducer keeps its parameters for as long as it hands buckets over.
+  // The keys are only compared. The Reducer keeps its parameters alive while it calls the hook.
   std::unordered_map<const at::TensorImpl*, std::string> names_;
   std::map<std::string, std::vector<std::int64_t>> shapes_;
 

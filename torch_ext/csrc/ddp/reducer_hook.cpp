@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The hook of a Reducer. It runs in the program's backward pass: nothing here waits, runs Python
-// (but a tamper) or throws.
+// ReducerHook and its helpers: the settings of a step (StepChoices) and worker momentum. The part
+// that the Reducer calls runs in the backward pass, so it must not block, throw, or run Python
+// other than the `tamper` callback. The hook's own thread waits for the reductions.
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
@@ -31,11 +32,11 @@
 
 namespace byzccl::torch {
 
-/// Threads may share one.
+/// The rule and ballot for the next step. The class is thread-safe.
 class StepChoices {
  public:
-  /// This and use_rule() throw InvalidArgument for a rule that cannot survive lost ranks, or run on
-  /// sketches, if the communicator needs that.
+  /// The constructor and use_rule() throw InvalidArgument if the communicator needs a rule that can
+  /// survive lost ranks or run on sketches, and this rule cannot.
   StepChoices(Rule rule, double weight_cap, bool enforce, const Communicator& communicator)
       : survives_(communicator.survival() != nullptr),
         ranks_(communicator.size()),
@@ -61,7 +62,7 @@ class StepChoices {
     ballot_.ignored = std::move(ranks);
   }
 
-  /// Of the step that begins now.
+  /// Returns the settings for a step that begins now.
   std::pair<Rule, Ballot> now() const {
     const std::lock_guard lock(mutex_);
     return {rule_, ballot_};
@@ -76,28 +77,28 @@ class StepChoices {
   Ballot ballot_;
 };
 
-/// m = beta m + (1 - beta) g for each parameter; the first m is g. Of Karimireddy, He, Jaggi,
-/// "Learning from History for Byzantine Robust Optimization", ICML 2021; El Mhamdi, Guerraoui,
-/// Rouault, "Distributed Momentum for Byzantine-resilient Stochastic Gradient Descent", ICLR 2021,
-/// has it without the factor 1 - beta.
+/// Computes m = beta m + (1 - beta) g for each parameter; the first m is g. This follows
+/// Karimireddy, He, Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021. El
+/// Mhamdi, Guerraoui, Rouault, "Distributed Momentum for Byzantine-resilient Stochastic Gradient
+/// Descent", ICLR 2021, omit the factor 1 - beta.
 class WorkerMomentum {
  public:
   /// @throws InvalidArgument unless 0 <= beta < 1; with 0 a gradient stays as it is
   WorkerMomentum(double beta, const NamedTensors& parameters);
 
-  /// The bucket's gradients become the momentum. An element that is not finite is sent as it comes,
-  /// but not kept: the next step begins from the one before.
+  /// Replaces the bucket's gradients with the momentum. A non-finite element is sent but not
+  /// stored, so the next step continues from the previous value.
   void add(const c10d::GradBucket& bucket);
 
   NamedTensors state() const { return last_.state(); }
-  /// A state that PreviousOutputs::check() lets pass; without momentum a no-op.
+  /// `state` must have passed PreviousOutputs::check(). Does nothing if momentum is off.
   void load(const NamedTensors& state) {
     if (beta_ > 0) last_.load(state);
   }
 
  private:
   const double beta_;
-  PreviousOutputs last_;  // float32 for gradients of fewer bits: small changes add up there
+  PreviousOutputs last_;  // at least float32, so that small updates are not rounded away
 };
 
 WorkerMomentum::WorkerMomentum(double beta, const NamedTensors& parameters)
@@ -137,7 +138,7 @@ class ReducerHook::Impl {
         voter_(open()->rank() / open()->options().ranks_per_voter),
         reads_late_(device_.is_cuda() && !survival_),
         watching_(tamper_ || options.momentum != 0),
-        tally_(open()->size() / open()->options().ranks_per_voter),
+        statistics_(open()->size() / open()->options().ranks_per_voter),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
                 [this] { return own_stream(device_); }) {}
 
@@ -166,12 +167,13 @@ class ReducerHook::Impl {
     return error_;
   }
 
-  /// The answer of `ask` about the tally. A step whose report cannot be read has failed late.
+  /// Returns ask(statistics). If a step's report cannot be read, that step has failed after the
+  /// backward pass: the error is recorded and `ask` is retried.
   template <class Ask>
   auto read(const Ask& ask) {
     while (true) {
       try {
-        return ask(tally_);
+        return ask(statistics_);
       } catch (const std::exception&) {
         const std::lock_guard lock(mutex_);
         if (!error_) error_ = std::current_exception();
@@ -182,7 +184,7 @@ class ReducerHook::Impl {
   StepChoices& choices() { return choices_; }
   PreviousOutputs& outputs() { return outputs_; }
   WorkerMomentum& momentum() { return momentum_; }
-  StepStatistics& tally() { return tally_; }
+  StepStatistics& statistics() { return statistics_; }
   Watching& watching() { return watching_; }
   void read_reports_late(bool late) { reads_late_ = late; }
 
@@ -208,10 +210,11 @@ class ReducerHook::Impl {
       step_.failure = std::current_exception();
     }
     if (!may_skip_) return;
-    // The Reducer passes wholly unused buckets by: the backward pass may end before all are seen.
+    // The Reducer skips wholly unused buckets, so the backward pass may end before the hook has
+    // seen every parameter.
     try {
       at_end_of_backward([this] { finish(); });
-    } catch (const std::exception&) {  // not in a backward pass: none is passed by then
+    } catch (const std::exception&) {  // outside a backward pass no bucket is skipped
     }
   }
 
@@ -228,20 +231,20 @@ class ReducerHook::Impl {
         if (!step_.tampered) step_.tampered = std::current_exception();
       }
     }
-    // Also after a failure: the other ranks count on this bucket.
+    // Add the bucket even after a failure, because the other ranks wait for it.
     if (!step_.exchange) return;
     try {
       step_.watched.add(bucket);
       entry.sent = compression_.compress(entry.buffer);
       if (step_.keeps_output) entry.room = outputs_.recall(bucket, entry.sent.scalar_type());
-      if (survival_) step_.retain(entry);  // last: a repeated step comes after all work so far
+      if (survival_) step_.retain(entry);  // last, so that a retry is ordered after all work so far
       step_.exchange->add(entry.sent, entry.room ? entry.room->previous() : std::nullopt);
     } catch (const std::exception&) {
       if (!step_.failure) step_.failure = std::current_exception();
     }
   }
 
-  /// A no-op when nothing is pending.
+  /// Passes the current step to the hook's thread. Does nothing if no bucket is pending.
   void finish() {
     if (step_.buckets.empty()) return;
     ReducerStep step = std::exchange(step_, {});
@@ -259,14 +262,14 @@ class ReducerHook::Impl {
     thread_.push(std::move(step));
   }
 
-  /// On the thread: all that the program may ask for is there before the first bucket is done.
+  /// Runs on the hook's thread. The error and the report are recorded before any bucket completes.
   void complete(ReducerStep step) {
     try {
       if (step.pending) settle(step);
     } catch (const std::exception&) {
       if (!step.failure) step.failure = std::current_exception();
     }
-    // The tamper's error came first.
+    // The error of `tamper` takes precedence, because it happened first.
     if (step.failure && step.tampered) step.failure = step.tampered;
     {
       const std::lock_guard lock(mutex_);
@@ -275,31 +278,31 @@ class ReducerHook::Impl {
     step.end();
   }
 
-  /// Waits for the reduction. Nothing waits for a device, unless the step outlives a loss, or what
-  /// the rule keeps depends on what it found.
+  /// Waits for the reduction and records its report. It blocks on the device only if the step must
+  /// survive lost ranks, or if the rule keeps its output, which depends on the report.
   void settle(ReducerStep& step) {
-    std::optional<StepReport> told;
+    std::optional<StepReport> step_report;
     if (survival_) {
       survival_->settle(step.rule, step.calls(), [&](bool again) {
         if (again) step.reduce_again(*open());
         Report report = step.pending->await_result();
         step.decompress();
-        told = step.watched.read(std::move(report), voter_, outputs_);
+        step_report = step.watched.read(std::move(report), voter_, outputs_);
       });
     } else {
       step.wait();
       step.decompress();
     }
-    if (!told) {
+    if (!step_report) {
       auto read = [this, pending = *step.pending, watched = std::move(step.watched)]() mutable {
         return watched.read(pending.report(), voter_, outputs_);
       };
-      if (reads_late_ && !step.keeps_output) return tally_.add_unread(std::move(read));
-      told = read();
+      if (reads_late_ && !step.keeps_output) return statistics_.add_unread(std::move(read));
+      step_report = read();
     }
-    // As all ranks do, even if this one's tamper threw.
-    if (!told->report.failed) step.keep_outputs(outputs_);
-    tally_.add(std::move(*told));
+    // Keep the outputs even if `tamper` threw on this rank, because all other ranks keep theirs.
+    if (!step_report->report.failed) step.keep_outputs(outputs_);
+    statistics_.add(std::move(*step_report));
   }
 
   const pid_t maker_;
@@ -311,18 +314,18 @@ class ReducerHook::Impl {
   PreviousOutputs outputs_;
   WorkerMomentum momentum_;
   StepChoices choices_;
-  const std::shared_ptr<recovery::Survival> survival_;  // null: a loss ends the step
+  const std::shared_ptr<recovery::Survival> survival_;  // null: a lost rank fails the step
   const at::Device device_;
   const int voter_;  // this rank's row in a report
   std::atomic<bool> reads_late_;
   Watching watching_;
   std::atomic<std::int64_t> begun_ = 0;
-  StepStatistics tally_;
+  StepStatistics statistics_;
 
-  mutable std::mutex mutex_;  // guards the error
+  mutable std::mutex mutex_;  // guards `error_`
   std::exception_ptr error_;
-  ReducerStep step_;             // the backward pass's alone
-  InOrder<ReducerStep> thread_;  // last: it ends before what it uses does
+  ReducerStep step_;             // used only by the backward pass
+  InOrder<ReducerStep> thread_;  // last, so that it ends before the members that it uses
 };
 
 ReducerHook::ReducerHook(const c10d::Reducer& reducer, std::weak_ptr<Communicator> communicator,
@@ -338,21 +341,21 @@ std::int64_t ReducerHook::begun() const { return impl_->begun(); }
 std::exception_ptr ReducerHook::error() const { return impl_->error(); }
 
 std::optional<Report> ReducerHook::report() {
-  const auto last = impl_->read([](StepStatistics& tally) { return tally.last(); });
+  const auto last = impl_->read([](StepStatistics& statistics) { return statistics.last(); });
   return last ? std::optional(last->report) : std::nullopt;
 }
 
 StepCounts ReducerHook::counts() {
-  return impl_->read([](StepStatistics& tally) { return tally.counts(); });
+  return impl_->read([](StepStatistics& statistics) { return statistics.counts(); });
 }
 
 void ReducerHook::watch(bool on) {
   impl_->watching().watch(on);
-  impl_->tally().watch(on);
+  impl_->statistics().watch(on);
 }
 
 std::vector<std::shared_ptr<StepReport>> ReducerHook::steps(std::int64_t first, bool all) {
-  return impl_->read([=](StepStatistics& tally) { return tally.steps(first, all); });
+  return impl_->read([=](StepStatistics& statistics) { return statistics.steps(first, all); });
 }
 
 void ReducerHook::measure(std::int64_t every, Rule rule) {
@@ -370,15 +373,15 @@ void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
   impl_->outputs().check(momentum);
   impl_->outputs().load(previous_outputs);
   impl_->momentum().load(momentum);
-  impl_->tally().load(std::move(counts));
+  impl_->statistics().load(std::move(counts));
 }
 
 void ReducerHook::read_reports_late(bool late) { impl_->read_reports_late(late); }
-std::size_t ReducerHook::unread() const { return impl_->tally().unread(); }
+std::size_t ReducerHook::unread() const { return impl_->statistics().unread(); }
 
 void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer) {
   using Impl = ReducerHook::Impl;
-  /// The Reducer's own object; the hook is shared with those who ask it for reports.
+  /// The object that the Reducer owns. It shares the hook with callers that read reports.
   class Attached : public c10d::CppCommHookInterface<std::shared_ptr<Impl>> {
    public:
     using CppCommHookInterface::CppCommHookInterface;

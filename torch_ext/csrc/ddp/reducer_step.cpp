@@ -32,12 +32,12 @@ void ReducerStep::reduce_again(Communicator& communicator) {
   }
   std::exception_ptr error;
   try {
-    Exchange anew = communicator.begin(rule, ballot);
+    Exchange retry = communicator.begin(rule, ballot);
     for (PendingBucket& bucket : buckets) {
-      bucket.sent = bucket.given.clone();  // the lost exchange may still hold the old one
-      anew.add(bucket.sent, bucket.room ? bucket.room->previous() : std::nullopt);
+      bucket.sent = bucket.given.clone();  // the failed exchange may still use the old tensor
+      retry.add(bucket.sent, bucket.room ? bucket.room->previous() : std::nullopt);
     }
-    pending = anew.finish();
+    pending = retry.finish();
   } catch (const std::exception&) {
     error = std::current_exception();
   }

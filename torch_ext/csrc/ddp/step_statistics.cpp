@@ -6,9 +6,9 @@
 namespace byzccl::torch {
 namespace {
 
-/// Each holds memory of the device.
+/// The limit on unread reports, each of which holds device memory.
 constexpr std::size_t kMostUnread = 64;
-/// Steps that a watcher has not fetched: one that has gone must not fill the memory.
+/// The limit on steps that are kept for a watcher, in case it never fetches them.
 constexpr std::size_t kMostKept = 2 * kMostUnread;
 
 }  // namespace
@@ -24,7 +24,8 @@ void StepStatistics::keep(StepReport step) {
   const Report& report = step.report;
   step.step = counts_.steps++;
   for (const int rank : report.broken) ++counts_.broken.at(static_cast<std::size_t>(rank));
-  // Column rules tell none. After a failure nobody had a say, and nobody in particular is to blame.
+  // Coordinate-wise rules report no weights. A failed step uses no rank's vector, so it does not
+  // count as an exclusion of any rank.
   if (!report.failed && !report.weights.empty()) {
     for (const int rank : report.participating) {
       counts_.excluded.at(rank) += report.weights.at(rank) == 0;
@@ -37,23 +38,23 @@ void StepStatistics::keep(StepReport step) {
 }
 
 void StepStatistics::add(StepReport step) {
-  read();  // those before it
+  read();  // earlier steps come first
   keep(std::move(step));
   const std::lock_guard lock(mutex_);
-  told_ = counts_.steps;
+  read_by_all_ = counts_.steps;
 }
 
 void StepStatistics::add_unread(Reading reading) {
   {
     const std::lock_guard lock(mutex_);
     unread_.push_back(std::move(reading));
-    // By their count, not by how many lie there: all ranks read at the same steps, whoever has
-    // asked for a report in between.
+    // Count the steps added, not those still unread, so that all ranks read at the same steps even
+    // if one has requested a report in between.
     if (++late_ % kMostUnread != 0) return;
   }
   read();
   const std::lock_guard lock(mutex_);
-  told_ = counts_.steps;
+  read_by_all_ = counts_.steps;
 }
 
 StepStatistics::Reading StepStatistics::next_unread() {
@@ -93,7 +94,7 @@ std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool
   while (!kept_.empty() && kept_.front()->step < first) kept_.pop_front();
   std::vector<Step> steps;
   for (const Step& step : kept_) {
-    if (all || step->step < told_) steps.push_back(step);
+    if (all || step->step < read_by_all_) steps.push_back(step);
   }
   return steps;
 }
@@ -105,7 +106,7 @@ void StepStatistics::load(StepCounts counts) {
   late_ = 0;
   kept_.clear();
   counts_ = std::move(counts);
-  told_ = counts_.steps;
+  read_by_all_ = counts_.steps;
 }
 
 std::size_t StepStatistics::unread() const {

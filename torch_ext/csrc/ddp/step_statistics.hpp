@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The reports of a hook's steps: the last one, what is counted over all of them, and each one for
-// those who watch.
+// Collects the reports of a hook's steps: the latest one, counts over all of them, and a history
+// for watchers.
 
 #pragma once
 
@@ -15,21 +15,22 @@
 
 namespace byzccl::torch {
 
-/// Threads may share one.
+/// The class is thread-safe.
 class StepStatistics {
  public:
-  /// Gives a step's report, and may wait for a device. The tally says which step it is.
+  /// Returns a step's report, and may wait for a device. This class fills in the step number.
   using Reading = std::function<StepReport()>;
   using Step = std::shared_ptr<StepReport>;
 
   explicit StepStatistics(int ranks);
 
   void add(StepReport step);
-  /// It is read later: when somebody asks, or when many have gathered.
-  /// @throws what reading an older one threw
+  /// Adds a report that is read later, on request or when many have accumulated.
+  /// @throws any error from reading the accumulated reports
   void add_unread(Reading reading);
 
-  /// These read what lies unread, and wait for it. @throws what reading one threw
+  /// These first read all unread reports, and wait for them.
+  /// @throws any error from reading one
   Step last();
   StepCounts counts();
 
@@ -38,7 +39,7 @@ class StepStatistics {
   /// As ReducerHook::steps().
   std::vector<Step> steps(std::int64_t first, bool all);
 
-  /// Goes on from there. What lies unread is forgotten.
+  /// Restores saved counts and discards unread reports.
   void load(StepCounts counts);
   std::size_t unread() const;
 
@@ -47,15 +48,15 @@ class StepStatistics {
   void read();
   Reading next_unread();
 
-  std::mutex reading_;  // one at a time, in the order of the steps; taken before the other
+  std::mutex reading_;  // serializes reading, to keep the step order; lock it before `mutex_`
   mutable std::mutex mutex_;
   std::deque<Reading> unread_;
-  std::size_t late_ = 0;  // steps that were added unread
+  std::size_t late_ = 0;  // the number of steps added through add_unread()
   StepCounts counts_;
   Step last_;
   bool watched_ = false;
   std::deque<Step> kept_;
-  std::int64_t told_ = 0;  // of all steps, those that every rank has read by now
+  std::int64_t read_by_all_ = 0;  // the number of steps that every rank has read by now
 };
 
 }  // namespace byzccl::torch

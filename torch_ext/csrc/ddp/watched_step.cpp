@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+// Implements OwnGradient, WatchedStep and Watching.
+
 #include "torch_ext/csrc/ddp/watched_step.hpp"
 
 #include <ATen/OpMathType.h>
@@ -20,7 +22,7 @@ namespace {
 
 constexpr double kInfinity = std::numeric_limits<double>::infinity();
 
-/// Euclidean, in at least 32 bits, since the norm of an outlier overflows float16.
+/// Euclidean norms in at least float32, because the norm of an outlier overflows float16.
 at::Tensor norms_of(at::TensorList tensors) {
   return at::stack(at::_foreach_norm(tensors, 2, at::toOpMathType(tensors[0].scalar_type())));
 }
@@ -36,7 +38,7 @@ void OwnGradient::add(const c10d::GradBucket& bucket) {
   const std::vector<at::Tensor> all = bucket.getGradients();
   const std::vector<at::Tensor> parameters = bucket.getParameters();
   for (std::size_t i = 0; i < all.size(); ++i) {
-    if (all[i].numel() == 0) continue;  // it has no largest value
+    if (all[i].numel() == 0) continue;  // an empty tensor has no maximum
     entry.parameters.push_back(parameters[i]);
     gradients.push_back(all[i]);
     const at::Tensor& kept = parameters[i].grad();
@@ -87,7 +89,7 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
 at::Tensor OwnGradient::deviations(const Bucket& bucket) {
   if (bucket.parts.empty()) return bucket.norms;
   if (!bucket.readable && !bucket.norms.defined()) return {};
-  // Where the aggregate is not finite, another rank may be the cause, so the own norm has to do.
+  // A non-finite aggregate may be another rank's fault, so the local norm is used in that case.
   const at::Tensor aggregate = norms_of(bucket.parts);
   if (!bucket.readable) {
     return at::where(at::isfinite(aggregate), (bucket.norms - aggregate).abs(), bucket.norms);
@@ -129,14 +131,14 @@ std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
 
 namespace {
 
-/// For how many steps another outlier is expected after one, and after a huge one. They match the
-/// two windows in which Python's watch counts outliers by default.
+/// The number of steps for which another outlier is expected after an ordinary and after a huge
+/// one. They match the two windows in which Python's watch counts outliers by default.
 constexpr std::int64_t kAlertSteps = 20;
 constexpr std::int64_t kLongAlertSteps = 1000;
-constexpr double kThreshold = 9;  // that of the default watch
-constexpr double kHuge = 100;     // times the threshold
+constexpr double kThreshold = 9;  // the watch's default
+constexpr double kHuge = 100;     // a multiple of the threshold
 
-/// For a rule that measures no distances between ranks.
+/// Adds the measured distances to the report of a rule that does not compute them itself.
 void add_distances(Report& report, Report measured) {
   report.typical_reach = measured.typical_reach;
   report.scores = std::move(measured.scores);
@@ -166,21 +168,21 @@ void WatchedStep::finish(Communicator& communicator) {
 }
 
 StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& names) {
-  StepReport told;
-  told.report = std::move(report);
-  if (measured) add_distances(told.report, measured->report());
-  if (!own) return told;
-  const Report& seen = told.report;
+  StepReport step_report;
+  step_report.report = std::move(report);
+  if (measured) add_distances(step_report.report, measured->report());
+  if (!own) return step_report;
+  const Report& seen = step_report.report;
   const bool broken = contains(seen.broken, row);
-  // Behind bucketing, the reaches are those of buckets and not of rows.
+  // After bucketing, the reaches belong to buckets and not to rows.
   const double reach = std::ssize(seen.reach) == seen.n ? seen.reach.at(row) : 0;
   const double limit = threshold * seen.typical_reach;
-  if (broken) told.own = own->find(names);
+  if (broken) step_report.own = own->find(names);
   if (broken || reach > limit) {
-    told.deviating_parameter = own->find_deviating(names);
+    step_report.deviating_parameter = own->find_deviating(names);
     *alert = std::max(alert->load(), reach > kHuge * limit ? kLongAlertSteps : kAlertSteps);
   }
-  return told;
+  return step_report;
 }
 
 void Watching::watch(bool on) {

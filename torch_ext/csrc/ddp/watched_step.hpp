@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The extra work of a step for those who watch its hook.
+// The extra work that a step does while its hook is watched: locating faults in this rank's own
+// gradient (OwnGradient) and measuring the distances between ranks (WatchedStep).
 
 #pragma once
 
@@ -19,12 +20,11 @@ namespace byzccl::torch {
 class OwnGradient {
  public:
   struct Options {
-    /// The questions come after the step. So the largest value and the norm of each parameter's
-    /// gradient are taken now, on its device. Otherwise the gradients themselves are read, and
-    /// nothing is done until then.
+    /// The queries come after the step, so the largest magnitude and the norm of each parameter's
+    /// gradient are computed in add(), on its device. Otherwise the queries read the gradients
+    /// themselves.
     bool late = false;
-    /// The buckets are changed before they leave, so the parameters' gradients are not what is
-    /// sent.
+    /// Buckets are modified before they are sent, so they differ from the parameters' gradients.
     bool altered = false;
     /// This rank was an outlier recently. That justifies one pass for the norms of gradients that
     /// cannot be read afterwards: altered ones, and views of their bucket.
@@ -33,66 +33,67 @@ class OwnGradient {
 
   explicit OwnGradient(Options options) : options_(options) {}
 
-  /// Before the bucket leaves.
+  /// Call this before the bucket is sent.
   void add(const c10d::GradBucket& bucket);
-  /// Waits for a device. Nothing if all is finite, or if nobody can tell: unless it is late,
-  /// gradients that are views of their bucket are gone.
+  /// Locates non-finite values, and waits for the device. Returns nullopt if there are none or they
+  /// cannot be found: without `late`, gradients that are views of their bucket are overwritten.
   std::optional<NotFinite> find(const PreviousOutputs& names) const;
-  /// The name of the parameter whose gradient is farthest from the aggregate; empty if that cannot
-  /// be told. Where only norms were kept, it compares them with the aggregate's, and if it is late,
-  /// it takes the largest. Waits for a device.
+  /// Returns the name of the parameter whose gradient is farthest from the aggregate, or an empty
+  /// string if that is unknown. If only norms were kept, it compares them with the aggregate's;
+  /// with `late` it takes the largest norm. It waits for the device.
   std::string find_deviating(const PreviousOutputs& names) const;
 
  private:
   struct Bucket {
     int index = 0;
-    std::vector<at::Tensor> parameters;  ///< that have elements
-    at::Tensor largest;                  ///< [parameters]; where it is late
-    at::Tensor buffer;                   ///< where it is not
-    std::vector<at::Tensor> parts;       ///< of the buffer, for each parameter
-    at::Tensor norms;                    ///< [parameters]; where they were taken beforehand
+    std::vector<at::Tensor> parameters;  ///< only those with elements
+    at::Tensor largest;                  ///< [parameters] largest magnitudes; only with `late`
+    at::Tensor buffer;                   ///< only without `late`
+    std::vector<at::Tensor> parts;       ///< views of `buffer`, one per parameter
+    at::Tensor norms;                    ///< [parameters]; only if add() computed them
     bool readable = false;               ///< the parameters keep the gradients that were sent
   };
 
-  /// For each of its parameters.
+  /// Returns whether each parameter's gradient is finite.
   static std::vector<bool> find_finite(const Bucket& bucket);
-  /// [parameters]; undefined if neither the gradients nor their norms were kept.
+  /// Returns each parameter's deviation; undefined if neither gradients nor norms were kept.
   static at::Tensor deviations(const Bucket& bucket);
 
   Options options_;
   std::vector<Bucket> buckets_;
 };
 
-/// One step. Empty if nobody watches.
+/// The extra work of one step. It is empty if the hook is neither watched nor measuring.
 struct WatchedStep {
-  std::optional<OwnGradient> own;  ///< where somebody wants to know
-  std::optional<Rule> measuring;   ///< of a second exchange, that of the copies
+  std::optional<OwnGradient> own;  ///< set while the hook is watched
+  std::optional<Rule> measuring;   ///< the rule of a second exchange, over `copies`
   std::vector<at::Tensor> copies;
   std::optional<Pending> measured;
-  double threshold = 0;  ///< a row is an outlier if its reach exceeds this many times M
-  /// For how many more steps an outlier of this rank is expected; shared with Watching.
+  double threshold = 0;  ///< a row is an outlier if its reach exceeds this times typical_reach
+  /// The number of further steps in which this rank may be an outlier; shared with Watching.
   std::shared_ptr<std::atomic<std::int64_t>> alert;
 
-  /// Before the bucket leaves.
+  /// Call this before the bucket is sent.
   void add(const c10d::GradBucket& bucket);
-  /// Behind the step's own exchange. Also after a failure: the other ranks count on this one.
-  /// Where exchanges outlive a loss, it keeps the copies, and may be called again.
+  /// Starts the measurement. Call it after the step's own exchange, even after a failure, because
+  /// the other ranks wait for it. After survive() it keeps the copies and may be called again.
   void finish(Communicator& communicator);
-  /// When the buckets hold the aggregate and before the Reducer gets them, unless `own` is late.
+  /// Builds the step's report. Unless `own` is late, call it once the buckets hold the aggregate
+  /// and before the Reducer gets them back.
   StepReport read(Report report, int row, const PreviousOutputs& names);
 };
 
-/// The watchers' requests. Threads may share one.
+/// The settings of watch() and measure(). The class is thread-safe.
 class Watching {
  public:
   /// @param altered  as OwnGradient::Options::altered
   explicit Watching(bool altered) : altered_(altered) {}
 
   void watch(bool on);
-  /// As those of ReducerHook. `begun` is how many steps have begun.
+  /// As ReducerHook::measure(). `begun` is the number of steps that have begun.
   void measure(std::int64_t every, Rule rule, std::int64_t begun);
 
-  /// @param late  the step's report is read when its buckets are gone
+  /// @param late  whether the step's report is read only after the Reducer has its buckets back
   WatchedStep begin(std::int64_t begun, bool late);
 
  private:
@@ -101,8 +102,8 @@ class Watching {
       std::make_shared<std::atomic<std::int64_t>>(0);
   std::mutex mutex_;
   bool watched_ = false;
-  std::int64_t every_ = 0;  // never
-  std::int64_t first_ = 0;  // step to measure
+  std::int64_t every_ = 0;  // 0: never
+  std::int64_t first_ = 0;  // the first step to measure
   Rule rule_;
 };
 

@@ -24,7 +24,7 @@ std::int64_t word_at(const ReductionSequence::Table& table, int rank, int column
   return table.rows[rank][column].item<std::int64_t>();
 }
 
-/// [k] int64: equal where the bits of the k tensors are, whatever their dtype is.
+/// Returns [k] int64 checksums of the bits of k tensors of any dtype.
 at::Tensor digests_of_bits(std::vector<at::Tensor> tensors) {
   for (at::Tensor& tensor : tensors) {
     tensor = tensor.contiguous().view(-1);
@@ -35,7 +35,7 @@ at::Tensor digests_of_bits(std::vector<at::Tensor> tensors) {
   return digests(tensors);
 }
 
-/// [1] int64: a digest of what the parts are, whatever they hold.
+/// Returns [1] int64: a checksum of the parts' names, dtypes and shapes.
 at::Tensor kinds_of(const ReplicaParts& parts) {
   std::string text;
   for (const ReplicaPart& part : parts) {
@@ -45,7 +45,7 @@ at::Tensor kinds_of(const ReplicaParts& parts) {
   return digests_of_bits({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)});
 }
 
-/// The ranks whose rows begin with the same word.
+/// Groups the ranks by the first word of their row, largest group first.
 DriftError::Camps camps_of(const ReductionSequence::Table& table) {
   DriftError::Camps camps;
   for (const int rank : table.ranks) {
@@ -68,7 +68,7 @@ std::string drift_text(const Drift& drift) {
                 drift.tensors > 1 ? concat(" and ", drift.tensors - 1, " more") : "");
 }
 
-/// The text of each item; kNoNames if there are none.
+/// Joins the texts of the items. Returns kNoNames if there are none.
 template <class Items, class Text>
 std::string said_of(const Items& items, const char* between, const Text& text) {
   std::string all;
@@ -125,7 +125,7 @@ Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& p
   if (differs[0].item<bool>()) check_kinds(exchanges, kinds, std::ssize(parts));
 
   const ReductionSequence::Majority most = exchanges.majority(at::cat({kinds, own}).unsqueeze(1));
-  // A liar has spoiled the rows that would have shown it.
+  // A malicious rank may have corrupted the rows in which check_kinds() would see a mismatch.
   if (!most.held[0].item<bool>() || !most.rows[0].equal(kinds)) {
     throw other_kinds(concat(parts.size(), " on this rank"));
   }
@@ -170,7 +170,7 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
   const bool is_wrong = !digests_of_bits(healed).equal(found.right);
   const Communicator& communicator = exchanges.communicator();
   const at::Tensor wrong = exchanges.gather(as_words({is_wrong})).rows.select(1, 0) != 0;
-  wrong[communicator.rank()].fill_(is_wrong);  // even if a liar has spoiled this row
+  wrong[communicator.rank()].fill_(is_wrong);  // even if a malicious rank corrupted this row
   if (const std::vector<int> still = places_of(wrong); !still.empty()) {
     throw DriftError(ranks_text(still) +
                      " did not keep the majority's values: memory there is at fault, or what the "

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Replicas compared bit for bit, and the majority's values for those that differ.
+// Compares replicas bit for bit, and repairs those that differ with the majority's values.
 
 #pragma once
 
@@ -15,46 +15,46 @@
 
 namespace byzccl::torch {
 
-/// One tensor of a replica; or numbers that its optimizer keeps, as a tensor.
+/// One tensor of a replica, or scalars of its optimizer stored as a tensor.
 struct ReplicaPart {
   std::string name;
   at::Tensor tensor;
-  /// The replica gets the values of its argument: `tensor` itself, or a contiguous copy of it.
+  /// Writes its argument, which is `tensor` itself or a contiguous copy, to the replica.
   std::function<void(const at::Tensor&)> take;
   bool is_buffer = false;
 };
 
 /// The result of a comparison; the same on all ranks.
 struct Differences {
-  std::vector<Drift> drifts;  ///< what ranks say of themselves: only for the report
-  std::vector<int> places;    ///< of the parts that some rank must outvote()
-  at::Tensor right;           ///< [places] int64: the digests that most ranks have of them
+  std::vector<Drift> drifts;  ///< self-reported by the ranks, so used only in reports
+  std::vector<int> places;    ///< indices of the parts that need outvote()
+  at::Tensor right;           ///< [places] int64: the majority's checksums of those parts
 };
 
-/// Elements that a rank has to keep at a time while it heals.
+/// The number of elements that a rank buffers at a time during a repair.
 inline constexpr std::int64_t kHealedPiece = std::int64_t{1} << 22;
 
-/// Compares the parts of all ranks. Buffers on which no majority agrees are each rank's own.
-/// @throws MismatchError  ranks have parts of other names, shapes or dtypes
-/// @throws DriftError     no majority agrees; or replicas differ, and `heal` is false
+/// Compares the parts of all ranks. Buffers on which no majority agrees count as rank-local.
+/// @throws MismatchError  if the ranks' parts differ in name, shape or dtype
+/// @throws DriftError     if no majority agrees, or if replicas differ and `heal` is false
 Differences compare_replicas(ReductionSequence& exchanges, const std::vector<ReplicaPart>& parts,
                              bool heal);
 
-/// `part` gets the bits that most ranks have. The ranks vote on the bits themselves before any is
-/// written: a liar could make others that have the right digest.
+/// Overwrites `part` with the bits that most ranks hold. The ranks vote on the bits themselves
+/// before writing any, because a malicious rank could forge other bits with the right checksum.
 /// @throws DriftError if no majority agrees
 void outvote(ReductionSequence& exchanges, const ReplicaPart& part,
              std::int64_t piece = kHealedPiece);
 
-/// Looks again at the parts that were outvoted, and warns that they differed.
+/// Checks the repaired parts again, and warns that they differed.
 /// @throws DriftError if a rank did not keep the values
 void confirm_healed(ReductionSequence& exchanges, const std::vector<ReplicaPart>& parts,
                     const Differences& found);
 
-/// How far most ranks have come.
+/// The training progress of the majority of ranks.
 struct CommonStep {
   std::int64_t step = 0;
-  std::vector<bool> has_state;  ///< by parameter: whether their optimizers have a state for it
+  std::vector<bool> has_state;  ///< whether the optimizer has state for each parameter
 };
 
 /// @throws DriftError if no majority is at the same step

@@ -19,10 +19,10 @@ namespace {
 
 /// Stands for the group before the first one.
 const std::string kBeforeFirst = "first";
-/// Six times as much must fit the clock.
+/// The longest timeout. Six times this value must not overflow the clock.
 constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
-/// Between two looks, for each four ranks. So all together ask the store 40 times a second and
-/// rank.
+/// The pause between two polls, per four ranks. In total the store then gets 40 requests per second
+/// and rank.
 constexpr std::chrono::milliseconds kPause{100};
 constexpr int kRanksPerPause = 4;
 
@@ -31,13 +31,13 @@ std::string fresh_name() {
   return concat(std::hex, random(), "-", random(), "-", random(), "-", random());
 }
 
-/// "<random>/<step>", and "+" behind that for a survivor. It is new for every attempt to join, so a
-/// process never enters a group that was listed for an earlier attempt.
-std::string caller_name(recovery::Claim claim) {
+/// Returns "<random>/<step>", followed by "+" for a survivor. The name is new for every attempt to
+/// join, so a process never enters a group that was listed for an earlier attempt.
+std::string heartbeat_name(recovery::Claim claim) {
   return concat(fresh_name(), "/", claim.step, claim.is_survivor ? "+" : "");
 }
 
-/// Anybody may have written the names. An unreadable step counts as 0.
+/// Parses the names, which are untrusted. An unreadable step counts as 0.
 recovery::Claims claims_of(const recovery::HeartbeatNames& names) {
   recovery::Claims claims;
   for (const auto& [rank, name] : names) {
@@ -52,7 +52,7 @@ bool lists(const recovery::HeartbeatNames& names, int rank, const std::string& n
   return found != names.end() && found->second == name;
 }
 
-/// The words of a text that has a space after each.
+/// Splits a text in which every token is followed by a space.
 std::vector<std::string> words_in(const std::string& text) {
   std::vector<std::string> words;
   std::istringstream stream(text);
@@ -60,7 +60,7 @@ std::vector<std::string> words_in(const std::string& text) {
   return words;
 }
 
-/// A formation as Membership::read() takes it.
+/// Serializes a new formation for Membership::read().
 std::string new_formation(const recovery::HeartbeatNames& names) {
   std::string text = fresh_name() + " ";
   for (const auto& [rank, name] : names) text += concat(rank, " ", name, " ");
@@ -80,7 +80,7 @@ Membership::Membership(const c10::intrusive_ptr<c10d::Store>& store, int rank, i
       size_(size),
       least_(std::max(least, size / 2 + 1)),
       timeout_(std::min(timeout, kLongestWait)),
-      words_(store_, timeout_) {
+      timed_store_(store_, timeout_) {
   BYZCCL_CHECK(0 <= rank && rank < size, "rank must be in 0 .. size-1, got ", rank, " of ", size);
   BYZCCL_CHECK(least <= size, "least must be at most size, got ", least, " of ", size);
   BYZCCL_CHECK(timeout.count() >= 1, "timeout must be at least 1 ms, got ", timeout.count());
@@ -99,14 +99,14 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
   if (waiting.empty()) wanted.insert(all.begin(), all.end());
   for (int losses = 1;; ++losses) {
     process.leave();
-    // A process may hang in an old group for the timeout. While Gloo connects to one that has died,
-    // it waits five times as long.
+    // A process may hang in an old group for one timeout, and Gloo waits five times as long when it
+    // connects to a process that has died.
     const auto patience = (losses == 1 ? 2 : 6) * timeout_;
-    const std::string name = caller_name({step, is_survivor_});
+    const std::string name = heartbeat_name({step, is_survivor_});
     const Formation formation = gather(wanted, name, patience, process);
     try {
       const Group group = form(formation, process);
-      is_survivor_ = group.votes;  // the state of the others is incomplete until they have entered
+      is_survivor_ = group.votes;  // a non-voter's state is incomplete until it has entered
       const std::int64_t agreed = process.enter(group);
       is_survivor_ = true;
       return agreed;
@@ -118,23 +118,23 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
   }
 }
 
-/// The next group with this process. The first group needs all processes.
+/// Waits for the next group that includes this process. The first group needs all processes.
 Membership::Formation Membership::gather(const std::set<int>& wanted, const std::string& name,
                                          std::chrono::milliseconds patience,
                                          const Process& process) {
-  const recovery::Heartbeat calling(words_, rank_, name);
-  recovery::HeartbeatMonitor callers(words_, size_);
+  const recovery::Heartbeat heartbeat(timed_store_, rank_, name);
+  recovery::HeartbeatMonitor monitor(timed_store_, size_);
   recovery::HeartbeatNames here;
-  while (callers.quiet() < patience) {
+  while (monitor.quiet() < patience) {
     if (process.interrupt) process.interrupt();
     const Formation last = newest(name);
     if (lists(last.names, rank_, name)) return last;
-    here = callers.look();
-    // Members of the last group still call until they have read its list.
+    here = monitor.look();
+    // Members of the last group keep sending heartbeats until they have read its list.
     std::erase_if(here, [&](const auto& one) { return lists(last.names, one.first, one.second); });
     const bool is_first = last.id == kBeforeFirst;
-    if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, callers.quiet()))) {
-      words_.put_first(last.id + "/next", new_formation(here));
+    if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, monitor.quiet()))) {
+      timed_store_.put_first(last.id + "/next", new_formation(here));
       continue;
     }
     for (int ranks = 0; ranks < size_; ranks += kRanksPerPause) {
@@ -162,12 +162,12 @@ bool Membership::may_lack_some(const recovery::HeartbeatNames& here, const std::
          std::ranges::all_of(wanted, [&](int rank) { return here.contains(rank); });
 }
 
-/// The group that lists this process under `name`, or else the last one that was written down. The
-/// last one has no names once it has met.
+/// Returns the group that lists this process under `name`, or else the last group in the store.
+/// That last group has no names once its rendezvous has completed.
 Membership::Formation Membership::newest(const std::string& name) {
-  Formation last{words_.get("formed").value_or(kBeforeFirst), {}};
+  Formation last{timed_store_.get("formed").value_or(kBeforeFirst), {}};
   std::set<std::string> seen{last.id};
-  while (const std::optional<std::string> text = words_.get(last.id + "/next")) {
+  while (const std::optional<std::string> text = timed_store_.get(last.id + "/next")) {
     const bool is_first = last.id == kBeforeFirst;
     last = read(*text);
     last.is_first = is_first;
@@ -177,17 +177,17 @@ Membership::Formation Membership::newest(const std::string& name) {
   return last;
 }
 
-/// A member that calls under another name was restarted or has given up, and will never arrive.
+/// A member whose heartbeat has another name was restarted or has given up, and will never arrive.
 void Membership::check_members(const Formation& formation) {
   for (const auto& [rank, name] : formation.names) {
-    const std::string word = words_.get(recovery::heartbeat_key(rank)).value_or("");
+    const std::string word = timed_store_.get(recovery::heartbeat_key(rank)).value_or("");
     if (!word.empty() && !word.starts_with(name + " ")) {
       throw TransportError(concat("process ", rank, " has left the group that was being formed"));
     }
   }
 }
 
-/// Anybody may have written it.
+/// Parses a formation. The text is untrusted.
 Membership::Formation Membership::read(const std::string& text) const {
   const std::vector<std::string> words = words_in(text);
   if (words.size() % 2 == 0) throw no_formation();
@@ -218,11 +218,12 @@ Membership::Group Membership::form(const Formation& formation, const Process& pr
     next_look = Clock::now() + pause;
   };
   meet({part("meeting"), place, size, timeout_, "cpu", interrupt, "group"});
-  words_.put("formed", formation.id);
+  timed_store_.put("formed", formation.id);
   if (place == 0) clean(formation.id);
   recovery::Claims claims = claims_of(formation.names);
   if (formation.is_first) {
-    for (auto& [rank, claim] : claims) claim.is_survivor = false;  // only a liar says otherwise
+    // The first group has no survivors.
+    for (auto& [rank, claim] : claims) claim.is_survivor = false;
   }
   const bool votes = std::ranges::binary_search(recovery::state_sources(claims, size_), rank_);
   const std::lock_guard lock(mutex_);
@@ -230,8 +231,8 @@ Membership::Group Membership::form(const Formation& formation, const Process& pr
   return {part("group"), place, size, Job(store_, size_, ranks), votes};
 }
 
-/// Removes what older groups left. Another process may read at this moment which group came next:
-/// it would wait for the key if that was removed. So those keys go when a further group is formed.
+/// Removes the keys of older groups. Another process may be reading a "/next" key right now, and
+/// would block if that key were removed, so those keys are removed only when a further group forms.
 void Membership::clean(const std::string& present) {
   std::vector<std::string> keys;
   try {
@@ -239,7 +240,7 @@ void Membership::clean(const std::string& present) {
   } catch (const c10::Error& error) {
     throw TransportError("the store does not list its keys: " + message_of(error));
   }
-  const std::vector<std::string> old = words_in(words_.get("links").value_or(""));
+  const std::vector<std::string> old = words_in(timed_store_.get("links").value_or(""));
   std::string links;
   std::vector<std::string> stale;
   for (const std::string& key : keys) {
@@ -250,8 +251,8 @@ void Membership::clean(const std::string& present) {
       stale.push_back(key);
     }
   }
-  words_.remove(stale);
-  words_.put("links", links);
+  timed_store_.remove(stale);
+  timed_store_.put("links", links);
 }
 
 }  // namespace byzccl::torch

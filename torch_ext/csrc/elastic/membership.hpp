@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How processes of a job agree, over their store alone, on who forms the next group.
+// How the processes of a job agree on the members of the next group, using only their store.
 
 #pragma once
 
@@ -18,19 +18,19 @@
 
 namespace byzccl::torch {
 
-/// Processes that are in no group call, and see who else does.
+/// Processes that are in no group send heartbeats through the store, and read those of the others.
 ///
-/// Each group has one successor at most, which whoever first sees all that it waits for writes on
-/// the store. At least `least` must call, more than half of the job's processes. So no group can be
-/// formed beside one that still trains: that has more than half as well.
+/// Each group has at most one successor. The first process that sees all the heartbeats it waits
+/// for writes the member list to the store. A group needs at least `least` processes, and more than
+/// half of the job, so none can form while another group is still training.
 ///
-/// Each process calls under a name that contains its Claim, so the list of a group's members also
-/// says which of them provide the state.
+/// Each process sends its heartbeat under a name that contains its Claim, so a group's member list
+/// also says which members provide the state.
 class Membership {
  public:
-  /// Processes that have just met.
+  /// A group whose rendezvous has just completed.
   struct Group {
-    c10::intrusive_ptr<c10d::Store> store;  ///< empty, and theirs alone
+    c10::intrusive_ptr<c10d::Store> store;  ///< empty, and private to the group
     int rank;
     int size;
     Job job;
@@ -39,28 +39,29 @@ class Membership {
 
   /// The steps that differ between C++ and Python programs.
   struct Process {
-    /// Ends what this process has in its group.
+    /// Releases this process's resources in its current group.
     std::function<void()> leave;
-    /// Connects, and takes over what most of the voting ranks hold. Returns their step.
+    /// Connects, adopts the state that most voting ranks hold, and returns their step.
     /// @throws TransportError if a rank is lost meanwhile
     std::function<std::int64_t(const Group&)> enter;
     std::function<void(const std::string&)> warn;  ///< may be null
     std::function<void()> interrupt;               ///< as MeetingOptions::interrupt
   };
 
-  /// As Rendezvous. @throws InvalidArgument
+  /// The arguments are those of Rendezvous.
+  /// @throws InvalidArgument
   Membership(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, int least,
              std::chrono::milliseconds timeout);
 
-  /// The processes in the present group, ascending. Any thread.
+  /// The processes in the current group, in ascending order. Any thread may call this.
   std::vector<int> ranks() const;
 
-  /// Leaves the present group and enters the next one; a further one if a rank is lost meanwhile.
-  /// @param left     the ranks of the present group that are not lost
-  /// @param waiting  the processes that these have seen calling
+  /// Leaves the current group and enters the next one. Retries if a rank is lost meanwhile.
+  /// @param left     the surviving ranks of the current group
+  /// @param waiting  the processes whose heartbeats those ranks have seen
   /// @param step     the step that this process holds
-  /// @throws TransportError if nobody comes for twice the timeout; DriftError as state_sources();
-  ///         what else `process` throws
+  /// @throws TransportError if no process arrives for twice the timeout; DriftError as
+  ///         state_sources(); any other exception that `process` throws
   std::int64_t join(const std::vector<int>& left, const std::vector<int>& waiting,
                     std::int64_t step, const Process& process);
 
@@ -87,7 +88,7 @@ class Membership {
   const int size_;
   const int least_;
   const std::chrono::milliseconds timeout_;
-  TimedStore words_;
+  TimedStore timed_store_;
   bool is_survivor_ = false;
   mutable std::mutex mutex_;  // for threads that read ranks_ while join() sets it
   std::vector<int> ranks_;

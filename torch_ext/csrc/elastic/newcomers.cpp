@@ -39,7 +39,7 @@ void Newcomers::read(int rank, Deadline now) {
     const auto [word, is_first] = words_.try_emplace(rank, Word{text});
     if (is_first || word->second.text == text) return;
     word->second = {text, text.empty() ? Deadline{} : now};
-  } catch (const Error&) {  // those who are there need no store as long as nobody is lost
+  } catch (const Error&) {  // the group does not need the store until a rank is lost
   }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks of a job that were lost, have been started anew, and want to join the others.
+// Detects lost processes of a job that have been restarted and want to rejoin.
 
 #pragma once
 
@@ -14,18 +14,18 @@
 
 namespace byzccl::torch {
 
-/// Looks on the store which ranks want to join. One that does writes another value to its key again
-/// and again: the word of a process that has died meanwhile does not count.
+/// Polls the store for processes that want to join. Each keeps changing the value of its heartbeat
+/// key, so the stale value of a process that has died does not count.
 class Newcomers {
  public:
   Newcomers(Job job, std::chrono::milliseconds limit)
       : job_(std::move(job)), store_(job_.store, limit) {}
 
   int job_size() const { return job_.size; }
-  /// A vote: [size of the job] with 1 for each rank that wants to join, and 0 for all others.
-  /// @param left  the ranks of the group that are there
+  /// Returns this rank's vote: [job size], with 1 for each process that wants to join, otherwise 0.
+  /// @param left  the surviving ranks of the group
   at::Tensor look(const std::vector<int>& left);
-  /// The ranks of the job that most votes are for, if `votes` is the median of all.
+  /// Returns the processes that most ranks voted for. `votes` is the median of all votes.
   static std::vector<int> agreed(const at::Tensor& votes);
 
  private:
@@ -38,7 +38,7 @@ class Newcomers {
 
   const Job job_;
   TimedStore store_;
-  std::map<int, Word> words_;  ///< by rank of the job
+  std::map<int, Word> words_;  ///< the last heartbeat of each process
   Deadline next_look_{};
 };
 

@@ -41,10 +41,10 @@ ReductionSequence::ReductionSequence(Communicator& communicator, bool votes)
 }
 
 at::Tensor ReductionSequence::reduce(const at::Tensor& tensor, const std::string& rule,
-                                     const Land& land) {
+                                     const Consumer& consume) {
   const Vote vote{.participates = votes_ || rule == "mean"};  // the flags of every rank count
   reduce_whole(communicator_, Rule::parse(rule), {tensor}, {.vote = vote, .exact = true});
-  return land(tensor);
+  return consume(tensor);
 }
 
 at::Tensor ReductionSequence::anybody(const at::Tensor& flags) {
@@ -77,18 +77,18 @@ ReductionSequence::Majority ReductionSequence::majority(const at::Tensor& own) {
 }
 
 at::Tensor ReductionSequence::majority(const at::Tensor& own,
-                                       const std::function<at::Tensor(const Majority&)>& land) {
+                                       const std::function<at::Tensor(const Majority&)>& consume) {
   const at::Device device = communicator_.device();
   const at::Tensor bits = bits_of(own);
   const at::Tensor median =
       reduce(bits.to(device, at::kFloat), "median", [](const at::Tensor& all) { return all; });
   const at::Tensor votes = (median == bits.to(device)).all(1).to(at::kFloat);
-  // Not the median of the votes: of two ranks, one could win that with a large number.
-  at::Tensor landed = reduce(votes, "sign_majority", [&](const at::Tensor& signs) {
-    return land({median.to(bits.options()).view(own.scalar_type()), (signs == 1).cpu()});
+  // A median of the votes would not do: with two ranks, one could win it with a large number.
+  at::Tensor result = reduce(votes, "sign_majority", [&](const at::Tensor& signs) {
+    return consume({median.to(bits.options()).view(own.scalar_type()), (signs == 1).cpu()});
   });
   forget_last_but_one();  // the medians of a whole model are too much to keep
-  return landed;
+  return result;
 }
 
 }  // namespace byzccl::torch

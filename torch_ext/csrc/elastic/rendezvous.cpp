@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The Rendezvous of C++ programs. Python's has the same Membership, and compares replicas alike.
+// The Rendezvous of C++ programs. Python's uses the same Membership and replica comparison.
 
 #include <byzccl/error.hpp>
 #include <cstddef>
@@ -29,7 +29,8 @@ std::int64_t catch_up(ReductionSequence& exchanges, const NamedTensors& paramete
   return common.step;
 }
 
-/// All ranks that `ask` gives for a communicator of the group, ascending. The group may be null.
+/// Returns the sorted union of the ranks that `ask` gives for each communicator of the group. The
+/// group may be null.
 template <class Ask>
 std::vector<int> of_communicators(const c10::intrusive_ptr<JobGroup>& group, const Ask& ask) {
   if (!group) return {};
@@ -43,7 +44,7 @@ std::vector<int> of_communicators(const c10::intrusive_ptr<JobGroup>& group, con
 }  // namespace
 
 struct Rendezvous::State {
-  Membership assembly;
+  Membership membership;
   const RendezvousOptions options;
   c10::intrusive_ptr<JobGroup> group = {};
 
@@ -61,12 +62,13 @@ Rendezvous::~Rendezvous() { state_->leave(); }
 
 std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors& buffers,
                               ::torch::optim::Optimizer* optimizer, std::int64_t step) {
-  parts_of(parameters, buffers, optimizer);  // finds mistakes before anybody waits
+  parts_of(parameters, buffers, optimizer);  // finds usage errors before any rank waits
   const RendezvousOptions& options = state_->options;
   const auto enter = [&](const Membership::Group& met) {
     const auto group = c10::make_intrusive<JobGroup>(met.store, met.rank, met.size, met.job);
     connect_over_gloo(*group, options.timeout);
-    // The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+    // A shard's owner or an unchecked relay could forge the majority's values, so use a checked
+    // ring.
     const auto communicator = make_communicator(group, {.algorithm = Algorithm::kRing,
                                                         .integrity = Integrity::kChecked,
                                                         .timeout = options.timeout,
@@ -78,8 +80,8 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
   };
   const std::vector<int> left =
       of_communicators(state_->group, [](const Communicator& each) { return each.left(); });
-  return state_->assembly.join(left, waiting(), step,
-                               {[this] { state_->leave(); }, enter, options.warn, nullptr});
+  return state_->membership.join(left, waiting(), step,
+                                 {[this] { state_->leave(); }, enter, options.warn, nullptr});
 }
 
 c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {
@@ -87,7 +89,7 @@ c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {
   return state_->group;
 }
 
-std::vector<int> Rendezvous::ranks() const { return state_->assembly.ranks(); }
+std::vector<int> Rendezvous::ranks() const { return state_->membership.ranks(); }
 
 std::vector<int> Rendezvous::waiting() const {
   return of_communicators(state_->group,

@@ -30,7 +30,7 @@ ReplicaPart tensor_part(const std::string& name, const at::Tensor& given, bool i
   return {name, tensor, take, is_buffer};
 }
 
-/// Adds what an optimizer keeps for one parameter. C++ has no way to ask a state for its members.
+/// Adds an optimizer's state for one parameter. C++ cannot enumerate the members of a state.
 void add_state(optim::OptimizerParamState& state, const std::string& whose,
                std::vector<ReplicaPart>& parts) {
   const auto add = [&](const char* name, const at::Tensor& tensor) {
@@ -63,7 +63,8 @@ void add_state(optim::OptimizerParamState& state, const std::string& whose,
   }
 }
 
-/// By its type, not by its state: so the mistake shows at the start, and not after a loss.
+/// Checks the optimizer's type rather than its state, so that the error appears at the start and
+/// not only after a rank is lost.
 void check_known(const optim::Optimizer& optimizer) {
   const std::type_info& type = typeid(optimizer);
   BYZCCL_CHECK(type == typeid(optim::SGD) || type == typeid(optim::Adam) ||
@@ -80,7 +81,7 @@ std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTen
   std::vector<ReplicaPart> parts;
   std::unordered_map<const void*, std::string> names;
   for (const auto& [name, parameter] : parameters) {
-    if (!parameter.defined()) continue;  // as the bias of a layer that has none
+    if (!parameter.defined()) continue;  // such as the bias of a layer without one
     parts.push_back(tensor_part(name, parameter));
     names.try_emplace(parameter.unsafeGetTensorImpl(), name);
   }

@@ -10,9 +10,9 @@
 
 namespace byzccl::torch {
 
-/// Parameters, buffers, and the state and learning rates of `optimizer`, which may be null. Alike
-/// in order on all ranks.
-/// @throws InvalidArgument for a tensor that is not dense, and an optimizer whose state is unknown
+/// Returns the parameters, the buffers, and the state and learning rates of `optimizer`, which may
+/// be null. The order is the same on all ranks.
+/// @throws InvalidArgument for a tensor that is not dense, or an unsupported optimizer
 std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTensors& buffers,
                                   ::torch::optim::Optimizer* optimizer);
 

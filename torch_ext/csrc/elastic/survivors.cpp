@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The ranks that are left meet as at first, in a part of their store, and get new connections: on a
-// CUDA device a new communicator of NCCL's, too.
+// Implements survive(). The surviving ranks repeat the rendezvous under a new prefix of their store
+// and get new connections, including a new NCCL communicator on a CUDA device.
 
 #include "csrc/recovery/survivors.hpp"
 
@@ -85,7 +85,8 @@ void survive(const std::shared_ptr<Communicator>& communicator,
   BYZCCL_CHECK(communicator->options().ranks_per_voter == 1,
                "survive cannot be combined with ranks_per_voter: a voter that has lost a rank has "
                "nobody to carry that rank's part");
-  // An earlier run on this store may have left it. A rank that has ended is not waited for.
+  // An earlier run on this store may have left this key, and the others do not wait for a rank that
+  // is marked as ended.
   TimedStore(store, communicator->options().timeout)
       .remove({recovery::ended_key(communicator->rank())});
   const int job_size = job ? job->size : communicator->size();

@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// A Gloo backend that connects on a thread of its own, and can be left alone there.
-
 #include "torch_ext/csrc/rendezvous/connecting.hpp"
 
 #include <exception>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A Gloo backend that connects on a thread of its own, and can be left alone there.
+// Connects a Gloo backend on a detached thread, which the caller can abandon.
 
 #pragma once
 
@@ -18,8 +18,8 @@
 
 namespace byzccl::torch {
 
-/// Gloo waits for its peers one after the other, each up to the timeout, and for the store without
-/// one. A caller that cannot wait for it any longer leaves it behind; it ends by itself.
+/// Gloo waits for its peers one by one, each up to the timeout, and for the store without any
+/// timeout. A caller that cannot wait any longer abandons this object, whose thread ends by itself.
 class Connecting : public std::enable_shared_from_this<Connecting> {
  public:
   enum class ConnectResult { kConnected, kNoDevice, kNotConnected };
@@ -29,18 +29,18 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
              std::chrono::milliseconds timeout, std::string prefix = "");
 
   void start();
-  /// Whether it is done, at `moment` at the latest.
+  /// Waits until `moment` at the latest, and returns whether the attempt has ended.
   bool done_by(Deadline moment);
-  /// Whether Gloo knows an address of this machine. Until then it looks up the machine's name, and
-  /// nothing of that depends on other ranks.
+  /// Whether Gloo has found an address of this machine. Until then it is resolving the host name,
+  /// which does not depend on other ranks.
   bool has_device() const { return has_device_; }
 
-  // Once it is done:
+  // Valid once done_by() has returned true:
   ConnectResult outcome() const { return outcome_; }
   const std::string& message() const { return message_; }
   c10::intrusive_ptr<c10d::Backend> take() { return std::move(backend_); }
 
-  /// No wait for the store begins any more.
+  /// Makes Gloo's waits for store keys fail from now on.
   void give_up() { store_->give_up(); }
   /// Keys on the store that this rank has written.
   std::vector<std::string> written() { return store_->written(); }

@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// File descriptors: how many a communicator takes, and how many this process may still open.
-
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
 
 #include <sys/resource.h>
@@ -15,7 +13,8 @@
 namespace byzccl::torch {
 namespace {
 
-/// Of a Gloo device: one to listen, one to poll, two of a pipe that wakes the poll.
+/// Descriptors per Gloo device: one to listen, one to poll, and two for the pipe that wakes the
+/// poll.
 constexpr std::size_t kPerDevice = 4;
 constexpr std::size_t kPassing = 3;
 
@@ -35,7 +34,7 @@ std::optional<DescriptorRoom> descriptor_room() {
     if (error.value() == EMFILE) return DescriptorRoom{0, limit};
     return std::nullopt;
   }
-  std::size_t taken = 0;  // the limit is on their numbers: what was opened above it takes no room
+  std::size_t taken = 0;  // the limit applies to descriptor numbers, so higher ones do not count
   std::size_t seen = 0;
   for (const std::filesystem::directory_iterator end; open != end; open.increment(error)) {
     if (error) return std::nullopt;
@@ -46,7 +45,7 @@ std::optional<DescriptorRoom> descriptor_room() {
     ++seen;
     if (number < limit) ++taken;
   }
-  if (seen > 0 && taken > 0) --taken;  // the one that this loop reads by
+  if (seen > 0 && taken > 0) --taken;  // the iterator's own descriptor
   return DescriptorRoom{limit > taken ? limit - taken : 0, limit};
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// File descriptors: how many a communicator takes, and how many this process may still open.
+// File descriptors: how many a communicator needs, and how many this process may still open.
 
 #pragma once
 
@@ -9,10 +9,9 @@
 
 namespace byzccl::torch {
 
-/// The descriptors that one of `size` ranks opens to meet the others over `devices` network
-/// interfaces: a connection to each of them, and those with which Gloo listens and polls; besides,
-/// some that come and go (a file of a store, a look-up of a name, a connection to a store that is
-/// busy).
+/// Returns the number of descriptors that one of `size` ranks opens to connect over `devices`
+/// network interfaces: one per peer, those with which Gloo listens and polls, and a few temporary
+/// ones (a store's file, a name lookup, a second connection to a busy store).
 std::size_t descriptors_needed(int size, std::size_t devices);
 
 struct DescriptorRoom {
@@ -20,10 +19,11 @@ struct DescriptorRoom {
   std::size_t limit;  ///< RLIMIT_NOFILE
 };
 
-/// Nothing where the system does not say.
+/// Returns nullopt if there is no limit or the system does not report it.
 std::optional<DescriptorRoom> descriptor_room();
 
-/// Why one of `size` ranks cannot open a `what` over `devices` network interfaces; "" if it can.
+/// Returns why one of `size` ranks lacks the descriptors to open a `what` over `devices` network
+/// interfaces, or "" if it has enough.
 std::string lack_of_descriptors(const std::string& what, int size, std::size_t devices);
 
 }  // namespace byzccl::torch

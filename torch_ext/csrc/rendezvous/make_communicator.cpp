@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A communicator or a node from a store alone: the ranks talk over a Gloo backend that is theirs
-// only.
+// Creates a communicator or a node from just a store, with a dedicated Gloo backend.
 
 #include <utility>
 

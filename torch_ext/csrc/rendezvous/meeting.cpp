@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// How the ranks of a communicator or a node find each other: all come, all connect, all have met,
-// all leave.
+// Implements meet(). Each rank announces its arrival in the store, connects over Gloo, confirms
+// that it has connected, and signs off; the last one removes the keys. If a stage fails, the ranks
+// agree on whom to blame through the store alone (StoreOnlyTransport).
 
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 
@@ -35,14 +36,14 @@ namespace {
 
 struct Arrival {
   std::string device;   ///< "cpu" or "cuda": where its tensors are
-  std::string machine;  ///< in words, for people; may be empty
-  /// Its option `ranks_per_voter`: empty for 1, a number, or for "node" the word of node_of().
+  std::string machine;  ///< a readable description; may be empty
+  /// The rank's `ranks_per_voter`: empty for 1, a number, or for "node" the result of node_of().
   std::string voter = {};
 };
 
 std::string to_text(const Arrival& arrival);
-/// Nothing if the text names no device. Anybody may have written it: what it says of the machine is
-/// cut and made printable.
+/// Parses an arrival, or returns nullopt if it names no device. The text is untrusted, so the
+/// machine and the voter are truncated and made printable.
 std::optional<Arrival> read_arrival(const std::string& text);
 
 constexpr std::size_t kLongestMachine = 200;
@@ -70,11 +71,11 @@ std::optional<Arrival> read_arrival(const std::string& text) {
   return arrival;
 }
 
-/// Somebody has failed: all others give their word, and read the verdict.
+/// The key that signals a failure. All other ranks then report their status and read the verdict.
 inline const std::string kFailing = "failing";
 
-/// The store, where a rank's word why it fails also rings for those who only look whether somebody
-/// does: not before the word is there, or they would judge without it.
+/// A store that also sets kFailing when a rank reports its failure, for ranks that poll only that
+/// key. It sets the key after the report, or they would reach a verdict without the report.
 class Alarm : public Store {
  public:
   explicit Alarm(std::shared_ptr<TimedStore> timed) : timed_(std::move(timed)) {}
@@ -90,7 +91,8 @@ class Alarm : public Store {
   std::shared_ptr<TimedStore> timed_;
 };
 
-/// A rank that has no messages yet, only the store: what agree_on_failure() needs.
+/// The transport of a rank that is not connected yet. It has only the store, which is all that
+/// agree_on_failure() needs.
 class StoreOnlyTransport : public Transport {
  public:
   StoreOnlyTransport(std::shared_ptr<TimedStore> timed, int rank, int size)
@@ -117,15 +119,15 @@ class StoreOnlyTransport : public Transport {
 using std::chrono::milliseconds;
 using Kind = MeetingFailure::Kind;
 
-/// The steps of a rank; each is the name of its key.
+/// The stages of a rank (arrived, connected, signed off). Each is the prefix of a store key.
 constexpr std::string_view kCome = "come";
 constexpr std::string_view kMet = "met";
 constexpr std::string_view kLeft = "left";
-const std::string kOutcome = "outcome";  ///< the first one stands, so nobody goes on alone
+const std::string kOutcome = "outcome";  ///< the first write wins, so no rank continues alone
 const std::string kInVain = "not all have met";
 const std::string kHost = "host";  ///< the rank that hosts the store, if one does
 
-/// This rank cannot come, for a reason of its own.
+/// A local problem that prevents this rank from joining.
 class LocalError : public Error {
  public:
   using Error::Error;
@@ -166,12 +168,13 @@ class Meeting {
   Meeting(const Meeting&) = delete;
   Meeting& operator=(const Meeting&) = delete;
 
-  /// The other ranks learn what keeps this one from coming, and all name it.
+  /// Reports why this rank cannot join, so that all ranks blame it.
   [[noreturn]] void give_up(const std::string& why) {
     fail({Kind::kGaveUp, options_.rank, why}, headline());
   }
 
-  /// The store has failed: this rank can tell nobody, but it may know whose process that is.
+  /// Throws after a failure of the store. This rank cannot notify the others, but blames the
+  /// store's host if it is known.
   [[noreturn]] void lose_store(const std::string& why) const {
     const bool known = host_ >= 0 && host_ != options_.rank;
     const std::string whose =
@@ -180,7 +183,7 @@ class Meeting {
                          known ? std::vector<int>{host_} : std::vector<int>{});
   }
 
-  /// The other ranks learn that this one has gone.
+  /// Tells the other ranks that this one was interrupted.
   void leave() noexcept {
     announce_failure(store_transport_, "it was interrupted while the ranks met");
   }
@@ -210,7 +213,7 @@ class Meeting {
     return timed_->put_first(kOutcome, outcome) == outcome;
   }
 
-  /// Once in a while: has this process been interrupted, has another rank failed?
+  /// Checks for an interrupt, and returns whether another rank has failed. Call it periodically.
   bool has_failed() {
     if (options_.interrupt) options_.interrupt();
     return timed_->has({kFailing}) && is_outcome(kInVain);
@@ -239,7 +242,7 @@ class Meeting {
                   " ranks of the group");
   }
 
-  /// How far each rank got.
+  /// Describes how far the ranks got.
   std::string progress() {
     const std::vector<int> absent = missing(kCome);
     if (!absent.empty()) return "of these have not come: " + recovery::listed(absent);
@@ -278,7 +281,7 @@ class Meeting {
     throw MismatchError("ranks reduce tensors of different devices: " + said);
   }
 
-  /// As Arrival::voter.
+  /// Returns this rank's Arrival::voter.
   std::string own_voter() const {
     if (options_.ranks_per_voter == 1) return "";
     if (options_.ranks_per_voter != kRanksOfNode) return std::to_string(options_.ranks_per_voter);
@@ -356,7 +359,7 @@ class Meeting {
   }
 
   [[noreturn]] void fail(const MeetingFailure& seen, const std::string& context) {
-    timed_->has({kFailing});  // throws if the store is out of reach, and nothing can be agreed on
+    timed_->has({kFailing});  // throws if the store is unreachable, as no agreement is possible
     const TransportError verdict = agree_on_failure(
         store_transport_, seen, std::min(options_.timeout, kLongestOfGloo), context);
     timed_->put(key(kLeft, options_.rank), "");
@@ -364,7 +367,8 @@ class Meeting {
     throw TransportError(verdict);
   }
 
-  /// All have met, or have seen that they cannot: who is the last to say so removes all keys.
+  /// Signs off once all ranks have connected or seen that they cannot. The last rank to sign off
+  /// removes all keys.
   void leave_nothing() {
     for (const auto& connecting : connecting_) timed_->remove(connecting->written());
     timed_->put(key(kLeft, options_.rank), "");
@@ -375,17 +379,18 @@ class Meeting {
 
   /// A store that outlives the ranks may still hold the verdict of an earlier run under the same
   /// keys. All ranks have arrived, so none reads it, and none can use the store before this one has
-  /// connected. A failure of this meeting sets kFailing first, and is kept.
+  /// connected. A failure of this rendezvous sets kFailing first, and is kept.
   void remove_old_verdict() {
     const std::vector<std::string> old = keys_of_failure(store_transport_);
     if (!old.empty() && !timed_->has({kFailing})) timed_->remove(old);
   }
 
-  /// Before this rank has come: then all know when all have.
+  /// Announces that this rank hosts the store, if it does. This precedes its arrival, so every rank
+  /// knows the host once all have arrived.
   void tell_host() {
     if (!hosts(*options_.store)) return;
     const std::string mine = std::to_string(options_.rank);
-    // A process that was forked from the host holds its socket, and takes itself for it.
+    // A process forked from the host inherits its socket, and also believes that it is the host.
     if (timed_->put_first(kHost, mine) != mine) timed_->put(kHost, "several");
   }
 
@@ -397,7 +402,7 @@ class Meeting {
     return known && rank >= 0 && rank < options_.size ? rank : -1;
   }
 
-  /// If the store ends with this process: until all but the suspects have read what it holds.
+  /// If this process hosts the store, waits until all ranks but the suspects have read it.
   void stay(const std::vector<int>& suspects) {
     std::vector<std::string> awaited;
     for (int rank = 0; rank < options_.size; ++rank) {
@@ -408,17 +413,17 @@ class Meeting {
     stay_for_readers(*options_.store, *timed_, awaited, key(kLeft, options_.rank));
   }
 
-  /// Gloo counts a timeout in nanoseconds, from now on.
+  /// A cap on timeouts, because Gloo adds them to the current time in nanoseconds.
   static constexpr milliseconds kLongestOfGloo = std::chrono::hours(24 * 365);
-  /// Connecting takes less as a rule, and is not worth a question to the store until then.
+  /// Connecting usually takes less than this, so the store is not polled for failures until then.
   static constexpr milliseconds kQuick{100};
 
   const MeetingOptions& options_;
   std::shared_ptr<TimedStore> timed_;
   StoreOnlyTransport store_transport_;
   std::vector<std::shared_ptr<Connecting>> connecting_;
-  int host_;                  ///< the rank that hosts the store; -1: none that is known
-  std::vector<int> awaited_;  ///< the last that kept this rank waiting for half of its time
+  int host_;                           ///< the rank that hosts the store; -1: none or unknown
+  std::vector<int> awaited_;           ///< the last rank that was missing after half of the timeout
   std::vector<std::string> machines_;  ///< by rank
   std::vector<std::string> voters_;    ///< by rank, as Arrival::voter
 };
@@ -432,7 +437,7 @@ MeetingResult meet(const MeetingOptions& options) {
       return meeting.hold();
     } catch (const LocalError& error) {
       meeting.give_up(error.what());
-    } catch (const std::system_error& error) {  // no thread, no memory
+    } catch (const std::system_error& error) {  // out of threads or memory
       meeting.give_up(message_of(error));
     }
   } catch (const TransportError&) {
@@ -441,9 +446,9 @@ MeetingResult meet(const MeetingOptions& options) {
     throw;
   } catch (const InvalidArgument&) {
     throw;
-  } catch (const Error& error) {  // of the store
+  } catch (const Error& error) {  // the store failed
     meeting.lose_store(error.what());
-  } catch (...) {  // of the interrupt
+  } catch (...) {  // `interrupt` threw
     meeting.leave();
     throw;
   }

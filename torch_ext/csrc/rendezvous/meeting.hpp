@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How the ranks of a communicator or a node find each other.
+// The rendezvous (a "meeting" in this code) in which the ranks of a communicator or a node connect.
 
 #pragma once
 
@@ -17,46 +17,48 @@
 namespace byzccl::torch {
 
 struct MeetingOptions {
-  c10::intrusive_ptr<c10d::Store> store;  ///< empty but for these ranks' keys
+  c10::intrusive_ptr<c10d::Store> store;  ///< holds only the keys of these ranks
   int rank;
   int size;
-  /// How long one rank may keep the others waiting: to come, and then to connect.
+  /// How long one rank may keep the others waiting, first to arrive and then to connect.
   std::chrono::milliseconds timeout;
-  std::string device;                 ///< "cpu" or "cuda": alike on all ranks
-  std::function<void()> interrupt;    ///< called often; what it throws ends the meeting
-  std::string what = "communicator";  ///< what they meet for, in errors
-  /// The rank that hosts the store, if that is known beforehand. -1: when all have come, they know
-  /// it from the host itself.
+  std::string device;                 ///< "cpu" or "cuda"; the same on all ranks
+  std::function<void()> interrupt;    ///< called often; throw from it to cancel the rendezvous
+  std::string what = "communicator";  ///< what is being created, for error messages
+  /// The rank that hosts the store, if known in advance. With -1 the ranks learn it from the host
+  /// once all have arrived.
   int store_host = -1;
-  std::string machine = "";  ///< where this rank runs, for people
+  std::string machine = "";  ///< a readable description of this rank's machine
   /// As in CommunicatorOptions, kRanksOfNode included. Above 1 a rank connects only to the ranks of
   /// its voter and to its counterpart in each other voter.
   int ranks_per_voter = 1;
-  int global_rank = -1;  ///< in the whole job, to find its node; -1: `rank`
+  int global_rank = -1;  ///< the rank in the whole job, to find its node; -1: `rank`
 };
 
 struct MeetingResult {
-  /// Connected to all ranks that this one talks to; it serves what they met for alone.
+  /// A dedicated backend, connected to all ranks that this one exchanges messages with.
   c10::intrusive_ptr<c10d::Backend> backend;
-  int store_host;  ///< the rank with whose process the store ends; -1: none that is known
-  std::vector<std::string> machines;  ///< by rank, as each has said; printable
-  int ranks_per_voter = 1;            ///< a number, also for kRanksOfNode
+  int store_host;  ///< the rank whose process hosts the store; -1: none or unknown
+  std::vector<std::string> machines;  ///< by rank; self-reported and made printable
+  int ranks_per_voter = 1;            ///< the actual number, even for kRanksOfNode
 };
 
-/// Meets the others.
+/// Runs the rendezvous with the other ranks.
 ///
-/// It ends within the timeout and the few seconds of a verdict, whatever the store and the other
-/// ranks do, and all ranks that it fails on name the same ones: those that did not come, did not
-/// complete, or said what keeps them from it. When all have met, no key of theirs is left.
+/// It ends within the timeout plus the few seconds needed to agree on a failure, whatever the store
+/// and the other ranks do. All ranks on which it fails blame the same ranks: those that did not
+/// arrive, did not finish, or reported a local error. On success it leaves no keys in the store.
 ///
 /// @throws TransportError, MismatchError if the devices or `ranks_per_voter` differ,
 ///         InvalidArgument if the ranks cannot form such voters
 MeetingResult meet(const MeetingOptions& meeting);
 
-/// The messages of the ranks that meet, for tensors on `device`. @throws as meet()
+/// Runs the rendezvous and returns a transport for tensors on `device`.
+/// @throws as meet()
 std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device);
 
-/// The communicator of the ranks that meet, for tensors on `device`. @throws as meet()
+/// Runs the rendezvous and returns a communicator for tensors on `device`.
+/// @throws as meet()
 std::unique_ptr<Communicator> make_communicator(const MeetingOptions& meeting,
                                                 CommunicatorOptions options, at::Device device);
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Process groups: one that a Reducer can use, and a communicator among the ranks of any.
+// Creates a process group for a Reducer, and communicators for the ranks of any process group.
 
 #include <byzccl/error.hpp>
 #include <mutex>
@@ -19,7 +19,8 @@ struct Made {
   int count = 0;
 };
 
-/// How many parts of the group's store this process has used before. Equal numbers meet.
+/// Returns how many prefixes of the group's store this process has used so far. Calls that get the
+/// same number on different ranks rendezvous with each other.
 int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   static std::mutex mutex;
   static auto& all = *new std::unordered_map<const c10d::ProcessGroup*, Made>;
@@ -29,7 +30,7 @@ int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   return all.try_emplace(group.get(), first).first->second.count++;
 }
 
-/// A part of the group's store that nobody has used; the same one on all ranks.
+/// Returns the group's store under an unused prefix, which is the same on all ranks.
 c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   const c10::intrusive_ptr<c10d::Store> store = group->getStore();
   BYZCCL_CHECK(store, "the process group has no store, in which its ranks could meet");

@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// The store that a Gloo backend exchanges its addresses over while it connects.
-
 #include "torch_ext/csrc/rendezvous/rendezvous_store.hpp"
 
 #include <algorithm>
@@ -35,8 +33,8 @@ std::vector<uint8_t> RendezvousStore::get(const std::string& key) {
   return {value.begin(), value.end()};
 }
 
-/// Gloo writes each key once. It waits for one of each peer and then gets it: one question does
-/// for both.
+/// Gloo writes each key once. It waits for a key of each peer and then gets it, so caching the
+/// value lets one request serve both calls.
 std::optional<std::string> RendezvousStore::read(const std::string& key) {
   std::unique_lock lock(mutex_);
   if (const auto known = read_.find(key); known != read_.end()) return known->second;

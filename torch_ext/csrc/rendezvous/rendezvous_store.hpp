@@ -16,8 +16,8 @@
 
 namespace byzccl::torch {
 
-/// Keys of a store as a c10d::Store: every call has the store's time limit, waits end when
-/// give_up() is called, and what was written is known, so that it can be removed.
+/// Adapts a TimedStore to c10d::Store. Every call has the TimedStore's timeout, give_up() ends
+/// waits, and written keys are recorded so that they can be removed.
 class RendezvousStore : public c10d::Store {
  public:
   /// @param prefix  keeps apart the backends that connect over one store
@@ -36,9 +36,9 @@ class RendezvousStore : public c10d::Store {
   void wait(const std::vector<std::string>& keys,
             const std::chrono::milliseconds& timeout) override;
 
-  /// Nobody waits for the connection any more.
+  /// Makes current and later waits for missing keys fail.
   void give_up() { given_up_ = true; }
-  /// Names, on the store, of what this rank has written.
+  /// The keys that this rank has written, with their prefix.
   std::vector<std::string> written();
 
  private:

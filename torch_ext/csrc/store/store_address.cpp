@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// Where a store is.
-
 #include "torch_ext/csrc/store/store_address.hpp"
 
 #include <byzccl/error.hpp>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where a store is.
+// Finds and describes the address of a c10d::Store.
 
 #pragma once
 
@@ -8,10 +8,10 @@
 
 namespace byzccl::torch {
 
-/// The store under its prefixes.
+/// Returns the store underneath any PrefixStore wrappers.
 c10d::Store& bare_store(c10d::Store& store);
 
-/// "the store at 10.0.0.7:29500", "the store at /tmp/file", or "the store" where it does not say.
+/// Returns "the store at 10.0.0.7:29500", "the store at /tmp/file", or just "the store".
 std::string name_of(c10d::Store& store);
 
 }  // namespace byzccl::torch

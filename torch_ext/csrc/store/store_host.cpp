@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// Where a store lives.
-
 #include "torch_ext/csrc/store/store_host.hpp"
 
 #include <arpa/inet.h>
@@ -19,10 +17,10 @@
 namespace byzccl::torch {
 namespace {
 
-/// For how long who hosts the store stays.
+/// The longest time that the store's host waits for readers.
 constexpr std::chrono::milliseconds kLongestStay{5000};
 
-/// The port that a socket accepts connections at; 0: it is no such socket.
+/// Returns the port on which a socket listens, or 0 if it is not a listening socket.
 int listening_port(int descriptor) {
   int listens = 0;
   socklen_t size = sizeof(listens);
@@ -43,7 +41,7 @@ int listening_port(int descriptor) {
 
 }  // namespace
 
-// A TCPStore does not say whether it is the server.
+// A TCPStore does not say whether it is the server, so look for a socket that listens on its port.
 bool hosts(c10d::Store& store) {
   const auto* const tcp = dynamic_cast<const c10d::TCPStore*>(&bare_store(store));
   if (tcp == nullptr) return false;

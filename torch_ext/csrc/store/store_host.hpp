@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where a store lives.
+// Detects whether this process hosts a store, and keeps it alive for other ranks after a failure.
 
 #pragma once
 
@@ -11,12 +11,13 @@
 
 namespace byzccl::torch {
 
-/// Whether `store` is a TCPStore that this process hosts: it ends when the process does.
+/// Whether `store` is a TCPStore that this process hosts, and that therefore ends with it.
 bool hosts(c10d::Store& store);
 
-/// After a failure. If `store`, which `timed` is on, ends with this process: returns when the
-/// others have written all of `keys`, which they do once they have read what they need; when `own`
-/// is gone, which the last one removes; or after 5 s. @throws Error of the store
+/// Call this after a failure; `timed` wraps `store`. If this process hosts the store, it waits
+/// until the other ranks have written all of `keys`, which they do once they have read what they
+/// need. It also returns when the last rank has removed the key `own`, or after 5 s.
+/// @throws Error if the store fails
 void stay_for_readers(c10d::Store& store, TimedStore& timed, const std::vector<std::string>& keys,
                       const std::string& own);
 

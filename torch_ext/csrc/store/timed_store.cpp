@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// A store over a c10d::Store.
-
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 #include <algorithm>
@@ -16,7 +14,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// An answer takes a millisecond; a connection that gives none for this long is taken for busy.
+/// A response takes about a millisecond. A connection that is silent for this long counts as busy.
 constexpr std::chrono::milliseconds kBusyAfter{1000};
 
 }  // namespace
@@ -24,7 +22,7 @@ constexpr std::chrono::milliseconds kBusyAfter{1000};
 /// The connections to the store.
 struct TimedStore::Lines {
   c10::intrusive_ptr<c10d::Store> shared;
-  std::string name;  ///< of the store
+  std::string name;  ///< the store's name, for error messages
   std::mutex mutex;
   c10::intrusive_ptr<c10d::Store> own;  ///< made when it is first needed
 
@@ -36,7 +34,7 @@ struct TimedStore::Lines {
   }
 };
 
-/// A question, and the first answer to it.
+/// A request and the first response to it.
 struct TimedStore::Call {
   Question question;
   std::mutex mutex;
@@ -142,7 +140,7 @@ std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<st
 }
 
 std::string TimedStore::put_first(const std::string& key, const std::string& value) {
-  // With nothing expected, every store writes an absent key and answers with what stands.
+  // With an empty expected value, every store writes an absent key and returns the current value.
   const Answer answer = ask([key, value](c10d::Store& store) -> Answer {
     return std::vector{store.compareSet(key, "", value)};
   });

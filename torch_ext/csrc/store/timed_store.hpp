@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A store over a c10d::Store.
+// A wrapper that adds a timeout to every call of a c10d::Store.
 
 #pragma once
 
@@ -18,21 +18,21 @@
 
 namespace byzccl::torch {
 
-/// Every call ends within `limit`: a TCPStore whose host is stopped answers nothing and has no time
-/// limit of its own. After a call without an answer, later calls throw at once until that answer
-/// has come. Calls may come from any thread.
+/// Every call ends within `limit`. This is needed because a TCPStore whose host is suspended never
+/// responds and has no timeout of its own. After a call times out, later calls throw immediately
+/// until its response has arrived. The class is thread-safe.
 ///
-/// It asks over the connection that `store` has. Another one would cost a descriptor, and both ends
-/// of a TCPStore look up the name of the other when they connect: where the name server is slow,
-/// the host serves nobody meanwhile. Only when another thread keeps that connection busy (it waits
-/// for a key) does the store open one of its own.
+/// Requests use the existing connection of `store`. A second one would cost a descriptor, and both
+/// ends of a TCPStore resolve each other's name when they connect, during which a slow name server
+/// stalls the host for all clients. The wrapper opens its own connection only when another thread
+/// keeps the shared one busy by waiting for a key.
 ///
-/// A question may be put to the store twice, and late: it must be safe to repeat. Remove no key
-/// that another process may be reading: a get() that finds it gone waits for it, on the shared
-/// connection, for as long as the c10d::Store waits.
+/// A request may reach the store twice, and late, so it must be idempotent. Do not remove a key
+/// that another process may be reading: its get() would then block the shared connection for the
+/// whole timeout of the c10d::Store.
 class TimedStore : public recovery::KeyStore {
  public:
-  /// `host` is what host() says.
+  /// `host` is the value that host() returns.
   TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit, int host = -1);
 
   void put(const std::string& key, const std::string& value) override;
@@ -40,19 +40,21 @@ class TimedStore : public recovery::KeyStore {
   std::string put_first(const std::string& key, const std::string& value) override;
   int host() const override { return host_; }
 
-  /// [keys] as get() has them. One question if all are there: n ranks read n keys each.
+  /// Returns get() of each key. If all exist they are read in one batch, which matters when n ranks
+  /// read n keys each.
   std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys);
   bool has(const std::vector<std::string>& keys) override;
   void remove(const std::vector<std::string>& keys) override;
 
  private:
-  using Answer = std::optional<std::vector<std::string>>;  ///< nothing: a key is missing
+  using Answer = std::optional<std::vector<std::string>>;  ///< nullopt: a key is missing
   using Question = std::function<Answer(c10d::Store&)>;
   struct Lines;
   struct Call;
 
   Answer ask(Question question);
-  /// On a thread of its own, which owns all that it touches and ends when the connection does.
+  /// Runs `call` on a detached thread, which owns all that it uses and ends at the latest when the
+  /// connection closes.
   static void start(std::shared_ptr<Lines> lines, bool own, std::shared_ptr<Call> call);
 
   std::shared_ptr<Lines> lines_;

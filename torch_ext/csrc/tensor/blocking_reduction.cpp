@@ -15,14 +15,14 @@ std::vector<at::Tensor> copies_of(const std::vector<at::Tensor>& tensors,
     std::vector<at::Tensor> all;
     for (const at::Tensor& tensor : tensors) all.push_back(tensor.detach().clone());
     return all;
-  } catch (const std::exception& error) {  // such as a lack of memory, on this rank alone
+  } catch (const std::exception& error) {  // such as out of memory, on this rank only
     communicator.refuse(message_of(error));
     throw;
   }
 }
 
 void restore(const std::vector<at::Tensor>& tensors, const std::vector<at::Tensor>& given) {
-  const c10::InferenceMode anywhere;  // the tensors may have been made in it
+  const c10::InferenceMode anywhere;  // the tensors may be inference tensors
   for (std::size_t i = 0; i < given.size(); ++i) tensors[i].copy_(given[i]);
 }
 
@@ -38,7 +38,7 @@ Pending reduce_whole(Communicator& communicator, const Rule& rule,
   };
   if (const std::shared_ptr<recovery::Survival> survival = communicator.survival()) {
     const std::vector<at::Tensor> given = copies_of(tensors, communicator);
-    begin();  // outside: this rank may be the only one with a mistake in its tensors
+    begin();  // outside settle(), because only this rank may have invalid tensors
     survival->settle(rule, 1, [&](bool again) {
       if (again) restore(tensors, given);
       (again ? begin() : *pending).await_result();

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A reduction from begin to end, for callers that may be interrupted but must not stop halfway.
+// A complete, blocking reduction, for callers that may be interrupted but must not stop halfway.
 
 #pragma once
 
@@ -14,13 +14,14 @@
 
 namespace byzccl::torch {
 
-/// Each tensor becomes its aggregate, in one exchange; after survive(), if need be, without ranks
-/// that are lost in it. Returns when that is done. @throws as Communicator's calls
+/// Replaces each tensor with its aggregate in one exchange, and waits for it. After survive() the
+/// exchange is repeated without any ranks that are lost during it.
+/// @throws as Communicator's calls
 Pending reduce_whole(Communicator& communicator, const Rule& rule,
                      const std::vector<at::Tensor>& tensors, const Ballot& ballot = {});
 
-/// One reduce_whole() for Python. An exception out of a signal's handler comes between two lines of
-/// Python: before run(), when nothing has been sent, or after it, when all is there. is_done()
+/// One reduce_whole() for Python. A signal handler raises only between Python instructions: either
+/// before run(), when nothing has been sent, or after it, when the result is complete. is_done()
 /// tells which.
 class BlockingReduction {
  public:
@@ -31,7 +32,8 @@ class BlockingReduction {
         tensors_(std::move(tensors)),
         ballot_(std::move(ballot)) {}
 
-  /// Each tensor becomes its aggregate. A no-op once it has. @throws as Communicator's calls
+  /// Replaces each tensor with its aggregate. Does nothing if that is already done.
+  /// @throws as Communicator's calls
   void run();
   bool is_done() const { return done_; }
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The communicator for tensors: checks them, keeps them alive, passes pointers on.
+// Implements Pending, Exchange and Communicator of byzccl_torch.hpp. They check tensors, keep them
+// alive while a reduction is in flight, and pass their pointers to the core library.
 
 #include <c10/core/DeviceGuard.h>
 
@@ -31,21 +32,22 @@ struct Pending::InFlight {
 
   at::Device device;
   std::weak_ptr<byzccl::Communicator> core;
-  std::shared_ptr<std::mutex> turn;  ///< the communicator's: guards tensors, and one call at a time
+  std::shared_ptr<std::mutex> turn;  ///< the communicator's mutex: guards tensors, serializes calls
   std::shared_ptr<const recovery::Members> members;
   std::vector<at::Tensor> tensors = {};
   std::optional<byzccl::Pending> pending = {};
 
   ~InFlight();
 
-  /// The next call of the core takes its tensors in the order of torch's current stream.
+  /// Orders the next call of the core on torch's current stream.
   void follow_stream() const {
     if (device.is_cpu()) return;
     CUstream_st* const stream = current_stream(device);
     if (const auto communicator = core.lock()) communicator->use_stream(stream);
   }
 
-  /// Lets go of the tensors: on a CUDA device, whose memory goes on only after the reduction.
+  /// Waits and releases the tensors. On a CUDA device their memory is reused only after the
+  /// reduction.
   void wait() {
     CUstream_st* const stream = device.is_cpu() ? nullptr : current_stream(device);
     end([&] { pending->wait(stream); });
@@ -60,8 +62,8 @@ struct Pending::InFlight {
     return members->for_callers(std::move(report));
   }
 
-  /// Returns what `look` does. After an error the tensors are let go of, and ranks have the numbers
-  /// that callers know.
+  /// Returns look(). After an error it releases the tensors unless they are still in use, and
+  /// translates the ranks in the error to the numbers that callers know.
   template <class Look>
   auto end(const Look& look) -> decltype(look()) {
     try {
@@ -78,7 +80,7 @@ struct Pending::InFlight {
     }
   }
 
-  /// Of several threads that wait for one reduction, one gets them.
+  /// If several threads wait for one reduction, only one of them gets the tensors.
   std::vector<at::Tensor> take_tensors() {
     const std::lock_guard lock(*turn);
     return std::exchange(tensors, {});
@@ -95,8 +97,8 @@ struct Pending::InFlight {
 
 namespace {
 
-/// Of tensors that a device would not let go of: their memory has no other owner any more.
-void keep_for_good(std::vector<at::Tensor> tensors) {
+/// Leaks tensors that a device may still access, so that their memory is never reused.
+void leak_tensors(std::vector<at::Tensor> tensors) {
   static std::mutex mutex;
   static auto& kept = *new std::vector<std::vector<at::Tensor>>;
   const std::lock_guard lock(mutex);
@@ -106,7 +108,7 @@ void keep_for_good(std::vector<at::Tensor> tensors) {
 }  // namespace
 
 Pending::InFlight::~InFlight() {
-  if (pending && pending->in_use()) keep_for_good(std::move(tensors));
+  if (pending && pending->in_use()) leak_tensors(std::move(tensors));
 }
 
 void Pending::wait() { flight_->wait(); }
@@ -125,7 +127,7 @@ Report Pending::report() {
 
 namespace {
 
-/// The library writes to `tensor` behind autograd's back.
+/// Bumps the version counter, because autograd does not see the library's write to `tensor`.
 void mark_written(const at::Tensor& tensor) {
   if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
 }
@@ -215,11 +217,11 @@ void Communicator::go_on(recovery::Members left, std::shared_ptr<Transport> tran
   auto core = std::make_shared<byzccl::Communicator>(std::move(transport), options);
   const std::lock_guard lock(*turn_);
   members_ = members;
-  core_.swap(core);  // the old one ends without the lock
+  core_.swap(core);  // the old core is destroyed after the lock is released
 }
 
 at::Tensor Communicator::empty_like(const at::Tensor& tensor) const {
-  dtype_of(tensor.scalar_type());  // refuses others
+  dtype_of(tensor.scalar_type());  // throws for an unsupported dtype
   const std::shared_ptr<void> memory = core()->allocate(tensor.nbytes());
   return at::from_blob(
       memory.get(), tensor.sizes(), [memory](void*) {},
@@ -241,8 +243,8 @@ void Communicator::check(F&& checks) {
   }
 }
 
-/// Work is done in the order of the calls: when one is, so are all before it, but for what a device
-/// would not let go of.
+/// Drops finished reductions. They complete in call order, so all that precede a finished one have
+/// ended too, except those whose tensors a device may still access.
 void Communicator::drop_ended() {
   const auto ended = std::find_if(flights_.rbegin(), flights_.rend(), [](const auto& flight) {
     return flight->pending && !flight->pending->in_use();
@@ -257,7 +259,8 @@ void Communicator::drop_ended() {
 std::shared_ptr<Pending::InFlight> Communicator::launch() {
   follow_torch_threads();
   const auto flight = std::make_shared<Pending::InFlight>(device_, core_, turn_, members_);
-  check([&] { flight->follow_stream(); });  // first: a graph's capture is no time to look at events
+  // First: events must not be queried during graph capture.
+  check([&] { flight->follow_stream(); });
   drop_ended();
   return flights_.emplace_back(flight);
 }
@@ -265,7 +268,7 @@ std::shared_ptr<Pending::InFlight> Communicator::launch() {
 void Communicator::refuse(std::string_view mistake) noexcept {
   try {
     core_->begin(Rule::parse("mean")).refuse(mistake);
-  } catch (const std::exception&) {  // an exchange is open: the mistake is not a call of its own
+  } catch (const std::exception&) {  // an exchange is open, so the error is not a separate call
   }
 }
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Calls the part that knows CUDA, or says why there is none: the build has none, or what that part
-// is linked to is missing here.
+// Calls the CUDA library, or explains why it is unavailable: either the build has none, or its
+// dependencies are missing.
 
 #include "torch_ext/csrc/tensor/cuda_part.hpp"
 
@@ -14,7 +14,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// The part, or in words why it is not there.
+/// The loaded CUDA library, or the reason why it is unavailable.
 struct Found {
   const CudaPart* part = nullptr;
   std::string reason;
@@ -22,7 +22,7 @@ struct Found {
 };
 
 #ifdef BYZCCL_WITH_CUDA_PART
-/// From the folder of this library, and never unloaded.
+/// Loads the CUDA library from the directory of this library. It is never unloaded.
 Found load() {
   Dl_info self{};
   if (dladdr(reinterpret_cast<const void*>(&load), &self) == 0) return {nullptr, dlerror()};
@@ -50,7 +50,7 @@ const Found& found() {
   return once;
 }
 
-/// @throws CudaError where there is none
+/// @throws CudaError if the CUDA library is unavailable
 const CudaPart& part_for(at::Device device) {
   const auto& [part, reason, was_built] = found();
   if (part) return *part;
@@ -82,7 +82,7 @@ std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at
     BYZCCL_CHECK(device.is_cuda(), "cuda_transport needs a CUDA device, got ", device.str());
     return part_for(device).transport(control, device, timeout);
   } catch (...) {
-    control->abort();  // the others hear of it now
+    control->abort();  // notifies the other ranks immediately
     throw;
   }
 }

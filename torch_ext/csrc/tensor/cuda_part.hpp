@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The part of the extension that is linked to CUDA: a library of its own, libbyzccl_torch_cuda,
-// loaded when a CUDA tensor first comes. So the rest is imported where there is no CUDA at all,
-// such as beside a torch for the CPU alone.
+// The interface of libbyzccl_torch_cuda, the part of the extension that links to CUDA. It is loaded
+// on first use, so the rest can be imported without CUDA, for example with a CPU-only torch.
 
 #pragma once
 

@@ -14,7 +14,7 @@
 namespace byzccl::torch {
 namespace {
 
-/// Those of the tensors that are on one device, and their places in the list.
+/// The tensors that are on one device, and their indices in the list.
 struct OnDevice {
   std::vector<VectorView> vectors;
   std::vector<std::size_t> places;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Digests of tensors, wherever they are.
+// Checksums of tensors on any device.
 
 #pragma once
 

@@ -19,10 +19,10 @@ void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments
   check_devices(stack, arguments);
   BYZCCL_CHECK(stack.dim() >= 1, "stack must be [n, ...], got a tensor without dimensions");
   BYZCCL_CHECK(step >= 0, "step must not be negative, got ", step);
-  dtype_of(stack.scalar_type());  // throws for one that is not supported
+  dtype_of(stack.scalar_type());  // throws for an unsupported dtype
   if (const auto n = stack.sym_size(0).maybe_as_int()) {
     BYZCCL_CHECK(*n >= 1 && *n <= kMaxVectors, "n must be in [1, ", kMaxVectors, "], got n = ", *n);
-    // How many of them participate is known to the library.
+    // With weights or participation, only the library knows how many vectors take part.
     if (weights.empty() && !participating) plan(rule, static_cast<int>(*n));
     BYZCCL_CHECK(own >= -1 && own < *n, "own must be in [-1, n), got own = ", own, ", n = ", *n);
   }
@@ -36,7 +36,8 @@ void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments
 
 namespace {
 
-/// For n vectors. @throws InvalidArgument
+/// Returns the votes of n vectors.
+/// @throws InvalidArgument
 std::vector<Vote> votes_of(std::size_t n, const CallerArguments& arguments) {
   const std::vector<double>& weights = arguments.weights;
   const auto& participating = arguments.participating;

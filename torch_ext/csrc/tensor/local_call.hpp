@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The arguments of a rule over vectors that one process holds, as the library takes them.
+// Converts the arguments of a rule over vectors in one process to the form that the library takes.
 
 #pragma once
 
@@ -16,29 +16,30 @@ namespace byzccl::torch {
 
 /// Arguments that may come with a stack. Rules that do not need the first three ignore them.
 struct CallerArguments {
-  std::int64_t own = -1;  ///< a vector of the stack; -1: none
+  std::int64_t own = -1;  ///< the index of the caller's own vector; -1: none
   std::int64_t step = 0;
   std::optional<at::Tensor> previous = {};  ///< the shape of one vector and the stack's dtype
-  std::vector<double> weights = {};         ///< [n]; empty: the vectors have none
-  /// Vectors that participate; none: all do.
+  std::vector<double> weights = {};         ///< [n]; empty: unweighted
+  /// The indices of the participating vectors; nullopt: all participate.
   std::optional<std::vector<std::int64_t>> participating = {};
   double weight_cap = kWeightCap;
 };
 
-/// The stack and what comes with it lie on one device. @throws InvalidArgument
+/// @throws InvalidArgument unless the stack and its arguments are on the same device
 void check_devices(const at::Tensor& stack, const CallerArguments& arguments);
 
-/// Checks what devices, dtypes and shapes alone tell. @throws InvalidArgument
+/// Runs the checks that need only devices, dtypes and shapes.
+/// @throws InvalidArgument
 void check_call(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments);
 
-/// A stack with its arguments, checked. It keeps the tensors.
+/// A checked stack with its arguments. It keeps the tensors alive.
 struct LocalCall {
   /// @throws InvalidArgument
   LocalCall(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments);
 
   StackRows rows;
   at::Tensor previous;      ///< what caller.previous points into
-  std::vector<Vote> votes;  ///< likewise caller.votes; empty: all vectors count alike
+  std::vector<Vote> votes;  ///< backs caller.votes; empty: all vectors count equally
   Caller caller;
 };
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The part of the extension that knows CUDA: torch's current stream, its allocator, device guards.
+// The part of the extension that uses CUDA: torch's current stream, its allocator and device
+// guards.
 
 #include <ATen/Context.h>
 #include <ATen/ops/empty.h>
@@ -22,9 +23,9 @@
 namespace byzccl::torch {
 namespace {
 
-/// Scratch from torch's caching allocator: what torch has cached is there for us, what we have
-/// cached is there for torch, and a CUDA graph gets it from its own pool. A block belongs to the
-/// stream that it was taken for, and its next owner's work comes after ours there.
+/// Scratch memory from torch's caching allocator, so that byzccl and torch share one cache and a
+/// CUDA graph allocates from its own pool. A block belongs to the stream that it was allocated for,
+/// on which the work of its next owner is ordered after ours.
 class TorchMemory final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
@@ -45,7 +46,7 @@ bool is_captured() {
   return c10::cuda::currentStreamCaptureStatusMayInitCtx() != c10::cuda::CaptureStatus::None;
 }
 
-/// A call on the stack's device, which is the current one for as long as this lives.
+/// A call on the stack's device, which is the current device while this object lives.
 class DeviceCall {
  public:
   DeviceCall(const at::Tensor& stack, const Rule& rule, const CallerArguments& arguments)
@@ -93,7 +94,7 @@ std::function<Report()> explain(const at::Tensor& stack, const Rule& rule,
 std::shared_ptr<Transport> transport([[maybe_unused]] std::shared_ptr<Transport> control,
                                      at::Device device,
                                      [[maybe_unused]] std::chrono::milliseconds timeout) {
-  at::globalContext().lazyInitDevice(at::kCUDA);  // torch's memory, if there is no tensor yet
+  at::globalContext().lazyInitDevice(at::kCUDA);  // initializes torch's allocator if needed
   const c10::cuda::CUDAGuard guard(device);
   use_torch_memory();
 #ifdef BYZCCL_WITH_NCCL

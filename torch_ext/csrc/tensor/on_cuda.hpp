@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The extension's functions for a CUDA device. cuda_part.cpp finds the library that has them;
-// on_cuda.cpp is that library, and all that knows CUDA. Without it each throws CudaError, which
-// says why.
+// The extension's functions for CUDA devices. cuda_part.cpp loads the library that implements them,
+// on_cuda.cpp, which is the only file that uses CUDA. Without that library they throw a CudaError
+// that gives the reason.
 
 #pragma once
 
@@ -26,24 +26,24 @@ namespace byzccl::torch {
 at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,
                              const CallerArguments& arguments);
 
-/// Returns a function that reads the report of the same, from any thread: only then something
-/// waits.
+/// Like aggregate_on_cuda(), but returns a function that reads the report. Any thread may call that
+/// function, and only it blocks.
 std::function<Report()> explain_on_cuda(const at::Tensor& stack, const Rule& rule,
                                         const CallerArguments& arguments);
 
 /// byzccl::digests of vectors on a CUDA device, in the order of its current stream. Waits for it.
 std::vector<std::uint64_t> digests_on_cuda(std::span<const VectorView> vectors, at::Device device);
 
-/// torch's current stream on a CUDA device.
-/// @throws InvalidArgument if a CUDA graph captures it
+/// Returns torch's current stream on a CUDA device.
+/// @throws InvalidArgument if a CUDA graph is capturing it
 CUstream_st* current_stream(at::Device device);
 
-/// When `tensor`, on a CUDA device, is freed, its memory has no other owner before the work that is
-/// on the device's current stream by then is done.
+/// Ensures that, once the CUDA tensor is freed, its memory is not reused until the work queued on
+/// the device's current stream by then has finished.
 void record_current_stream(const at::Tensor& tensor);
 
-/// This build's versions of CUDA and NCCL, as byzccl::cuda::Build; 0: it was built without, or its
-/// part for CUDA cannot be loaded here.
+/// This build's versions of CUDA and NCCL, as in byzccl::cuda::Build. A version is 0 if the build
+/// lacks that library or the CUDA part cannot be loaded.
 struct CudaBuild {
   int compiled_runtime = 0;
   int runtime = 0;
@@ -51,7 +51,7 @@ struct CudaBuild {
   std::string architectures;
   int compiled_nccl = 0;
   int nccl = 0;
-  std::string unloadable;  ///< why that part, which was built, is not there
+  std::string unloadable;  ///< why the CUDA part cannot be loaded, if it was built
 };
 CudaBuild cuda_build();
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// torch.ops.byzccl: functional operators, with Meta kernels; aggregate on CUDA devices, too. There
-// is no gradient: backward raises. The kernel of all_reduce is registered by the Python package.
+// torch.ops.byzccl: functional operators with Meta kernels; aggregate also has a CUDA kernel. They
+// are not differentiable, so backward raises. The Python package registers all_reduce's kernel.
 
 #include <ATen/ops/empty.h>
 #include <torch/csrc/autograd/autograd_not_implemented_fallback.h>
@@ -34,7 +34,7 @@ auto as_value_error(F&& f) {
 using Numbers = std::optional<c10::ArrayRef<double>>;
 using Indices = std::optional<c10::ArrayRef<std::int64_t>>;
 
-/// The operator's arguments beside the stack and the rule.
+/// Collects the operator's arguments other than the stack and the rule.
 CallerArguments arguments_of(std::int64_t own, std::int64_t step,
                              const std::optional<at::Tensor>& previous, const Numbers& weights,
                              const Indices& participating, double weight_cap) {
@@ -45,7 +45,7 @@ CallerArguments arguments_of(std::int64_t own, std::int64_t step,
   return arguments;
 }
 
-/// A result for one vector of `stack` [n, ...].
+/// Allocates a tensor shaped like one vector of `stack` [n, ...].
 at::Tensor empty_vector(const at::Tensor& stack) {
   return at::empty_symint(stack.sym_sizes().slice(1), stack.options());
 }
@@ -84,7 +84,7 @@ at::Tensor aggregate_meta(const at::Tensor& stack, std::string_view rule_text, s
   });
 }
 
-/// Rows [m, ...] of a stack [n, ...].
+/// Allocates [m, ...] for a stack [n, ...].
 at::Tensor empty_rows(const at::Tensor& stack, const c10::SymInt& m) {
   c10::SymDimVector sizes(stack.sym_sizes().begin(), stack.sym_sizes().end());
   sizes[0] = m;
@@ -119,7 +119,7 @@ at::Tensor pre_aggregate_meta(const at::Tensor& stack, std::string_view text, st
     const auto steps = PreAggregations::parse(text);
     BYZCCL_CHECK(stack.dim() >= 1, "stack must be [n, ...], got a tensor without dimensions");
     BYZCCL_CHECK(step >= 0, "step must not be negative, got ", step);
-    dtype_of(stack.scalar_type());  // throws for one that is not supported
+    dtype_of(stack.scalar_type());  // throws for an unsupported dtype
     c10::SymInt m = stack.sym_size(0);
     if (const auto n = m.maybe_as_int()) {
       BYZCCL_CHECK(*n >= 1 && *n <= kMaxVectors, "n must be in [1, ", kMaxVectors,
@@ -132,7 +132,7 @@ at::Tensor pre_aggregate_meta(const at::Tensor& stack, std::string_view text, st
   });
 }
 
-/// The group is known to the kernel alone, which the Python package brings.
+/// Checks nothing about the group, which only the kernel in the Python package can resolve.
 at::Tensor all_reduce_meta(
     const at::Tensor& tensor, std::string_view rule_text, std::string_view /*group*/,
     const std::optional<at::Tensor>& /*previous*/, std::optional<double> /*timeout*/,
@@ -190,7 +190,7 @@ at::Tensor craft_meta(const at::Tensor& honest, std::string_view attack, std::in
 }  // namespace
 }  // namespace byzccl::torch
 
-// Outside the namespace: the macros name ::torch without the colons.
+// This is outside the namespace because the macros refer to ::torch without the leading colons.
 namespace ops = byzccl::torch;
 
 TORCH_LIBRARY(byzccl, m) {

@@ -11,13 +11,13 @@
 
 namespace byzccl::torch {
 
-/// Returns call(). If it fails, say because torch has no memory for a tensor, the other ranks are
-/// told, so that they do not wait for this one.
+/// Returns call(). If it fails, for example because torch cannot allocate a tensor, the other ranks
+/// are notified so that they do not wait for this one.
 template <class Call>
 auto refuse_on_error(Communicator& communicator, const Call& call) {
   try {
     return call();
-  } catch (const Error&) {  // it has told them itself
+  } catch (const Error&) {  // the communicator has already notified them
     throw;
   } catch (const std::exception& error) {
     communicator.refuse(message_of(error));

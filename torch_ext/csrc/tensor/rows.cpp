@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// Tensors as the library's pointers.
-
 #include "torch_ext/csrc/tensor/rows.hpp"
 
 #include <ATen/Parallel.h>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tensors as the library's pointers: dtypes, checks, rows of a stack.
+// Converts tensors to the library's pointers: dtypes, checks, and the rows of a stack.
 
 #pragma once
 
@@ -12,9 +12,9 @@
 
 namespace byzccl::torch {
 
-/// Nothing for a type that the library does not reduce.
+/// Returns nullopt for a type that the library does not reduce.
 std::optional<DType> find_dtype(at::ScalarType type);
-/// @throws InvalidArgument for such a type
+/// @throws InvalidArgument for a type that the library does not reduce
 DType dtype_of(at::ScalarType type);
 
 /// @throws InvalidArgument unless `tensor` is on `device`

@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: MIT
-// A transport over c10d: messages by the send and recv of a backend, its Store by a c10d::Store.
+// A Transport over the send and recv of a c10d backend, with a c10d::Store as its store. Messages
+// are split and framed as in wire.hpp. Piece tracks one c10d operation, Slots provides the buffers
+// for closing pieces, and C10dTransport posts the pieces and implements abort().
 
 #include <ATen/ops/from_blob.h>
 #include <sys/mman.h>
@@ -35,7 +37,7 @@ namespace {
 struct PostedPiece {
   int peer;
   c10::intrusive_ptr<c10d::Work> work;  ///< null once done
-  std::string failure;                  ///< the backend refused it at once
+  std::string failure;                  ///< the error, if posting or waiting has failed
 };
 
 /// The state that a transport and its pieces share.
@@ -47,7 +49,7 @@ struct PieceQueue {
   bool aborted = false;
 };
 
-/// A piece of a message under way.
+/// One piece of a message in flight.
 class Piece {
  public:
   Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted);
@@ -55,7 +57,7 @@ class Piece {
   Piece(const Piece&) = delete;
   Piece& operator=(const Piece&) = delete;
 
-  /// As those of byzccl::Work.
+  /// These behave like the methods of byzccl::Work.
   void wait(Deadline deadline);
   bool is_lost();
   bool is_done();
@@ -69,7 +71,7 @@ class Piece {
 
 using std::chrono::milliseconds;
 
-/// Empty if all went well.
+/// Returns the error message, or an empty string on success.
 std::string wait_for(c10d::Work& work, Deadline deadline) {
   // At least 1 ms: 0 would mean the backend's own timeout.
   const auto left =
@@ -113,7 +115,7 @@ void Piece::wait(Deadline deadline) {
   throw PeerError(posted_.peer, late && !aborted, aborted ? "the transport was aborted" : failure);
 }
 
-/// An interrupted wait ends at once: with an error if the connection is closed.
+/// Probes with an aborted wait, which returns immediately and throws if the connection is closed.
 bool Piece::is_lost() {
   const std::lock_guard lock(traffic_->mutex);
   if (!posted_.failure.empty()) return true;
@@ -128,7 +130,7 @@ bool Piece::is_lost() {
   }
 }
 
-/// Gloo tells only by waiting, and a wait that fails closes all connections.
+/// Gloo reports completion only through a wait, and a wait that fails closes all connections.
 bool Piece::is_done() {
   const std::lock_guard lock(traffic_->mutex);
   if (!posted_.failure.empty() || traffic_->aborted) return false;
@@ -140,7 +142,7 @@ bool Piece::is_done() {
   return true;
 }
 
-/// Drops the backend's Work, which waits until nobody touches the buffer.
+/// Drops the backend's Work, whose destructor waits until the buffer is no longer accessed.
 void Piece::forget() {
   c10::intrusive_ptr<c10d::Work> work;
   const std::lock_guard lock(traffic_->mutex);
@@ -148,9 +150,9 @@ void Piece::forget() {
   work = std::move(posted_.work);
 }
 
-/// Each slot takes the longest message there is, whatever is expected: what a peer sends is data
-/// and never writes past an end. Pages that no message touches cost nothing, so thousands may be
-/// out at a time; those given back are kept for the next, but only a few of them. Any thread.
+/// A thread-safe pool of buffers. Each slot fits the longest possible closing piece, whatever size
+/// is expected, so that a peer's data cannot overflow it. Untouched pages cost nothing, so
+/// thousands of slots may be in use at a time. Only a few returned slots are kept for reuse.
 class Slots : public std::enable_shared_from_this<Slots> {
  public:
   class GiveBack {
@@ -179,7 +181,7 @@ class Slots : public std::enable_shared_from_this<Slots> {
   std::vector<std::byte*> free_;
 };
 
-/// Given back beyond these, a slot's pages go to the system.
+/// The number of free slots that are kept. Further ones are unmapped.
 constexpr std::size_t kMostFree = 64;
 
 Slots::~Slots() {
@@ -194,12 +196,12 @@ Slots::Slot Slots::take() {
       free_.pop_back();
       return Slot(memory, GiveBack(shared_from_this()));
     }
-    free_.reserve(kMostFree);  // so that giving back cannot fail
+    free_.reserve(kMostFree);  // so that give_back() cannot fail
   }
   void* const memory = mmap(nullptr, bytes_, PROT_READ | PROT_WRITE,
                             MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (memory == MAP_FAILED) throw std::bad_alloc();
-  // A short message is to cost a page, not a huge one.
+  // A short message should cost a normal page, not a huge page.
   madvise(memory, bytes_, MADV_NOHUGEPAGE);
   return Slot(static_cast<std::byte*>(memory), GiveBack(shared_from_this()));
 }
@@ -226,7 +228,7 @@ bool all_are_done(std::list<Piece>& pieces) {
   return std::all_of(pieces.begin(), pieces.end(), [](Piece& piece) { return piece.is_done(); });
 }
 
-/// The last one first: they move in their order, so whoever waits wakes up once for all.
+/// Waits for the last piece first. Pieces complete in order, so the caller wakes up only once.
 void wait_for(std::list<Piece>& pieces, Deadline deadline) {
   for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
 }
@@ -242,7 +244,7 @@ class C10dSend : public Work {
   const Slots::Slot closing_;
 
  public:
-  std::list<Piece> pieces;  // last: they go before what they are sent from
+  std::list<Piece> pieces;  // last, so that they are destroyed before their buffer
 };
 
 class C10dRecv : public Work {
@@ -251,7 +253,7 @@ class C10dRecv : public Work {
       : frame_(frame), data_(static_cast<std::byte*>(data)), closing_(std::move(closing)) {}
   void wait(Deadline deadline) override {
     wait_for(pieces, deadline);
-    if (!closing_) return;  // it was waited for already
+    if (!closing_) return;  // an earlier wait() has completed the receive
     const std::string fault = wire::open(frame_, data_, closing_.get());
     if (!fault.empty()) throw ProtocolError(frame_.from, fault);
     closing_.reset();
@@ -265,7 +267,7 @@ class C10dRecv : public Work {
   Slots::Slot closing_;
 
  public:
-  std::list<Piece> pieces;  // last: they go before what they are received into
+  std::list<Piece> pieces;  // last, so that they are destroyed before their buffer
 };
 
 class NothingToMove : public Work {
@@ -360,14 +362,14 @@ class C10dTransport : public Transport {
     Start start;
   };
 
-  /// The pages of a slot stay resident once they are touched. Long closing pieces are therefore
-  /// kept to slots of their own, and do not spread over the many that headers need.
+  /// The pages of a slot stay resident once they are touched. Long closing pieces therefore use a
+  /// separate pool, so that they do not inflate the many slots that headers need.
   Slots::Slot slot_for(std::size_t bytes) {
     constexpr std::size_t kShort = std::size_t{32} << 10;
     return (wire::Layout(bytes).rest <= kShort ? short_slots_ : long_slots_)->take();
   }
 
-  /// Pieces so far, by peer and channel.
+  /// The number of pieces so far, by peer and channel.
   using Numbers = std::vector<std::array<std::uint64_t, kChannels>>;
   static std::uint64_t& number_of(Numbers& numbers, int peer, Channel channel) {
     return numbers.at(static_cast<std::size_t>(peer)).at(static_cast<std::size_t>(channel));
@@ -392,7 +394,7 @@ class C10dTransport : public Transport {
     pieces.emplace_back(traffic_, start(way, closing, closing_bytes));
   }
 
-  /// Each piece has a tag of its own, so that two of one pair can never be mistaken.
+  /// Posts one piece. Each has its own tag, so pieces between two ranks cannot be confused.
   PostedPiece start(const Way& way, std::byte* data, std::size_t bytes) {
     PostedPiece posted{way.peer, {}, {}};
     try {
@@ -406,9 +408,9 @@ class C10dTransport : public Transport {
     return posted;
   }
 
-  /// Gloo has no call that closes connections. A wait that runs out of time closes those of the
-  /// whole group over one interface, and so the peers learn of it. A wait for a rank that is gone
-  /// fails at once, and closes nothing.
+  /// Gloo has no call that closes connections. However, a wait that times out closes all of the
+  /// group's connections on one interface, which notifies the peers. A wait for a rank that is gone
+  /// fails immediately and closes nothing, so every peer is tried.
   void close_pairs() noexcept {
     if (closed_.exchange(true) || size() < 2) return;
     for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
@@ -428,7 +430,7 @@ class C10dTransport : public Transport {
   static void quietly(F&& f) noexcept {
     try {
       f();
-    } catch (const std::exception&) {  // what is closed already cannot be closed, or asked, again
+    } catch (const std::exception&) {  // expected if the connection is already closed
     }
   }
 

@@ -20,7 +20,7 @@ struct DelayedMessage {
   std::size_t bytes;
   Channel channel;
   Deadline due;
-  std::unique_ptr<Work> work;  ///< set when it has left
+  std::unique_ptr<Work> work;  ///< set once the message is sent
 };
 
 struct Queue {
@@ -57,7 +57,7 @@ class DelayedWork : public Work {
   }
 
  private:
-  /// Null: it is still held back.
+  /// Returns null while the message is still delayed.
   Work* left() const {
     const std::lock_guard lock(queue_->mutex);
     return message_->work.get();
@@ -94,7 +94,7 @@ class DelayedTransport : public Transport {
   }
 
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
-    const std::lock_guard lock(queue_->mutex);  // the courier may be sending
+    const std::lock_guard lock(queue_->mutex);  // the delivery thread may be sending
     return inner_->recv(peer, data, bytes, channel);
   }
 

@@ -1,6 +1,4 @@
 // SPDX-License-Identifier: MIT
-// A Gloo backend that connects at once.
-
 #include "torch_ext/csrc/transport/gloo_backend.hpp"
 
 #include <sched.h>
@@ -37,12 +35,12 @@ void survive_closed_connections() {
   }
 }
 
-/// Threads that start during its lifetime do not push others off a processor when they wake up.
+/// Threads that start while this object lives do not preempt other threads when they wake up.
 ///
-/// Gloo writes to a connection under a lock, and its own thread asks again and again for that lock
-/// once the peer's answer is there. Where ranks share processors, the write wakes a peer's thread,
-/// which by default takes the processor from the writer and its lock: then all ranks ask in vain
-/// until the writer gets its turn. With a processor for each rank this makes no difference.
+/// Gloo writes to a connection under a lock, and its I/O thread spins on that lock once the peer's
+/// response has arrived. When ranks share CPUs, the write wakes a peer's thread, which by default
+/// preempts the writer while it holds the lock. All ranks then spin until the writer runs again.
+/// With one CPU per rank this makes no difference.
 class PoliteThreads {
  public:
   PoliteThreads() : polite_(sched_getscheduler(0) == SCHED_OTHER && set(SCHED_BATCH)) {}

@@ -6,7 +6,7 @@
 namespace byzccl::torch::wire {
 namespace {
 
-/// The last bytes of a whole piece.
+/// Returns the last kTail bytes of a full piece.
 std::byte* tail_of(std::byte* data, std::size_t piece) {
   return data + (piece + 1) * kPiece - kTail;
 }

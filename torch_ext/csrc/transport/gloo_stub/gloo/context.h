@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: MIT
-// Declares what <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp> names, and no more: the wheel
-// exports its Gloo backend but leaves Gloo's headers out. That class holds Gloo's types only behind
-// smart pointers, so its layout does not depend on them. Never construct a Gloo type through these
-// headers.
+// Declares only the names that <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp> uses, because
+// torch's wheel exports its Gloo backend but omits Gloo's headers. That class holds Gloo's types
+// only behind smart pointers, so its layout does not depend on them. Never construct a Gloo type
+// through these headers.
 
 #pragma once
 
