@@ -11,7 +11,7 @@ Adversary::Adversary(const Attack& attack) : attack_(attack) {
   const attacks::Row& row = attacks::row_of(attack.kind);
   BYZCCL_CHECK(!row.on_messages, row.name,
                " acts on messages, not on a vector: see attack_transport.hpp");
-  attacks::complete(attack);  // its bounds
+  attacks::complete(attack);  // checks the bounds of the parameters
 }
 
 void Adversary::craft(std::span<const void* const> honest, std::int64_t d, DType dtype,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The strength that the paper of alie gives it.
+// The attack strength z that the ALIE paper derives from n and f.
 
 #include <byzccl/attack.hpp>
 #include <byzccl/error.hpp>
@@ -9,10 +9,10 @@
 namespace byzccl {
 namespace {
 
-// z with Phi(z) = p, by bisection on erfc: no approximation of the inverse to trust.
+// Solves Phi(z) = p by bisection on erfc, which avoids an approximation of the inverse.
 double inverse_normal(double p) {
   double low = -40;
-  double high = 40;  // Phi is 0 and 1 in float64 beyond
+  double high = 40;  // beyond these bounds, Phi is 0 or 1 in float64
   for (int step = 0; step < 200; ++step) {
     const double middle = 0.5 * (low + high);
     (0.5 * std::erfc(-middle / std::numbers::sqrt2) < p ? low : high) = middle;

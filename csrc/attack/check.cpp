@@ -28,7 +28,8 @@ void check_weights(const AttackContext& context, std::int64_t h) {
   BYZCCL_CHECK(sum > 0, "dissensus needs Byzantine neighbours whose weights add up to more than 0");
 }
 
-/// Of attacks that try vectors on a rule. The rule's own bound is checked where it is asked.
+/// The checks for attacks that try candidates on a rule. The rule's own bound is checked when the
+/// rule is evaluated.
 void check_trial(const Row& row, const AttackContext& context, std::int64_t h) {
   BYZCCL_CHECK(context.f >= 1, row.name, " needs f >= 1, got f = ", context.f);
   BYZCCL_CHECK(context.receiver >= 0 && context.receiver < h, row.name,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The checks of craft(), before it reads a vector.
+// The argument checks that craft() runs before it reads a vector.
 
 #pragma once
 
@@ -9,7 +9,7 @@
 
 namespace byzccl::attacks {
 
-/// @param attack  a complete one
+/// @param attack  an attack whose defaults complete() has filled in
 /// @throws InvalidArgument if the context, the vectors or a parameter are out of range
 void check(const Attack& attack, std::span<const void* const> honest, std::int64_t d, DType dtype,
            const AttackContext& context, const void* out);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Attacks go over the columns a block at a time: the honest vectors' mean and deviation in float64,
-// and one rounding of what is written.
+// Attacks process the columns in blocks. They compute the mean and standard deviation of the honest
+// vectors in float64, and round each output value once.
 
 #pragma once
 
@@ -23,7 +23,7 @@ double load(const void* vector, std::int64_t c) {
   return static_cast<double>(widen(value));
 }
 
-// Rounds to odd, so that a later rounding to a 16-bit type is as if it had been the only one.
+// Rounds to odd, so that a later rounding to a 16-bit type suffers no double rounding.
 inline float odd_float(double x) {
   const float nearest = static_cast<float>(x);
   if (std::isnan(x) || static_cast<double>(nearest) == x) return nearest;
@@ -43,7 +43,7 @@ T round_once(double x) {
   }
 }
 
-/// Columns of a block: its sums stay in cache while the vectors stream by.
+/// The columns per block. A block's sums stay in cache while the vectors are streamed.
 inline constexpr std::int64_t kBlock = 1024;
 
 template <class T>
@@ -51,8 +51,8 @@ class Statistics {
  public:
   explicit Statistics(std::span<const void* const> honest) : honest_(honest) {}
 
-  /// Mean of columns [begin, begin + count), count <= kBlock, and the standard deviation where it
-  /// is wanted.
+  /// Computes the mean of columns [begin, begin + count), count <= kBlock, and their standard
+  /// deviation if `spread` is set.
   void read(std::int64_t begin, std::int64_t count, bool spread) {
     const double h = static_cast<double>(honest_.size());
     for (std::int64_t c = 0; c < count; ++c) mean[c] = 0;
@@ -71,7 +71,7 @@ class Statistics {
     for (std::int64_t c = 0; c < count; ++c) deviation[c] = std::sqrt(deviation[c] / h);
   }
 
-  /// The least and the largest value of columns [begin, begin + count), count <= kBlock.
+  /// Computes the minimum and maximum of columns [begin, begin + count), count <= kBlock.
   void read_range(std::int64_t begin, std::int64_t count) {
     for (std::int64_t c = 0; c < count; ++c) least[c] = largest[c] = load<T>(honest_[0], begin + c);
     for (const void* x : honest_.subspan(1)) {
@@ -100,7 +100,8 @@ void for_blocks(std::int64_t d, Visit&& visit) {
   }
 }
 
-/// Writes value(c, i) for every column c, the i-th of its block; before(begin, count) comes first.
+/// Writes value(c, i) for every column c, where i is its index in its block. Calls before(begin,
+/// count) at the start of each block.
 template <class T, class Before, class Value>
 void write(std::int64_t d, void* out, Before&& before, Value&& value) {
   for_blocks(d, [&](std::int64_t begin, std::int64_t count) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The vector of each adversary. Formulas and sources: attack.hpp.
+// Computes the vector that each attack sends. attack.hpp gives the formulas and their sources.
 
 #include <algorithm>
 #include <bit>
@@ -122,7 +122,7 @@ class Crafter {
       case AttackKind::kStale:
       case AttackKind::kEquivocate:
       case AttackKind::kTamper:
-        break;  // refused before
+        break;  // check() has rejected these
     }
   }
 
@@ -150,7 +150,7 @@ class Crafter {
     from_nothing([=](std::int64_t, std::int64_t) { return value; });
   }
 
-  /// Sends what send(factor) writes to out_, with the factor that does the rule most harm.
+  /// Writes the vector that send(factor) produces in out_, for the factor that harms the rule most.
   template <class Send>
   void search(Send&& send) {
     const Rule fallback{.kind = kind_of<rules::GuardedMean>, .f = context_.f};

@@ -7,7 +7,7 @@
 namespace byzccl::attacks {
 namespace {
 
-/// Over the vectors i: the largest of(i), or their sum.
+/// The maximum of of(i) over the vectors i, or the sum if `sum` is set.
 template <class Of>
 double over_vectors(std::size_t h, bool sum, Of&& of) {
   double all = 0;
@@ -19,7 +19,7 @@ double over_vectors(std::size_t h, bool sum, Of&& of) {
 
 double largest_gamma(const Geometry& g, bool sum) {
   const std::size_t h = g.from_mean.size();
-  // One value that is not finite makes the mean so, and with it each of these.
+  // One non-finite value makes the mean non-finite, and with it every distance from the mean.
   const double spread = std::accumulate(g.from_mean.begin(), g.from_mean.end(), 0.0);
   double bound = 0;
   for (std::size_t i = 0; i < h; ++i) {
@@ -31,8 +31,8 @@ double largest_gamma(const Geometry& g, bool sum) {
              return g.from_mean[i] + gamma * (gamma * g.length - 2 * g.along[i]);
            }) <= bound;
   };
-  // By the triangle inequality gamma ||p|| is at most twice the largest distance, and for the sum
-  // at most the root of the mean of what is allowed: the walk reaches just below 2 `gamma`.
+  // By the triangle inequality, gamma ||p|| is at most twice the largest distance. For the sum, it
+  // is at most sqrt(bound / h). The bisection below can reach just under 2 `gamma`.
   double gamma = std::sqrt((sum ? bound / static_cast<double>(h) : bound) / g.length);
   if (!(gamma > 0) || !std::isfinite(gamma) || !std::isfinite(bound + spread)) return 0;
   double step = gamma;

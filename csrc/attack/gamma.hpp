@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How far min_max and min_sum leave the mean. Source: AttackKind::kMinMax in attack.hpp.
+// Computes how far min_max and min_sum deviate from the mean. AttackKind::kMinMax in attack.hpp
+// cites the source.
 
 #pragma once
 
@@ -12,7 +13,7 @@
 
 namespace byzccl::attacks {
 
-/// p in one column.
+/// The value of the perturbation p in one column.
 inline double perturbation_at(Perturbation kind, double mean, double deviation) {
   switch (kind) {
     case Perturbation::kUnit:
@@ -25,8 +26,8 @@ inline double perturbation_at(Perturbation kind, double mean, double deviation) 
   return mean > 0 ? -1.0 : mean < 0 ? 1.0 : 0.0;
 }
 
-/// All that gamma, and fang_krum's lambda, depend on: ||mu + gamma p - x_i||^2 = from_mean_i - 2
-/// gamma along_i + gamma^2 length.
+/// The quantities that gamma and fang_krum's lambda depend on:
+/// ||mu + gamma p - x_i||^2 = from_mean_i - 2 gamma along_i + gamma^2 length.
 struct Geometry {
   explicit Geometry(std::size_t h) : distances(h * h), norms(h), from_mean(h), along(h) {}
   std::vector<double> distances;  ///< ||x_i - x_j||^2 [h, h]

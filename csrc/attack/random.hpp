@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The random numbers of attacks: SplitMix64 as a counter, so that a number depends on its key and
-// its position alone.
+// Random numbers for attacks. SplitMix64 serves as a counter-based generator, so each number
+// depends only on its key and its position.
 
 #pragma once
 

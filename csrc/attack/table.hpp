@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The one table of attacks: their names, parameters and what holds where a parameter is left out.
+// The table of attacks: their names, parameters and defaults.
 
 #pragma once
 
@@ -20,9 +20,9 @@ using Direction = std::optional<Perturbation> Attack::*;
 struct Parameter {
   std::string_view name;
   std::variant<Real, Integer, Direction> member;
-  double fallback = 0;  ///< where left out; a Direction's is its number
+  double fallback = 0;  ///< the default; for a Direction, the enumerator's value
   double least = 0;
-  std::string_view otherwise = {};  ///< in words, where no number holds when it is left out
+  std::string_view otherwise = {};  ///< describes a default that is not a fixed number
 };
 
 struct Row {
@@ -37,14 +37,14 @@ struct Row {
   std::span<const Parameter> parameters() const { return std::span(storage).first(count); }
 };
 
-/// By the order of Perturbation.
+/// The names of the perturbations, in the order of the enum.
 inline constexpr std::array<std::string_view, 3> kDirections{"unit", "std", "sign"};
 
 std::span<const Row> table();
 /// @throws InvalidArgument if there is no such kind
 const Row& row_of(AttackKind kind);
-/// The attack with the numbers that hold where they were left out. @throws InvalidArgument for a
-/// number below its least.
+/// Returns the attack with the defaults of omitted parameters filled in.
+/// @throws InvalidArgument if a parameter is below its minimum
 Attack complete(const Attack& attack);
 
 }  // namespace byzccl::attacks

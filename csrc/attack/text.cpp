@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The text form of an adversary, read both ways from the table, in the grammar of rules.
+// Parses and prints the text form of an attack. It uses the table of attacks and the same grammar
+// as rules.
 
 #include <algorithm>
 #include <byzccl/attack.hpp>
@@ -69,7 +70,7 @@ Attack Attack::parse(std::string_view text) {
         },
         parameter.member);
   }
-  attacks::complete(attack);  // its bounds
+  attacks::complete(attack);  // checks the bounds of the parameters
   return attack;
 }
 

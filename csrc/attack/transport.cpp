@@ -14,7 +14,7 @@ namespace {
 
 using Bytes = std::vector<std::byte>;
 
-// Keeps the altered copy for as long as it may be read.
+// Owns the altered copy of a message for as long as the send may read it.
 class AlteredWork final : public Work {
  public:
   AlteredWork(Bytes message, Transport& transport, int peer)

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Trials of an attack: the aggregate of the honest vectors and f copies of a crafted one. Attacks
-// that ask the rule try a vector here before they send it.
+// A trial run of an attack: the aggregate of the honest vectors and f copies of a crafted one.
+// Attacks that adapt to the rule test a vector here before they send it.
 
 #pragma once
 
@@ -18,13 +18,13 @@ namespace byzccl::attacks {
 
 class Trial {
  public:
-  /// @throws InvalidArgument if f < 1 or the rule's bound on h + f is broken
+  /// is_selected() and output() throw InvalidArgument if h + f violates the rule's bound.
   Trial(std::span<const void* const> honest, std::int64_t d, DType dtype,
         const AttackContext& context, const Rule& rule);
 
-  /// The vector that is tried [d].
+  /// The buffer [d] for the candidate vector.
   void* crafted() { return crafted_.data(); }
-  /// Whether the rule gives a copy of it any weight.
+  /// Whether the rule gives any weight to a copy of the candidate.
   bool is_selected() const;
   /// The rule's output [d].
   const void* output();
@@ -55,7 +55,8 @@ double distance_from_mean(std::span<const void* const> honest, std::int64_t d, c
   return distance;
 }
 
-/// The factor >= 0 of greatest harm(factor), of 24 that are tried: the search of attack.hpp.
+/// The factor >= 0 with the greatest harm(factor) among 24 candidates. attack.hpp describes the
+/// search.
 template <class Harm>
 double most_harmful(Harm&& harm) {
   constexpr int kLeastPower = -2;
@@ -72,7 +73,7 @@ double most_harmful(Harm&& harm) {
   };
   is_better(0);
   for (int power = kLeastPower; power <= kMostPower; ++power) is_better(std::ldexp(1, power));
-  // The neighbours of the best: the greatest harm is often just below where a rule takes notice.
+  // Refine around the best: the greatest harm is often just below the rule's detection threshold.
   double below = best <= std::ldexp(1, kLeastPower) ? 0 : best / 2;
   double above = best == 0 ? std::ldexp(1, kLeastPower) : 2 * best;
   for (int k = 0; k < kHalvings; ++k) {

@@ -21,30 +21,30 @@
 
 namespace byzccl {
 
-/// Every rank gives as many bytes, and gets those of all ranks in their order. They stay until the
-/// next call. Before a rank gives anything, its device has done all its work. All ranks make the
-/// same calls in the same order.
+/// An all-gather: every rank contributes the same number of bytes and receives those of all ranks,
+/// in rank order. The result is valid until the next call. A rank's device finishes all its work
+/// before the rank contributes. All ranks make the same calls in the same order.
 using Gather = std::function<std::span<const std::byte>(std::span<const std::byte> own)>;
 
 /// A rank among those that reduce together.
 struct FusedGroup {
   int rank = 0;
   int ranks = 1;
-  std::chrono::milliseconds limit{0};  ///< of one wait for peers
+  std::chrono::milliseconds limit{0};  ///< the timeout of one wait for peers
 };
 
-/// One rank's vector x [d], which becomes the result. All but the pointers is the same on all
-/// ranks.
+/// One rank's vector x [d], which is overwritten with the result. All fields but the pointers are
+/// the same on all ranks.
 struct FusedVector {
   Plan plan;
   Algorithm algorithm = Algorithm::kSharded;
-  Path path = Path::kOneShot;  ///< as far as that goes, else kKernel
+  Path path = Path::kOneShot;  ///< kOneShot falls back to kKernel where it does not apply
   void* x = nullptr;
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;
   const void* previous = nullptr;  ///< [d] finite, and the same on all ranks; null: zeros
-  bool whole = true;               ///< the rule decides over it alone; else over several
-  /// [ranks] Device::place_for_peers() of each rank's vector; empty: some lie elsewhere.
+  bool whole = true;               ///< false: the rule decides over several buckets together
+  /// [ranks] Device::place_for_peers() of each rank's vector; empty if any lies elsewhere.
   std::vector<std::uint64_t> places = {};
 };
 
@@ -58,22 +58,22 @@ class FusedReducer {
  public:
   virtual ~FusedReducer() = default;
 
-  /// Why the ranks cannot reduce these vectors in one call; empty: they can, and have the memory
-  /// for it. The same on all ranks. Calls `gather` only where it needs more memory than ever
-  /// before.
-  /// @throws what `gather` throws
+  /// Sets up the memory for a fused reduction of these vectors. Returns why that is impossible, or
+  /// "" on success; the result is the same on all ranks. Calls `gather` only if it needs memory
+  /// that is not shared yet.
+  /// @throws any exception of `gather`
   virtual std::string prepare(const FusedVector& vector, const Gather& gather) = 0;
 
-  // Each enqueues its work, on vectors that all ranks have prepared.
+  // Each method below enqueues its work, on vectors that all ranks have prepared.
 
-  /// A whole vector, by a rule with distances.
+  /// Reduces a whole vector with a distance-based rule.
   virtual FusedDecision all_reduce(const FusedVector& vector) = 0;
-  /// One of several, by a rule with distances: total [pairs] float64 += its sums, as
-  /// Device::add_shards() adds them. Returns what combine() needs of the vectors; x stays as it is,
-  /// and is to be there until then.
+  /// Measures one of several buckets for a distance-based rule, and adds its sums to total [pairs]
+  /// float64 as Device::add_shards() does. Returns the data that combine() needs. x is not
+  /// modified, and must stay valid until then.
   virtual std::shared_ptr<void> measure(const FusedVector& vector, double* total) = 0;
-  /// x becomes the result, as by Device::combine() over all columns.
-  /// @param kept  as measure() returned it; null: the rule has no distances
+  /// Overwrites x with the result, as Device::combine() over all columns would.
+  /// @param kept  the return value of measure(); null if the rule uses no distances
   virtual void combine(const FusedVector& vector, std::shared_ptr<void> kept,
                        const rules::Decision& decision) = 0;
 };

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The ways that an all_reduce between devices may take.
+// The paths that an all_reduce between devices may take.
 
 #pragma once
 
@@ -10,8 +10,8 @@ namespace byzccl {
 
 enum class Path : std::uint8_t {
   kMessages,
-  kOneShot,  ///< one kernel on each rank, to which all vectors are sent: for small ones
-  kKernel,   ///< one kernel on each rank, by the algorithm of the communicator
+  kOneShot,  ///< one kernel per rank, which receives all vectors; for small vectors
+  kKernel,   ///< one kernel per rank, which runs the communicator's algorithm
 };
 
 constexpr std::string_view to_text(Path path) {

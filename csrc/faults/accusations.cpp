@@ -15,7 +15,7 @@ std::vector<int> Accusation::suspects() const {
   return suspects;
 }
 
-/// A verdict may be older than a second accuser, and name the first as well.
+/// The verdict may predate a second accuser, in which case it also blames the first accuser.
 bool Accusation::explains(int rank, const std::vector<int>& named) const {
   const auto is_named = [&](int peer) { return contains(named, peer); };
   return (contains(peers, rank) || contains(by, rank)) &&

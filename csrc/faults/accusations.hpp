@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Accusations of lying. A single rank could accuse anybody: if only one does, either it or the
-// accused is to blame. Pure functions.
+// Accusations of protocol violations. A single rank could accuse anybody, so if there is only one
+// accuser, either it or the accused is to blame. All functions are pure.
 
 #pragma once
 
@@ -11,20 +11,20 @@
 
 namespace byzccl::collective {
 
-/// `peers` broke the protocol, or contradict each other: at least one of them lies.
+/// A claim that `peers` broke the protocol or contradict each other: at least one is malicious.
 struct Accusation {
   std::vector<int> peers;   ///< ascending
   std::vector<int> by;      ///< the accusers, ascending
-  std::string explanation;  ///< in the words of the first
+  std::string explanation;  ///< the first accuser's description
 
-  /// Ranks of which at least one is to blame, ascending: the peers, and their accuser if there is
-  /// only one.
+  /// The ranks of which at least one is to blame, ascending: the peers, and their accuser if there
+  /// is only one.
   std::vector<int> suspects() const;
-  /// Whether a verdict that names `named` may name `rank` because of this.
+  /// Whether this accusation justifies blaming `rank` in a verdict that blames `named`.
   bool explains(int rank, const std::vector<int>& named) const;
 };
 
-/// Those with the fewest suspects come first, and of these those that most ranks make.
+/// The accusations in the reports, sorted by fewest suspects and then by most accusers.
 std::vector<Accusation> accusations_in(const FaultReports& fault_reports);
 
 }  // namespace byzccl::collective

@@ -13,7 +13,7 @@ namespace {
 
 constexpr std::size_t kMostSuspects = 3;
 
-/// The rank that `rank` was stuck on before any verdict; -1: none.
+/// The rank that `rank` was stuck on before any verdict, or -1 if there is none.
 int awaited_by(int rank, const Statements& words) {
   const auto own = words.fault_reports.find(rank);
   if (own != words.fault_reports.end() && !own->second.after_verdict) {

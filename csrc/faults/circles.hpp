@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Ranks that wait for each other in a circle. No protocol here has such a circle, so one of these
-// ranks holds a message back, or a link between two of them loses it. Pure functions.
+// Detects wait-for cycles ("circles") among ranks. No protocol of this library contains such a
+// cycle, so one of its ranks withholds a message, or a link between two of them has lost one. All
+// functions are pure.
 
 #pragma once
 
@@ -12,16 +13,16 @@
 namespace byzccl::collective {
 
 struct Circle {
-  std::vector<int> ranks;  ///< each waits for the next, the last for the first; that is the lowest
+  std::vector<int> ranks;  ///< lowest first; each waits for the next, the last for the first
 
-  /// Its ranks, ascending. None if there are more than three: a bad rank must not take more honest
-  /// ones along by keeping them waiting than it can by a lie.
+  /// The ranks of the cycle, ascending. Empty if there are more than three: stalling must not let a
+  /// malicious rank get more honest ranks blamed than a false accusation would.
   std::vector<int> suspects() const;
 };
 
-/// The shortest come first. Only ranks that were stuck when they failed, or are so still, count,
-/// and only before any verdict. It takes longer to get stuck than from the first report to the
-/// verdict, so they all waited at the same time.
+/// The wait-for cycles, shortest first. A rank counts only if it was stuck when it failed or is
+/// still stuck, and only before any verdict. Getting stuck takes longer than the time from the
+/// first report to the verdict, so all ranks of a cycle were waiting at the same time.
 std::vector<Circle> circles_in(const Statements& words);
 
 /// "rank 0 waits for rank 3, and rank 3 for rank 0: ..."

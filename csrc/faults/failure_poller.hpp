@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Looks at the store now and then: whether a rank says there that it fails.
+// Polls the store, at a limited rate, for a failure that another rank has reported.
 
 #pragma once
 
@@ -11,7 +11,8 @@ namespace byzccl::collective {
 class FailurePoller {
  public:
   explicit FailurePoller(std::chrono::milliseconds timeout);
-  /// @throws PeerError if some rank does. Nothing if the last look was a moment ago.
+  /// Does nothing if the last poll was less than look_pause() ago.
+  /// @throws PeerError if some rank has reported a failure
   void look(Transport& transport);
 
  private:

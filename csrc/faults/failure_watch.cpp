@@ -21,7 +21,7 @@ milliseconds patience(milliseconds timeout) {
 
 namespace {
 
-/// The rank that the worker has waited for longest in this call; -1: none.
+/// The rank that the worker has waited for longest in this call, or -1 if there is none.
 int slowest_peer(std::vector<double> seconds, const Waits::State& state, Deadline now) {
   if (state.doing == Doing::kWaits && state.peer >= 0) {
     const std::chrono::duration<double> so_far = now - state.since;
@@ -65,15 +65,15 @@ std::optional<TransportError> FailureWatch::verdict_while_stopped() {
   const int stops = stops_;
   if (stops == harmless_stops_ || has_answered_) return std::nullopt;
   lock.unlock();
-  // While others judge, a verdict on this silence may still come.
+  // While the others are still agreeing on a verdict, they may yet blame this rank's silence.
   if (somebody_failed(transport_)) return verdict_against(transport_);
   lock.lock();
   harmless_stops_ = std::max(harmless_stops_, stops);
   return std::nullopt;
 }
 
-/// A process that was stopped has kept the others waiting, whatever its worker says now. When it
-/// goes on, either thread may be the first to notice.
+/// Whether the process was recently suspended. If so, it has kept the others waiting, whatever its
+/// worker reports now. When it resumes, either thread may be the first to notice.
 bool FailureWatch::was_stopped(Deadline now) {
   const std::lock_guard lock(mutex_);
   if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
@@ -99,13 +99,13 @@ void FailureWatch::look(Deadline now) {
     const std::lock_guard lock(mutex_);
     late_until_ = now + options_.timeout / 2;
   }
-  // A new state may be over in a moment, so skip this look. Never skip two in a row: a busy rank
-  // must answer too, or it would pass for a stopped one.
+  // A new state may end in a moment, so skip this poll. Never skip two in a row: a busy rank must
+  // answer too, or it would be mistaken for a suspended one.
   const bool is_new = now - state.since < pause_;
   if (!std::exchange(was_new_, is_new) && is_new) return;
   if (state.doing == Doing::kWaits && state.peer >= 0) warn(state, now);
-  // A worker that hangs in a transport or a device counts as a stopped one. On a device no message
-  // tells who is late, so only its silence can name it.
+  // A worker that hangs in a transport or a device is treated as suspended. On a device, no message
+  // shows which rank is late, so only its silence can identify it.
   const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving);
   if (!is_silent && !hangs) respond(state, now);
 }
@@ -124,7 +124,7 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
     options_.warn(concat("rank ", state.peer, of_other_voter ? " or another rank of its voter" : "",
                          " is ", in_words(late), " late (", state.call, "); rank ",
                          transport_.rank(), " gives it ", in_words(options_.timeout)));
-  } catch (const std::exception&) {  // nobody hears it
+  } catch (const std::exception&) {  // a failing callback is ignored
   }
 }
 
@@ -134,7 +134,7 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   const auto awaited_for = [&](milliseconds time) {
     return waits_now && now - state.since >= time ? state.peer : -1;
   };
-  // It takes back neither that it has waited nor for which rank: that is its excuse.
+  // The rank never retracts that it has waited, or for whom: that explains its own lateness.
   const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long();
   Answer own{.presence = waits ? Presence::kWaits : Presence::kHere,
              .awaited = before.awaited >= 0 ? before.awaited : awaited_for(options_.timeout / 2),
@@ -143,12 +143,12 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   if (own == answered_ || store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
-  // The process may also be stopped in the middle of this look.
+  // The process may also be suspended in the middle of this poll.
   if (store_is_lost_ || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
   own.slowest = slowest_peer(waits_.seconds(), state, now);
   answered_ = own;
   said_ = answer(transport_, own, said_);
-  if (verdict_while_stopped()) return withdraw_answer(transport_);  // it came too late
+  if (verdict_while_stopped()) return withdraw_answer(transport_);  // answered too late
   const std::lock_guard lock(mutex_);
   has_answered_ = true;
 }

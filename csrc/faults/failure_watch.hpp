@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Beside a communicator's worker: answers when other ranks judge, and warns of a peer that is late.
+// A watchdog thread for a communicator's worker. It answers for this rank while other ranks agree
+// on a failure, and it warns about stragglers.
 
 #pragma once
 
@@ -21,26 +22,26 @@ namespace byzccl::collective {
 /// How long a rank waits for another before it warns.
 std::chrono::milliseconds patience(std::chrono::milliseconds timeout);
 
-/// A thread of its own, which looks every now and then. Until a rank fails, it reads at most one
-/// key of the store each time. It gives up on a store that is out of reach.
+/// Polls on its own thread. Until a rank fails, it reads at most one key of the store per poll. It
+/// stops using the store once that is unreachable.
 class FailureWatch {
  public:
-  /// All of these outlive it.
+  /// All arguments must outlive this object.
   FailureWatch(Transport& transport, const Waits& waits, const CommunicatorOptions& options);
   ~FailureWatch() { stop(); }
   FailureWatch(const FailureWatch&) = delete;
   FailureWatch& operator=(const FailureWatch&) = delete;
 
-  /// Joins the thread. Again is a no-op.
+  /// Joins the thread. Further calls do nothing.
   void stop() noexcept;
 
-  /// Whether other ranks have kept the worker waiting for a quarter of the time limit in this call,
-  /// in all, and it has not been late by itself since. Any thread.
+  /// Whether other ranks have kept the worker waiting for a quarter of the timeout in total during
+  /// this call, and the worker has not been late on its own account since. Thread-safe.
   bool has_waited_long();
 
-  /// The verdict, if this process has just been stopped for too long to answer, and others have
-  /// failed and named it. Then the rank accepts it, and stays silent: if it spoke, those who read
-  /// the verdict later would not believe it. Any thread.
+  /// Returns the verdict if this process was just suspended for too long to answer, and other ranks
+  /// have failed and blamed it. The rank then accepts the verdict and stays silent: if it answered,
+  /// ranks that read the verdict later would contest it. Thread-safe.
   std::optional<TransportError> verdict_while_stopped();
 
  private:
@@ -55,24 +56,24 @@ class FailureWatch {
   const CommunicatorOptions& options_;
   const std::chrono::milliseconds pause_;
 
-  // The thread's alone.
-  bool was_new_ = false;            // the worker's state, at the last look
-  std::optional<Answer> answered_;  // as it was meant
-  Answer said_;                     // as it stands on the store
+  // Only the watchdog thread uses these.
+  bool was_new_ = false;            // whether the worker's state was new at the last poll
+  std::optional<Answer> answered_;  // the last answer, as intended
+  Answer said_;                     // the last answer, as written to the store
   bool store_is_lost_ = false;
-  std::int64_t call_ = 0;  // that `warned_` is about
+  std::int64_t call_ = 0;  // the call that `warned_` refers to
   std::set<int> warned_;
 
   std::mutex mutex_;  // guards what follows
   Deadline looked_ = Clock::now();
   Deadline silent_until_ = {};
-  int stops_ = 0;           // that were too long to answer in time
-  int harmless_stops_ = 0;  // nobody had failed after so many of them
+  int stops_ = 0;           // suspensions that were too long to answer in time
+  int harmless_stops_ = 0;  // `stops_` when it was last seen that no rank had failed
   bool has_answered_ = false;
-  Deadline late_until_ = {};  // the worker has long waited for nobody: no earlier wait excuses it
+  Deadline late_until_ = {};  // until then the worker is itself late; earlier waits are no excuse
   Condition changed_;
   bool stopping_ = false;
-  Thread thread_;  // last: it starts when all else is there
+  Thread thread_;  // declared last, so that it starts after all members are initialized
 };
 
 }  // namespace byzccl::collective

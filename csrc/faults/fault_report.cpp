@@ -20,10 +20,10 @@ namespace {
 using std::chrono::milliseconds;
 using Kind = FaultReport::Kind;
 
-/// How a kind is written on the store, in the order of the kinds.
+/// The letter that encodes each kind in the store, in the order of the enum.
 constexpr std::string_view kKindLetters = "tglac";
 constexpr char kEverybody = '*';
-/// The signs that may stand behind the peers, in this order.
+/// The flag characters that may follow the peers, in this order.
 constexpr std::pair<char, bool FaultReport::*> kSigns[] = {{kEverybody, &FaultReport::everybody},
                                                            {'!', &FaultReport::after_verdict},
                                                            {'~', &FaultReport::has_waited},
@@ -34,8 +34,8 @@ constexpr std::string_view kAwaited = " ";
 constexpr std::string_view kSlowest = ", longest for ";
 constexpr std::string_view kStuckOn = ", stuck on ";
 
-/// Whether others keep waiting for `rank`, which has written no report. A rank that answers has
-/// neither closed its connections nor kept anybody waiting, whatever one other rank says.
+/// Whether other ranks are still waiting for `rank`, which has written no report. If `rank` has
+/// answered, the claim of a single other rank that it disconnected or was late is not enough.
 bool is_missed(int rank, const Statements& words, int n) {
   const auto presence = words.present.find(rank);
   if (presence == words.present.end()) {
@@ -49,7 +49,8 @@ bool is_missed(int rank, const Statements& words, int n) {
          std::ssize(kept_waiting_by(rank, words)) >= enough_of(n);
 }
 
-/// Nobody is silent, so each rank that was awaited first has written a report or waits.
+/// The ranks that woke up late: enough others timed out on them, but their own report is not a
+/// timeout. No rank is silent here, so each rank that was awaited first has reported or is waiting.
 std::set<int> woken_late(const Statements& words, int n) {
   std::set<int> suspects;
   for (const auto& [rank, fault_report] : words.fault_reports) {
@@ -228,7 +229,7 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
     text += concat(text.empty() ? "" : "; ", "rank ", rank, " lost ",
                    known ? concat("rank ", fault_report.peers.front()) : "some rank");
   }
-  // A rank that is a little late again and again keeps every time limit, but makes others miss it.
+  // A rank that is repeatedly a little late never times out itself, but makes others time out.
   for (const auto& [rank, slowest] : words.slowest) {
     text += concat("; rank ", rank, " has waited longest for rank ", slowest);
   }

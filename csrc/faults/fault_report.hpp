@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Failing ranks tell each other what they saw, and find the rank to blame. Pure functions;
-// faults.hpp acts on them.
+// The fault reports and answers that ranks exchange after a failure, and the choice of the ranks to
+// blame. All functions are pure; faults.hpp acts on their results.
 
 #pragma once
 
@@ -12,28 +12,30 @@
 
 namespace byzccl::collective {
 
-/// Why one rank fails, as it writes on the store.
+/// The reason why one rank fails, which it writes to the store.
 struct FaultReport {
   enum class Kind {
     kTimedOut,      ///< `peers` did not answer in time
     kGone,          ///< the connections to `peers` are closed
     kLied,          ///< `peers` broke the protocol: `detail`
     kGaveUp,        ///< the rank itself stopped: `detail`
-    kContradicted,  ///< some of `peers` lie, it is not known which: `detail`
+    kContradicted,  ///< some of `peers` are malicious, but it is unknown which: `detail`
   };
 
   Kind kind = Kind::kGone;
-  std::vector<int> peers;  ///< the first is the one whose wait failed; of a contradiction two
-                           ///< at least, ascending
+  /// The first is the peer whose wait failed. A contradiction lists at least two, ascending.
+  std::vector<int> peers;
   std::string detail = {};
-  bool everybody = false;  ///< and any other rank that says nothing: all must be there
-  /// A verdict stood by then. So `peers` may have been judging, and have closed their connections.
+  bool everybody = false;  ///< also accuses every silent rank, because all ranks were required
+  /// A verdict already existed, so `peers` may have been busy with the failure and may have closed
+  /// their connections.
   bool after_verdict = false;
-  /// Others have kept this rank waiting long in this call: if it is late, that is why. It may fail
-  /// before it can answer so.
+  /// Other ranks have kept this rank waiting for long in this call, which explains it if it is
+  /// late. The report carries this because the rank may fail before it can say so in an answer.
   bool has_waited = false;
-  /// When it failed, it had been waiting for one message of the first of `peers` for
-  /// time_to_be_stuck(). Never on a device, nor at a meeting: there it waits for several at once.
+  /// When the rank failed, it had been waiting for one message from the first of `peers` for
+  /// time_to_be_stuck(). Never set on a device or in a rendezvous, where a rank waits for several
+  /// peers at once.
   bool was_stuck = false;
 };
 
@@ -42,57 +44,60 @@ inline bool misses_ranks(const FaultReport& report) {
 }
 
 std::string to_text(const FaultReport& fault_report);
-/// Nothing if `text` is no fault report among `n` ranks.
+/// Returns nullopt if `text` is not a valid fault report for `n` ranks.
 std::optional<FaultReport> parse_fault_report(const std::string& text, int n);
 
 /// FaultReports by the rank that wrote them.
 using FaultReports = std::map<int, FaultReport>;
 
 enum class Presence {
-  kWaits,  ///< it waits for another rank itself, or has just done so for long
-  kHere,   ///< it lives, and waits for nobody
+  kWaits,  ///< the rank is waiting for another rank, or has just waited for long
+  kHere,   ///< the rank is alive and is not waiting for any rank
 };
 
-/// The answer of a rank that has not failed when others have.
+/// The status that a rank which has not failed writes to the store when others have failed.
 struct Answer {
   Presence presence = Presence::kHere;
-  int awaited = -1;  ///< a rank that has kept it waiting for half of the time limit at least
-  int slowest = -1;  ///< the rank that it has waited for longest in this call; -1: none
-  /// Like `awaited`, but only as long as that wait lasts, or until a verdict stands.
+  int awaited = -1;  ///< a rank that has kept this one waiting for at least half of the timeout
+  int slowest = -1;  ///< the rank that this one has waited for longest in this call; -1: none
+  /// Like `awaited`, but set only while that wait lasts. It is frozen once a verdict exists.
   int stuck_on = -1;
 
   friend bool operator==(const Answer&, const Answer&) = default;
 };
 
 std::string to_text(const Answer& answer);
-/// Nothing if `text` is not the answer of one among `n` ranks.
+/// Returns nullopt if `text` is not a valid answer for `n` ranks.
 std::optional<Answer> parse_answer(const std::string& text, int n);
 
-/// All that the ranks of a group have said.
+/// All fault reports and answers of the ranks of a group.
 struct Statements {
   FaultReports fault_reports;
   std::map<int, Presence> present;
-  bool early = false;               ///< a rank that lives may not have had the time to say anything
-  std::map<int, int> awaited = {};  ///< by the ranks that answered so
-  std::map<int, int> slowest = {};  ///< likewise; only shown, and only if nobody is named
-  std::map<int, int> stuck_on = {};  ///< by the last answer of each; -1: on nobody
+  bool early = false;                ///< a live rank may not have had time to answer yet
+  std::map<int, int> awaited = {};   ///< Answer::awaited by rank, where it is set
+  std::map<int, int> slowest = {};   ///< likewise; only displayed, and only if no rank is blamed
+  std::map<int, int> stuck_on = {};  ///< from each rank's last answer; -1: not stuck
 
-  /// Takes in the answer of a rank that has not failed.
+  /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
   bool has(int rank) const { return fault_reports.contains(rank) || present.contains(rank); }
-  /// Ranks among n that have said nothing.
+  /// The number of ranks among n that have written neither a report nor an answer.
   int silent(int n) const;
 };
 
-/// The ranks among n to blame, ascending; empty if nobody can be named.
+/// The ranks among n to blame, ascending; empty if none can be identified. The first of these cases
+/// that applies decides:
 ///
-/// Ranks that gave up, or lied as two others say, come before all others; then the smallest group
-/// in which somebody lies (accusations.hpp). Otherwise a rank that wrote a fault report, or waits
-/// itself, is only a victim: blame the awaited ranks that posted no report and, where somebody
-/// knows that all must be there, every silent rank. If all awaited ranks are victims, blame those
-/// that did not time out themselves: a rank that woke up late finds the connections closed. One
-/// that has said anything is called late by two others, or named with the one that does
-/// (missed_ranks.hpp). Last of all come ranks that wait for each other (circles.hpp).
+/// 1. Ranks that gave up, or that two others accuse of breaking the protocol.
+/// 2. The smallest group that must contain a malicious rank (accusations.hpp).
+/// 3. Awaited ranks that wrote no report and, if some report says that all ranks were required,
+///    every silent rank. A rank that wrote a report or is waiting itself is only a victim.
+/// 4. Awaited ranks that did not time out themselves: a rank that wakes up late finds the
+///    connections closed.
+/// 5. A rank that has answered and that only one other calls late, together with that accuser
+///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes two accusers.
+/// 6. Ranks that wait for each other in a cycle (circles.hpp).
 std::vector<int> suspects_of(const Statements& words, int n);
 
 /// "rank 3 did not answer within 300 s", for every suspect.

@@ -20,13 +20,14 @@ using std::chrono::milliseconds;
 using Kind = FaultReport::Kind;
 
 const std::string kVerdictKey = "byzccl/verdict";
-/// Set once there is a fault report: one key to look at instead of n.
+/// Set as soon as any fault report exists, so that ranks poll one key instead of n.
 const std::string kAlarmKey = "byzccl/alarm";
 
-/// How long to read what the others saw. Only used up where two or more ranks are silent, or one
-/// is that could confirm an accusation: a victim on a busy machine must get to write, or it is
-/// named with the culprit. Well below the timeout: who sees a closed connection must have judged
-/// before those further away lose patience with ranks that only wait as they do.
+/// How long a failing rank reads the reports of the others. The full period is only needed if two
+/// or more ranks are silent, or one that could confirm an accusation: a victim on a busy machine
+/// needs time to write, or it is blamed with the culprit. The period is well below the timeout,
+/// because a rank that sees a closed connection must reach a verdict before more distant ranks time
+/// out on peers that are merely waiting too.
 milliseconds grace(milliseconds timeout) {
   return std::clamp(timeout / 3, milliseconds(50), milliseconds(5000));
 }
@@ -36,10 +37,11 @@ constexpr milliseconds kStorePause{5};
 /// Whether `report` says that its author waited for `rank`.
 bool awaited(const FaultReport& report, int rank) { return contains(report.peers, rank); }
 
-/// No word that may still come could change who is named. As long as two are silent, one of them
-/// may be a victim that is about to write. So may the last one, as ranks that time out together
-/// write one after the other, unless all others saw it close its connections, or it has had the
-/// time to answer. Where nobody would be named, a rank that still waits is about to say for whom.
+/// Whether no report or answer that may still arrive could change who is blamed. While two ranks
+/// are silent, one may be a victim that is about to write. Ranks that time out together write one
+/// after the other, so the same holds for the last silent rank, unless all others saw it close its
+/// connections or it has had time to answer. If no rank would be blamed yet, a rank that is still
+/// waiting is about to report for whom.
 bool all_explained(const Statements& words, int n) {
   const bool gave_up =
       std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
@@ -69,8 +71,8 @@ void write(Store& store, int rank, const FaultReport& fault_report) {
   store.put(kAlarmKey, "!");
 }
 
-/// Adds whom rank `me` misses by now, on the store too: the verdict's reasons are to stand there.
-/// The first stays the one whose wait failed.
+/// Adds the peers that rank `me` misses by now to its report, and updates the store, which must
+/// hold the evidence for the verdict. The peer whose wait failed stays first.
 void look_again(Store& store, const Witness& witness, bool at_the_end, int me, Statements& words) {
   std::vector<int> missed;
   if (witness.lost) missed = witness.lost();
@@ -106,8 +108,9 @@ Verdict verdict_on(const Statements& words, int n, milliseconds timeout,
   return {suspects, concat(explain_suspects(suspects, words, timeout), " (", context, ")")};
 }
 
-/// A verdict that this rank would give itself contradicts nothing, unless it spares a liar: where
-/// one gave up, others whom this rank misses may not have had the time to say anything.
+/// Whether `standing` blames the same ranks as this rank's own verdict. It is then accepted without
+/// the checks of agrees(): if one rank gave up, others that this rank misses may not have had time
+/// to answer. This does not apply if this rank is blamed or saw a protocol violation.
 bool is_alike(const Verdict& standing, const Verdict& own, const FaultReport& seen, int me) {
   return standing.suspects == own.suspects && !contains(own.suspects, me) &&
          seen.kind != Kind::kLied;
@@ -140,9 +143,9 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
       const Verdict own = verdict_on(words, n, timeout, context);
       const std::string text = store.put_first(kVerdictKey, to_text(own));
       standing = parse_verdict(text, n);
-      if (!standing) return contested({{}, "(unreadable)"}, own, me);  // others may have another
+      if (!standing) return contested({{}, "(unreadable)"}, own, me);  // others' may differ
       if (text == to_text(own) || is_alike(*standing, own, witness.seen, me)) return *standing;
-      continue;  // another one came meanwhile: hear its reasons
+      continue;  // another rank wrote its verdict first: read the evidence for it
     }
     pause_for(kStorePause);
   }
@@ -160,7 +163,7 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
   const bool misses = misses_ranks(seen);
   const Statements words{{{me, seen}}, {}};
   if (misses && n == 2) return verdict_on(words, n, timeout, context);
-  if (!misses) {  // it knows what it saw
+  if (!misses) {  // this rank observed the fault directly
     return {seen.peers, concat(explain_suspects(seen.peers, words, timeout), " (", context, ")")};
   }
   const std::string saw = explain_suspects({}, words, timeout);
@@ -190,7 +193,7 @@ std::optional<TransportError> verdict_against(Transport& transport) noexcept {
   try {
     const std::optional<Verdict> standing = standing_verdict(transport);
     if (standing && contains(standing->suspects, transport.rank())) return error_of(*standing);
-  } catch (...) {  // judge() says so, if it comes to that
+  } catch (...) {  // judge() reports a store failure, if it is called
   }
   return std::nullopt;
 }
@@ -219,14 +222,14 @@ std::vector<std::string> failure_keys(int n) {
 Answer answer(Transport& transport, Answer own, const Answer& before) noexcept {
   try {
     Store& store = transport.store();
-    // Once a verdict stands, a rank may be late because it judges.
+    // Once a verdict exists, a peer may be late only because it is handling the failure.
     if (own.awaited >= 0 && store.get(kVerdictKey)) {
       own.awaited = before.awaited;
-      // A circle must stay as the verdict found it. After noise in its place, reports still count.
+      // A cycle must stay as the verdict found it, unless the stored verdict is unreadable.
       if (standing_verdict(transport)) own.stuck_on = before.stuck_on;
     }
     store.put(presence_key(transport.rank()), to_text(own));
-  } catch (...) {  // who judges cannot reach it either
+  } catch (...) {  // the failing ranks cannot reach the store either
   }
   return own;
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How ranks find out who is to blame: failing ranks write what they saw on the store, and agree on
-// one verdict.
+// Failure agreement: failing ranks write their observations to the store and agree on one verdict,
+// which says which ranks are to blame.
 
 #pragma once
 
@@ -15,66 +15,67 @@
 
 namespace byzccl::collective {
 
-/// A failed rank's own observation, and how it looks again before it judges. A null function: there
-/// is nothing to look at.
+/// A failed rank's own observation, and callbacks that refresh it before the rank writes a verdict.
+/// Each callback may be null.
 struct Witness {
   FaultReport seen;
-  std::function<std::vector<int>()> lost = nullptr;  ///< who is gone by now
-  /// Whose messages are missing by now. Asked at the end of the time for words; who has said
-  /// nothing in it either is missed as if it were gone.
+  std::function<std::vector<int>()> lost = nullptr;  ///< the peers that have disconnected by now
+  /// The peers whose messages are still missing. It is called at the end of the grace period; those
+  /// that also stayed silent in the store are reported as if they had disconnected.
   std::function<std::vector<int>()> missing = nullptr;
-  /// No other rank can have waited in vain since before this: one that has called others late too
-  /// soon after it is the one to blame.
+  /// No other rank can have begun its failed wait before this time. A rank that reports a timeout
+  /// less than one timeout later is itself to blame.
   Deadline since = Deadline::min();
-  /// Closes its connections. It is called as soon as a verdict stands, and before that is checked:
-  /// in a ring the next rank learns of the failure only so, and all checks would add up.
+  /// Closes this rank's connections. It is called as soon as a verdict exists, before the verdict
+  /// is checked: in a ring this is how the next rank learns of the failure, so the times of all
+  /// checks would otherwise add up.
   std::function<void()> close = nullptr;
 };
 
-/// Turns what this rank saw into the error that all ranks of the group throw alike: writes it on
-/// the store, reads for a short while what the others saw, and takes the first verdict that stands.
-/// One that contradicts what this rank saw itself is shown as contested, and not believed.
+/// Turns this rank's observation into the error that all ranks of the group throw. It writes the
+/// observation to the store, briefly reads those of the others, and adopts the first verdict
+/// written. A verdict that contradicts this rank's observation is reported as contested.
 ///
-/// Without a store the error says what this rank saw. Whom it misses may be a victim as it is
-/// itself, so it names the rank whose process the store ended with, or nobody, unless there is but
-/// one other rank.
+/// If the store is unreachable, the error describes this rank's own observation. A missing peer may
+/// be just another victim, so the error blames the rank that hosted the store, or no rank, unless
+/// there is only one other rank.
 /// @param context  "step 12, all_reduce krum(f=1)"
 TransportError judge(Transport& transport, const Witness& witness,
                      std::chrono::milliseconds timeout, const std::string& context);
 
-/// The verdict on the store, unchecked, if it names this rank. Ask only once somebody has
-/// failed: before that nobody was asked to answer, and a liar may have planted it.
+/// The verdict in the store, unchecked, if it blames this rank. Call this only after some rank has
+/// failed: before that no rank had to answer, and a malicious rank may have planted the verdict.
 std::optional<TransportError> verdict_against(Transport& transport) noexcept;
 
-/// Whether some rank has left a word on the store that it fails; nothing if that is out of reach.
+/// Whether some rank has reported a failure in the store; nullopt if the store is unreachable.
 std::optional<bool> look_for_failure(Transport& transport) noexcept;
 
-/// The same, and false if the store is out of reach: who is near enough to it will say so.
+/// Like look_for_failure(), but false if the store is unreachable.
 bool somebody_failed(Transport& transport) noexcept;
 
 /// Every key that `n` ranks write while they agree on a verdict.
 std::vector<std::string> failure_keys(int n);
 
-/// Tells those who judge that this rank is alive, and for which one it has waited long.
-/// @param before  its last answer. Once a verdict stands, it names the same ranks as then
-/// @return        what it has said
+/// Tells the failing ranks that this rank is alive, and which peer has kept it waiting.
+/// @param before  the previous answer, whose ranks are kept once a verdict exists
+/// @return        the answer as it was written
 Answer answer(Transport& transport, Answer own, const Answer& before = {}) noexcept;
 
-/// Makes this rank count as silent again, so that others believe a verdict on its silence.
+/// Makes this rank count as silent again, so that others accept a verdict that blames its silence.
 void withdraw_answer(Transport& transport) noexcept;
 
-/// Leaves a word for the others before this rank stops.
+/// Reports in the store that this rank gives up, and why. Call it before the rank stops.
 void announce(Transport& transport, const std::string& reason) noexcept;
 
-/// Between two looks at the store: well below the time that ranks give each other to say what they
-/// saw.
+/// The interval between two polls of the store. It is well below the grace period that ranks give
+/// each other to report.
 std::chrono::milliseconds look_pause(std::chrono::milliseconds timeout);
 
-/// How long a rank that lives takes at most to say so, if it does not fail itself.
+/// The longest time that a live rank takes to answer, if it does not fail itself.
 std::chrono::milliseconds time_to_answer(std::chrono::milliseconds timeout);
 
-/// A rank that has waited so long for one message is stuck: half of the time limit, and longer than
-/// ranks take to judge.
+/// A rank that has waited this long for one message is stuck. It is at least half of the timeout,
+/// and longer than ranks take to agree on a verdict.
 std::chrono::milliseconds time_to_be_stuck(std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::collective

@@ -15,10 +15,11 @@ bool calls_late(const FaultReport& report, int rank) {
   return report.kind == Kind::kTimedOut && !report.after_verdict && contains(report.peers, rank);
 }
 
-/// Whether `timed_out` misses `rank`, which has answered, and not that it waits itself. Of ranks
-/// that failed as well only the first counts, and only if it lost a peer before anybody had judged:
-/// the others may be late because of that one. After a verdict a rank fails because of that, so its
-/// earlier answer counts.
+/// Whether the statements of `rank` contradict `timed_out`, which calls it late: `rank` has
+/// answered, and not that it is waiting itself. If `rank` has failed as well, it counts only if it
+/// is the first peer of the report and lost a connection before any verdict; the other peers may be
+/// late because of the first. A failure after a verdict is caused by that verdict, so the rank's
+/// earlier answer counts instead.
 bool contradicts(const FaultReport& timed_out, int rank, const Statements& words) {
   const auto presence = words.present.find(rank);
   const bool is_there = presence != words.present.end() && presence->second != Presence::kWaits;

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Ranks that others miss although they have answered. A single rank could say so of anybody: if
-// only one does, either it or the accused is to blame. Pure functions.
+// Handles ranks that others report as late or disconnected although they have answered. A single
+// rank could claim that about anybody, so if there is only one accuser, either it or the accused is
+// to blame. All functions are pure.
 
 #pragma once
 
@@ -12,21 +13,22 @@
 
 namespace byzccl::collective {
 
-/// How many of n ranks must say the same of another that has answered, to be believed. Of two ranks
-/// nobody can confirm what the other one says.
+/// How many of n ranks must make the same claim about a rank that has answered for it to be
+/// believed. With two ranks, there is no third to confirm a claim.
 inline int enough_of(int n) { return n > 2 ? 2 : 1; }
 
-/// The ranks that `rank` has kept waiting, as they say: until their time was up, or, once one says
-/// that, for half of the time limit, and before anybody had judged. None if it waited itself.
+/// The ranks that report that `rank` kept them waiting before any verdict: those that timed out on
+/// it and, if there are any, those that waited for half of the timeout. Empty if `rank` was waiting
+/// itself.
 std::vector<int> kept_waiting_by(int rank, const Statements& words);
 
-/// Whether any rank is, that has answered.
+/// Whether some report calls a rank late that has itself reported or answered.
 bool anyone_is_called_late(const Statements& words);
 
-/// How many others say that `rank` closed its connections before anybody had judged.
+/// How many other ranks report that `rank` closed its connections before any verdict.
 int lost_by(int rank, const Statements& words);
 
-/// One rank alone says that another is late, and that one has answered.
+/// A single rank, `by`, claims that the rank `late` timed out, but `late` has answered.
 struct LatenessDispute {
   int late = 0;
   int by = 0;
@@ -36,11 +38,11 @@ struct LatenessDispute {
 
 std::vector<LatenessDispute> lateness_disputes_in(const Statements& words);
 
-/// Whether `suspects` are those of a dispute that a rank may yet decide: one that waits says after
-/// half of the time limit for whom.
+/// Whether `suspects` are the two sides of a dispute that a third rank may still decide. A waiting
+/// rank reports which peer it waits for after half of the timeout.
 bool may_be_decided(const std::vector<int>& suspects, const Statements& words);
 
-/// Both accounts.
+/// Describes the claims of both sides.
 std::string explain(const LatenessDispute& dispute, const Statements& words,
                     std::chrono::milliseconds timeout);
 

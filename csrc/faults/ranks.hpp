@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Rank numbers, in lists and in text from the store.
+// Helpers for lists of ranks, and for parsing ranks in text from the store.
 
 #pragma once
 
@@ -16,7 +16,7 @@ inline bool contains(const std::vector<int>& ranks, int rank) {
   return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
 }
 
-/// A rank number in [0, n) at the start of `text`, which moves past it.
+/// Parses a rank in [0, n) at the start of `text`, and advances `text` past it.
 inline std::optional<int> take_rank(std::string_view& text, int n) {
   int rank = -1;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), rank);

@@ -22,7 +22,7 @@ void ReportReader::read(Statements& words) {
     if (words.fault_reports.contains(rank)) continue;
     if (const std::optional<FaultReport> fault_report = fault_report_of(rank)) {
       words.fault_reports.emplace(rank, *fault_report);
-      words.present.erase(rank);  // what it said before it failed
+      words.present.erase(rank);  // drop its answer from before it failed
       continue;
     }
     if (const std::optional<Answer> answer = answer_of(rank)) words.add(rank, *answer);
@@ -31,14 +31,14 @@ void ReportReader::read(Statements& words) {
 }
 
 bool ReportReader::read_again(Statements& words) {
-  Statements anew{{{me_, words.fault_reports.at(me_)}}, {}};
+  Statements fresh{{{me_, words.fault_reports.at(me_)}}, {}};
   try {
-    read(anew);
+    read(fresh);
   } catch (const std::exception&) {
     words.early = false;
     return false;
   }
-  words = std::move(anew);
+  words = std::move(fresh);
   return true;
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Reads the words of the other ranks from the store, as far as this rank can believe them.
+// Reads the fault reports and answers of the other ranks from the store, and validates them.
 
 #pragma once
 
@@ -13,20 +13,20 @@
 
 namespace byzccl::collective {
 
-/// A rank's first word stands.
+/// The key of a rank's fault report. The first report written there is kept.
 inline std::string fault_report_key(int rank) { return concat("byzccl/fault_report/", rank); }
 inline std::string presence_key(int rank) { return concat("byzccl/present/", rank); }
 
 class ReportReader {
  public:
-  /// @param since  as Witness::since
+  /// @param since  see Witness::since
   ReportReader(Transport& transport, Deadline since, std::chrono::milliseconds timeout);
 
-  /// Adds to `words` all that is new.
+  /// Adds all new reports and answers to `words`.
   void read(Statements& words);
-  /// Reads all of it again, as a rank adds to its fault report before it writes a verdict.
-  /// @return false: the store has ended, and `words` are all that there will be. Its host stays
-  /// only so long after a verdict
+  /// Rereads everything, because a rank extends its fault report before it writes a verdict.
+  /// @return false if the store is gone, in which case `words` is final. The store's host stays
+  ///         alive only for a limited time after a verdict.
   bool read_again(Statements& words);
 
  private:
@@ -39,7 +39,7 @@ class ReportReader {
   const int me_;
   const Deadline late_from_;
   const std::chrono::milliseconds timeout_;
-  std::map<int, Deadline> heard_;  // when a report of lateness was there first
+  std::map<int, Deadline> heard_;  // when each rank's timeout report was first seen
 };
 
 }  // namespace byzccl::collective

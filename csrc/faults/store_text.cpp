@@ -8,14 +8,14 @@ namespace {
 
 constexpr bool continues(char c) { return (static_cast<unsigned char>(c) & 0xc0u) == 0x80u; }
 
-/// One character and the bytes it takes; 0 bytes: there is no UTF-8.
+/// A code point and its length in bytes. A length of 0 means invalid UTF-8.
 struct Character {
   std::uint32_t code = 0;
   std::size_t bytes = 0;
 };
 
-/// The character at the start of `text`, which is not empty. Overlong forms, surrogates and what
-/// lies above U+10FFFF are no UTF-8.
+/// Decodes the first character of `text`, which must not be empty. Overlong forms, surrogates and
+/// code points above U+10FFFF are invalid.
 Character first_of(std::string_view text) {
   const auto lead = static_cast<unsigned char>(text.front());
   if (lead < 0x80) return {lead, 1};

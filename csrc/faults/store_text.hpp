@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Text that goes over the store. Anybody may write there: the text is shown to users, and goes
-// through bindings that take nothing but UTF-8.
+// Sanitizes text that passes through the store. Any rank can write there, and the text is shown to
+// users and passes through bindings that accept only valid UTF-8.
 
 #pragma once
 
@@ -10,15 +10,14 @@
 
 namespace byzccl::collective {
 
-/// Most bytes read per entry.
+/// The maximum length of an entry, in bytes.
 inline constexpr std::size_t kMaxText = 4096;
 
-/// `text` as UTF-8 that prints as one line and in its own direction: a line break or a tab becomes
-/// a space, and '?' stands for every other control character, for marks that turn the direction of
-/// writing or end a line, and for each byte that is no UTF-8.
+/// Returns `text` as valid UTF-8 that prints as one line. A line break or a tab becomes a space.
+/// Every other control character, bidirectional mark, line separator and invalid byte becomes '?'.
 std::string printable(std::string_view text);
 
-/// The first `most` bytes of UTF-8, without a character that would be cut.
+/// Truncates UTF-8 `text` to at most `most` bytes without splitting a character.
 std::string cut(std::string text, std::size_t most);
 
 }  // namespace byzccl::collective

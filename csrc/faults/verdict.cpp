@@ -22,7 +22,7 @@ bool gave_up(int rank, const Statements& words) {
   return found != words.fault_reports.end() && found->second.kind == Kind::kGaveUp;
 }
 
-/// Whether a verdict that names `named` may name `rank` for a lie.
+/// Whether a verdict that blames `named` may blame `rank` because of an accusation.
 bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
   const std::vector<Accusation> accusations = accusations_in(words.fault_reports);
   return std::any_of(accusations.begin(), accusations.end(), [&](const Accusation& accusation) {
@@ -30,14 +30,15 @@ bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
   });
 }
 
-/// Whether a verdict that names `named` may name `rank`, which has answered, for being late.
+/// Whether a verdict that blames `named` may blame `rank`, which has answered, for being late.
 bool may_be_late(int rank, const std::vector<int>& named, const Statements& words, int n) {
   const std::vector<int> waiting = kept_waiting_by(rank, words);
   return std::ssize(waiting) >= enough_of(n) ||
          (!waiting.empty() && contains(named, waiting.front()));
 }
 
-/// Whether a verdict that names `named` may name `rank` because it alone calls one of them late.
+/// Whether a verdict that blames `named` may blame `rank` as the only rank to call one of them
+/// late.
 bool may_slander(int rank, const std::vector<int>& named, const Statements& words) {
   const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
   return std::any_of(disputes.begin(), disputes.end(), [&](const LatenessDispute& dispute) {
@@ -45,8 +46,8 @@ bool may_slander(int rank, const std::vector<int>& named, const Statements& word
   });
 }
 
-/// Whether a verdict may name `rank`, which has said nothing. It may be about to, unless its
-/// connections are closed: a rank that is late may only wait for another.
+/// Whether a verdict may blame `rank`, which is silent. Unless its connections are closed, it may
+/// be about to answer: a late rank may just be waiting for another.
 bool may_be_silent(int rank, const Statements& words, int me, int n) {
   int lost = 0;
   bool is_missed = false;
@@ -60,7 +61,7 @@ bool may_be_silent(int rank, const Statements& words, int me, int n) {
   return lost >= enough_of(n) || (!words.early && is_missed);
 }
 
-/// Whether there is a reason to name `rank`, with all that are `named`. What `me` says is true.
+/// Whether there is a reason to blame `rank` together with `named`. The report of `me` is trusted.
 bool is_accused(int rank, const std::vector<int>& named, const Statements& words, int me, int n) {
   if (gave_up(rank, words) || may_lie(rank, named, words)) return true;
   if (!words.has(rank)) return may_be_silent(rank, words, me, n);
@@ -70,7 +71,7 @@ bool is_accused(int rank, const std::vector<int>& named, const Statements& words
          contains(kept_waiting_by(rank, words), me) || may_slander(rank, named, words);
 }
 
-/// Whether just these wait for each other.
+/// Whether exactly the ranks in `named` form a wait-for cycle.
 bool is_circle(const std::vector<int>& named, const Statements& words) {
   const std::vector<Circle> circles = circles_in(words);
   return !named.empty() && std::any_of(circles.begin(), circles.end(), [&](const Circle& circle) {
@@ -115,16 +116,16 @@ bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   }
   if (contains(named, me)) {
     if (own.kind == Kind::kGaveUp) return true;
-    // Its messages may have been altered on their way.
+    // This rank's messages may have been altered in transit.
     if (may_lie(me, named, words)) {
       return own.kind != Kind::kLied || contains(named, own.peers.front());
     }
     if (own.kind == Kind::kTimedOut) return may_slander(me, named, words);
     return own.kind != Kind::kLied && may_be_late(me, named, words, n);
   }
-  if (own.kind == Kind::kContradicted) return true;  // a narrower one may stand
+  if (own.kind == Kind::kContradicted) return true;  // a verdict may blame fewer ranks
   if (own.kind == Kind::kLied) return contains(named, own.peers.front());
-  // Its author may not have known of a second loss. Ranks that go on find that when they meet.
+  // The verdict's author may have missed a second loss. The survivors find it when they reconnect.
   return !named.empty() ||
          std::all_of(own.peers.begin(), own.peers.end(), [&](int peer) { return words.has(peer); });
 }

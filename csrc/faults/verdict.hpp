@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The error that all ranks of a group throw, and whether one of them can believe it. Pure
-// functions.
+// The verdict, which is the error that all ranks of a group throw, and the check of whether a rank
+// can accept it. All functions are pure.
 
 #pragma once
 
@@ -19,22 +19,22 @@ struct Verdict {
 };
 
 std::string to_text(const Verdict& verdict);
-/// Nothing if `text` is no verdict among `n` ranks.
+/// Returns nullopt if `text` is not a valid verdict for `n` ranks.
 std::optional<Verdict> parse_verdict(const std::string& text, int n);
 
-/// Whether `verdict` agrees with what rank `me` has seen itself; the words hold its fault report.
-/// It does not if it
-/// - names a rank that nobody accuses, or one that waits as a victim does, unless it names just
-///   the ranks of a circle;
-/// - names a rank for a lie that one other alone speaks of, without that other, or calls one late
-///   that has answered, likewise;
+/// Whether `verdict` agrees with the observations of rank `me`, whose fault report must be in
+/// `words`. It does not agree if it
+/// - blames a rank that nobody accuses or that is waiting as a victim, unless it blames exactly the
+///   ranks of a wait-for cycle;
+/// - blames a rank on the claim of a single accuser (a protocol violation, or the lateness of a
+///   rank that has answered) without blaming that accuser too;
 /// - spares a rank that `me` saw break the protocol;
-/// - names nobody, although `me` misses a rank that is silent;
-/// - names `me`, unless `me` gave up, or is accused as above and did not wait in vain itself.
-/// @param n  ranks
+/// - blames no rank, although `me` misses a rank that is silent;
+/// - blames `me`, unless `me` gave up, or is accused as above and did not time out itself.
+/// @param n  the number of ranks
 bool agrees(const Verdict& verdict, const Statements& words, int me, int n);
 
-/// The verdict of rank `me` where it cannot believe the one on the store: `own`, with both shown.
+/// The verdict of rank `me` when it rejects the stored one: `own`, with a message that shows both.
 Verdict contested(const Verdict& standing, Verdict own, int me);
 
 }  // namespace byzccl::collective

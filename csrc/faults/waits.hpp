@@ -14,14 +14,14 @@
 
 namespace byzccl::collective {
 
-/// Where the ranks are in an exchange, as far as one of them can know.
+/// The progress of the ranks through an exchange, as far as one rank can know it.
 enum class Stage {
-  kMeeting,   ///< some may not have called yet
-  kTogether,  ///< every rank that lives is in it, and none has left it
-  kLeaving,   ///< every rank has been in it; who has everything may have left it
+  kMeeting,   ///< some ranks may not have entered the exchange yet
+  kTogether,  ///< every live rank is in the exchange, and none has left it
+  kLeaving,   ///< every rank has entered it; those that have all their data may have left
 };
 
-/// The worker writes, its failure watch reads.
+/// The worker writes this state, and its FailureWatch reads it.
 class Waits {
  public:
   explicit Waits(int n) : seconds_(static_cast<std::size_t>(n)) {}
@@ -29,14 +29,15 @@ class Waits {
   struct State {
     enum class Doing { kComputes, kPosts, kWaits };
     Doing doing = Doing::kComputes;
-    int peer = -1;  ///< whom it waits for; PeerError::kAny: some rank
+    int peer = -1;  ///< the awaited rank; PeerError::kAny if it is unknown
     Deadline since = {};
-    Clock::duration last_wait = {};  ///< how long it has just waited for one rank
+    Clock::duration last_wait = {};  ///< the length of the wait for one rank that just ended
     Stage stage = Stage::kMeeting;
-    std::int64_t calls = 0;            ///< so far
+    std::int64_t calls = 0;            ///< the number of calls so far
     std::string call = {};             ///< "step 12, all_reduce krum(f=1)"
-    Deadline begun = Deadline::min();  ///< this call, on this rank
-    /// The call before. Every rank met this one in it before it could wait in the present call.
+    Deadline begun = Deadline::min();  ///< when this call began on this rank
+    /// When the previous call began. Every rank synchronized with this one in that call before it
+    /// could start waiting in the current call.
     Deadline begun_before = Deadline::min();
   };
   State state() const {
@@ -44,7 +45,7 @@ class Waits {
     return state_;
   }
 
-  /// A new call begins.
+  /// Starts a new call.
   void begin(std::string call) {
     const std::lock_guard lock(mutex_);
     ++state_.calls;
@@ -57,14 +58,14 @@ class Waits {
     state_.stage = stage;
   }
 
-  /// Seconds [n] that it has waited for each rank in this call, in waits that are over: where
-  /// several are late, for the one that it happened to wait for.
+  /// The seconds [n] that the worker has spent in completed waits for each rank in this call. If
+  /// several ranks are late, the time counts for the one that it happened to wait for.
   std::vector<double> seconds() const {
     const std::lock_guard lock(mutex_);
     return seconds_;
   }
 
-  /// For its own lifetime the worker posts messages, or waits for `peer`.
+  /// Marks the worker as posting messages, or as waiting for `peer`, for the lifetime of the scope.
   class Scope {
    public:
     explicit Scope(Waits& waits) : Scope(waits, State::Doing::kPosts, -1) {}

@@ -11,7 +11,7 @@
 namespace byzccl {
 namespace {
 
-/// Fills `report` unless it is null: for short vectors that is a good part of the time.
+/// Fills `report` unless it is null. For short vectors, the report takes much of the time.
 void reduce(const Rows& sent, const Rule& rule, void* out, const Caller& caller, Report* report) {
   const auto& [x, d, dtype] = sent;
   const Votes votes = local_votes(x.size(), caller);
@@ -22,7 +22,7 @@ void reduce(const Rows& sent, const Rule& rule, void* out, const Caller& caller,
     vectors.push_back(caller.previous);
   }
   const Rows rows{vectors, d, dtype};
-  std::vector<int> zeros;  // They are found first, because `out` may be one of the vectors.
+  std::vector<int> zeros;  // found first, because `out` may be one of the vectors
   for (const int voter : votes.voters) {
     if (report != nullptr && is_zero(x[voter], d, dtype)) zeros.push_back(voter);
   }

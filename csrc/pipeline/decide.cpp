@@ -22,13 +22,13 @@ std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes) {
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
                  const SourceOfSums& sums, Phases& phases) {
   Selection selection{plan, votes, allocate_zeros(device, rules::decision_bytes(plan))};
-  if (plan.rows == 0) return selection;  // the combiner takes the vectors as they are
+  if (plan.rows == 0) return selection;  // the combiner uses the vectors directly
   const rules::Decision decision = selection.decision();
   const std::size_t n = static_cast<std::size_t>(plan.n);
   const std::size_t norm_bytes = n * sizeof(double);
 
-  // 1. Norms: by what clip and arc scale each row. In a pass of their own, as D is between the
-  // scaled rows, and would lose its digits if it came from that between the vectors.
+  // 1. Norms, from which clip and arc derive the scale of each row. They need a separate pass: D is
+  //    between the scaled rows, and deriving it from unscaled distances would lose precision.
   std::shared_ptr<void> norms;
   if (plan.needs_norms) {
     const Sums parts = sums(Squares::kNorms, decision);

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: MIT
-// Every rule is one pipeline, and this is where it is written down:
+// Every rule runs the same pipeline, which this file defines:
 //
 //     x [n, d]  ->  D [n, n]  ->  W [rows, n]  ->  out [d]
 //
-// decide() goes from x to W; Device::combine() makes `out` of x and W. The CPU, a CUDA stream and
-// the collectives all call them, and differ in two things: the device, and where the sums of
+// decide() computes W from x; Device::combine() computes `out` from x and W. The CPU path, the CUDA
+// path and the collectives all call both. They differ only in the device, and in where the sums of
 // squares over the columns of x come from.
 
 #pragma once
@@ -22,50 +22,50 @@
 
 namespace byzccl {
 
-/// The squares that are summed over the columns of the rows that pre-aggregation makes of the
-/// vectors.
+/// Which squares are summed over the columns of the pre-aggregated rows.
 enum class Squares : std::uint8_t {
   kNorms,      ///< squares of each row, before it is scaled
   kDistances,  ///< squared differences of each pair of rows
 };
 
-/// How many sums that is.
+/// The number of sums of that kind.
 std::size_t sums_count(const Plan& plan, Squares squares);
 
-/// Sums over all columns, in parts: the total adds the shards in ascending order.
+/// Sums over all columns, split by shard. The total adds the shards in ascending order.
 struct Sums {
   std::shared_ptr<void> memory;  ///< [shards, sums_count()] float64 on the device
   int shards = 1;
-  /// [n] squared norms over all columns, if they are known better than line n of D would have them.
+  /// [n] squared norms over all columns, if they are known more accurately than from row n of D.
   std::shared_ptr<void> norms = nullptr;
 };
 
-/// Norms are asked for first, if the plan needs them; decision.scales is set before distances are.
+/// Supplies the sums. decide() requests the norms first, if the plan needs them, and sets
+/// decision.scales before it requests the distances.
 using SourceOfSums = std::function<Sums(Squares squares, const rules::Decision& decision)>;
 
-/// A rule's decision. It stays on the device that made it until somebody reads it.
+/// A rule's decision. It stays on the device that computed it until it is read.
 struct Selection {
   Plan plan = {};
   Votes votes = {};
   std::shared_ptr<void> memory = nullptr;     ///< rules::decision_bytes(plan)
   std::shared_ptr<void> distances = nullptr;  ///< D [lines, n] float64; null: none
-  std::shared_ptr<void> norms = nullptr;      ///< [voters] float64, squared; null: at most in D
+  std::shared_ptr<void> norms = nullptr;  ///< [voters] float64, squared; null: in D, if anywhere
 
   rules::Decision decision() const { return rules::decision_at(plan, memory.get()); }
-  /// Fills what describe() of report.hpp does; waits for the device.
+  /// Fills the same fields as describe() in report.hpp, and the norms. Waits for the device.
   void describe(const Rule& rule, Device& device, Report& report) const;
 };
 
-/// From x to W. Never waits for the device.
-/// @param votes  for whose voters the plan is made: x are their vectors
-/// @param dtype  of the vectors; float64 only if all of them are
+/// Computes W from x. Never waits for the device.
+/// @param votes  the voters that the plan was made for; x holds their vectors
+/// @param dtype  the vectors' type; float64 only if all of them are
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
                  const SourceOfSums& sums, Phases& phases);
 
 /// The decision of the plain mean of the voters, with their weights.
 Selection decide_mean(const Votes& votes, Device& device);
 
-/// Memory of the device that is 0.
+/// Allocates zeroed memory on the device.
 std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes);
 
 }  // namespace byzccl

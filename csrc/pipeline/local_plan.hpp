@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Checks before an aggregate of vectors on one device, wherever that device is.
+// Argument checks and planning for a local aggregate, whose vectors are all on one device.
 
 #pragma once
 
@@ -12,21 +12,21 @@
 
 namespace byzccl {
 
-/// Of n vectors, as the caller has it.
-/// @throws InvalidArgument  as count_votes(), or there are not n votes
+/// The caller's votes for n vectors.
+/// @throws InvalidArgument as count_votes() does, or if there are not n votes
 Votes local_votes(std::size_t n, const Caller& caller);
 
-/// The plan of `rule` for the voters among the vectors x [n, d], and the caller.
-/// @throws InvalidArgument if the rule's bound on n is broken, d < 0, a pointer is null although
-///         d > 0, or the rule needs something of the caller that is not there
+/// The plan of `rule` for the voters among the vectors x [n, d].
+/// @throws InvalidArgument if n violates the rule's bound, d < 0, a pointer is null although d > 0,
+///         or `caller` lacks something that the rule needs
 Plan local_plan(std::span<const void* const> x, std::int64_t d, const Rule& rule,
                 const Votes& votes, const Caller& caller);
 
-/// @param call  its name, for messages
+/// @param call  the calling function's name, for error messages
 /// @throws InvalidArgument if d < 0, or a pointer is null although d > 0
 void check_vectors(std::string_view call, std::span<const void* const> x, std::int64_t d);
 
-/// @throws InvalidArgument unless there is an output, or nothing to write
+/// @throws InvalidArgument if `out` is null although d is not 0
 void check_output(const void* out, std::int64_t d);
 
 }  // namespace byzccl

@@ -12,7 +12,7 @@ namespace byzccl {
 
 Selection decide_locally(const Plan& plan, const Votes& votes, const Rows& rows, Device& device,
                          Phases& phases) {
-  // One pass takes all shards, and adds them up as it goes.
+  // A single pass covers all shards and accumulates their sums.
   const rules::Grid grid = rules::grid(rows.columns, votes.ranks);
   std::vector<std::int64_t> ends;
   for (int k = 1; k <= grid.n; ++k) ends.push_back(grid.first_tile(k));

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// decide() over vectors that lie in host memory.
+// decide() for vectors in host memory.
 
 #pragma once
 
@@ -8,7 +8,7 @@
 namespace byzccl {
 
 /// @param rows    the voters' vectors
-/// @param device  the host
+/// @param device  the CPU device
 Selection decide_locally(const Plan& plan, const Votes& votes, const Rows& rows, Device& device,
                          Phases& phases);
 

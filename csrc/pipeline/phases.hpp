@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where the time of a reduction goes.
+// Timing of the phases of a reduction.
 
 #pragma once
 
@@ -10,17 +10,17 @@
 
 namespace byzccl {
 
-/// When one phase was at work.
+/// The intervals during which one phase was running.
 struct Track {
   struct Lap {
-    int add;  ///< which add it was for; -1: all of them
+    int add;  ///< the index of the bucket; -1: all buckets
     Clock::time_point begin;
     Clock::time_point end;
   };
   std::vector<Lap> laps;
 };
 
-/// Laps by phase. `distances` belongs to the thread that measures until it is joined.
+/// The intervals of each phase. Only the measuring thread may use `distances` until it is joined.
 struct Phases {
   Track headers;
   Track exchange;
@@ -29,7 +29,7 @@ struct Phases {
   Track combine;
   Track gather;
 
-  /// Fills phases and spans of a collective: every phase, also one without a lap.
+  /// Fills the phases and spans of a collective's report, including phases that did not run.
   void describe(Report& report) const {
     for_each([&](const char* name, const Track& track) {
       Phase phase{name};
@@ -43,7 +43,7 @@ struct Phases {
     });
   }
 
-  /// Fills phases of a local aggregate: those that there were, and no spans.
+  /// Fills the phases of a local aggregate's report: only those that ran, and no spans.
   void describe_local(Report& report) const {
     for_each([&](const char* name, const Track& track) {
       if (track.laps.empty()) return;
@@ -69,7 +69,7 @@ struct Phases {
   }
 };
 
-/// Adds its own lifetime to a phase.
+/// Records its own lifetime as an interval of a phase.
 class Timed {
  public:
   explicit Timed(Track& track, int add = -1) : track_(track), add_(add) {}

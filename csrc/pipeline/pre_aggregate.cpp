@@ -12,7 +12,7 @@
 namespace byzccl {
 namespace {
 
-/// Whether row i is no vote: its norm is infinite, or nnm found it broken.
+/// Whether row i is excluded, because its norm is infinite or nnm found it broken.
 bool is_absent(const Plan& plan, const rules::Decision& decision, int i) {
   return (plan.needs_norms && decision.scales[i] < 0) || (plan.nnm_f >= 0 && decision.broken[i]);
 }
@@ -38,7 +38,7 @@ void pre_aggregate(std::span<const void* const> x, std::int64_t d, DType dtype,
       decide_locally(plan, plain_votes(plan.ranks), rows, *make_cpu_device(), phases);
   const rules::Decision decision = selection.decision();
   const bool failed = decision.outcome->failure != rules::Failure::kNone;
-  // The rows of W are those that are there, in their order.
+  // W has one row for each row that is not absent, in the same order.
   const double* weights = decision.weights;
   for (int i = 0; i < plan.n; ++i) {
     void* const row = out[static_cast<std::size_t>(i)];

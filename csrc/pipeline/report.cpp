@@ -37,7 +37,7 @@ std::vector<double> net_shares(const Plan& plan, const rules::Decision& decision
 
 constexpr double kNotMeasured = std::numeric_limits<double>::quiet_NaN();
 
-/// values [voters] at the voters' places, `other` elsewhere.
+/// Scatters values [voters] to the voters' indices, and fills the rest with `other`.
 std::vector<double> spread(const Votes& votes, const double* values, double other) {
   std::vector<double> all(static_cast<std::size_t>(votes.ranks), other);
   for (const int voter : votes.voters) all[voter] = *values++;
@@ -56,7 +56,7 @@ std::vector<double> spread_distances(const Votes& votes, const double* D) {
   return all;
 }
 
-/// The voters with a mark.
+/// The voters whose entry in `marks` is not 0.
 std::vector<int> marked(const Votes& votes, const std::uint8_t* marks) {
   std::vector<int> voters;
   for (const int voter : votes.voters) {
@@ -77,7 +77,7 @@ void describe(const Rule& rule, const Plan& plan, const Votes& votes, const doub
   report.failure = to_text(outcome.failure);
   report.nan_columns = outcome.nan_columns;
   if (plan.combiner == Combiner::kWeightedSum && outcome.rows == 0 && !report.failed) {
-    report.nan_columns = report.d;  // nothing is there that could be added
+    report.nan_columns = report.d;  // there is no vector to sum
   }
   if (plan.rows > 0) report.weights = spread(votes, net_shares(plan, decision).data(), 0);
   report.previous_weight = outcome.previous_weight;

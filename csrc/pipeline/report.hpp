@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Fills the part of a report that a decision knows: the same for local aggregates and collectives.
+// Fills the fields of a report that follow from a decision, for local aggregates and collectives.
 
 #pragma once
 
@@ -12,15 +12,15 @@
 namespace byzccl {
 
 /// Fills rule, n, participating, failed, failure, typical_reach, weights, previous_weight, scores,
-/// reach, distances, broken, flagged and nan_columns; reads d and leaves the rest as it is. All
-/// pointers lead to host memory.
+/// reach, distances, broken, flagged and nan_columns. It reads d and leaves the other fields
+/// unchanged. All pointers must point to host memory.
 ///
-/// The net share of a vector is w over the number of ones of its row where the divisor is above 0,
-/// else w; with several rows of W it is the mean over the rows. A decision that failed closed gives
-/// every vector share 0.
+/// The net share of a vector is its weight w, divided by the number of ones in its row if the
+/// divisor is above 0. If W has several rows, it is the mean over the rows. A decision that failed
+/// closed gives every vector share 0.
 ///
-/// A voter's numbers stand at its place among all vectors; the others have NaN there, and share 0.
-/// Buckets have no such place: they come one after the other.
+/// A voter's values are stored at its index among all vectors; non-voters get NaN and share 0.
+/// After `bucketing`, the values of the buckets are stored consecutively instead.
 ///
 /// @param distances  D [n, n]; not read unless the plan needs distances; may be null
 /// @param decision   only its outcome is read if the plan has no selector (plan.rows = 0)

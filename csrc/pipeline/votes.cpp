@@ -89,15 +89,15 @@ Votes count_votes(std::span<const Vote> votes, double weight_cap) {
   std::vector<double> sorted = weights;
   std::sort(sorted.begin(), sorted.end());
   const double typical = sorted[(sorted.size() - 1) / 2];
-  // Never 0: a voter that is selected alone has all the weight there is.
+  // A weight is never 0, because a voter that is selected alone must get the full weight.
   constexpr double kLeast = std::numeric_limits<double>::min();
   for (double& weight : weights) weight = std::clamp(weight / typical, kLeast, weight_cap);
   return counted;
 }
 
-/// W must have one row, whose entries say how much each vector counts. A rule that bounds how far a
-/// vector pulls would bound it no more, nor would clip and arc; and a bucket was measured as a
-/// plain mean.
+/// Weights require that W has one row, whose entries say how much each vector counts. They would
+/// break the bound of a rule that limits each vector's influence, and those of clip and arc. They
+/// also cannot apply after bucketing, whose distances are between unweighted means.
 bool takes_weights(const Plan& plan) {
   return plan.combiner == Combiner::kWeightedSum && !plan.needs_previous && !plan.needs_norms &&
          plan.bucket == 0 && !(plan.scales_outliers && plan.nnm_f >= 0);

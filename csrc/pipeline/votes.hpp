@@ -11,24 +11,24 @@
 
 namespace byzccl {
 
-/// The voters are the vectors that a rule is given: its plan, D and W know no others.
+/// The voters are the vectors that a rule receives. Its plan, D and W cover only those.
 struct Votes {
-  int ranks = 0;                 ///< vectors that there are
+  int ranks = 0;                 ///< the number of vectors, including non-voters
   std::vector<int> voters = {};  ///< ascending
   /// [voters] in units of the lower median; empty: none are given.
   std::vector<double> weights = {};
 
-  /// Whether some voter's weight is another than the others'.
+  /// Whether the voters' weights are not all equal.
   bool differ() const;
-  /// Whether all vectors count, and count alike.
+  /// Whether all vectors vote, with equal weights.
   bool are_plain() const { return static_cast<int>(voters.size()) == ranks && !differ(); }
-  /// The place of a vector among the voters; -1 if it is none of them.
+  /// The index of a vector among the voters; -1 if it does not vote.
   int place_of(int vector) const;
-  /// The voters' entries of x [ranks], and all that stands behind those.
+  /// The voters' entries of x [ranks], followed by any entries of x beyond `ranks`.
   std::vector<const void*> pick(std::span<const void* const> x) const;
 };
 
-/// Of `ranks` vectors that all count alike.
+/// The votes of `ranks` vectors that all participate with equal weights.
 Votes plain_votes(int ranks);
 
 /// Weights become multiples of their lower median, at most weight_cap.
@@ -37,17 +37,17 @@ Votes count_votes(std::span<const Vote> votes, double weight_cap);
 
 bool takes_weights(const Plan& plan);
 
-/// Whether every element of x [d], in host memory, is zero of either sign. It stops at the first
-/// that is not.
+/// Whether every element of x [d], in host memory, is +0 or -0. Stops at the first nonzero one.
 bool is_zero(const void* x, std::int64_t d, DType dtype);
 
-/// Checks as much of a rank's own ballot as it can judge alone, among `ranks`.
+/// The checks of a rank's own ballot that need no communication. `ranks` is the group's size.
 /// @throws InvalidArgument
 void check_ballot(const Ballot& ballot, const Rule& rule, int ranks);
 
-/// The plan of `rule` for the voters. Each of `ignored` vectors, which do not vote, was one of f.
-/// @throws InvalidArgument  as plan(rule, n) for n voters; or they have weights and the rule takes
-///         none, or more are ignored than the rule tolerates
+/// The plan of `rule` for the voters. Each of the `ignored` vectors, which do not vote, lowers f by
+/// one.
+/// @throws InvalidArgument as plan(rule, n) does for n voters, if they have weights and the rule
+///         takes none, or if more are ignored than the rule tolerates
 Plan plan(const Rule& rule, const Votes& votes, int ignored = 0);
 
 }  // namespace byzccl

@@ -12,7 +12,7 @@
 namespace byzccl::recovery {
 namespace {
 
-constexpr std::chrono::milliseconds kWordPause{200};
+constexpr std::chrono::milliseconds kHeartbeatInterval{200};
 
 }  // namespace
 
@@ -23,17 +23,17 @@ Heartbeat::Heartbeat(KeyStore& store, int rank, std::string name)
         std::mutex mutex;
         std::unique_lock lock(mutex);
         std::condition_variable_any stopped;
-        const auto put = [&](const std::string& word) {
+        const auto put = [&](const std::string& beat) {
           try {
-            store.put(key, word);
-          } catch (const Error&) {  // the store may only have paused
+            store.put(key, beat);
+          } catch (const Error&) {  // the store may be down only temporarily
           }
         };
         for (std::int64_t count = 0; !stop.stop_requested(); ++count) {
           put(concat(name, " ", count));
-          stopped.wait_for(lock, stop, kWordPause, [] { return false; });
+          stopped.wait_for(lock, stop, kHeartbeatInterval, [] { return false; });
         }
-        put("");  // not removed: others read it
+        put("");  // cleared, not removed, because others read the key
       }) {}
 
 HeartbeatMonitor::HeartbeatMonitor(KeyStore& store, int size)
@@ -43,17 +43,17 @@ HeartbeatNames HeartbeatMonitor::look() {
   const Deadline now = Clock::now();
   HeartbeatNames names;
   for (int rank = 0; rank < std::ssize(last_); ++rank) {
-    const std::string word = store_.get(heartbeat_key(rank)).value_or("");
-    const auto last = std::exchange(last_[static_cast<std::size_t>(rank)], word);
-    if (!word.empty() && last && word != *last) {
+    const std::string beat = store_.get(heartbeat_key(rank)).value_or("");
+    const auto last = std::exchange(last_[static_cast<std::size_t>(rank)], beat);
+    if (!beat.empty() && last && beat != *last) {
       if (changed_.insert_or_assign(rank, now).second) last_came_ = now;
     }
     const auto changed = changed_.find(rank);
     if (changed == changed_.end()) continue;
-    if (word.empty() || now - changed->second >= kHeartbeatTimeout) {
+    if (beat.empty() || now - changed->second >= kHeartbeatTimeout) {
       changed_.erase(changed);
     } else {
-      names[rank] = word.substr(0, word.find(' '));
+      names[rank] = beat.substr(0, beat.find(' '));
     }
   }
   return names;

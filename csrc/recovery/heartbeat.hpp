@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Processes of a job that are in no group call: each writes another word to its key again and
-// again.
+// Heartbeats of the processes of a job that are not in a group. Each such process keeps writing a
+// new value to its key in the store.
 
 #pragma once
 
@@ -16,38 +16,38 @@
 
 namespace byzccl::recovery {
 
-/// A word that has not changed for longer is that of a process which has gone.
+/// A process whose heartbeat has not changed for this long is considered gone.
 inline constexpr std::chrono::seconds kHeartbeatTimeout{5};
 
-/// Where a process of the job calls: kHeartbeatKeys and its number.
+/// The prefix of the heartbeat keys. The process's rank in the job follows it.
 inline constexpr const char* kHeartbeatKeys = "waiting/";
 std::string heartbeat_key(int rank);
 
-/// By rank of the job. A process that is started anew has another name.
+/// Process names by rank in the job. A restarted process has a different name.
 using HeartbeatNames = std::map<int, std::string>;
 
-/// While it lives, the others see that this process wants to join.
+/// Sends heartbeats for its lifetime, which show the others that this process wants to join.
 class Heartbeat {
  public:
-  /// `name` has no space.
+  /// `name` must not contain a space.
   Heartbeat(KeyStore& store, int rank, std::string name);
 
  private:
   std::jthread thread_;
 };
 
-/// The processes that call now.
+/// Tracks which processes are currently sending heartbeats.
 class HeartbeatMonitor {
  public:
   HeartbeatMonitor(KeyStore& store, int size);
 
   HeartbeatNames look();
-  /// Since the last one began to call, or since this was made.
+  /// The time since the latest process began to send heartbeats, or since construction.
   Clock::duration quiet() const { return Clock::now() - last_came_; }
 
  private:
   KeyStore& store_;
-  std::vector<std::optional<std::string>> last_;  ///< [size] words
+  std::vector<std::optional<std::string>> last_;  ///< [size] the last heartbeat read from each rank
   std::map<int, Deadline> changed_;
   Deadline last_came_ = Clock::now();
 };

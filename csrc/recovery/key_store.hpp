@@ -12,9 +12,9 @@ namespace byzccl::recovery {
 
 class KeyStore : public Store {
  public:
-  /// Whether all of `keys` are there. Never waits for them.
+  /// Whether all of `keys` exist. Never waits for them.
   virtual bool has(const std::vector<std::string>& keys) = 0;
-  /// Keys that are not there are passed over.
+  /// Ignores keys that do not exist.
   virtual void remove(const std::vector<std::string>& keys) = 0;
 };
 

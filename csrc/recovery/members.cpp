@@ -68,7 +68,7 @@ Report Members::for_callers(Report report) const {
     if (healed.owner >= 0) healed.owner = named({healed.owner}).front();
     healed.ranks = named(std::move(healed.ranks));
   }
-  // Behind `bucketing` these are numbers of buckets, which are no ranks.
+  // After `bucketing`, these fields are indexed by bucket and not by rank.
   if (report.scores.size() != ranks.size()) return report;
   spread(report.scores, kNotMeasured);
   spread(report.reach, kNotMeasured);

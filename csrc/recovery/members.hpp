@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The ranks that a communicator has left after losses, and what they are called.
+// The surviving ranks of a communicator, and the mapping between their old and new numbers.
 
 #pragma once
 
@@ -15,23 +15,23 @@ namespace byzccl::recovery {
 /// "0, 2, 3"
 std::string listed(const std::vector<int>& ranks);
 
-/// The core numbers the ranks that are left from 0 on. To callers each keeps its first number.
+/// The core renumbers the surviving ranks from 0, while callers keep using the original numbers.
 struct Members {
-  int size = 0;            ///< ranks that there were
-  std::vector<int> ranks;  ///< those that are left, ascending
+  int size = 0;            ///< the original number of ranks
+  std::vector<int> ranks;  ///< the surviving ranks, ascending
 
-  /// All of them.
+  /// A group that has lost no rank.
   static Members all(int size);
 
   bool are_all() const { return static_cast<int>(ranks.size()) == size; }
   std::vector<int> lost() const;
 
-  /// The ballot with the core's numbers. Lost ranks are dropped from `ignored`.
+  /// Translates the ballot to the core's numbers. Lost ranks are dropped from `ignored`.
   Ballot for_core(Ballot ballot) const;
-  /// The report with the first numbers. Lost ranks do not participate.
+  /// Translates the report to the original numbers. Lost ranks do not participate.
   Report for_callers(Report report) const;
   TransportError for_callers(const TransportError& error) const;
-  /// The core's text, with a note on which ranks its numbers count.
+  /// Appends to a message of the core a note on which ranks its numbers refer to.
   std::string for_callers(const std::string& text) const;
 
  private:

@@ -14,14 +14,14 @@ std::string progress_key(const std::vector<int>& left, int rank) {
   return concat(meeting_of(left), "/progress/", rank);
 }
 
-/// At the start of `text`; 0 if there is none.
+/// Parses the number at the start of `text`; 0 if there is none.
 std::int64_t number_in(const std::string& text) {
   std::int64_t number = 0;
   std::from_chars(text.data(), text.data() + text.size(), number);
   return number;
 }
 
-/// Whether all have the result of the last exchange that any of them has settled.
+/// Whether all ranks have the result of the last exchange that any of them has committed.
 bool are_consistent(const std::vector<Progress>& of_all) {
   const std::int64_t most = std::ranges::max(of_all, {}, &Progress::settled).settled;
   return std::ranges::all_of(of_all, [&](const Progress& progress) {
@@ -70,7 +70,7 @@ Ends look_for_ends(KeyStore& store, const std::vector<int>& left, Progress mine)
 }
 
 bool stands(std::vector<Progress> of_all, Progress mine) {
-  of_all.push_back(mine);  // a liar may have written over its word
+  of_all.push_back(mine);  // a malicious rank may have overwritten this rank's entry
   const auto [least, most] = std::ranges::minmax(of_all, {}, &Progress::settled);
   if (!are_consistent(of_all)) {
     throw Error(concat("a rank was lost, and the others contradict each other: some have made ",

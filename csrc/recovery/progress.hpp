@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How far each rank is when ranks meet after a loss, as it says on the store, and whether the last
-// result stands.
+// The progress that each rank writes to the store when the survivors reconnect after a loss, and
+// the decision whether to keep the last result.
 
 #pragma once
 
@@ -14,35 +14,35 @@
 namespace byzccl::recovery {
 
 struct Progress {
-  std::int64_t settled = 0;  ///< exchanges
-  bool has_result = false;   ///< of the exchange after those
+  std::int64_t settled = 0;  ///< the number of committed exchanges
+  bool has_result = false;   ///< whether the rank has the result of the next exchange
 };
 
-/// The prefix of the keys under which these ranks meet.
+/// The key prefix for the rendezvous of the ranks `left`.
 std::string meeting_of(const std::vector<int>& left);
 
-/// Where a rank that ends writes how many exchanges it has settled.
+/// The key to which a rank that shuts down writes how many exchanges it has committed.
 std::string ended_key(int rank);
 
 void write_progress(KeyStore& store, const std::vector<int>& left, int rank, Progress progress);
 
-/// Empty if the rank has not come to the meeting of `left`. Noise counts as no exchange.
+/// Empty if `rank` has not joined the rendezvous of `left`. An unreadable entry counts as 0.
 std::optional<Progress> progress_of(KeyStore& store, const std::vector<int>& left, int rank);
 
-/// Of those among `ranks` that have ended with more exchanges than this one has.
+/// The progress of those `ranks` that have shut down with more committed exchanges than `mine`.
 std::vector<Progress> ends_after(KeyStore& store, const std::vector<int>& ranks, Progress mine);
 
-/// A rank that has ended with more exchanges knew that all have the result. It may lie, so the
-/// others are heard, too.
+/// A rank that shut down with more committed exchanges knew that all ranks have the result. It may
+/// be malicious, so the progress of the others is checked too.
 enum class Ends {
-  kNone,        ///< no rank has ended so, or another one contradicts it
-  kSomeSilent,  ///< one has, but not all others have said how far they are
+  kNone,        ///< no rank has shut down ahead of this one, or another rank contradicts it
+  kSomeSilent,  ///< one has, but some other ranks have not reported their progress
   kAllHeard,
 };
 Ends look_for_ends(KeyStore& store, const std::vector<int>& left, Progress mine);
 
-/// Whether this rank keeps its result. Otherwise it makes the exchange again.
-/// @throws Error  some have gone on, and others do not have what those had
+/// Whether this rank keeps its result. Otherwise it repeats the exchange.
+/// @throws Error if some ranks have moved past an exchange whose result others lack
 bool stands(std::vector<Progress> of_all, Progress mine);
 
 }  // namespace byzccl::recovery

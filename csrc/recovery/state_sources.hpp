@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Which processes of a new group provide the model, the optimizer's state and the step. Pure
-// functions without torch; tests/tools/models/rejoining.pml models them.
+// Decides which processes of a new group provide the model, the optimizer's state and the step.
+// These are pure functions without torch; tests/tools/models/rejoining.pml models them.
 
 #pragma once
 
@@ -17,7 +17,7 @@ struct Claim {
   bool is_survivor = false;
 };
 
-/// By rank of the job.
+/// Claims by rank in the job.
 using Claims = std::map<int, Claim>;
 
 bool has_survivor(const Claims& claims);

@@ -38,10 +38,10 @@ std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
 }
 
 constexpr std::chrono::milliseconds kLookPause{100};
-/// For the last word of a rank: the store may have ended before it.
-constexpr std::chrono::milliseconds kLastWord{1000};
+/// The timeout for a rank's final write to the store, which may already be gone.
+constexpr std::chrono::milliseconds kFinalWriteTimeout{1000};
 
-/// Another rank has all that it wanted, and needs nobody any more.
+/// Thrown when another rank has committed the exchange and shut down, so it will not reconnect.
 class OthersEnded : public std::exception {};
 
 }  // namespace
@@ -71,13 +71,13 @@ Survival::Survival(std::unique_ptr<Survivors> survivors, const Members& all, int
 void Survival::end() noexcept {
   if (has_ended_.exchange(true)) return;
   try {
-    const auto store = survivors_->store(kLastWord);
+    const auto store = survivors_->store(kFinalWriteTimeout);
     store->put(ended_key(rank_), std::to_string(settled_));
     std::vector<std::string> all;
     for (const int rank : left()) all.push_back(ended_key(rank));
     const bool nobody_waits = store->has(all);
     if (nobody_waits) store->remove(all);
-  } catch (const std::exception&) {  // the others wait for this rank, and then name it
+  } catch (const std::exception&) {  // the others wait for this rank and then blame it
   }
 }
 
@@ -104,7 +104,7 @@ void Survival::settle(const std::function<void(bool again)>& exchange, int begun
     try {
       if (!has_result) exchange(again);
       has_result = true;
-      ++calls_settled_;  // if a liar makes the next call fail, both are one call to refuse again
+      ++calls_settled_;  // if the next call fails, both count as one call to refuse again
       take_in(survivors_->confirm(left()));
       break;
     } catch (const TransportError& loss) {
@@ -118,14 +118,14 @@ void Survival::settle(const std::function<void(bool again)>& exchange, int begun
   calls_settled_ = survivors_->calls();
 }
 
-/// Ranks that are still in one of these calls get a MismatchError for it.
+/// Refuses `calls` calls. Ranks that are still in one of them get a MismatchError for it.
 void Survival::refuse_again(std::int64_t calls) {
   calls_settled_ = survivors_->calls();
   for (; calls > 0; --calls) survivors_->refuse("the call had failed there before a rank was lost");
 }
 
-/// All ranks agree on the rule before they find that they are too few for it. That is settled as a
-/// result is, so that a further loss gives none of them another error.
+/// All ranks agree on the rule before they find that they are too few for it. That outcome is
+/// committed like a result, so that all ranks throw the same error even after a further loss.
 void Survival::settle(const Rule& rule, int begun,
                       const std::function<void(bool again)>& exchange) {
   const std::size_t before = left().size();
@@ -144,13 +144,13 @@ void Survival::settle(const Rule& rule, int begun,
   const std::vector<int> left = this->left();
   const std::vector<int> lost = Members{size_, left}.lost();
   if (left.size() == before || !rule.f || std::ssize(lost) <= *rule.f) return;
-  // Of a verdict nobody can tell here whether it names the dead or liars.
+  // The verdict does not show whether the lost ranks crashed or were malicious.
   warn(concat(are_lost(lost), ", more than ", to_text(rule), " tolerates at a time. If they lied, ",
               "what they sent before may have got through: go back to a checkpoint"));
 }
 
-/// Connects the ranks that are left.
-/// @return  whether the result of this rank stands; otherwise all make the exchange again
+/// Reconnects the surviving ranks.
+/// @return  whether this rank keeps its result; otherwise all ranks repeat the exchange
 bool Survival::go_on_without(TransportError loss, bool has_result) {
   std::vector<int> left = this->left();
   std::vector<int> dropped;
@@ -159,7 +159,7 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
     std::erase_if(
         left, [&](int rank) { return std::find(lost.begin(), lost.end(), rank) != lost.end(); });
     if (lost.empty() || loss.contested()) throw loss;
-    // Of two halves that cannot reach each other only one may go on.
+    // After a network partition, at most one side may continue.
     if (2 * static_cast<int>(left.size()) <= job_size_) {
       throw QuorumLostError(concat("more than half of ", job_size_, " ranks must be left, got ",
                                    left.size(), ": ", loss.what()),
@@ -171,9 +171,9 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
     try {
       const bool result_stands = meet(left, dropped, has_result);
       compare_steps(left);
-      tell(left, result_stands, loss);
+      warn_of_loss(left, result_stands, loss);
       return result_stands;
-    } catch (const TransportError& error) {  // somebody was lost before all had met
+    } catch (const TransportError& error) {  // another rank was lost during the rendezvous
       loss = error;
       dropped.insert(dropped.end(), loss.suspects().begin(), loss.suspects().end());
     } catch (const OthersEnded&) {
@@ -181,15 +181,15 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
       return true;
     } catch (const CudaError&) {
       throw;
-    } catch (const Error& error) {  // the store, as a rule
+    } catch (const Error& error) {  // usually a failure of the store
       throw TransportError(concat(loss.what(), "; ", error.what()), loss.suspects());
     }
   }
 }
 
-/// @param dropped  ranks that were lost in earlier tries to meet
-/// @throws TransportError  with the first numbers of ranks
-/// @throws OthersEnded     if the result stands for that reason
+/// @param dropped  the ranks that were lost in earlier rendezvous attempts
+/// @throws TransportError  with the original rank numbers
+/// @throws OthersEnded     if the result is kept because another rank has committed it and ended
 bool Survival::meet(const std::vector<int>& left, const std::vector<int>& dropped,
                     bool has_result) {
   const Progress mine{settled_, has_result};
@@ -224,8 +224,8 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
   }
 }
 
-/// A liar may have shown its progress to some ranks, and another one to the rest. The header of a
-/// short exchange shows that, before any of them uses a result that others make again.
+/// A malicious rank may have reported different progress to different ranks. The header of a short
+/// exchange reveals that before any rank uses a result that others are about to recompute.
 void Survival::compare_steps(const std::vector<int>& left) {
   try {
     survivors_->confirm(left);
@@ -235,17 +235,17 @@ void Survival::compare_steps(const std::vector<int>& left) {
   }
 }
 
-/// This rank meets the others no more. Its word keeps them from making the exchange again.
+/// This rank will not reconnect. Its store entry keeps the others from repeating the exchange.
 void Survival::keep_result() {
   take_in({});
   try {
-    survivors_->store(kLastWord)->put(ended_key(rank_), std::to_string(settled_ + 1));
-  } catch (const Error&) {  // then they cannot meet either
+    survivors_->store(kFinalWriteTimeout)->put(ended_key(rank_), std::to_string(settled_ + 1));
+  } catch (const Error&) {  // without the store, the others cannot reconnect either
   }
 }
 
-void Survival::tell(const std::vector<int>& left, bool result_stands,
-                    const TransportError& loss) const {
+void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
+                            const TransportError& loss) const {
   const std::vector<int> gone = Members{size_, left}.lost();
   warn(concat(are_lost(gone), ": ", named(left), " go on without ",
               gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step", " (",
@@ -256,7 +256,7 @@ void Survival::warn(const std::string& text) const {
   if (!options_.warn) return;
   try {
     options_.warn(text);
-  } catch (const std::exception&) {  // nobody hears it
+  } catch (const std::exception&) {  // a failing callback is ignored
   }
 }
 

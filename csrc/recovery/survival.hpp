@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Exchanges that go on without ranks that are lost in them. Knows no torch: the C++ tests run it
-// over the device double.
+// Fault-tolerant exchanges, which continue without ranks that are lost during them. This code does
+// not depend on torch, so the C++ tests can run it on the device emulator.
 
 #pragma once
 
@@ -19,58 +19,59 @@
 
 namespace byzccl::recovery {
 
-/// Belongs to one communicator. All its ranks settle() the same exchanges in the same order.
+/// The recovery state of one communicator. All its ranks must settle(), that is, run and commit,
+/// the same exchanges in the same order.
 ///
-/// A rank may be lost when some have the result of an exchange and others do not. Those that have
-/// it may have used it, so they cannot make the exchange again without that rank. Therefore every
-/// exchange ends with a short one, in which each rank hears from all others that they have the
-/// result. A rank that has heard of all goes on. If a rank is lost,
+/// A rank may be lost when some ranks have the result of an exchange and others do not. Those that
+/// have it may have used it, so they cannot repeat the exchange without that rank. Therefore every
+/// exchange ends with a short one, in which each rank confirms to all others that it has the
+/// result. A rank continues once all have confirmed. If a rank is lost,
 ///
-/// 1. the others agree whom they have lost: the verdict of a TransportError;
-/// 2. each writes on the store how many exchanges it has behind it, and whether it has the result
+/// 1. the others agree on which rank they have lost: the verdict of a TransportError;
+/// 2. each writes to the store how many exchanges it has committed, and whether it has the result
 ///    of the next one;
-/// 3. they connect anew, and read that of each other;
-/// 4. if all have the result, it stands. Otherwise nobody can have gone on, and all make the
-///    exchange again;
-/// 5. first they make a short exchange, whose header says which one comes next. If a liar has told
-///    some ranks something else in 2, all stop there.
+/// 3. they reconnect and read each other's progress;
+/// 4. if all have the result, they keep it. Otherwise none can have continued, and all repeat the
+///    exchange;
+/// 5. before that, they run a short exchange whose header says which exchange comes next. If a
+///    malicious rank reported different progress to different ranks in step 2, all stop there.
 ///
-/// No short exchange follows a call that fails by a mistake, so some ranks may be past such a call
-/// when others are still in it. Before a rank repeats its exchange, it therefore refuses one call
-/// for each that it has made since the last settled one. Each call then meets its counterpart.
+/// No short exchange follows a call that fails with a usage error, so some ranks may be past such a
+/// call while others are still in it. Before a rank repeats its exchange, it therefore refuses one
+/// call for each that it has made since the last committed one. The calls of all ranks then match.
 class Survival {
  public:
-  /// @param rank      of `all`, the ranks that there are at first
-  /// @param job_size  processes of the job that they are part of, lost ones included
+  /// @param rank      this rank among `all`, the initial ranks
+  /// @param job_size  the number of processes in the whole job, including lost ones
   Survival(std::unique_ptr<Survivors> survivors, const Members& all, int rank, int job_size,
            CommunicatorOptions options);
   ~Survival() { end(); }
   Survival(const Survival&) = delete;
   Survival& operator=(const Survival&) = delete;
 
-  /// Runs `exchange(false)`, which makes an exchange and returns when this rank has the result, as
-  /// await_result() does; after a loss, if need be, `exchange(true)`, which makes it anew from the
-  /// same vectors.
-  /// @param begun  calls of this exchange that were begun before settle(). `exchange(true)` must
-  ///               make as many as the first try did.
-  /// @throws QuorumLostError  no more than half of the first ranks are left
-  /// @throws TransportError   this rank is among the lost, nobody knows who is lost, the others
-  ///                          contradict each other, or the store is out of reach
-  /// @throws what `exchange` throws otherwise: all ranks then have it
+  /// Runs `exchange(false)`, which must perform an exchange and return once this rank has the
+  /// result, as await_result() does. After a loss it runs `exchange(true)` if necessary, which must
+  /// repeat the exchange from the same vectors.
+  /// @param begun  the number of calls of this exchange that were begun before settle().
+  ///               `exchange(true)` must make as many calls as the first attempt did.
+  /// @throws QuorumLostError if at most half of the job's processes are left
+  /// @throws TransportError if this rank is among the lost, the lost ranks are unknown, the others
+  ///         contradict each other, or the store is unreachable
+  /// @throws any other exception of `exchange`, which all ranks then get
   void settle(const std::function<void(bool again)>& exchange, int begun = 0);
 
-  /// The same for an exchange by `rule`. Warns when more ranks are lost than it tolerates at a
-  /// time. `exchange` may throw InvalidArgument only if all ranks get it.
-  /// @throws QuorumLostError  also if the ranks that are left are too few for it
+  /// Like the overload above, for an exchange with `rule`. Warns when more ranks are lost than the
+  /// rule tolerates at a time. `exchange` may throw InvalidArgument only if all ranks get it.
+  /// @throws QuorumLostError also if the surviving ranks are too few for the rule
   void settle(const Rule& rule, int begun, const std::function<void(bool again)>& exchange);
 
-  /// Tells the others how many exchanges this rank has settled: it will not meet them any more.
-  /// Again is a no-op.
+  /// Tells the others how many exchanges this rank has committed, and that it will not reconnect.
+  /// Further calls do nothing.
   void end() noexcept;
 
-  /// The ranks of the job that want to join. Between the same two exchanges it is the same on all
-  /// ranks, those that have learned of a loss too: what they agreed on at the end of an exchange
-  /// counts only when the next one is settled, and a loss makes all forget it.
+  /// The ranks of the job that want to join. Between two given exchanges, the list is the same on
+  /// all ranks, including those that have learned of a loss: a list agreed at the end of an
+  /// exchange takes effect only when the next one is committed, and a loss clears it on all ranks.
   std::vector<int> waiting() const;
 
  private:
@@ -80,7 +81,8 @@ class Survival {
   void compare_steps(const std::vector<int>& left);
   void refuse_again(std::int64_t calls);
   void keep_result();
-  void tell(const std::vector<int>& left, bool result_stands, const TransportError& loss) const;
+  void warn_of_loss(const std::vector<int>& left, bool result_stands,
+                    const TransportError& loss) const;
   void warn(const std::string& text) const;
   std::vector<int> left() const;
 
@@ -93,9 +95,9 @@ class Survival {
   std::atomic<std::int64_t> calls_settled_ = 0;  ///< Survivors::calls() that need no repeat
   std::atomic<bool> has_ended_ = false;
 
-  mutable std::mutex mutex_;  // guards the others
-  std::vector<int> left_;     ///< ranks
-  std::vector<int> agreed_;   ///< at the end of the last exchange
+  mutable std::mutex mutex_;  // guards the members below
+  std::vector<int> left_;     ///< the surviving ranks
+  std::vector<int> agreed_;   ///< the joiners agreed at the end of the last exchange
   std::vector<int> waiting_;
 };
 

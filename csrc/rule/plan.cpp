@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// From a rule and n to a plan: bounds checked, defaults resolved (docs/rules.md, sections 3 to 5).
+// Builds the plan for a rule and n: checks bounds and resolves defaults (docs/rules.md, sections 3
+// to 5).
 
 #include <byzccl/error.hpp>
 #include <byzccl/rules/all.hpp>
@@ -10,18 +11,19 @@
 namespace byzccl {
 namespace {
 
-/// "n = 4", and behind bucketing what n was before.
+/// "n = 4", followed by the original n if bucketing has changed it.
 std::string count_of(const Plan& plan) {
   if (plan.bucket == 0) return concat("n = ", plan.n);
   return concat("n = ", plan.n, " (n = ", plan.ranks, " before bucketing)");
 }
 
-/// f if given, else floor((n - 1) / 2), once the bound of a rule or pre-aggregation on n holds.
+/// Returns f if it is given, else floor((n - 1) / 2), after checking the bound that the rule or
+/// pre-aggregation puts on n.
 template <class Info>
 int tolerated(const Info& row, std::optional<std::int64_t> given, const Plan& plan) {
   const std::int64_t f = given.value_or((plan.n - 1) / 2);
   const Bound& bound = row.bound;
-  // f <= most_f <= 256 first: it keeps the product small.
+  // Checking f <= most_f <= 256 first keeps the product from overflowing.
   BYZCCL_CHECK(f <= bound.most_f && plan.n >= bound.per_f * f + bound.extra &&
                    (bound.most_sets == 0 ||
                     rules::count_sets(plan.n, f, bound.most_sets) <= bound.most_sets),
@@ -29,10 +31,11 @@ int tolerated(const Info& row, std::optional<std::int64_t> given, const Plan& pl
   return static_cast<int>(f);
 }
 
-/// The pre-aggregations, in their order: each is checked with the rows that it is given.
+/// Plans the pre-aggregations in order. Each is checked against the number of rows that it
+/// receives.
 void plan_pre_aggregations(const Rule& rule, Plan& plan) {
   const auto& [bucketing, scaling, nnm] = rule.before;
-  // f is the rule's unless it is given.
+  // f defaults to the rule's f.
   const auto f_of = [&rule, &plan](const PreAggregation& given) {
     return tolerated(row_of(given.kind), given.f ? given.f : rule.f, plan);
   };
@@ -105,7 +108,7 @@ Plan plan(const PreAggregations& before, int n) {
                ", got n = ", n);
   BYZCCL_CHECK(before != PreAggregations(),
                "pre_aggregate needs a pre-aggregation: bucketing, clip, arc or nnm");
-  // A column rule has every row that is there as a row of W, and its default f is always allowed.
+  // With a coordinate-wise rule, W has one row for each row present, and the default f is valid.
   return plan(Rule{.kind = kind_of<rules::Median>, .before = before}, n);
 }
 

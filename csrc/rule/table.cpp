@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The table of rules, which their headers fill, and that of pre-aggregations.
+// The table of rules, built from their headers, and the table of pre-aggregations.
 
 #include "csrc/rule/table.hpp"
 
@@ -112,7 +112,7 @@ void check_least(std::string_view name, const ParameterInfo<Owner>& parameter, c
   }
 }
 
-/// @param table  that of `row`: what an owner can be given is a parameter somewhere in it
+/// @param table  the table that contains `row`; it lists every parameter that `owner` can have
 template <class Table, class Info, class Owner>
 void check_all(const Table& table, const Info& row, const Owner& owner) {
   for (const Info& other : table) {

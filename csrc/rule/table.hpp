@@ -13,7 +13,7 @@ const PreAggregationInfo& row_of(PreAggregationKind kind);
 const RuleInfo* row_named(std::string_view name);
 const PreAggregationInfo* pre_aggregation_named(std::string_view name);
 
-/// Checks all that can be checked before n is known. @throws InvalidArgument
+/// Checks everything that does not depend on n. @throws InvalidArgument
 void check_parameters(const Rule& rule);
 
 }  // namespace byzccl

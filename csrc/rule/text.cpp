@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The text form of a rule, both ways (docs/rules.md, section 7).
+// Parses and prints the text form of a rule (docs/rules.md, section 7).
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -29,7 +29,7 @@ std::vector<Term> read_spelled(std::string_view text, const TextKind& kind) {
   return terms;
 }
 
-/// Insertions, deletions, substitutions and swaps of neighbours that turn a into b.
+/// The number of insertions, deletions, substitutions and adjacent swaps that turn a into b.
 std::size_t edit_distance(std::string_view a, std::string_view b) {
   std::vector<std::vector<std::size_t>> cost(a.size() + 1, std::vector<std::size_t>(b.size() + 1));
   for (std::size_t i = 0; i <= a.size(); ++i) {
@@ -51,7 +51,7 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 [[noreturn]] void throw_unknown_rule(std::string_view name) {
   // Two edits turn a short name into that of an unrelated rule: geomed into meamed.
   const std::size_t farthest_guess = name.size() < 8 ? 1 : 2;
-  // No name of a rule is longer: what is far longer is not compared at all.
+  // No rule has a longer name, so longer input is not compared at all.
   constexpr std::size_t kLongestName = 32;
   std::string_view guess;
   std::size_t best = farthest_guess + 1;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Checks of messages that all transports share.
+// The argument check and the empty message that all transports share.
 
 #pragma once
 
@@ -7,7 +7,7 @@
 
 namespace byzccl::transport {
 
-/// A message of no bytes: it moves nothing.
+/// The Work of a zero-byte message, which is complete at once.
 class NoMessage final : public Work {
  public:
   void wait(Deadline) override {}

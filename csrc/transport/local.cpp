@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are threads: a mailbox for each ordered pair, and a store that is a map.
+// The transport for ranks that are threads: a mailbox per ordered pair, and a map as the store.
 
 #include <byzccl/local_transport.hpp>
 #include <map>
@@ -40,8 +40,8 @@ class LocalStore final : public Store {
   std::map<std::string, std::string> notes_;
 };
 
-/// The state that the ends of a group share.
-/// A mailbox is made when it is first used, since with `ranks_per_voter` most pairs need none.
+/// The state that the endpoints of a group share. A mailbox is created on first use, because with
+/// `ranks_per_voter` most pairs need none.
 class Group {
  public:
   explicit Group(int ranks) : size(ranks), boxes_(ranks), closed_(ranks) {}
@@ -72,7 +72,7 @@ class Group {
   std::vector<bool> closed_;
 };
 
-/// Messages are copied when they are sent, so a send is done at once, or never.
+/// Messages are copied when they are sent, so a send either completes at once or fails.
 class LocalSend final : public Work {
  public:
   LocalSend(int peer, bool sent) : peer_(peer), sent_(sent) {}

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// One direction between two ranks that are threads: messages that were sent and not yet received,
-// or asked for and not yet sent.
+// One direction of the link between two ranks that are threads. It holds messages that were sent
+// but not yet received, and receives that were posted but not yet matched.
 
 #pragma once
 
@@ -14,18 +14,18 @@
 
 namespace byzccl::transport {
 
-/// A receive that was asked for. The mailbox's mutex guards it.
+/// A posted receive. The mailbox's mutex guards it.
 struct Receipt {
   Channel channel = Channel::kPayload;
   std::byte* data = nullptr;
   std::size_t bytes = 0;
-  std::size_t sent_bytes = 0;  ///< of the message that came; differs from `bytes` by mistake only
+  std::size_t sent_bytes = 0;  ///< the size that was sent; an error if it differs from `bytes`
   bool filled = false;
 };
 
 class Mailbox {
  public:
-  /// Copies the message; false if one end has been closed.
+  /// Copies the message. Returns false if either end has been closed.
   bool send(const void* data, std::size_t bytes, Channel channel);
   /// The next message of the channel goes to `data`, now or when it is sent.
   std::shared_ptr<Receipt> recv(void* data, std::size_t bytes, Channel channel);
@@ -34,12 +34,12 @@ class Mailbox {
   void wait(const Receipt& receipt, int sender, Deadline deadline);
 
   bool is_filled(const Receipt& receipt) const;
-  /// Nothing will fill it any more.
+  /// Whether `receipt` can no longer be filled, because an end has been closed.
   bool is_lost(const Receipt& receipt) const;
 
-  /// The sender sends no more.
+  /// Closes the sending end. Later sends fail.
   void close_sender();
-  /// The receiver takes no more; afterwards no buffer of its is touched.
+  /// Closes the receiving end. None of the receiver's buffers is touched afterwards.
   void close_receiver();
 
  private:
@@ -52,7 +52,7 @@ class Mailbox {
 
   mutable std::mutex mutex_;
   Condition changed_;
-  std::deque<SentMessage> sent_;  // of each channel, at most one of the two has any
+  std::deque<SentMessage> sent_;  // for each channel, `sent_` or `asked_` is empty
   std::deque<std::shared_ptr<Receipt>> asked_;
   bool sender_closed_ = false;
   bool receiver_closed_ = false;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The job that all threads of one column combine read.
+// The description of a coordinate-wise combine, which all its threads read.
 
 #pragma once
 
@@ -12,7 +12,7 @@
 
 namespace byzccl::cpu {
 
-/// Sizes that columns are filled up to; larger ones stay as they are.
+/// The sizes of sorting networks that columns are padded to. Longer columns are not padded.
 inline constexpr int kNetworkSizes[] = {4, 8, 16, 24, 32, 48, 64};
 
 constexpr int network_for(int rows) {
@@ -22,7 +22,7 @@ constexpr int network_for(int rows) {
   return rows;
 }
 
-/// The size before `size`, or 0. A network of `size` always has more rows than this.
+/// The next smaller network size, or 0. A network of `size` always gets more rows than this.
 constexpr int smaller_network(int size) {
   int before = 0;
   for (const int other : kNetworkSizes) before = other < size ? other : before;
@@ -31,9 +31,9 @@ constexpr int smaller_network(int size) {
 
 struct ColumnJob {
   Window window;
-  std::vector<const void*> x;       ///< the rows, where they are vectors as they are
-  std::span<const Mix> mixes;       ///< else how the rows are formed
-  std::vector<const void*> shared;  ///< the vectors of the mixes, if those share most; else empty
+  std::vector<const void*> x;       ///< the rows, if they are unmodified input vectors
+  std::span<const Mix> mixes;       ///< otherwise, how the rows are formed
+  std::vector<const void*> shared;  ///< the mixes' vectors, if most are shared; else empty
   std::vector<double> weights;      ///< [shared, mixes]
   int size = 0;  ///< values that the network sorts; those above window.rows are +inf
   std::vector<rules::Comparator> network;  ///< for sizes above 16

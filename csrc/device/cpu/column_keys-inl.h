@@ -16,12 +16,13 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-/// Between the bits of 16-bit elements and their keys; its own inverse.
+/// Converts the bits of 16-bit elements to sort keys. It is its own inverse.
 HWY_INLINE Vector<std::int16_t> mirror(Vector<std::int16_t> bits) {
   return hn::Xor(bits, hn::And(hn::ShiftRight<15>(bits), hn::Set(Lanes<std::int16_t>(), 0x7fff)));
 }
 
-/// The keys of a vector of elements. `seen`, at first zero, goes from row to row.
+/// Loads the keys of a SIMD vector of elements. `seen` starts at zero and accumulates
+/// floating-point keys across the rows, for all_finite().
 template <class K>
 HWY_INLINE Vector<K> load_keys(const K* elements, Vector<K>& seen) {
   const auto x = hn::LoadU(Lanes<K>(), elements);
@@ -33,8 +34,8 @@ HWY_INLINE Vector<K> load_keys(const K* elements, Vector<K>& seen) {
   }
 }
 
-/// Keys have the order of the elements that they are made of. float32 and float64 are their own
-/// keys, whose order means nothing if one is NaN.
+/// Keys sort in the same order as their elements. float32 and float64 values are their own keys, so
+/// their order is undefined if one is NaN.
 template <class T>
 struct ColumnKeys {
   using Key = T;
@@ -42,13 +43,13 @@ struct ColumnKeys {
 
   static HWY_INLINE Vector<T> infinity() { return hn::Set(Lanes<T>(), kInfinity); }
 
-  /// True only if all elements that made `seen` are finite; also false if their sum overflowed.
-  /// least, greatest: their keys, once sorted.
+  /// True only if all elements summed in `seen` are finite; also false if their sum overflowed.
+  /// `least` and `greatest` are the first and last keys after sorting.
   static HWY_INLINE bool all_finite(Vector<T> seen, Vector<T> /*least*/, Vector<T> /*greatest*/) {
     return hn::AllTrue(Lanes<T>(), hn::Lt(hn::Abs(seen), infinity()));
   }
 
-  /// Writes a vector of elements to `to`, those that are not finite as +inf.
+  /// Copies a SIMD vector of elements to `to`, replacing non-finite ones with +inf.
   static HWY_INLINE void replace_bad(const T* elements, T* to) {
     const Lanes<T> tag;
     const auto x = hn::LoadU(tag, elements);
@@ -59,8 +60,8 @@ struct ColumnKeys {
   /// Turns a vector of keys into the bits of their elements.
   static HWY_INLINE void restore(T*) {}
 
-  /// The restored elements at `bits`, in parts that fit a vector when widened. store() puts as many
-  /// results together again.
+  /// Loads one part of the restored elements at `bits`; a part fills a SIMD vector when widened.
+  /// store() reassembles the results of all parts.
   static HWY_INLINE Vector<T> part(const T* bits, std::size_t /*part*/) {
     return hn::Load(Lanes<T>(), bits);
   }
@@ -70,8 +71,9 @@ struct ColumnKeys {
   }
 };
 
-/// The bits of a 16-bit element as an integer, below zero with all but the sign inverted: twice as
-/// many fit a vector as float32 would, and only what a window needs is widened. -0 comes before +0.
+/// The key of a 16-bit element is its bits as an integer, with all but the sign bit inverted for
+/// negative values. A SIMD vector holds twice as many of these as of float32, and only the values
+/// that a window needs are widened. -0 sorts before +0.
 template <class T>
 struct ColumnKeys16 {
   using Key = std::int16_t;
@@ -111,7 +113,8 @@ struct ColumnKeys16 {
 template <>
 struct ColumnKeys<BFloat16> : ColumnKeys16<BFloat16> {};
 #else
-/// Its parts are every other element: one operation widens them, and two put them together.
+/// For bfloat16, the parts are the even and the odd elements: one operation widens a part, and two
+/// operations merge both.
 template <>
 struct ColumnKeys<BFloat16> : ColumnKeys16<BFloat16> {
   static HWY_INLINE Vector<float> part(const Key* bits, std::size_t part) {
@@ -123,7 +126,7 @@ struct ColumnKeys<BFloat16> : ColumnKeys16<BFloat16> {
   /// A NaN must be the quiet one without payload.
   static HWY_INLINE void store(const Vector<float>* results, BFloat16* to) {
     const Word u;
-    const auto rounded = [&](Vector<float> x) HWY_ATTR {  // the upper half
+    const auto rounded = [&](Vector<float> x) HWY_ATTR {  // into the upper 16 bits
       const auto bits = hn::BitCast(u, x);
       const auto odd = hn::And(hn::ShiftRight<16>(bits), hn::Set(u, 1u));
       return hn::Add(bits, hn::Add(odd, hn::Set(u, 0x7fffu)));

@@ -23,7 +23,7 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Columns of y = W x that are formed at a time.
+// The number of columns of y = W x that are formed at a time.
 inline constexpr std::int64_t kMixBlock = 256;
 
 std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first, std::int64_t end) {
@@ -75,8 +75,9 @@ HWY_EXPORT(column_range);
 // Columns that a thread takes at a time.
 constexpr std::int64_t kItemColumns = 8192;
 
-/// Fills job.shared if the mixes share their vectors: each row is then a sum over all of them, with
-/// weights of 0, at a third of the price for each. Rows are summed eight at a time.
+/// Fills job.shared if the mixes share most of their vectors. Each row is then a dense sum over all
+/// of them, including weights of 0, at a third of the cost per term. Rows are summed eight at a
+/// time.
 void share_vectors(std::span<const void* const> x, ColumnJob& job) {
   const std::size_t rows = job.mixes.size();
   std::size_t summed = 0;
@@ -85,7 +86,7 @@ void share_vectors(std::span<const void* const> x, ColumnJob& job) {
   std::vector<double> weights(x.size() * rows, 0.0);
   for (std::size_t i = 0; i < rows; ++i) {
     const Mix& mix = job.mixes[i];
-    std::size_t next = 0;  // a mix has its vectors in the order of x
+    std::size_t next = 0;  // a mix lists its vectors in the order of x
     for (std::size_t k = 0; k < x.size() && next < mix.x.size(); ++k) {
       if (mix.x[next] == x[k]) weights[k * rows + i] = mix.weights[next++];
     }

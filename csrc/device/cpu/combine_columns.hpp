@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The combiner that sorts columns, on the CPU.
+// The CPU combiner for coordinate-wise rules, which sorts each column.
 
 #pragma once
 

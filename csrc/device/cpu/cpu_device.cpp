@@ -23,7 +23,7 @@
 namespace byzccl {
 namespace {
 
-/// Of a sum that each of the shards has, `apart` from each other.
+/// Adds `count` values in order, one from each shard, with a stride of `apart`.
 double add_in_order(const double* shards, int count, std::size_t apart) {
   double sum = 0;
   for (std::size_t k = 0; k < static_cast<std::size_t>(count); ++k) sum += shards[k * apart];
@@ -32,7 +32,7 @@ double add_in_order(const double* shards, int count, std::size_t apart) {
 
 class CpuDevice final : public Device {
  public:
-  CpuDevice() { threads(); }  // refuses a BYZCCL_NUM_THREADS that is no number before work begins
+  CpuDevice() { threads(); }  // rejects an invalid BYZCCL_NUM_THREADS before any work begins
 
   std::string_view kind() const override { return kind_; }
 

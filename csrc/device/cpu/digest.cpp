@@ -13,7 +13,8 @@
 namespace byzccl::cpu {
 namespace {
 
-// Columns that a thread takes at a time, in the nearest caches; whole pairs of words.
+// The columns that a thread takes at a time. They fit in the inner caches and form whole pairs of
+// words.
 constexpr std::int64_t kItemColumns = 8192;
 
 constexpr std::size_t kPairBytes = rules::kDigestWords * sizeof(std::uint64_t);
@@ -21,7 +22,8 @@ constexpr std::size_t kPairBytes = rules::kDigestWords * sizeof(std::uint64_t);
 template <class T>
 constexpr std::size_t kPairColumns = kPairBytes / sizeof(T);
 
-/// Of the pair of words that begins with word `index`: `count` elements, at most kPairColumns.
+/// Adds to `sums` the pair of words that begins at word `index`. It has `count` elements, at most
+/// kPairColumns.
 template <class T>
 void add_pair(const std::byte* from, std::size_t count, std::uint64_t index,
               rules::DigestSums& sums) {
@@ -33,7 +35,7 @@ void add_pair(const std::byte* from, std::size_t count, std::uint64_t index,
   for (const T value : values) sums.odd += !rules::is_finite(widen(value));
 }
 
-/// Of `count` columns from column `first` on, the first one of a pair.
+/// The sums of `count` columns from column `first`, which must be the start of a pair of words.
 template <class T>
 rules::DigestSums sums_of(const std::byte* x, std::size_t first, std::size_t count) {
   rules::DigestSums sums;

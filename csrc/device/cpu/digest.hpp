@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One pass over a vector that all ranks should hold alike.
+// The checksum of a vector that should be identical on all ranks, computed in one pass.
 
 #pragma once
 
@@ -7,8 +7,8 @@
 
 namespace byzccl::cpu {
 
-/// Depends on the bytes and nothing else. It tells vectors apart that differ by mistake, not those
-/// that were made to look alike.
+/// The value depends only on the bytes. It detects accidental differences, but not deliberate
+/// collisions.
 Digest digest(const void* x, std::int64_t columns, DType dtype);
 
 }  // namespace byzccl::cpu

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Elements of every dtype to and from vectors of the type that they are computed in. Any alignment;
-// nothing outside the given elements is touched.
+// SIMD loads and stores that convert between each dtype and its compute type. They accept any
+// alignment and touch nothing outside the given elements.
 
 #if defined(BYZCCL_ELEMENTS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_ELEMENTS_INL_H_
@@ -32,7 +32,7 @@ HWY_INLINE constexpr std::size_t lane_count() {
   return HWY_LANES(C);
 }
 
-// Vectors that the processor has registers for.
+// The number of SIMD registers.
 #if HWY_TARGET == HWY_AVX2 || HWY_TARGET == HWY_SSE4 || HWY_TARGET == HWY_EMU128 || \
     HWY_TARGET == HWY_SCALAR
 inline constexpr int kRegisters = 16;
@@ -40,7 +40,7 @@ inline constexpr int kRegisters = 16;
 inline constexpr int kRegisters = 32;
 #endif
 
-inline constexpr std::size_t kLineBytes = 64;  // of the caches
+inline constexpr std::size_t kLineBytes = 64;  // the size of a cache line
 
 // Vectors of 16-bit elements that widen to a full vector of float32.
 using Half = hn::Rebind<std::uint16_t, Lanes<float>>;
@@ -51,7 +51,7 @@ HWY_INLINE hn::Vec<Word> load_16(const void* elements) {
 }
 
 HWY_INLINE void store_16(hn::Vec<Word> bits, void* elements) {
-  // Every value fits 16 bits, so that no saturation of the signed demotion matters.
+  // Every value fits in 16 bits, so the signed demotion never saturates.
   const hn::RebindToSigned<Word> i32;
   hn::StoreU(hn::DemoteTo(Half(), hn::BitCast(i32, bits)), Half(),
              static_cast<std::uint16_t*>(elements));
@@ -72,7 +72,7 @@ HWY_INLINE Vector<float> load(const Float16* elements) {
   return hn::PromoteTo(Lanes<float>(), hn::BitCast(half, bits));
 }
 #else
-// byzccl::widen(Float16) in vectors: every case is computed and one is picked.
+// The SIMD version of byzccl::widen(Float16). It computes every case and selects one.
 HWY_INLINE Vector<float> load(const Float16* elements) {
   const Word u;
   const Lanes<float> f;
@@ -96,7 +96,7 @@ HWY_INLINE void store(Vector<float> x, float* elements) { hn::StoreU(x, Lanes<fl
 HWY_INLINE void store(Vector<double> x, double* elements) {
   hn::StoreU(x, Lanes<double>(), elements);
 }
-// byzccl::narrow<BFloat16> in vectors.
+// The SIMD version of byzccl::narrow<BFloat16>.
 HWY_INLINE void store(Vector<float> x, BFloat16* elements) {
   const Word u;
   const auto bits = hn::BitCast(u, x);
@@ -106,7 +106,7 @@ HWY_INLINE void store(Vector<float> x, BFloat16* elements) {
   const auto nan = hn::Or(high, hn::Set(u, 0x40u));
   store_16(hn::IfThenElse(hn::RebindMask(u, hn::IsNaN(x)), nan, rounded), elements);
 }
-// byzccl::narrow<Float16> in vectors.
+// The SIMD version of byzccl::narrow<Float16>.
 HWY_INLINE void store(Vector<float> x, Float16* elements) {
   const Word u;
   const hn::RebindToSigned<Word> i;
@@ -129,7 +129,8 @@ HWY_INLINE void store(Vector<float> x, Float16* elements) {
   store_16(hn::Or(half, sign), elements);
 }
 
-/// Asks for the element `ahead` after `element`, which may lie beyond the end of the row.
+/// Prefetches the address `ahead` elements after `element`, which may lie beyond the end of the
+/// row.
 template <class T>
 HWY_INLINE void fetch_ahead(const T* element, std::size_t ahead) {
   __builtin_prefetch(
@@ -137,8 +138,8 @@ HWY_INLINE void fetch_ahead(const T* element, std::size_t ahead) {
       0, 3);
 }
 
-/// Bytes of a row between those that are read and those that are asked for: what is done
-/// meanwhile takes longer than memory, and what has arrived for all rows fits the nearest cache.
+/// The prefetch distance within a row, in bytes. It is long enough to hide the memory latency, and
+/// short enough that the prefetched data of all rows fits in the L1 cache.
 constexpr std::size_t bytes_ahead(std::size_t rows) {
   return rows <= 16 ? 1024 : 16384 / rows / 64 * 64;
 }
@@ -151,8 +152,8 @@ HWY_INLINE Vector<Compute<T>> load_first(const T* elements, std::size_t count) {
   return load(padded);
 }
 
-/// Calls step(vector, at) for each vector of `columns` elements of a row, `at` counting elements;
-/// the last one is filled up with zeros.
+/// Calls step(vector, at) for each SIMD vector in `columns` elements of a row, where `at` is the
+/// element offset. The last vector is padded with zeros.
 template <class T, class Step>
 HWY_INLINE void for_each_vector(const T* row, std::size_t columns, const Step& step) {
   constexpr std::size_t kLanes = lane_count<Compute<T>>();
@@ -172,7 +173,7 @@ HWY_INLINE void store_first(Vector<Compute<T>> x, T* elements, std::size_t count
   std::memcpy(static_cast<void*>(elements), padded, count * sizeof(T));
 }
 
-/// a b + c rounded once, on targets without such an instruction as well.
+/// Computes a * b + c with a single rounding, even on targets without an FMA instruction.
 template <class C>
 HWY_INLINE Vector<C> fused_multiply_add(Vector<C> a, Vector<C> b, Vector<C> c) {
 #if HWY_NATIVE_FMA

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The floating-point mode that every result is defined in: round to nearest, denormals count, no
-// traps.
+// The floating-point mode in which every result is defined: round to nearest, denormals are not
+// flushed, and no traps.
 
 #pragma once
 

@@ -15,8 +15,8 @@ namespace byzccl::cpu {
 namespace {
 
 struct Formed {
-  std::vector<const void*> x;  // where a row is a vector as it is; a null one is the zero vector
-  std::vector<Mix> mixes;      // empty if all are
+  std::vector<const void*> x;  // the rows that are unmodified vectors; null is the zero vector
+  std::vector<Mix> mixes;      // empty if all rows are unmodified vectors
 };
 
 Formed form(const Plan& plan, const double* scales, const Rows& vectors) {
@@ -43,7 +43,7 @@ Formed form(const Plan& plan, const double* scales, const Rows& vectors) {
   return formed;
 }
 
-/// The vector as it is; null for zeros.
+/// A mix that copies `row`, or that gives zeros if `row` is null.
 Mix copy_of(const void* row) {
   Mix mix;
   if (row == nullptr) return mix;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The rows that pre-aggregation makes of the vectors, and the passes over them.
+// Distances and norms of the pre-aggregated rows, on the CPU.
 
 #pragma once
 
@@ -10,14 +10,14 @@
 
 namespace byzccl::cpu {
 
-/// total [pairs] between plan.lines rows: the buckets or vectors, scaled by `scales` unless that is
-/// null, and behind them the zero vector, the previous output or the centre where the plan wants
-/// its distances. As cpu::pairwise_distances.
+/// Writes total [pairs], the squared distances between plan.lines rows, as cpu::pairwise_distances
+/// does. The rows are the buckets or vectors, scaled by `scales` unless that is null. If the plan
+/// needs it, one more row follows: the zero vector, the previous output or the centre.
 void formed_distances(const Plan& plan, const double* scales, const Rows& vectors,
                       std::int64_t tile, std::span<const std::int64_t> ends, double* total);
 
-/// total [n]: the squared norms of the rows before they are scaled, with the bits that
-/// formed_distances() gives their distances to zero.
+/// Writes total [n], the squared norms of the rows before scaling. They are bitwise identical to
+/// the distances to zero from formed_distances().
 void formed_norms(const Plan& plan, const Rows& vectors, std::int64_t tile,
                   std::span<const std::int64_t> ends, double* total);
 

@@ -19,30 +19,31 @@ namespace byzccl::cpu::HWY_NAMESPACE {
 
 inline constexpr std::size_t kGroup = 4;  // rows
 
-// Rows of a group that meet another group at a time: their sums and they fit the registers.
+// The rows of one group that are compared with another group at a time, chosen so that the rows and
+// their sums fit in the registers.
 inline constexpr std::size_t kAtOnce = kRegisters >= 32 ? 4 : 2;
 
-// Rows that are about to be needed. They are fetched while a pair of groups is summed, so that
-// reading memory and computing overlap.
+// Rows that will be needed next. They are prefetched while a pair of groups is summed, so that
+// memory reads overlap with computation.
 struct Ahead {
   const char* rows[kGroup] = {};  ///< from the first column of the next block
   std::size_t count = 0;
   std::size_t column_bytes = 0;
 };
 
-/// Vectors that a row of T gives at a step.
+/// The number of SIMD vectors that a row of T yields per step.
 template <class T>
 inline constexpr std::size_t kParts = sizeof(T) == 2 ? 2 : 1;
 
-/// One of the kParts<T> vectors at `elements`. Which elements it has, and in which order, is up to
-/// the type: sums only need all rows alike.
+/// Loads one of the kParts<T> SIMD vectors at `elements`. Which elements it holds, and in which
+/// order, depends on the type; the sums only need the same layout for all rows.
 template <std::size_t part, class T>
 HWY_INLINE Vector<Compute<T>> load_part(const T* elements) {
   return load(elements + part * lane_count<Compute<T>>());
 }
 
 #if HWY_TARGET != HWY_SCALAR
-/// Every other element: one operation widens a vector of them, without a shuffle.
+/// Loads every other element, which takes one operation to widen and no shuffle.
 template <std::size_t part>
 HWY_INLINE Vector<float> load_part(const BFloat16* elements) {
   const Word u;
@@ -53,7 +54,7 @@ HWY_INLINE Vector<float> load_part(const BFloat16* elements) {
 }
 #endif
 
-/// Part `part` of the squared differences of the rows x with the rows y at `column`.
+/// Adds part `part` of the squared differences between the rows x and y at `column` to `sum`.
 template <std::size_t part, bool kSame, class T, std::size_t kRight>
 HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight],
                          std::size_t column, Vector<Compute<T>> (&sum)[kGroup][kRight]) {
@@ -110,7 +111,7 @@ HWY_NOINLINE void add_group_pair(const T* const* a, const T* const* b, std::size
   }
 }
 
-/// In index order, so that the squares of a few columns are added in the order of the columns.
+/// Adds the lanes in index order, so that the squares of a few columns are added in column order.
 template <class C>
 HWY_INLINE double sum_of_lanes(const C* sums) {
   double sum = sums[0];

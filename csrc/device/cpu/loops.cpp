@@ -18,7 +18,7 @@
 namespace byzccl {
 namespace {
 
-// Reading so many elements takes several times as long as starting a thread.
+// Reading this many elements takes several times as long as starting a thread.
 constexpr std::int64_t kElementsPerThread = std::int64_t{1} << 18;
 
 int initial_threads() {
@@ -91,7 +91,7 @@ void parallel(std::int64_t items, std::int64_t elements,
       try {
         others.emplace_back([&shared] { shared.run(); });
       } catch (const std::system_error&) {
-        break;  // the system has no more threads: those that there are do the work
+        break;  // no more threads are available, so the existing ones do the work
       }
     }
     shared.run();

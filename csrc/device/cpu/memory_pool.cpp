@@ -64,7 +64,7 @@ void MemoryPool::give_back(void* block, std::size_t bytes) noexcept {
   }
 }
 
-/// The largest go first: they are the least likely to fit.
+/// Frees idle blocks down to `most` bytes, largest first, because those are least likely to fit.
 void MemoryPool::drop_idle(std::size_t most) {
   while (idle_bytes_ > most) {
     const auto largest = std::prev(idle_.end());

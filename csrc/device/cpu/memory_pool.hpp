@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Large blocks that are used again: fresh pages cost more than sending what they hold.
+// A pool that reuses large blocks, because faulting in fresh pages costs more than sending them.
 
 #pragma once
 
@@ -10,8 +10,8 @@
 
 namespace byzccl::cpu {
 
-/// Hands out memory and takes it back. It never has more than twice what was in use at once at some
-/// time; steps that are alike need it once. From any thread.
+/// The pool never holds more than twice the peak of memory in use; if all steps allocate alike, it
+/// holds only the peak. Thread-safe.
 class MemoryPool : public std::enable_shared_from_this<MemoryPool> {
  public:
   static constexpr std::size_t kAlignment = 64;
@@ -25,11 +25,11 @@ class MemoryPool : public std::enable_shared_from_this<MemoryPool> {
   MemoryPool(const MemoryPool&) = delete;
   MemoryPool& operator=(const MemoryPool&) = delete;
 
-  /// At least `bytes`, aligned to 64, of any content. The last owner gives it back, also after the
-  /// pool's own owner is gone.
+  /// Returns at least `bytes` of uninitialized memory, aligned to 64. The last owner returns it to
+  /// the pool, even if the pool's own owner is gone by then.
   std::shared_ptr<void> allocate(std::size_t bytes);
 
-  /// Bytes that lie idle.
+  /// The number of idle bytes in the pool.
   std::size_t kept();
 
  private:

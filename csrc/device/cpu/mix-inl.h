@@ -16,12 +16,12 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Vectors of columns whose sums grow together in registers, so that they do not wait for each
-// other.
+// The number of SIMD vectors of columns that are accumulated together in registers, so that their
+// additions do not wait for each other.
 inline constexpr std::size_t kSums = 4;
 
-/// Columns [column, column + count) of the mix, count <= kSums vectors: of `whole` ones count is
-/// kSums vectors.
+/// Computes columns [column, column + count) of the mix. `count` is at most kSums SIMD vectors, and
+/// exactly that if `whole` is set.
 template <bool whole, class T>
 HWY_INLINE void sum_vectors(const Mix& mix, std::int64_t column, std::size_t count,
                             Compute<T>* HWY_RESTRICT y) {
@@ -31,7 +31,7 @@ HWY_INLINE void sum_vectors(const Mix& mix, std::int64_t column, std::size_t cou
   const std::size_t ahead = bytes_ahead(mix.x.size()) / sizeof(T);
   const bool plain = mix.divisor > 0 || mix.copies();
   Vector<C> sum[kSums];
-  for (auto& vector : sum) vector = hn::Set(tag, C(-0.0));  // adds nothing, to -0 either
+  for (auto& vector : sum) vector = hn::Set(tag, C(-0.0));  // -0 is neutral, even for a term of -0
   for (std::size_t k = 0; k < mix.x.size(); ++k) {
     const T* row = static_cast<const T*>(mix.x[k]) + column;
     const auto weight = hn::Set(tag, static_cast<C>(mix.weights[k]));
@@ -54,8 +54,9 @@ HWY_INLINE void sum_vectors(const Mix& mix, std::int64_t column, std::size_t cou
   }
 }
 
-/// Writes columns [column, column + columns) of the mix to y, aligned, with room for whole vectors.
-/// The vectors are read side by side, which memory serves faster than one after the other.
+/// Writes columns [column, column + columns) of the mix to y, which must be aligned and have room
+/// for whole SIMD vectors. The inputs are read interleaved, which is faster than reading them one
+/// after the other.
 template <class T>
 void form_mix(const Mix& mix, std::int64_t column, std::size_t columns,
               Compute<T>* HWY_RESTRICT y) {

@@ -37,10 +37,10 @@ namespace {
 HWY_EXPORT(strip_sums);
 HWY_EXPORT(name_of_target);
 
-// Bytes of tile sums that are kept before they are added in order.
+// The bytes of tile sums that are buffered before they are added in order.
 constexpr std::int64_t kBatchBytes = std::int64_t{4} << 20;
 
-// Tiles of a strip: large strips hide what it costs to begin one, small ones even out the threads.
+// The tiles per strip. Large strips amortize their setup cost; small ones balance the threads.
 std::int64_t strip_tiles(std::int64_t tile_elements, std::span<const std::int64_t> ends) {
   if (ends.empty()) return 1;
   const std::int64_t share = ends.back() * tile_elements / (std::int64_t{8} * threads());
@@ -52,14 +52,14 @@ std::int64_t strip_tiles(std::int64_t tile_elements, std::span<const std::int64_
 struct Pass {
   std::int64_t columns = 0;
   std::int64_t tile = 0;
-  std::span<const std::int64_t> ends;  ///< as pairwise_distances() has it
-  std::int64_t rows = 0;               ///< that are read
+  std::span<const std::int64_t> ends;  ///< as in pairwise_distances()
+  std::int64_t rows = 0;               ///< the number of rows that are read
   std::int64_t strip = 0;              ///< tiles that a thread takes at a time
-  std::int64_t sums = 0;               ///< of each tile
+  std::int64_t sums = 0;               ///< the number of sums per tile
 };
 
-/// total [sums] = the sums of all tiles, in order. sum(column, columns, out) writes those of a
-/// strip, [tiles, sums].
+/// Writes total [sums], the sums of all tiles added in order. sum(column, columns, out) must write
+/// the sums of one strip, [tiles, sums].
 template <class Sum>
 void add_tiles(const Pass& pass, double* total, const Sum& sum) {
   const std::int64_t count_of_sums = pass.sums;
@@ -115,7 +115,7 @@ void squared_norms(const Rows& rows, std::int64_t tile, std::span<const std::int
                   static_cast<std::int64_t>(n)};
   add_tiles(pass, total, [&](std::int64_t column, std::int64_t columns, double* out) {
     std::vector<double> sums(static_cast<std::size_t>((columns + tile - 1) / tile));
-    for (std::size_t i = 0; i < n; ++i) {  // each row and the zero vector
+    for (std::size_t i = 0; i < n; ++i) {  // the distance between each row and the zero vector
       const void* const x[] = {rows.x[i], nullptr};
       const Mix pair[] = {mixes.empty() ? Mix{} : mixes[i], Mix{}};
       const Strip strip{mixes.empty() ? nullptr : pair, x, 2, column, columns, tile};

@@ -12,27 +12,26 @@
 
 namespace byzccl::cpu {
 
-/// total [pairs] = over the shards ascending, the sum of (over a shard's tiles ascending, the sum
-/// of the tile), float64, pairs in the order of rules::pair_index. Overwrites total.
+/// Overwrites total [pairs] with the squared distances, in float64 and in the order of
+/// rules::pair_index. The tiles of each shard are added in ascending order, and then the shards.
 ///
-/// Within a tile, float32 differences and squares (float64 for float64) add up in runs of at most
-/// 256 terms a lane; the lanes of a run, then the runs, are added in float64. The order depends on
-/// the target, on n and on the tile alone. Values that are not finite stay in the sums.
+/// Within a tile, differences and squares are accumulated in float32 (float64 for float64), in runs
+/// of at most 256 terms per lane. The lanes of a run, and then the runs, are added in float64. The
+/// order depends only on the target, n and the tile. Non-finite values propagate to the sums.
 ///
-/// @param rows  n vectors, any alignment, null for the zero vector; their first column is the first
-/// of a tile
-/// @param tile  columns of a tile (rules::Grid)
-/// @param ends  for each shard the tile, counted from the rows' first column, before which it ends;
-///              ascending, the last is the number of tiles
-/// @param mixes  empty, or how each of the n rows is formed; where that is a copy, rows.x has it
+/// @param rows  n vectors of any alignment, null for the zero vector; they begin at a tile boundary
+/// @param tile  the columns per tile (rules::Grid)
+/// @param ends  each shard's end, in tiles from the rows' first column; ascending, and the last is
+///              the number of tiles
+/// @param mixes  empty, or how each of the n rows is formed; for a copy, rows.x holds the vector
 void pairwise_distances(const Rows& rows, std::int64_t tile, std::span<const std::int64_t> ends,
                         double* total, std::span<const Mix> mixes = {});
 
-/// total [n]: the squared norms of the rows, with the bits of their distances to the zero vector.
+/// Writes total [n], the rows' squared norms, bitwise identical to their distances to zero.
 void squared_norms(const Rows& rows, std::int64_t tile, std::span<const std::int64_t> ends,
                    double* total, std::span<const Mix> mixes = {});
 
-/// The instruction set that runs here, such as "AVX3": it fixes the order of sums within a tile.
+/// The instruction set in use, such as "AVX3". It determines the order of sums within a tile.
 std::string_view target_name();
 
 }  // namespace byzccl::cpu

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// y = W x for rows that share most of their vectors, for one instruction set: a block of columns of
-// each vector is read once, and the sums of several rows grow in registers.
+// y = W x for rows that share most of their vectors, for one instruction set. A block of columns of
+// each vector is read once, and the sums of several rows accumulate in registers.
 
 #if defined(BYZCCL_SHARED_MIXES_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_SHARED_MIXES_INL_H_
@@ -23,7 +23,7 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Rows and vectors of columns whose sums grow together: they fit the registers.
+// The rows, and the SIMD vectors of columns, that are accumulated together in registers.
 inline constexpr std::size_t kTall = kRegisters / 4;
 inline constexpr std::size_t kWide = 3;
 
@@ -63,12 +63,12 @@ class SharedMixes {
   /// The rows of the last block that was formed.
   const void* const* rows() const { return rows_.data(); }
 
-  /// Forms the columns [column, column + columns) of all rows, at most a block, with the bits of
-  /// form_mix(), but for the sign of a zero.
+  /// Forms the columns [column, column + columns) of all rows, at most one block. The result is
+  /// bitwise identical to that of form_mix(), except for the sign of a zero.
   void form(std::int64_t column, std::size_t columns) {
     const std::size_t whole = (columns + kStrip - 1) / kStrip * kStrip;
     load_block(column, columns, whole);
-    // Each strip of each tile asks for its share of the next block.
+    // Each strip of each tile prefetches its share of the next block.
     const std::size_t strips = tiles_ * (whole / kStrip);
     const std::size_t share = (vectors_ * lines_ + strips - 1) / strips;
     NextLine next{static_cast<std::size_t>(column) + columns_};
@@ -83,11 +83,12 @@ class SharedMixes {
   }
 
  private:
-  // Of the vectors in a block, and as many of rows: both fit the nearest cache beside the weights.
+  // The size of a block of the inputs. It fits in the L1 cache with as many bytes of output rows
+  // and the weights.
   static constexpr std::size_t kBlockBytes = 6144;
   static constexpr std::size_t kMostStrips = 8;
 
-  /// The next line of the next block that nobody has asked for.
+  /// The next cache line to prefetch in the next block.
   struct NextLine {
     std::size_t column;
     std::size_t vector = 0;
@@ -124,23 +125,23 @@ class SharedMixes {
 
   static bool is_finite(const C* row, std::size_t whole) {
     const Lanes<C> tag;
-    auto zero = hn::Zero(tag);  // unless an element is not finite
+    auto zero = hn::Zero(tag);  // stays zero unless an element is not finite
     for (std::size_t at = 0; at < whole; at += kLanes) {
       zero = hn::MulAdd(hn::Load(tag, row + at), hn::Zero(tag), zero);
     }
     return hn::AllTrue(tag, hn::Eq(zero, hn::Zero(tag)));
   }
 
-  /// For blocks with an element that is not finite. Zero times such an element is NaN, so it has
-  /// spoilt all rows, and any of them shows it.
+  /// The fallback for blocks with a non-finite element. Zero times such an element is NaN, so the
+  /// dense sum corrupts all rows, and checking one row detects it.
   void form_one_by_one(std::int64_t column, std::size_t columns) {
     for (std::size_t i = 0; i < rows_.size(); ++i) {
       form_mix<T>(job_.mixes[i], column, columns, y_.get() + i * columns_);
     }
   }
 
-  /// The sums of kTall rows over kWide vectors of columns, in rank order. A weight of 0 changes
-  /// none.
+  /// Computes the sums of kTall rows over kWide SIMD vectors of columns, in rank order. A weight of
+  /// 0 leaves a sum unchanged.
   HWY_NOINLINE void sum_strip(std::size_t tile, std::size_t at) {
     const Lanes<C> tag;
     const std::size_t stride = columns_;
@@ -183,9 +184,9 @@ class SharedMixes {
 
   const ColumnJob& job_;
   const std::size_t vectors_;
-  const std::size_t tiles_;                 ///< of kTall rows
-  const std::size_t columns_;               ///< of a block
-  const std::size_t lines_;                 ///< of the cache, for a block of one vector
+  const std::size_t tiles_;                 ///< tiles of kTall rows
+  const std::size_t columns_;               ///< columns per block
+  const std::size_t lines_;                 ///< cache lines per block of one vector
   hwy::AlignedFreeUniquePtr<C[]> weights_;  ///< [tiles, vectors, kTall]
   hwy::AlignedFreeUniquePtr<C[]> x_;        ///< [vectors, columns]
   hwy::AlignedFreeUniquePtr<C[]> y_;        ///< [tiles, kTall, columns]

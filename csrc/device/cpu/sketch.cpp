@@ -22,7 +22,7 @@ namespace byzccl::cpu::HWY_NAMESPACE {
 
 inline constexpr std::size_t kValues = rules::kSketchValues;
 inline constexpr std::size_t kWords = rules::kSignWords;
-/// Elements of a row between those that are read and those that are prefetched.
+/// The prefetch distance within a row, in elements.
 template <class T>
 inline constexpr std::size_t kAhead = 2048 / sizeof(T);
 
@@ -35,7 +35,7 @@ HWY_INLINE double add_row(const T* HWY_RESTRICT x, std::uint64_t seed, std::int6
   const Lanes<C> tag;
   const Lanes<Bits> bits;
   constexpr std::size_t kLanes = lane_count<C>();
-  constexpr std::size_t kChains = 4;  // They keep the squares from waiting for each other.
+  constexpr std::size_t kChains = 4;  // independent accumulators, to hide the FMA latency
   alignas(64) Bits words[kWords];
   for (std::size_t pair = 0; pair < kWords / 2; ++pair) {
     const std::uint64_t two = rules::sign_words(seed, row, static_cast<int>(pair));
@@ -103,7 +103,7 @@ namespace {
 
 HWY_EXPORT(sketch_rows);
 
-/// The rows are cut into parts by their number alone, and the parts are added in their order.
+/// The split into parts depends only on the number of rows, and the parts are added in order.
 constexpr std::int64_t kMostParts = 8;
 constexpr std::int64_t kLeastRowsOfPart = 128;
 

@@ -7,8 +7,9 @@
 
 namespace byzccl::cpu {
 
-/// Writes summary [rules::kSummaryValues] of the vector's compute type. The bits do not depend on
-/// the number of threads, so equal vectors have equal summaries on all ranks of one kind.
+/// Writes summary [rules::kSummaryValues] in the vector's compute type. The result does not depend
+/// on the number of threads, so equal vectors have equal summaries on all ranks with the same
+/// Device::kind().
 void summarize(const rules::SketchedView& vector, void* summary);
 
 }  // namespace byzccl::cpu

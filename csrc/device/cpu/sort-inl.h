@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Sorts columns in vectors, a column a lane, for one instruction set.
+// Sorts columns with SIMD sorting networks, one column per lane, for one instruction set.
 
 #if defined(BYZCCL_SORT_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_SORT_INL_H_
@@ -27,13 +27,13 @@ HWY_INLINE void exchange(Vector<K>& low, Vector<K>& high) {
   low = smaller;
 }
 
-/// A vector of columns of `count` rows: the keys of type K from element `column` on.
+/// One SIMD vector of columns from each of `count` rows: keys of type K, from element `column` on.
 template <class K>
 struct RowVectors {
   const void* const* x;
   int count;
   std::int64_t column;
-  K beyond;  ///< the key of the places above `count`
+  K beyond;  ///< the padding key for positions from `count` on
 
   const K* at(int i) const { return static_cast<const K*>(x[i]) + column; }
   HWY_INLINE Vector<K> keys(int i, Vector<K>& seen) const {
@@ -47,7 +47,7 @@ constexpr const auto& network_of() {
   return rules::kNetwork<n>;
 }
 
-/// For each place the first comparator that touches it.
+/// For each position, the first comparator that touches it.
 template <int n>
 inline constexpr auto kFirstUse = [] {
   std::array<std::size_t, n> first{};
@@ -57,9 +57,9 @@ inline constexpr auto kFirstUse = [] {
   return first;
 }();
 
-/// Comparator k of the network. Rows are loaded where they are first needed, and memory is asked
-/// for later columns at even intervals: a burst of requests would stop the sort until most have
-/// been answered. Where a cache line has several vectors, the rows take turns to ask for one.
+/// Runs comparator k of the network. Rows are loaded when they are first needed. Later columns are
+/// prefetched at even intervals, because a burst of prefetches would stall the sort until most had
+/// completed. If a cache line holds several SIMD vectors, the rows take turns to prefetch.
 template <int n, std::size_t k, class K>
 HWY_INLINE void sort_step(const RowVectors<K>& rows, Vector<K> (&v)[n], Vector<K>& seen) {
   constexpr rules::Comparator c = network_of<n>()[k];
@@ -72,7 +72,7 @@ HWY_INLINE void sort_step(const RowVectors<K>& rows, Vector<K> (&v)[n], Vector<K
     const std::size_t turn = static_cast<std::size_t>(rows.column) / lane_count<K>() % kTurns;
     int row = static_cast<int>(request * kTurns + turn);
     if constexpr ((request + 1) * kTurns > smaller_network(n)) row = std::min(row, rows.count - 1);
-    // Two lines of a long sort take longer than memory does.
+    // In a long sort, processing two cache lines takes longer than the memory latency.
     constexpr std::size_t kAhead = n > 16 ? 2 * kLineBytes : bytes_ahead(n);
     fetch_ahead(rows.at(row), kAhead / sizeof(K));
   }
@@ -90,22 +90,22 @@ HWY_INLINE Vector<K> sort_fixed(const RowVectors<K> rows, K* HWY_RESTRICT keys,
   return seen;
 }
 
-/// keys [n, lanes] = the rows, sorted in registers; n is the least of kNetworkSizes that takes
-/// them. Returns `seen` of load_keys(). Written out: of a loop the compiler makes a copy through
-/// memory.
+/// Sorts the rows in registers and writes them to keys [n, lanes]; n is the smallest of
+/// kNetworkSizes that holds them. Returns `seen` of load_keys(). The code is unrolled, because the
+/// compiler turns a loop into a copy through memory.
 template <int n, class K>
 HWY_INLINE Vector<K> sort_fixed(const RowVectors<K>& rows, K* keys) {
   return sort_fixed<n>(rows, keys, std::make_index_sequence<network_of<n>().size()>(),
                        std::make_index_sequence<n>());
 }
 
-/// The same, compiled once for a type of keys.
+/// Like sort_fixed(), but not inlined, so it is compiled once per key type.
 template <int n, class K>
 HWY_NOINLINE Vector<K> sort_apart(const RowVectors<K>& rows, K* keys) {
   return sort_fixed<n>(rows, keys);
 }
 
-/// The same for `size` places, in memory, by a list of comparators.
+/// Like sort_fixed(), but sorts `size` positions in memory with a list of comparators.
 template <class K>
 Vector<K> sort_listed(const RowVectors<K>& rows, int size,
                       std::span<const rules::Comparator> network, K* keys) {
@@ -127,10 +127,10 @@ Vector<K> sort_listed(const RowVectors<K>& rows, int size,
   return seen;
 }
 
-// Largest network whose sort is inlined where its window is placed, and largest that is compiled as
-// straight code at all: each takes seconds to compile, for every instruction set.
-// ASan makes a kilobyte of code of each comparator. There only the smallest network is inlined,
-// those of 8 and 16 are compiled once for a type of keys, and larger ones run from the list.
+// The largest network whose sort is inlined into the window code, and the largest that is unrolled
+// at all. Each takes seconds to compile for every instruction set.
+// ASan turns each comparator into a kilobyte of code. Under ASan only the smallest network is
+// inlined, those of 8 and 16 are compiled once per key type, and larger ones run from the list.
 #ifdef __SANITIZE_ADDRESS__
 inline constexpr int kMostInlined = 4;
 template <class K>
@@ -141,8 +141,8 @@ template <class K>
 inline constexpr int kLargestFixed = HWY_MAX_BYTES >= 32 && sizeof(K) <= 4 ? 64 : 16;
 #endif
 
-/// The same for size > kMostInlined: one of kNetworkSizes, or any above the last of them. `network`
-/// serves sizes above 16.
+/// Sorts for size > kMostInlined, which is one of kNetworkSizes or larger than all of them.
+/// `network` must be given for sizes above 16.
 template <class K>
 HWY_INLINE Vector<K> sort_rows(const RowVectors<K>& rows, int size,
                                std::span<const rules::Comparator> network, K* keys) {

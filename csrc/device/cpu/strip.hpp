@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A few consecutive tiles: what one thread takes at a time.
+// A strip is a few consecutive tiles, the unit of work of one thread.
 
 #pragma once
 

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
 // The sums of squared differences of a strip of tiles, for one instruction set.
 //
-// Columns are taken in blocks whose n rows stay in cache. Within a block, rows meet in groups: the
-// sums of a pair of groups stay in registers while their columns pass. 16-bit rows are widened as
-// they are loaded; float16 rows that meet more than two groups once a block.
+// Columns are processed in blocks whose n rows stay in cache. Within a block, rows are compared in
+// groups, and the sums of a pair of groups stay in registers across the columns. 16-bit rows are
+// widened as they are loaded, except that float16 rows in more than two groups are widened once per
+// block.
 
 #if defined(BYZCCL_TILE_SUMS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_TILE_SUMS_INL_H_
@@ -29,7 +30,7 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Most terms that one lane adds up in float32.
+// The maximum number of terms that one lane accumulates in float32.
 inline constexpr std::size_t kRun = 256;
 
 /// The work space of one strip, for elements of type T.
@@ -67,7 +68,7 @@ class StripSums {
 
  private:
   static std::size_t block_columns(std::size_t n, std::size_t bytes) {
-    std::size_t columns = 4096 / bytes;  // of many rows, two groups fit the nearest cache
+    std::size_t columns = 4096 / bytes;  // with many rows, two groups fit in the L1 cache
     while (2 * columns * n * bytes <= 32768 && 2 * columns <= kRun * kLanes) columns *= 2;
     return std::min(columns, kRun * kLanes);
   }
@@ -108,7 +109,7 @@ class StripSums {
     return (columns + kStep - 1) / kStep * kStep;
   }
 
-  /// Row i of a block, filled up with zeros to whole steps.
+  /// Row i of a block, padded with zeros to whole steps.
   const T* row(std::size_t i, std::int64_t column, std::size_t columns) {
     const std::size_t whole = whole_steps<T>(columns);
     T* to = filled_.get() + i * block_;
@@ -123,7 +124,7 @@ class StripSums {
     return to;
   }
 
-  /// The same of a row that is formed or widened.
+  /// Like row(), for a row that must be formed or widened first.
   const C* wide_row(std::size_t i, std::int64_t column, std::size_t columns) {
     C* to = wide_.get() + i * block_;
     if (strip_.mixes != nullptr && !strip_.mixes[i].copies()) {
@@ -142,7 +143,7 @@ class StripSums {
     return to;
   }
 
-  /// Elements of the rows are of type T or C, `columns` whole steps of theirs.
+  /// E is T or C, and `columns` is a whole number of steps for that type.
   template <class E>
   void add_pairs(std::vector<const E*>& padded, std::int64_t column, std::size_t columns,
                  bool first) {
@@ -160,7 +161,7 @@ class StripSums {
     }
   }
 
-  /// The columns that call number `call` of a block fetches ahead: the calls share the rows evenly.
+  /// The rows that call number `call` of a block prefetches. The calls share the rows evenly.
   Ahead ahead(std::int64_t column, std::size_t call) const {
     Ahead next;
     next.column_bytes = sizeof(T);
@@ -182,11 +183,11 @@ class StripSums {
   const Strip& strip_;
   const std::size_t n_;
   const std::size_t groups_;
-  const std::size_t calls_;          ///< of add_group_pair() for a block
-  const bool as_sent_;               ///< rows meet as they are, neither formed nor widened before
-  const std::size_t block_;          ///< columns
-  std::vector<const T*> rows_;       ///< of the current block; the last group is filled up
-  std::vector<const C*> wide_rows_;  ///< the same, where they are not as sent
+  const std::size_t calls_;          ///< calls of add_group_pair() per block
+  const bool as_sent_;               ///< rows are compared without forming or widening them first
+  const std::size_t block_;          ///< columns per block
+  std::vector<const T*> rows_;       ///< the current block's rows; the last group is padded
+  std::vector<const C*> wide_rows_;  ///< the same, if not `as_sent_`
   hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if as sent
   hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block] if not
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]

@@ -16,12 +16,12 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-// Columns whose sums stay in the nearest cache while the rows pass.
+// The columns per block. Their sums stay in the L1 cache while the rows are streamed.
 inline constexpr std::int64_t kSumBlock = 1024;
 
-/// One or two vectors times their weights, as each hop of a ring has them, with the bits of
-/// form_mix(). So few are written straight to `out`. Returns the column at which whole vectors of
-/// lanes end.
+/// The fast path for the weighted sum of one or two vectors, as in each hop of a ring. It writes
+/// directly to `out`, bitwise identically to form_mix(). Returns the column after the last whole
+/// SIMD vector.
 template <std::size_t kRows, class T>
 std::int64_t sum_few(const Mix& mix, std::int64_t first, std::int64_t end, T* out) {
   using C = Compute<T>;

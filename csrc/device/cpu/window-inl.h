@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The means of windows of sorted columns, a column a lane, for one instruction set.
+// The means of windows of sorted columns, one column per lane, for one instruction set.
 
 #if defined(BYZCCL_WINDOW_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_WINDOW_INL_H_
@@ -16,8 +16,8 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-/// rules::mean_of in vectors: mean[part] of at(i, part). Each sum waits for its last value, so the
-/// parts take turns.
+/// The SIMD version of rules::mean_of: mean[part] is the mean of at(i, part). The parts are
+/// interleaved, because each addition depends on the previous one.
 template <class C, std::size_t kParts, class At>
 HWY_INLINE void mean_of_places(const rules::Places& places, const At& at,
                                Vector<C> (&mean)[kParts]) {
@@ -32,7 +32,7 @@ HWY_INLINE void mean_of_places(const rules::Places& places, const At& at,
   for (auto& sum : mean) sum = hn::Div(sum, count);
 }
 
-/// Values that all columns of a job have in common, found once.
+/// Values that are the same for all columns of a job, computed once.
 struct WindowPlaces {
   explicit WindowPlaces(const Window& of)
       : window(of),
@@ -45,7 +45,7 @@ struct WindowPlaces {
   rules::Places centre;
   int last_good;
   bool is_mean;        ///< the centre is the mean of all its places, not of one or two middle ones
-  rules::Places used;  ///< all that mean_of_window asks for
+  rules::Places used;  ///< all positions that mean_of_window reads
 };
 
 template <class C, std::size_t kParts, class At>
@@ -81,11 +81,10 @@ HWY_INLINE void mean_of_window(const WindowPlaces& places, const At& at,
   centre_of_window<C>(places, at, centre);
   const Lanes<C> tag;
   const Window& window = places.window;
-  // Of the two ends the farther one leaves `dropped` times (rules::lower_end_leaves). Outwards from
-  // the centre both sides are sorted by distance, so this takes the `dropped` farthest of two
-  // sorted lists: value i of the lower side is among them exactly if it beats the value of the
-  // upper side that would otherwise have been the last to leave. Then upper value i of the
-  // `dropped` stays.
+  // The scalar rule drops the farther of the two ends, `dropped` times (rules::lower_end_leaves).
+  // Both sides are sorted by distance from the centre, so that removes the `dropped` farthest
+  // values of two sorted lists. Lower value i is among them exactly if it is farther than value
+  // `upper` + i, the last upper value that would otherwise be dropped. That upper value then stays.
   const int dropped = rules::dropped(window);
   const int upper = window.rows - dropped;
   const C room = rules::tie_room<C>(window.kind);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Windows of rows that lie ready, for one instruction set: a few vectors of columns are loaded,
-// sorted in registers, placed and stored before the next ones.
+// The window means of rows that are already formed, for one instruction set. A few SIMD vectors of
+// columns at a time are loaded, sorted in registers, averaged and stored.
 
 #if defined(BYZCCL_WINDOW_COLUMNS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_WINDOW_COLUMNS_INL_H_
@@ -20,7 +20,7 @@
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
 
-/// A vector of columns of each row, with +inf for all that is not finite.
+/// A copy of one SIMD vector of columns of each row, with non-finite values replaced by +inf.
 template <class In>
 class CleanRows {
   using Keys = ColumnKeys<In>;
@@ -42,11 +42,11 @@ class CleanRows {
   const void* rows_[kMaxVectors];
 };
 
-// Vectors of sums that are added side by side, as each addition waits for the one before.
+// The SIMD vectors of sums that are interleaved, because each addition depends on the previous one.
 inline constexpr std::size_t kTogether = 4;
 
-/// Writes the windows of `count` vectors of sorted columns; `sorted` has the last of them again in
-/// the places beyond. Returns the NaN columns, of which there are none if all_finite.
+/// Writes the window means of `count` SIMD vectors of sorted columns. The remaining entries of
+/// `sorted` repeat the last one. Returns the number of NaN columns, which is 0 if `all_finite`.
 template <bool kNearest, class In, std::size_t kVectors, class Out>
 HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
                                       typename ColumnKeys<In>::Key* const (&sorted)[kVectors],
@@ -80,8 +80,9 @@ HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
   return nan_columns;
 }
 
-/// out [first, end) from the same columns of the rows x, in whole vectors of keys. n: keys that are
-/// sorted in registers; 0: job.size, above kMostInlined. Returns the NaN columns.
+/// Computes out [first, end) from the same columns of the rows x, in whole SIMD vectors of keys. n
+/// is the number of keys sorted in registers; 0 means job.size, which is above kMostInlined.
+/// Returns the number of NaN columns.
 template <int n, bool kNearest, class In, class Out>
 HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const void* const* x,
                                          std::int64_t first, std::int64_t end, Out* out) {
@@ -128,7 +129,7 @@ HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const void* const
   return nan_columns;
 }
 
-/// The same for any size.
+/// Dispatches to window_vectors() by the size of the network.
 template <bool kNearest, class In, class Out>
 std::int64_t whole_vectors(const ColumnJob& job, const void* const* x, std::int64_t first,
                            std::int64_t end, Out* out) {
@@ -140,7 +141,7 @@ std::int64_t whole_vectors(const ColumnJob& job, const void* const* x, std::int6
   return window_vectors<0, kNearest, In>(job, x, first, end, out);
 }
 
-/// The same for any window and any number of columns, of rows with elements In.
+/// Like whole_vectors(), for any window and any number of columns. The rows have elements In.
 template <class In, class Out>
 std::int64_t window_columns(const ColumnJob& job, const void* const* x, std::int64_t first,
                             std::int64_t end, Out* out) {
@@ -150,7 +151,7 @@ std::int64_t window_columns(const ColumnJob& job, const void* const* x, std::int
   const std::int64_t rest = (end - first) % kKeys;
   std::int64_t nan_columns = run(job, x, first, end - rest, out);
   if (rest > 0) {
-    // The last columns are filled up with zeros, which no window calls NaN.
+    // The last columns are padded with zeros, which never produce a NaN column.
     In padded[kMaxVectors][kKeys];
     const void* rows[kMaxVectors];
     for (int i = 0; i < job.window.rows; ++i) {

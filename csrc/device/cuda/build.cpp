@@ -10,11 +10,11 @@
 namespace byzccl::cuda {
 namespace {
 
-/// Asked of the driver itself: cudaDriverGetVersion() starts CUDA (calls cuInit) on the way, and no
-/// process that is forked after that can use a GPU.
+/// Queries the driver directly, because cudaDriverGetVersion() initializes CUDA (it calls cuInit),
+/// and a process that is forked after that cannot use a GPU.
 int driver_version() {
   int version = 0;
-  void* const driver = dlopen("libcuda.so.1", RTLD_NOW | RTLD_LOCAL);  // for good, as the runtime
+  void* const driver = dlopen("libcuda.so.1", RTLD_NOW | RTLD_LOCAL);  // never closed, as in cudart
   if (driver == nullptr) return version;
   using GetVersion = int (*)(int*);
   const auto get = reinterpret_cast<GetVersion>(dlsym(driver, "cuDriverGetVersion"));
@@ -26,7 +26,7 @@ int driver_version() {
 
 Build build() {
   Build found{.compiled_runtime = CUDART_VERSION, .architectures = BYZCCL_CUDA_ARCHITECTURES};
-  cudaRuntimeGetVersion(&found.runtime);  // where it fails, the 0 stays
+  cudaRuntimeGetVersion(&found.runtime);  // leaves 0 on failure
   found.driver = driver_version();
 #ifdef BYZCCL_WITH_NCCL
   found.compiled_nccl = NCCL_VERSION_CODE;

@@ -17,9 +17,9 @@
 namespace byzccl::cuda {
 namespace {
 
-// Bytes of the rows of W x that are formed at a time, as for the distances.
+// The bytes of the rows of W x that are formed at a time, as in formed_rows.cpp.
 constexpr std::int64_t kFormedBytes = std::int64_t{16} << 20;
-// Columns are formed in whole multiples of what a block of any kernel takes.
+// Columns are formed in multiples of this, which is a multiple of every kernel's columns per block.
 constexpr std::int64_t kFormedStep = 4096;
 
 class CudaDevice final : public Device {
@@ -32,7 +32,7 @@ class CudaDevice final : public Device {
   bool enqueues() const override { return true; }
   void use_device() override {
     check(cudaSetDevice(device_), "cudaSetDevice");
-    // For good: this thread asks how far its streams are while others capture graphs.
+    // The mode stays relaxed: this thread queries its streams while other threads capture graphs.
     cudaStreamCaptureMode mode = cudaStreamCaptureModeRelaxed;
     check(cudaThreadExchangeStreamCaptureMode(&mode), "cudaThreadExchangeStreamCaptureMode");
   }
@@ -173,7 +173,7 @@ class CudaDevice final : public Device {
     const std::int64_t element = rows.dtype == DType::kFloat64 ? 8 : 4;
     const std::int64_t steps =
         std::max<std::int64_t>(1, kFormedBytes / (element * plan.rows * kFormedStep));
-    // Whole steps, so that every row begins where a wide access may.
+    // The stride is a whole number of steps, so that every row is aligned for wide accesses.
     const std::int64_t stride =
         std::min(steps, (rows.columns + kFormedStep - 1) / kFormedStep) * kFormedStep;
     const auto y = allocate(static_cast<std::size_t>(stride * plan.rows * element));
@@ -197,7 +197,7 @@ class CudaDevice final : public Device {
 
  private:
   std::shared_ptr<const DeviceEvent> record_on(cudaStream_t stream) const {
-    const DeviceScope scope(device_);  // an event is of the device that is current
+    const DeviceScope scope(device_);  // an event belongs to the current device
     return std::make_shared<StreamEvent>(stream);
   }
 

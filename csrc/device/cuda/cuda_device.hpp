@@ -11,13 +11,13 @@
 
 namespace byzccl::cuda {
 
-/// All memory that it is given lies on the stream's device, the decision included; all work is
-/// enqueued on `stream`, and only read() waits for it. Scratch is taken and given back in the order
-/// of the stream.
+/// All memory passed to the Device, including the decision, must be on the stream's device. All
+/// work is enqueued on `stream`, and only read() and digest() wait for it. Scratch memory is
+/// allocated and freed in stream order.
 std::unique_ptr<Device> make_device(cudaStream_t stream);
 
-/// sums [shards, pairs] of all shards of a whole add, as Device::pairwise_distances gives them one
-/// by one; the columns are cut into `shards` shards as rules::Grid does.
+/// Writes sums [shards, pairs] for all shards of a bucket, equal to what Device::pairwise_distances
+/// gives for each shard. The columns are split into `shards` shards as rules::Grid does.
 void shard_distances(const Plan& plan, const rules::Decision& decision, const Rows& vectors,
                      std::int64_t tile, int shards, double* sums, cudaStream_t stream);
 

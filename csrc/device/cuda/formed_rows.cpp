@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The distance passes over the rows that pre-aggregation makes of the vectors.
+// Distances and norms of the pre-aggregated rows, on a CUDA device.
 
 #include <algorithm>
 #include <byzccl/rules/grid.hpp>
@@ -12,8 +12,8 @@
 namespace byzccl::cuda {
 namespace {
 
-// Bytes of rows that are formed at a time: they are read again at once, out of the second-level
-// cache (50 MB of an H200).
+// The bytes of rows that are formed at a time. They are read back at once, so they should fit in
+// the L2 cache (50 MB on an H200).
 constexpr std::int64_t kFormedBytes = std::int64_t{16} << 20;
 
 using Pass = void (*)(const kernels::Vectors&, std::int64_t tile, int shards, double* sums,
@@ -39,8 +39,8 @@ void run(const kernels::Vectors& rows, std::int64_t tile, int shards, const Targ
   to.pass(rows, tile, shards, to.sums, scratch.get(), to.stream);
 }
 
-/// Forms the rows some tiles at a time; after them comes the previous output, or lines - n zero
-/// vectors.
+/// Runs a pass over rows that are formed a few tiles at a time. They are followed by the previous
+/// output, or by lines - n zero vectors.
 void run_formed(const Plan& plan, const double* scales, int lines, const Rows& vectors,
                 std::int64_t tile, int shards, const Target& to) {
   const rules::Grid grid{shards, vectors.columns, tile, (vectors.columns + tile - 1) / tile};
@@ -58,7 +58,7 @@ void run_formed(const Plan& plan, const double* scales, int lines, const Rows& v
     rows[i] = static_cast<const std::byte*>(y.get()) + i * stride * element;
   }
   const kernels::Vectors x{vectors.x, vectors.columns, vectors.dtype};
-  // The sums of every tile by itself; a shard then adds its tiles in order.
+  // Each tile gets its own sums; each shard then adds its tiles in order.
   const auto tiles =
       allocate(sizeof(double) * to.count * static_cast<std::size_t>(grid.tiles), to.stream);
   double* const tile_sums = static_cast<double*>(tiles.get());

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where device memory is taken from.
+// The allocator for device memory.
 
 #pragma once
 
@@ -8,7 +8,7 @@
 
 namespace byzccl::cuda {
 
-/// The source that set_memory() was given last; null: the device's stream-ordered pool.
+/// The allocator last passed to set_memory(); null means the device's stream-ordered pool.
 std::shared_ptr<Memory> memory_source();
 
 }  // namespace byzccl::cuda

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The memory that all ranks have for vectors (peer_vectors.hpp), as one of them reaches it.
+// One rank's mappings of the vector memory of all ranks (peer_vectors.hpp).
 
 #pragma once
 
@@ -14,17 +14,18 @@
 
 namespace byzccl::cuda {
 
-/// Keeps open what it has once opened.
+/// A block stays mapped once it has been opened.
 class OpenVectors {
  public:
   OpenVectors(int rank, const PeerVectors& own) : rank_(rank), own_(own) {}
 
-  /// Whether this rank reaches the vectors [bytes] at `places` [ranks]: all do, or none. All call
-  /// it alike. Calls `gather` only for blocks that are new. @throws what `gather` throws
+  /// Maps the vectors [bytes] at `places` [ranks], and returns whether that succeeded, which is the
+  /// same on all ranks. This is a collective call. It calls `gather` only for new blocks.
+  /// @throws any exception of `gather`
   bool open(std::span<const std::uint64_t> places, std::size_t bytes, const Gather& gather);
   /// The vectors by rank; empty: they are not open, or `places` is empty.
   std::vector<void*> find(std::span<const std::uint64_t> places, std::size_t bytes) const;
-  /// All that is open.
+  /// All mapped blocks.
   std::vector<std::shared_ptr<void>> memory() const;
 
  private:
@@ -37,7 +38,7 @@ class OpenVectors {
   const int rank_;
   const PeerVectors& own_;
   std::vector<std::vector<Block>> blocks_;  // by rank
-  bool refused_ = false;                    // they could not be opened once
+  bool refused_ = false;                    // an earlier attempt to open blocks failed
 };
 
 }  // namespace byzccl::cuda

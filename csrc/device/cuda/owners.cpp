@@ -12,8 +12,8 @@
 namespace byzccl::cuda {
 namespace {
 
-// Bytes of returned memory that the pool keeps: the scratch of the largest aggregate is below half
-// of it. The rest of the device stays for others.
+// The bytes of freed memory that the pool keeps. The scratch of the largest aggregate is less than
+// half of this, and the rest of the device's memory stays available to others.
 constexpr std::uint64_t kKeptBytes = std::uint64_t{1} << 30;
 
 cudaMemPool_t make_pool(int device) {
@@ -26,16 +26,16 @@ cudaMemPool_t make_pool(int device) {
   std::uint64_t kept = kKeptBytes;
   check(cudaMemPoolSetAttribute(pool, cudaMemPoolAttrReleaseThreshold, &kept),
         "cudaMemPoolSetAttribute");
-  // Rather than take more memory, a pool makes the stream of an allocation wait for the one that
-  // has given memory back: messages would wait for the work that they are to overlap.
+  // By default, a pool avoids growing by making the allocating stream wait for a stream that has
+  // freed memory. Messages would then wait for the computation that they should overlap with.
   int waits = 0;
   check(cudaMemPoolSetAttribute(pool, cudaMemPoolReuseAllowInternalDependencies, &waits),
         "cudaMemPoolSetAttribute");
   return pool;
 }
 
-/// Lets `device` read and write what comes from the pool of `owner`. Where it cannot reach that,
-/// NCCL goes another way between the two.
+/// Gives `device` read and write access to the pool of `owner`. Without peer access between the
+/// two, NCCL uses another path.
 void open_to(cudaMemPool_t pool, int owner, int device) {
   int reaches = 0;
   check(cudaDeviceCanAccessPeer(&reaches, device, owner), "cudaDeviceCanAccessPeer");
@@ -47,9 +47,9 @@ void open_to(cudaMemPool_t pool, int owner, int device) {
   check(cudaMemPoolSetAccess(pool, &access, 1), "cudaMemPoolSetAccess");
 }
 
-/// The current device's. The runtime's own pool gives all free memory back to the system whenever a
-/// stream, an event or the device is waited for; then every step would pay for mapping it again.
-/// Never destroyed: what was taken from it may outlive any static object.
+/// The current device's pool. The runtime's default pool releases all free memory whenever a
+/// stream, an event or the device is synchronized, so every step would pay for mapping it again.
+/// The pools are never destroyed, because their allocations may outlive any static object.
 cudaMemPool_t pool() {
   static std::mutex mutex;
   static auto& pools = *new std::map<int, cudaMemPool_t>;
@@ -58,7 +58,7 @@ cudaMemPool_t pool() {
   const std::lock_guard lock(mutex);
   if (const auto found = pools.find(device); found != pools.end()) return found->second;
   const cudaMemPool_t made = make_pool(device);
-  for (const auto& [other, others_pool] : pools) {  // none where a process has one device
+  for (const auto& [other, others_pool] : pools) {  // empty if the process uses one device
     open_to(made, device, other);
     open_to(others_pool, other, device);
   }
@@ -70,7 +70,7 @@ cudaMemPool_t pool() {
 
 void check(cudaError_t error, const char* call) {
   if (error == cudaSuccess) return;
-  cudaGetLastError();  // told here; a later call must not find it again
+  cudaGetLastError();  // clear the error, so that a later call does not report it again
   throw CudaError(concat(call, " failed: ", cudaGetErrorString(error)));
 }
 
@@ -143,8 +143,7 @@ bool Event::reached() const {
   const BesideCaptures beside;
   const cudaError_t error = cudaEventQuery(event_);
   if (error == cudaErrorNotReady) {
-    cudaGetLastError();  // no error, but who asks for the last one next, as torch does, would find
-                         // it
+    cudaGetLastError();  // clear it, or torch's next error check would find it
     return false;
   }
   check(error, "cudaEventQuery");

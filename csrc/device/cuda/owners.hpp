@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Owners of what the CUDA runtime hands out. None synchronises unless it says so.
+// RAII wrappers for resources of the CUDA runtime. None synchronizes unless its comment says so.
 
 #pragma once
 
@@ -10,15 +10,15 @@
 
 namespace byzccl::cuda {
 
-/// @throws CudaError with the call and the runtime's own words unless `error` is cudaSuccess
+/// @throws CudaError with the call's name and the runtime's message, unless `error` is cudaSuccess
 void check(cudaError_t error, const char* call);
 
-/// The calling thread's.
+/// The calling thread's current device.
 int current_device();
 
-/// For as long as this lives, what the calling thread asks of the runtime neither fails because
-/// some thread captures a CUDA graph nor spoils that graph. Without, calls that wait, allocate or
-/// ask how far a stream is do both: error 900 here, an invalid capture there. It needs no device.
+/// Puts the calling thread in relaxed capture mode for the lifetime of this object. Without it,
+/// calls that synchronize, allocate or query a stream fail with error 900 while another thread
+/// captures a CUDA graph, and they invalidate that capture. It does not need a device.
 class BesideCaptures {
  public:
   BesideCaptures() { cudaThreadExchangeStreamCaptureMode(&mode_); }
@@ -33,7 +33,7 @@ class BesideCaptures {
 /// Waits on the host for all work that is on the stream now. @throws CudaError
 void synchronize(cudaStream_t stream);
 
-/// Makes a device the calling thread's current one for as long as this lives.
+/// Makes a device current on the calling thread for the lifetime of this object.
 class DeviceScope {
  public:
   explicit DeviceScope(int device);
@@ -46,21 +46,21 @@ class DeviceScope {
   const int before_;
 };
 
-/// Memory of the current device in the order of a stream: it is there for all work enqueued after
-/// this, and goes, with the last owner, after all work enqueued by then. It comes from a pool of
-/// ours, which keeps up to 1 GiB of the memory that is given back. At least 256-byte aligned; not
-/// null.
+/// Allocates stream-ordered memory on the current device. It is valid for all work enqueued after
+/// this call. When the last owner releases it, it is freed after the work enqueued by then. Unless
+/// set_memory() gave an allocator, it comes from the library's pool, which keeps up to 1 GiB of
+/// freed memory. The result is at least 256-byte aligned and never null.
 std::shared_ptr<void> allocate(std::size_t bytes, cudaStream_t stream);
 
-/// Makes the current device's pool if it is to be used and not there yet. The pools of a process
-/// are open to all of its devices that have one and can reach it: so ranks that are threads on
-/// several devices call this before any of them reads what another has allocated.
+/// Creates the current device's pool if it is needed and does not exist yet. A pool is accessible
+/// to every device of the process that has a pool and peer access. Ranks that are threads on
+/// several devices must therefore call this before any of them reads another's allocation.
 void open_pool();
 
-/// A stream of its own, which does not wait for the default stream.
+/// Owns a stream that does not synchronize with the default stream.
 class Stream {
  public:
-  /// Blocks of a kFirst stream get free places on the device before those of a kLast one.
+  /// The device schedules thread blocks of a kFirst stream before those of a kLast stream.
   enum class Priority { kLast, kFirst };
   explicit Stream(Priority priority = Priority::kLast);
   ~Stream();

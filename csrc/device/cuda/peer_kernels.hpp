@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Kernels that wait for those of other ranks, as a transport and a device see them.
+// The interface through which a transport and a device control kernels that wait for other ranks.
 
 #pragma once
 
@@ -13,21 +13,21 @@ namespace byzccl::cuda {
 
 class StreamEvent;
 
-/// Those on the streams of one communicator.
+/// The kernels that wait for other ranks on the streams of one communicator.
 class PeerKernels {
  public:
   struct MissingRank {
-    int rank = -1;  ///< that did not come; -1: it is not known who
+    int rank = -1;  ///< the rank that did not arrive; -1: unknown
     std::string text;
   };
 
   virtual ~PeerKernels() = default;
-  /// Ends them, on all ranks. Any thread.
+  /// Aborts the kernels on all ranks. Thread-safe.
   virtual void abort() noexcept = 0;
-  /// Behind all that is on `stream` now. It is never reached if one of them has failed by then:
-  /// callers find fault() set.
+  /// Records an event after all work now on `stream`. If one of the kernels has failed by then, the
+  /// event is never reached and fault() is set.
   virtual std::shared_ptr<const StreamEvent> record_end(cudaStream_t stream) = 0;
-  /// Any thread.
+  /// The rank that a failed kernel was waiting for, if a kernel has failed. Thread-safe.
   virtual std::optional<MissingRank> fault() const = 0;
 };
 

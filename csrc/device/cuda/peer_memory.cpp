@@ -14,7 +14,7 @@
 namespace byzccl::cuda {
 namespace {
 
-/// Text of a fixed size, as ranks send it.
+/// Fixed-size text that ranks can send to each other.
 template <std::size_t size>
 struct Text {
   char letters[size] = {};
@@ -22,7 +22,7 @@ struct Text {
   void write(const std::string& text) {
     std::copy_n(text.begin(), std::min(text.size(), size), letters);
   }
-  /// Another rank may have sent anything.
+  /// Sanitizes the text, because another rank may have sent anything.
   std::string read() const {
     std::string text(letters, std::find(letters, letters + size, '\0'));
     std::replace_if(text.begin(), text.end(), [](char c) { return c < ' ' || c > '~'; }, '?');
@@ -30,10 +30,10 @@ struct Text {
   }
 };
 
-/// Where a rank is.
+/// The machine and device on which a rank runs.
 struct Place {
-  Text<160> failure;  ///< why it does not know
-  Text<40> machine;   ///< the same for all processes of a machine until it starts again
+  Text<160> failure;  ///< why the device could not be identified
+  Text<40> machine;   ///< the boot id, which all processes of a machine share
   char device[sizeof(cudaUUID_t)] = {};
   bool has_windows = false;
 };
@@ -46,7 +46,7 @@ struct Card {
   cudaIpcMemHandle_t handle{};
 };
 
-/// Every rank gives a T, and gets those of all.
+/// All-gathers one T from every rank.
 template <class T>
 std::vector<T> gather_all(const T& own, const Gather& gather) {
   const std::span<const std::byte> bytes = gather(std::as_bytes(std::span(&own, 1)));
@@ -85,7 +85,7 @@ Place find_place(bool has_windows) {
   return place;
 }
 
-/// Every rank tells its failure, or none. Returns the first one, if there is any.
+/// All-gathers each rank's failure text. Returns the first failure, or "" if there is none.
 std::string gather_failures(const Text<160>& own, const Gather& gather) {
   const std::vector<Text<160>> all = gather_all(own, gather);
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
@@ -95,7 +95,7 @@ std::string gather_failures(const Text<160>& own, const Gather& gather) {
   return "";
 }
 
-/// Why ranks in these places cannot share memory, whatever the way; empty if they may.
+/// Why these ranks cannot share memory by any method; empty if they may be able to.
 std::string find_obstacle(const std::vector<Place>& places) {
   for (std::size_t rank = 0; rank < places.size(); ++rank) {
     const std::string failure = places[rank].failure.read();
@@ -109,7 +109,7 @@ std::string find_obstacle(const std::vector<Place>& places) {
   return "";
 }
 
-/// Handles open memory of the same machine alone.
+/// Why IPC handles cannot be used: they work only within one machine. Empty if they can.
 std::string find_distance(const std::vector<Place>& places) {
   const std::string first = places.front().machine.read();
   for (std::size_t rank = 1; rank < places.size(); ++rank) {
@@ -120,7 +120,7 @@ std::string find_distance(const std::vector<Place>& places) {
   return "";
 }
 
-/// Lets kernels of the current device touch what cudaMalloc() gave on `other`.
+/// Lets kernels of the current device access memory that cudaMalloc() allocated on `other`.
 void reach(int other) {
   const int own = current_device();
   int reaches = 0;
@@ -128,20 +128,20 @@ void reach(int other) {
   if (reaches == 0) throw CudaError(concat("device ", own, " cannot reach device ", other));
   const cudaError_t error = cudaDeviceEnablePeerAccess(other, 0);
   if (error == cudaErrorPeerAccessAlreadyEnabled) {
-    cudaGetLastError();  // who asks for the last error next must not find it
+    cudaGetLastError();  // clear it, so that the next error check does not find it
     return;
   }
   check(error, "cudaDeviceEnablePeerAccess");
 }
 
-/// A peer's block: in this process as it is, in another one by its handle.
+/// Maps a peer's block: directly if it belongs to this process, otherwise through its IPC handle.
 std::shared_ptr<void> open(const Card& card) {
   const BesideCaptures beside;
   if (const auto block = find_block(card.name)) {
     reach(block->device);
     return {block, block->memory};
   }
-  // Elsewhere a handle may mean other memory.
+  // On another machine, the handle could refer to unrelated memory.
   if (card.machine.read() != machine()) throw CudaError("a block is on another machine");
   void* memory = nullptr;
   check(cudaIpcOpenMemHandle(&memory, card.handle, cudaIpcMemLazyEnablePeerAccess),
@@ -152,13 +152,14 @@ std::shared_ptr<void> open(const Card& card) {
           }};
 }
 
-/// Zeros, before any peer writes there.
+/// Zeroes the memory and waits, so that this finishes before any peer writes to it.
 void clear(void* memory, std::size_t bytes, cudaStream_t stream) {
   check(cudaMemsetAsync(memory, 0, bytes, stream), "cudaMemsetAsync");
   synchronize(stream);
 }
 
-/// Lets go of the windows if ranks cannot open them. If there is no memory, there may be less.
+/// Disables the group's windows if the ranks cannot open them. They stay enabled if only the
+/// allocation fails, because a smaller one may succeed.
 PeerMemory share_by_windows(PeerGroup& group, std::size_t bytes, const Gather& gather) {
   PeerMemory shared{.of = {}, .bytes = bytes, .obstacle = ""};
   std::shared_ptr<void> own;
@@ -172,7 +173,7 @@ PeerMemory share_by_windows(PeerGroup& group, std::size_t bytes, const Gather& g
   shared.obstacle = gather_failures(closed, gather);
   if (!shared.obstacle.empty()) {
     shared.of.clear();
-    group.windows = nullptr;  // all ranks know it
+    group.windows = nullptr;  // all ranks do the same
   }
   return shared;
 }
@@ -221,7 +222,7 @@ PeerMemory share_by_handles(const PeerGroup& group, std::size_t bytes, const Gat
 }  // namespace
 
 PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gather) {
-  // Its wait for the device is the only one with a deadline.
+  // This gather goes first, because its wait for the device is the only one with a deadline.
   const std::vector<Place> places = gather_all(find_place(group.windows != nullptr), gather);
   const std::string obstacle = find_obstacle(places);
   if (!obstacle.empty()) return {.of = {}, .bytes = 0, .obstacle = obstacle};

@@ -19,26 +19,27 @@
 namespace byzccl::cuda {
 
 struct PeerMemory {
-  std::vector<std::shared_ptr<void>> of;  ///< by rank, as this one reaches it; its own is zeros
-  std::size_t bytes = 0;                  ///< of each rank: at least what was asked for
-  std::string obstacle;                   ///< why there is none: the same on all ranks
+  std::vector<std::shared_ptr<void>> of;  ///< by rank, as mapped here; this rank's is zeroed
+  std::size_t bytes = 0;                  ///< per rank; at least the requested size
+  std::string obstacle;                   ///< why sharing failed; the same on all ranks
 };
 
-/// A rank among those that share memory, each with a device of its own, which is current.
+/// One of the ranks that share memory. Each rank has its own device, which must be current.
 struct PeerGroup {
   int rank = 0;
-  cudaStream_t stream = nullptr;  ///< of the device
-  /// Peers may touch the memory for so long after this rank has let go of it.
+  cudaStream_t stream = nullptr;  ///< a stream of that device
+  /// How long peers may still access the memory after this rank has released it.
   std::chrono::milliseconds rest{0};
   std::shared_ptr<PeerWindows> windows = nullptr;  ///< null: there are none, or they have failed
 };
 
-/// By windows if all ranks have them, else by handles of CUDA. All ranks call it alike. Let go of
-/// the memory once this rank's kernels have ended.
-/// @throws what `gather` throws
+/// Shares memory through NCCL windows if all ranks have them, and otherwise through CUDA IPC
+/// handles. This is a collective call. Release the memory only after this rank's kernels have
+/// ended.
+/// @throws any exception of `gather`
 PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gather);
 
-/// One block of each rank, as share_memory() has it. `own` may be null, which is an obstacle.
+/// Like share_memory(), for one existing block of each rank. A null `own` makes it fail on all.
 PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
                        const Gather& gather);
 

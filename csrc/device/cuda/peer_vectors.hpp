@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Memory of one communicator for vectors that peers may reach where they lie.
+// A communicator's memory for vectors that peers can access in place.
 
 #pragma once
 
@@ -14,9 +14,9 @@
 
 namespace byzccl::cuda {
 
-/// Its blocks lie one behind another, as it were, in the order in which they were allocated: a
-/// place is a byte in that row, counted from 1. So ranks that allocate alike have the same places.
-/// Any thread.
+/// The blocks form one virtual address range, in the order of their allocation. A "place" is a byte
+/// offset in that range, counted from 1, so ranks that allocate alike have the same places.
+/// Thread-safe.
 class PeerVectors {
  public:
   struct Block {
@@ -24,9 +24,9 @@ class PeerVectors {
     std::shared_ptr<const SharedBlock> block;
   };
 
-  /// On the current device. @param rest  as take_block() has it. @throws CudaError
+  /// Allocates on the current device. `rest` is as in take_block(). @throws CudaError
   std::shared_ptr<void> allocate(std::size_t bytes, std::chrono::milliseconds rest);
-  /// Where x [bytes] begins; 0: not, or not as a whole, in this memory.
+  /// The place at which x [bytes] begins, or 0 if x is not entirely within this memory.
   std::uint64_t place_of(const void* x, std::size_t bytes) const;
   /// The block at a place that place_of() gave.
   Block block_at(std::uint64_t place) const;
@@ -41,7 +41,7 @@ class PeerVectors {
 
   mutable std::mutex mutex_;
   std::uint64_t next_ = 1;
-  std::vector<Entry> entries_;  // of memory that has an owner
+  std::vector<Entry> entries_;  // the blocks that are still in use
 };
 
 }  // namespace byzccl::cuda

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Memory that a transport opens to all ranks, as share_memory() sees it.
+// The interface through which share_memory() uses memory that a transport maps for all ranks.
 
 #pragma once
 
@@ -9,17 +9,18 @@
 
 namespace byzccl::cuda {
 
-/// All ranks make the same calls in the same order, each on its own device, which is current.
-/// Between two calls they tell each other how the first one went.
+/// All ranks must make the same calls in the same order, each with its own device current. Between
+/// two calls, they exchange whether the first one succeeded.
 class PeerWindows {
  public:
   virtual ~PeerWindows() = default;
 
-  /// At least `bytes`, for open(). @throws CudaError, NcclError
+  /// Allocates at least `bytes` for open(). @throws CudaError, NcclError
   virtual std::shared_ptr<void> allocate(std::size_t bytes) = 0;
-  /// Opens the memory that each rank has allocated with as many `bytes`. Returns all of it by rank,
-  /// as this one reaches it. What a peer has opened stays while the peer does, whoever lets go.
-  /// @throws NcclError, PeerError  if a rank is missing
+  /// Maps the memory that each rank has allocated with the same `bytes`, and returns the local
+  /// addresses by rank. A rank's mappings stay valid while it holds them, even if others release
+  /// theirs.
+  /// @throws NcclError, or PeerError if a rank is missing
   virtual std::vector<std::shared_ptr<void>> open(std::shared_ptr<void> memory,
                                                   std::size_t bytes) = 0;
 };

@@ -25,10 +25,10 @@ void ReceiveBuffers::retire(std::shared_ptr<void> memory, int device) noexcept {
     auto read = std::make_unique<Event>();
     const std::lock_guard lock(mutex_);
     read->record(read_);
-    retired_.push_back({memory, std::move(read)});  // not moved: it outlives a failure here
+    retired_.push_back({memory, std::move(read)});  // copied, so that it survives an exception
   } catch (const std::exception&) {
     const BesideCaptures beside;
-    cudaStreamSynchronize(read_);  // without an event; the device has failed, and says so elsewhere
+    cudaStreamSynchronize(read_);  // no event: the device has failed, which is reported elsewhere
   }
 }
 

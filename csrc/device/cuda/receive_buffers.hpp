@@ -12,10 +12,10 @@
 
 namespace byzccl::cuda {
 
-/// Memory that is taken in the order of one stream, `filled`, and whose last reader is another,
-/// `read`. Given back to its source in the order of `filled` at once, the next message could
-/// overwrite it before it is read; made to wait there, messages would wait for the reader. So it is
-/// kept here until the reader is past.
+/// Memory that is allocated in the order of one stream, `filled`, and last read by another, `read`.
+/// If it were freed on `filled` at once, the next message could overwrite it before it is read. If
+/// `filled` waited for the reader, messages would stall. It is therefore kept here until the reader
+/// has finished with it.
 class ReceiveBuffers {
  public:
   ReceiveBuffers(cudaStream_t filled, cudaStream_t read) : filled_(filled), read_(read) {}
@@ -24,10 +24,10 @@ class ReceiveBuffers {
   ReceiveBuffers(const ReceiveBuffers&) = delete;
   ReceiveBuffers& operator=(const ReceiveBuffers&) = delete;
 
-  /// `filled` may write it at once. Of the current device.
+  /// Allocates on the current device. `filled` may write to the memory at once.
   std::shared_ptr<void> take(std::size_t bytes);
-  /// Takes back memory that take() gave on `device`, once all work that reads it is enqueued. Any
-  /// thread.
+  /// Takes back memory that take() allocated on `device`. All work that reads it must already be
+  /// enqueued. Thread-safe.
   void retire(std::shared_ptr<void> memory, int device) noexcept;
 
  private:

@@ -13,10 +13,11 @@
 namespace byzccl::cuda {
 namespace {
 
-/// A handle opens a whole allocation of the driver's, which smaller blocks would share.
+/// An IPC handle maps a whole allocation of the driver, and smaller blocks would share one.
 constexpr std::size_t kGrain = std::size_t{2} << 20;
 
-/// In steps of an eighth at most, so that blocks fit later calls, too.
+/// Rounds up in steps of an eighth of the size at most, or kGrain, so that later calls can reuse
+/// the block.
 std::size_t rounded(std::size_t bytes) {
   const std::size_t step = std::max(kGrain, std::bit_floor(bytes) / 8);
   return (bytes + step - 1) / step * step;

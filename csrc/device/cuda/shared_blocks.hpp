@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Device memory of this process that other ranks reach.
+// Device memory of this process that other ranks can access.
 
 #pragma once
 
@@ -12,7 +12,7 @@
 namespace byzccl::cuda {
 
 struct SharedBlock {
-  /// Random, so that only a thread of this process finds a block by the name that it was told.
+  /// A random name, so that looking up a name from a peer succeeds only in the owning process.
   using Name = std::array<std::uint64_t, 2>;
 
   void* memory = nullptr;
@@ -21,13 +21,14 @@ struct SharedBlock {
   Name name{};
 };
 
-/// A block of the current device with at least `bytes`. It never goes back to the device:
-/// cudaFree() waits for all kernels, and those of another group may wait for the thread that frees;
-/// nor does another process say that it has closed what it had opened. So a later call gets it,
-/// `rest` after its last owner is gone. @throws CudaError
+/// Returns a block of at least `bytes` on the current device. Blocks are never freed, for two
+/// reasons. cudaFree() waits for all kernels, and those of another group may be waiting for the
+/// freeing thread. Also, other processes do not report when they close their mappings. Instead, a
+/// later call can reuse a block once `rest` has passed since its last owner released it.
+/// @throws CudaError
 std::shared_ptr<const SharedBlock> take_block(std::size_t bytes, std::chrono::milliseconds rest);
 
-/// Null: no such block in this process.
+/// Returns null if this process has no such block.
 std::shared_ptr<const SharedBlock> find_block(const SharedBlock::Name& name);
 
 }  // namespace byzccl::cuda

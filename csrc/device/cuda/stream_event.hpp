@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A point in the work of a stream, as a device hands it out.
+// The DeviceEvent of a CUDA device.
 
 #pragma once
 
@@ -10,7 +10,7 @@ namespace byzccl::cuda {
 
 class StreamEvent : public DeviceEvent {
  public:
-  /// All that is on `stream` now.
+  /// Records the event after all work now on `stream`.
   explicit StreamEvent(cudaStream_t stream) { event_.record(stream); }
   bool reached() const override { return event_.reached(); }
   void wait() const override { event_.synchronize(); }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The two streams of a communicator: it computes on one while its messages travel on the other.
+// The two streams of a communicator: one for computation and one for messages.
 
 #pragma once
 
@@ -22,8 +22,8 @@ struct FusedGroup;
 
 namespace byzccl::cuda {
 
-/// On the device that is current where it is made. `comm` waits for `compute` only where
-/// comm_after_compute() says so; `compute` waits for the messages whose data it is about to read.
+/// The streams belong to the device that is current at construction. `comm` waits for `compute`
+/// only at comm_after_compute(); `compute` waits for the messages whose data it is about to read.
 class StreamPair : public std::enable_shared_from_this<StreamPair> {
  public:
   StreamPair() : device_(current_device()) { open_pool(); }
@@ -32,12 +32,13 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   cudaStream_t compute() const { return compute_.get(); }
   cudaStream_t comm() const { return comm_.get(); }
 
-  /// Memory in the order of `compute`, which keeps the streams alive.
+  /// Allocates memory in the order of `compute`. The memory keeps the streams alive.
   std::shared_ptr<void> allocate(std::size_t bytes) {
     return keep(cuda::allocate(bytes, compute()));
   }
 
-  /// Memory that `comm` may write at once; it goes after all work that `compute` was given by then.
+  /// Allocates memory that `comm` may write at once. When released, it is freed after the work that
+  /// is enqueued on `compute` by then.
   std::shared_ptr<void> allocate_receive_buffer(std::size_t bytes) {
     std::shared_ptr<void> memory = receive_buffers_.take(bytes);
     void* const at = memory.get();
@@ -59,7 +60,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     return cudaStreamQuery(compute()) != cudaErrorNotReady;
   }
 
-  /// Kernels on `compute` that wait for those of other ranks; null: there are none. Any thread.
+  /// The kernels on `compute` that wait for other ranks, or null. Thread-safe.
   std::shared_ptr<PeerKernels> peer_kernels() const {
     const std::lock_guard lock(mutex_);
     return peer_kernels_;
@@ -69,7 +70,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     peer_kernels_ = std::move(kernels);
   }
 
-  /// Memory that the transport opens to all ranks; null: it has none. Set before other threads ask.
+  /// The transport's windows, or null if it has none. Set them before other threads call this.
   const std::shared_ptr<PeerWindows>& peer_windows() const { return peer_windows_; }
   void set_peer_windows(std::shared_ptr<PeerWindows> windows) {
     peer_windows_ = std::move(windows);
@@ -80,7 +81,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
  private:
   std::shared_ptr<void> keep(std::shared_ptr<void> memory) {
     struct Kept {
-      std::shared_ptr<StreamPair> streams;  // goes last
+      std::shared_ptr<StreamPair> streams;  // destroyed last
       std::shared_ptr<void> memory;
     };
     auto kept = std::make_shared<Kept>(Kept{shared_from_this(), std::move(memory)});
@@ -98,12 +99,12 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   PeerVectors peer_vectors_;
 };
 
-/// The device that computes on streams->compute(), beside messages on streams->comm(): both wait
-/// for what wait_event() is given, and messages may arrive in what allocate_receive_buffer() gives
-/// at once. Declared here, where no rule is known, for transports.
+/// A Device that computes on streams->compute() while messages use streams->comm(). wait_event()
+/// makes both streams wait, and messages may be received into allocate_receive_buffer() memory at
+/// once. It is declared here so that transports need not include the headers of the rules.
 std::shared_ptr<Device> make_device(std::shared_ptr<StreamPair> streams);
 
-/// Its kernels run on streams->compute().
+/// A FusedReducer whose kernels run on streams->compute().
 std::shared_ptr<FusedReducer> make_fused(const FusedGroup& group,
                                          std::shared_ptr<StreamPair> streams);
 

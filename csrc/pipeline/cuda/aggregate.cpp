@@ -15,7 +15,7 @@
 namespace byzccl::cuda {
 namespace {
 
-// Where partial sums over all shards would take more than this, shards go one by one.
+// If the partial sums of all shards need more bytes than this, shards are processed one by one.
 constexpr std::size_t kPartialBytes = std::size_t{256} << 20;
 
 void check_aligned(const void* pointer, DType dtype) {
@@ -24,8 +24,8 @@ void check_aligned(const void* pointer, DType dtype) {
                size_of(dtype), " bytes, got ", pointer);
 }
 
-/// A copy of the previous output [d]; zeros if an element of it is not finite, which the device
-/// finds out.
+/// A copy of the previous output [d], or zeros if any element is not finite. The check runs on the
+/// device.
 std::shared_ptr<void> finite_or_zeros(const void* previous, std::int64_t d, DType dtype,
                                       CUstream_st* stream) {
   const auto copy = allocate(static_cast<std::size_t>(d) * size_of(dtype), stream);
@@ -73,8 +73,8 @@ Selection decide_on(CUstream_st* stream, const Plan& plan, const Votes& votes, c
     }
     return {std::move(memory), grid.n};
   };
-  Phases untold;  // the stream does not stop to be timed
-  return decide(plan, votes, rows.dtype, device, measure, untold);
+  Phases unreported;  // discarded: timing would synchronize the stream
+  return decide(plan, votes, rows.dtype, device, measure, unreported);
 }
 
 }  // namespace

@@ -13,9 +13,9 @@ namespace {
 
 using kernels::FusedShape;
 
-/// Of each vector, if it must be cut: less is not worth a kernel.
+/// The smallest piece, in bytes, into which a vector is split. A smaller one is not worth a kernel.
 constexpr std::size_t kLeastCut = std::size_t{1} << 20;
-/// Places for vectors begin at multiples of it.
+/// The alignment of vectors in the shared memory.
 constexpr std::size_t kAlignment = 64;
 
 std::size_t bytes_of(const FusedVector& vector) {
@@ -28,15 +28,15 @@ FusedShape shape_of(const FusedVector& vector) {
   return fits && vector.path == Path::kOneShot ? FusedShape::kOneShot : FusedShape::kSharded;
 }
 
-/// A kernel that nobody can end keeps what it touches.
-void keep_for_good(const std::vector<std::shared_ptr<void>>& memory) {
+/// Leaks `memory` on purpose, because a kernel that cannot be stopped may still use it.
+void keep_forever(const std::vector<std::shared_ptr<void>>& memory) {
   static std::mutex mutex;
   static auto& kept = *new std::vector<std::shared_ptr<void>>;
   const std::lock_guard lock(mutex);
   kept.insert(kept.end(), memory.begin(), memory.end());
 }
 
-/// Whether the stream comes to its end before long.
+/// Whether the stream finishes within 10 seconds.
 bool ends(cudaStream_t stream) noexcept {
   constexpr std::chrono::seconds kPatience{10};
   const BesideCaptures beside;
@@ -45,7 +45,7 @@ bool ends(cudaStream_t stream) noexcept {
     if (std::chrono::steady_clock::now() > deadline) return false;
     std::this_thread::sleep_for(std::chrono::microseconds(100));
   }
-  cudaGetLastError();  // a stream that has failed runs nothing; who asks next must not find it
+  cudaGetLastError();  // a failed stream is idle too; clear its error for the next caller
   return true;
 }
 
@@ -65,9 +65,9 @@ FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> stream
 
 FusedRank::~FusedRank() {
   if (ends(streams_->compute())) return;
-  keep_for_good({signals_});
-  keep_for_good(memory_.of);
-  keep_for_good(vectors_.memory());
+  keep_forever({signals_});
+  keep_forever(memory_.of);
+  keep_forever(vectors_.memory());
 }
 
 struct FusedRank::Call {
@@ -77,7 +77,7 @@ struct FusedRank::Call {
   std::shared_ptr<void> memory;
   kernels::FusedCall call;
 
-  /// Where peers have this rank's vector; null: only this rank reads it.
+  /// The copy of this rank's vector that peers access; null if no copy is needed.
   void* shared = nullptr;
 };
 
@@ -93,10 +93,10 @@ std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) 
     const std::size_t place = (bytes_of(vector) + kAlignment - 1) / kAlignment * kAlignment;
     wanted = measures && !vector.whole ? 2 * place : place;
   }
-  // Later adds can then be cut: by messages, those before them would be reduced again.
+  // Reserve room to split later buckets. A fallback to messages would reduce earlier ones twice.
   if (!measures && !vector.whole) wanted = std::max(wanted, kLeastCut);
   const std::string obstacle = share(kernels::control_bytes() + wanted, gather);
-  // Without distances columns do not know of each other.
+  // Without distances the columns are independent, so the vector can be split to fit.
   return measures || room() < kLeastCut ? obstacle : "";
 }
 
@@ -104,7 +104,7 @@ std::string FusedRank::share(std::size_t bytes, const Gather& gather) {
   if (bytes <= memory_.bytes) return "";
   if (!obstacle_.empty() && bytes >= refused_) return obstacle_;
   const auto share = [&](std::size_t wanted) { return share_memory(peers_, wanted, gather); };
-  // Blocks never go back to the device, so each has at least twice the bytes of the last.
+  // Blocks are never freed, so each new one has at least twice the size of the last if possible.
   const std::size_t twice = 2 * memory_.bytes;
   PeerMemory more = share(std::max(bytes, twice));
   if (!more.obstacle.empty() && bytes < twice) more = share(bytes);
@@ -113,7 +113,7 @@ std::string FusedRank::share(std::size_t bytes, const Gather& gather) {
     obstacle_ = more.obstacle;
     return obstacle_;
   }
-  // All ranks have ended what they did in the memory so far.
+  // All ranks have finished their work in the old memory.
   memory_ = std::move(more);
   signals_->set_control(memory_.of[static_cast<std::size_t>(group_.rank)]);
   return "";
@@ -127,7 +127,7 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
                                     std::shared_ptr<void> memory) const {
   Call made;
   for (const std::shared_ptr<void>& of : memory_.of) made.control.push_back(of.get());
-  // A kernel that has all columns takes no vector from another rank's memory.
+  // A kernel that has all columns reads no vector from another rank's memory.
   const bool alone = kernels::has_all_columns(shape);
   if (!alone) made.out = vectors_.find(vector.places, bytes_of(vector));
   const bool stays = alone || !made.out.empty();
@@ -189,7 +189,7 @@ std::shared_ptr<void> FusedRank::copy(const void* from, std::size_t bytes) const
 FusedDecision FusedRank::all_reduce(const FusedVector& vector) {
   Call call = call_for(vector, shape_of(vector), 0);
   enqueue_whole(vector, call);
-  // A report may be kept for long, and the memory of a call has whole vectors.
+  // Copy the decision out: a report may live long, and the call's memory holds whole vectors.
   const auto entries = static_cast<std::size_t>(vector.plan.lines) * vector.plan.n;
   return {copy(kernels::fused_decision(call.call).outcome, rules::decision_bytes(vector.plan)),
           copy(kernels::fused_distances(call.call), entries * sizeof(double))};
@@ -206,7 +206,7 @@ void FusedRank::combine(const FusedVector& vector, std::shared_ptr<void> kept,
                         const rules::Decision& decision) {
   const FusedShape shape = shape_of(vector);
   if (kept) {
-    // A peer may be one output ahead, and store in it while this rank still copies the last one.
+    // Alternate halves: a peer may write the next output while this rank still copies the last.
     if (!kernels::has_all_columns(shape)) second_ = !second_;
     const std::size_t place = second_ ? room() / 2 / kAlignment * kAlignment : 0;
     Call call = call_for(vector, shape, place, std::move(kept));

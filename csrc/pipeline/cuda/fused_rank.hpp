@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One rank's end of reductions that are a kernel on each rank.
+// One rank's side of the fused reductions, which run as one kernel on each rank.
 
 #pragma once
 
@@ -17,9 +17,9 @@
 
 namespace byzccl::cuda {
 
-/// Owns the memory by which the kernels of all ranks find each other. All ranks make the same calls
-/// in the same order. A rank that was missing shows in the events of PeerKernels::record_end(), and
-/// after that no rank's end can be used any more. By one thread.
+/// Owns the memory through which the kernels of all ranks communicate. All ranks must make the same
+/// calls in the same order. A missing rank is detected by the events of PeerKernels::record_end(),
+/// after which no rank's FusedRank is usable. Not thread-safe.
 class FusedRank final : public FusedReducer {
  public:
   FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> streams);
@@ -34,15 +34,15 @@ class FusedRank final : public FusedReducer {
                const rules::Decision& decision) override;
 
  private:
-  /// A call of the kernels, and the tables that it points into.
+  /// The arguments of a kernel call, and the tables that they point into.
   struct Call;
 
-  /// Why the ranks cannot share so much memory; empty: they do.
+  /// Sets up `bytes` of shared memory. Returns why that is impossible, or "" on success.
   std::string share(std::size_t bytes, const Gather& gather);
-  /// Bytes behind the flags and counts in the memory of each rank. There lies its vector, in
-  /// `sharded` if it is no small one.
+  /// The bytes that follow the flags and counters in each rank's memory. Under `sharded`, they hold
+  /// the rank's vector unless it is small.
   std::size_t room() const;
-  /// @param place  of the vectors, in bytes behind the flags and counts
+  /// @param place  the offset of the vectors after the flags and counters, in bytes
   Call call_for(const FusedVector& vector, kernels::FusedShape shape, std::size_t place,
                 std::shared_ptr<void> memory = nullptr) const;
   void copy_in(const FusedVector& vector, const Call& call) const;
@@ -56,9 +56,9 @@ class FusedRank final : public FusedReducer {
   PeerGroup peers_;
   OpenVectors vectors_;
   PeerMemory memory_;
-  std::size_t refused_ = 0;  // so many bytes could not be shared; 0: not known
-  std::string obstacle_;     // why
-  bool second_ = false;      // half of the room is for the next output
+  std::size_t refused_ = 0;  // the size that could not be shared; 0: none so far
+  std::string obstacle_;     // the reason for that failure
+  bool second_ = false;      // whether the latest output uses the second half of room()
 };
 
 }  // namespace byzccl::cuda

@@ -13,8 +13,8 @@
 namespace byzccl::cuda {
 namespace {
 
-/// Words in the host's memory that devices reach. The memory never goes back: cudaFreeHost() waits
-/// for all kernels, and those of another group may wait for the thread that frees.
+/// A pool of words in pinned host memory that devices can access. It is never freed: cudaFreeHost()
+/// waits for all kernels, and those of another group may be waiting for the freeing thread.
 struct HostWords {
   std::mutex mutex;
   std::vector<unsigned*> free;
@@ -63,13 +63,13 @@ const char* what_it_missed(kernels::WaitPoint phase) {
 
 }  // namespace
 
-/// Knows what the kernels before it have written down.
+/// An event that also checks the fault word written by the kernels before it.
 class FusedSignals::End final : public StreamEvent {
  public:
   End(std::shared_ptr<FusedSignals> signals, unsigned* found, cudaStream_t stream)
       : StreamEvent(stream), signals_(std::move(signals)), found_(found) {}
   ~End() override {
-    if (has_ended()) host_words().give_back(found_);  // else it may still be written
+    if (has_ended()) host_words().give_back(found_);  // else the copy may still write it
   }
   End(const End&) = delete;
   End& operator=(const End&) = delete;
@@ -115,7 +115,7 @@ std::optional<PeerKernels::MissingRank> FusedSignals::fault() const {
   const unsigned word = fault_;
   if (word == 0) return std::nullopt;
   const kernels::Fault fault = kernels::Fault::of(word);
-  // A rank that gave up has a reason of its own. A late rank cannot say whom the others awaited.
+  // A rank that aborted reports its own reason. A late rank cannot know whom the others awaited.
   if (fault.aborted || fault.rank == rank_) {
     return MissingRank{-1, "another rank has given up a fused all-reduce"};
   }

@@ -12,7 +12,7 @@
 
 namespace byzccl::cuda {
 
-/// On one communicator's streams. It must stay until no kernel runs there any more.
+/// The signals for one communicator's streams. This object must outlive all kernels on them.
 class FusedSignals final : public PeerKernels, public std::enable_shared_from_this<FusedSignals> {
  public:
   explicit FusedSignals(int rank);
@@ -24,9 +24,9 @@ class FusedSignals final : public PeerKernels, public std::enable_shared_from_th
   std::shared_ptr<const StreamEvent> record_end(cudaStream_t stream) override;
   std::optional<MissingRank> fault() const override;
 
-  /// The kernels end where it is not 0.
+  /// The kernels exit when this word is not 0.
   unsigned* abort_word() const { return abort_; }
-  /// The memory in which kernels write down a fault from now on. By who records ends.
+  /// Sets the memory in which kernels record faults. Call it on the thread that calls record_end().
   void set_control(std::shared_ptr<const void> control) { control_ = std::move(control); }
 
  private:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Messages that start together, as one NCCL group on the stream for messages.
+// Batches of messages that start together, as one NCCL group on the communication stream.
 
 #pragma once
 
@@ -16,8 +16,8 @@ namespace byzccl::nccl {
 /// The state that the parts of one rank's transport share. The streams outlive the communicator.
 struct Link {
   std::shared_ptr<cuda::StreamPair> streams;
-  std::shared_ptr<Ending> ending;     ///< of the communicator and the streams
-  std::chrono::milliseconds timeout;  ///< for connections, which are made at the first message
+  std::shared_ptr<Ending> ending;     ///< aborts the communicator and drains the streams
+  std::chrono::milliseconds timeout;  ///< for connecting, which happens at the first message
   std::unique_ptr<Comm> comm;
 };
 
@@ -32,19 +32,20 @@ struct Batch {
   std::vector<Transfer> messages;
   std::vector<HostCopy> host_copies;
   bool launched = false;
-  bool held = false;  ///< the compute stream is ordered after it
-  cuda::Event done;   ///< behind all of it; recorded once it is launched
+  bool held = false;  ///< the compute stream already waits for `done`
+  cuda::Event done;   ///< recorded at launch, after all messages and copies
 };
 
 class Batches {
  public:
   explicit Batches(std::shared_ptr<Link> link) : link_(std::move(link)) {}
 
-  /// Until end() nothing moves. @throws InvalidArgument inside a batch
+  /// Opens a batch. Nothing is sent until end(). @throws InvalidArgument inside a batch
   void start();
   /// @throws NcclError, PeerError, InvalidArgument outside a batch
   void end();
-  /// A message of the open batch, or a batch of its own. `host_copy` may be empty.
+  /// Adds `message` to the open batch, or launches it alone if none is open. `host_copy` may be
+  /// empty.
   std::shared_ptr<Batch> add(const Transfer& message, const HostCopy& host_copy = {});
 
  private:

@@ -11,10 +11,10 @@ namespace {
 
 using std::chrono::microseconds;
 
-// How long the destructor waits for messages that are still under way.
+// How long the destructor waits for messages that are still in flight.
 constexpr std::chrono::seconds kPatience{10};
 
-/// Spins at first: NCCL is mostly done within microseconds.
+/// Spins before it sleeps, because NCCL usually finishes within microseconds.
 class SpinBackoff {
  public:
   void pause() {
@@ -67,7 +67,7 @@ PeerError late(const char* call, int peer) {
 
 PeerError aborted() { return {PeerError::kAny, false, "the transport was aborted"}; }
 
-/// @throws PeerError if the error comes from another rank, or from the way to it; else NcclError
+/// @throws PeerError if the error comes from another rank or the network; otherwise NcclError
 void check_remote(ncclResult_t result, const char* call, ncclComm_t comm) {
   if (result == ncclRemoteError || result == ncclSystemError) {
     throw PeerError(PeerError::kAny, false, describe(result, call, comm));
@@ -172,7 +172,7 @@ void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadl
       posted = post(message, comm_, stream);
       if (posted != ncclSuccess && posted != ncclInProgress) break;
     }
-    const ncclResult_t ended = ncclGroupEnd();  // also after a failure: the thread is in the group
+    const ncclResult_t ended = ncclGroupEnd();  // also after a failure, to close the group
     check_remote(posted, "ncclSend or ncclRecv", comm_);
     check_remote(ended, "ncclGroupEnd", comm_);
     if (ended == ncclSuccess) return;
@@ -190,7 +190,7 @@ void Comm::sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline) {
         stream);
     check_remote(result, call, comm_);
   }
-  // The state is asked in any case: only ncclSuccess there says that the kernel is on the stream.
+  // Always query the state: only ncclSuccess there shows that the kernel is on the stream.
   settle(call, PeerError::kAny, deadline);
 }
 
@@ -218,7 +218,7 @@ void Comm::poll() { state(); }
 void Comm::abort() noexcept {
   {
     const std::lock_guard lock(mutex_);
-    // Nobody is inside a call with it, and no later one finds it.
+    // The lock ensures that no call is using the communicator, and later calls find it null.
     if (comm_ != nullptr) ending_->begin(std::exchange(comm_, nullptr));
   }
   ending_->wait();

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The owner of an NCCL communicator, which never blocks its caller beyond a deadline.
+// A wrapper that owns an NCCL communicator and never blocks its caller beyond a deadline.
 
 #pragma once
 
@@ -25,8 +25,8 @@ struct Transfer {
   std::size_t bytes = 0;
 };
 
-/// Where NCCL writes a T when all ranks have come, which may be after this one has given up: these
-/// places stay for good.
+/// Storage for an output that NCCL writes once all ranks have arrived. That may happen after this
+/// rank has given up, so the storage is never freed.
 template <class T>
 T& lasting_place() {
   static std::mutex mutex;
@@ -35,24 +35,25 @@ T& lasting_place() {
   return places.emplace_back(nullptr);
 }
 
-/// One thread at a time, but abort() may come from any: NCCL frees the communicator then, so no
-/// call may be inside it.
+/// Only one thread may use it at a time, except that any thread may call abort(). NCCL frees the
+/// communicator then, so a mutex keeps other calls out of it.
 class Comm {
  public:
-  /// How long it waits for the other ranks to join.
+  /// Limits the wait for the other ranks to join.
   struct Patience {
     Deadline deadline;
-    std::function<void()> interrupt = nullptr;  ///< called often; what it throws ends the wait
+    std::function<void()> interrupt = nullptr;  ///< called often; it throws to end the wait
   };
 
-  /// Ranks 0 to size - 1 join under the same id, each on its current device. `ending` is how it
-  /// ends if it is given up.
+  /// Ranks 0 to size - 1 join with the same id, each on its current device. `ending` tears the
+  /// communicator down if it is aborted.
   /// @throws NcclError, or PeerError if not all have joined by the deadline
   Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> ending,
        const Patience& patience);
-  /// The same ranks as `parent`, in the order of `rank`; `parent` must be idle.
+  /// Splits off a communicator with the ranks of `parent`, ordered by `rank`. `parent` must be
+  /// idle.
   Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Patience& patience);
-  /// Ends the enqueued work, if the peers play their parts before long; gives it up if not.
+  /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise.
   ~Comm();
   Comm(const Comm&) = delete;
   Comm& operator=(const Comm&) = delete;
@@ -62,17 +63,17 @@ class Comm {
   void launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline);
   /// Puts ncclAllReduce or ncclReduceScatter on the stream. @throws as launch()
   void sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline);
-  /// launch() calls it while it waits for peers; what it throws ends the wait.
+  /// Sets a callback that runs during waits for peers. It throws to end the wait.
   void interrupt_by(std::function<void()> check) { interrupt_ = std::move(check); }
-  /// Another communicator of the same ranks, which must all be idle. The caller ends it.
-  /// @throws as launch()
+  /// Creates another communicator of the same ranks, which must all be idle. The caller owns it.
+  /// @throws the same as launch()
   ncclComm_t split(Deadline deadline);
-  /// @throws PeerError after abort(), or for an error that NCCL met meanwhile
+  /// @throws PeerError after abort(), or for an asynchronous error of NCCL
   void poll();
-  /// Ends all operations, here and on the streams. Returns when NCCL and the work behind it have
-  /// let go of every buffer, or when the patience of the ending has passed.
+  /// Aborts all operations, including those on the streams. Returns when NCCL and the work that
+  /// follows it have released every buffer, or when the Ending's timeout has passed.
   void abort() noexcept;
-  /// After abort(): whether they have.
+  /// Whether every buffer has been released after abort().
   bool let_go() const noexcept { return ending_->over(); }
 
  private:
@@ -86,7 +87,7 @@ class Comm {
   std::function<void()> interrupt_;
 };
 
-/// Until the operation on `comm` has ended. @throws NcclError, PeerError
+/// Waits until the operation on `comm` has completed. @throws NcclError, PeerError
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience);
 
 }  // namespace byzccl::nccl

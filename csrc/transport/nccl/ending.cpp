@@ -13,7 +13,7 @@ void Ending::begin(ncclComm_t comm) noexcept {
   }
   try {
     Thread([self = shared_from_this(), comm] { self->end(comm); }).detach();
-  } catch (const std::exception&) {  // no thread to be had: then it takes as long as it takes
+  } catch (const std::exception&) {  // no thread is available, so block without a timeout
     end(comm);
   }
 }
@@ -23,7 +23,7 @@ void Ending::end(ncclComm_t comm) noexcept {
   cudaSetDevice(streams_->device());
   ncclCommAbort(comm);
   cudaStreamSynchronize(streams_->comm());
-  // The work behind the messages reads and writes the caller's vectors.
+  // The work that follows the messages reads and writes the caller's vectors.
   cudaStreamSynchronize(streams_->compute());
   const std::lock_guard lock(mutex_);
   over_ = true;
@@ -34,7 +34,7 @@ void Ending::wait() noexcept {
   std::unique_lock lock(mutex_);
   if (!changed_.wait_until(lock, deadline_, [&] { return over_; })) return;
   lock.unlock();
-  // If another thread began the abort, the communicator's own may have enqueued more kernels since.
+  // If another thread began the abort, the communicator's worker may have enqueued kernels since.
   const Deadline deadline = Clock::now() + patience_;
   while (!streams_->is_idle() && Clock::now() < deadline) pause_for(std::chrono::milliseconds(1));
 }

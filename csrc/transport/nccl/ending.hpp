@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How a communicator that is given up ends.
+// The teardown of an aborted NCCL communicator.
 
 #pragma once
 
@@ -15,23 +15,23 @@
 
 namespace byzccl::nccl {
 
-/// Aborts a communicator and waits for its streams, on a thread of its own: ncclCommAbort() blocks,
-/// also where the communicator does not, for as long as a kernel of another one holds the device
-/// up, and so does the wait. A caller that gives up waits for that only so long. The thread goes
-/// on; streams and the memory given to keep() stay with it until nothing touches them any more, for
-/// good if the device never lets go.
+/// Aborts a communicator and waits for its streams, on a separate thread. Both ncclCommAbort(),
+/// even on a non-blocking communicator, and that wait block for as long as a kernel of another
+/// communicator stalls the device. The caller therefore waits only for a limited time, while the
+/// thread continues. The thread keeps the streams and the memory given to keep() alive until
+/// nothing uses them, which is forever if the device never finishes.
 class Ending : public std::enable_shared_from_this<Ending> {
  public:
   Ending(std::shared_ptr<cuda::StreamPair> streams, std::chrono::milliseconds patience)
       : streams_(std::move(streams)), patience_(patience) {}
 
-  /// `memory` may be touched by the work on the streams. Before begin().
+  /// Keeps `memory` alive for the work on the streams. Call it before begin().
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
-  /// Once. Nobody may be inside a call with `comm`, nor use it again.
+  /// Starts the teardown. Call it once. No call may be using `comm`, now or later.
   void begin(ncclComm_t comm) noexcept;
-  /// Returns when it is over, or when the patience since begin() has passed. Any thread.
+  /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.
   void wait() noexcept;
-  /// The device has let go of every buffer. Any thread.
+  /// Whether the device has released every buffer. Thread-safe.
   bool over() const noexcept;
 
  private:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How ranks come to a common NCCL communicator.
+// The rendezvous in which ranks create a common NCCL communicator.
 
 #include <algorithm>
 #include <byzccl/meeting_failure.hpp>
@@ -45,15 +45,15 @@ UniqueId exchange_ids(Transport& control, const UniqueId& own, Deadline deadline
   try {
     for (const auto& work : works) work->wait(deadline);
   } catch (...) {
-    control.abort();  // before the buffers go
+    control.abort();  // before the buffers are freed
     throw;
   }
   return ids[lowest];
 }
 
-/// Every rank tells its peers that it is there, and learns the id of rank 0. NCCL itself would not
-/// say who is missing. With `ranks_per_voter` no rank reaches all others, and the id takes two
-/// hops.
+/// Every rank announces itself to its peers and learns the id of rank 0. This identifies a missing
+/// rank, which NCCL would not do. With `ranks_per_voter`, no rank reaches all others, so the id
+/// takes two hops.
 UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
   const UniqueId id = exchange_ids(control, own, deadline);
   for (int peer = 0; peer < control.size(); ++peer) {
@@ -63,7 +63,7 @@ UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
   return id;
 }
 
-/// How long a rank that gives up waits for the device to let go.
+/// The longest time that an aborting rank waits for the device to release its buffers.
 constexpr milliseconds kMostPatience{10'000};
 
 std::shared_ptr<Link> make_link(milliseconds timeout) {
@@ -76,13 +76,13 @@ std::shared_ptr<Link> make_link(milliseconds timeout) {
 
 using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 
-/// The transport that `join` makes. If it fails, the others hear of it now, not after their
-/// timeout, and all name the same ranks: one that closes its connections here may be a victim
-/// itself.
+/// Returns the transport that `join` creates. If that fails, the other ranks learn of it at once
+/// instead of timing out, and all blame the same ranks. They must agree through the store, because
+/// a rank that closes its connections here may itself be a victim.
 std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, const Join& join) {
   try {
-    collective::FailurePoller lookout(timeout);
-    return join({Clock::now() + timeout, [&] { lookout.look(control); }});
+    collective::FailurePoller poller(timeout);
+    return join({Clock::now() + timeout, [&] { poller.look(control); }});
   } catch (const PeerError& error) {
     control.abort();
     const TransportError verdict =

@@ -74,7 +74,7 @@ class NcclTransport final : public Transport {
     link_->comm->interrupt_by(std::move(check));
   }
   void abort() noexcept override {
-    control_->abort();  // first: it wakes who waits for a header
+    control_->abort();  // first, to wake any thread that waits for a header
     if (const auto kernels = link_->streams->peer_kernels()) kernels->abort();
     link_->comm->abort();
   }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Messages of device memory over NCCL.
+// The transport that sends device memory over NCCL.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// NCCL's results as exceptions. The one place that includes nccl.h.
+// Turns NCCL's result codes into exceptions. The transport includes nccl.h only here.
 
 #pragma once
 
@@ -14,7 +14,7 @@
 
 namespace byzccl::nccl {
 
-/// The call and NCCL's own words; `comm` may be null.
+/// An error message with the name of the call and NCCL's description. `comm` may be null.
 std::string describe(ncclResult_t result, const char* call, ncclComm_t comm);
 
 /// @throws NcclError unless `result` is ncclSuccess or ncclInProgress

@@ -49,7 +49,7 @@ class StagedWork final : public Work {
       if (Clock::now() > deadline) throw late();
       pause_for(kPoll);
     }
-    link_->comm->poll();  // abort() lets the event be reached too
+    link_->comm->poll();  // the event also completes after abort()
     if (!message_.sends) std::memcpy(message_.data, place_.host.get(), message_.bytes);
   }
 
@@ -69,7 +69,8 @@ class StagedWork final : public Work {
   std::shared_ptr<Batch> batch_;
 };
 
-/// NCCL's messages are gone with the rank that they waited for.
+/// A store whose operations all throw. NCCL cannot carry a store, because its messages fail
+/// together with the rank that they wait for.
 class NoStore final : public Store {
  public:
   void put(const std::string&, const std::string&) override { refuse(); }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A control path where there is nothing but NCCL.
+// A control transport for ranks that have no connection other than NCCL.
 
 #pragma once
 
@@ -10,9 +10,9 @@
 
 namespace byzccl::nccl {
 
-/// Messages of host memory, staged over the communicator of `link`, behind the messages under way
-/// there. Waiting blocks the host, to the deadline. The late rank is known only where a batch has a
-/// single peer. Its store is always out of reach.
+/// A transport for host memory, staged through the communicator of `link` and ordered after the
+/// messages in flight there. Waiting blocks the host until the deadline at most. A late rank is
+/// identified only if the batch has a single peer. The transport's store is always unreachable.
 std::shared_ptr<Transport> staged_control(std::shared_ptr<Link> link, int rank, int size);
 
 }  // namespace byzccl::nccl

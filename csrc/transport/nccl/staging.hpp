@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Places through which short messages of the host travel: pinned memory, and memory of the device.
+// A pool of staging buffers for short host messages. Each has pinned memory and device memory.
 
 #pragma once
 
@@ -21,10 +21,10 @@ class Staging {
 
   explicit Staging(std::shared_ptr<cuda::StreamPair> streams) : streams_(std::move(streams)) {}
 
-  /// A place for `bytes`, one that was given back if there is one: pinning memory is slow, and
-  /// waits for the device.
+  /// Returns a buffer for `bytes`. It reuses a returned one if possible, because pinning memory is
+  /// slow and synchronizes with the device.
   Place take(std::size_t bytes);
-  /// Takes back a place that take(bytes) gave, once no copy touches it.
+  /// Returns a buffer from take(bytes) to the pool. No copy may still be using it.
   void give_back(std::size_t bytes, Place place);
 
  private:

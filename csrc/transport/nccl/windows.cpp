@@ -8,8 +8,8 @@
 
 #if NCCL_VERSION_CODE >= NCCL_VERSION(2, 27, 0)
 
-// Weak, so that the library loads beside an NCCL that lacks them. The address of a peer's window is
-// asked of NCCL: its own layout of windows changes from version to version.
+// These symbols are weak, so that the library also loads with an NCCL that lacks them. The address
+// of a peer's window is queried from NCCL, because the layout of windows differs between versions.
 #pragma weak ncclMemAlloc
 #pragma weak ncclMemFree
 #pragma weak ncclCommWindowRegister
@@ -21,11 +21,11 @@ extern "C" __attribute__((weak)) ncclResult_t ncclGetPeerDevicePointer(ncclWindo
 namespace byzccl::nccl {
 namespace {
 
-/// Longest wait for the peers: less than they would wait for this rank if it fails.
+/// The longest wait for the peers. It is shorter than they would wait for this rank if it fails.
 constexpr std::chrono::seconds kPatience{10};
 
-/// A communicator for windows alone. The one that carries messages is aborted while kernels may
-/// still run in the memory, and takes its windows with it.
+/// A communicator that is used only for windows. The one that carries messages can be aborted while
+/// kernels still use the memory, which would destroy its windows.
 struct WindowComm {
   explicit WindowComm(ncclComm_t made) : comm(made) {}
   ~WindowComm() { ncclCommAbort(comm); }  // waits for no peer
@@ -35,14 +35,14 @@ struct WindowComm {
   const ncclComm_t comm;
 };
 
-/// The memory of all ranks, for as long as one of its owners is left.
+/// Keeps the memory of all ranks mapped for as long as any pointer to it exists.
 struct OpenWindow {
   ~OpenWindow() {
     const cuda::BesideCaptures beside;
     if (window != nullptr) ncclCommWindowDeregister(comm->comm, window);
   }
 
-  std::shared_ptr<void> memory;  // goes last
+  std::shared_ptr<void> memory;  // destroyed last
   std::shared_ptr<WindowComm> comm;
   ncclWindow_t window = nullptr;
 };
@@ -83,7 +83,7 @@ class Windows final : public cuda::PeerWindows {
     check(ncclCommCount(comm, &size), "ncclCommCount", comm);
     std::vector<std::shared_ptr<void>> all;
     for (int peer = 0; peer < size; ++peer) {
-      void* at = opened->memory.get();  // not by the window, where it has another address
+      void* at = opened->memory.get();  // the local address, not the window's alias of it
       if (peer != rank) {
         check(ncclGetPeerDevicePointer(opened->window, 0, peer, &at), "ncclGetPeerDevicePointer");
       }

@@ -10,8 +10,8 @@
 
 namespace byzccl::nccl {
 
-/// Null: the NCCL that is loaded does not tell where peers have their windows (before 2.29).
-/// @param link  whose ranks they are; it may end first
+/// Returns null if the loaded NCCL cannot report the addresses of peers' windows (before 2.29).
+/// @param link  the link of the ranks; it may be destroyed before the result
 std::shared_ptr<cuda::PeerWindows> make_windows(const std::shared_ptr<Link>& link);
 
 }  // namespace byzccl::nccl
