@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The names of options, and their bounds.
+// Conversions of options to and from text, and their range checks.
 
 #include <byzccl/error.hpp>
 #include <byzccl/options.hpp>

@@ -8,7 +8,7 @@
 
 namespace byzccl {
 
-/// Whether both spell one name, as "TrimmedMean" and "trimmed-mean" do. No locale has a say.
+/// Whether both spell the same name, like "TrimmedMean" and "trimmed-mean". It ignores the locale.
 inline bool same_name(std::string_view a, std::string_view b) {
   const auto letters = [](std::string_view name) {
     std::string found;

@@ -31,7 +31,7 @@ class Scanner {
     Term term{name(kind_.term), {}};
     if (!eat('(')) return term;
     do {
-      if (eat(')')) return term;  // after no argument, or after a trailing comma as in Python
+      if (eat(')')) return term;  // an empty list, or a trailing comma as in Python
       Argument argument{name("a parameter with its name (such as f=2)"), {}};
       if (!eat('=')) fail(concat("\"=\" and ", kind_.value));
       argument.value = value();
@@ -83,7 +83,7 @@ class Scanner {
                                   expected, ", but ", found));
   }
 
-  /// "rule" of "a rule".
+  /// The noun without its article: "rule" for "a rule".
   std::string_view noun() const { return kind_.whole.substr(kind_.whole.find(' ') + 1); }
 
   std::string_view text_;
@@ -99,7 +99,7 @@ std::vector<Term> read_terms(std::string_view text, const TextKind& kind) {
 }
 
 std::string value_text(double value) {
-  std::array<char, 32> digits;  // the longest shortest double has 24 characters
+  std::array<char, 32> digits;  // The shortest form of a double has at most 24 characters.
   return {digits.data(), std::to_chars(digits.data(), digits.data() + digits.size(), value).ptr};
 }
 

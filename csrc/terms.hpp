@@ -29,22 +29,23 @@ struct Argument {
 /// One rule, pre-aggregation or attack, as it was written.
 struct Term {
   std::string_view name;
-  std::vector<Argument> arguments;  ///< no two have one name
+  std::vector<Argument> arguments;  ///< with distinct names
 };
 
-/// The kind of a text, in the words of messages.
+/// How error messages refer to a kind of text and to its parts.
 struct TextKind {
   std::string_view whole;  ///< "a rule"
-  std::string_view term;   ///< "a rule", of pre-aggregations "a step"
+  std::string_view term;   ///< "a rule", or "a step" for pre-aggregations
   std::string_view value;  ///< "a number"
-  bool is_sum = true;      ///< it may have several terms
+  bool is_sum = true;      ///< whether the text may have several terms
 };
 
-/// The terms of `text`, at least one, which refer to it. @throws InvalidArgument if it is no such
-/// text, or longer than 400 characters
+/// Returns the terms of `text`, at least one, as views into it.
+/// @throws InvalidArgument if the text is malformed or longer than 400 characters
 std::vector<Term> read_terms(std::string_view text, const TextKind& kind);
 
-/// A number of the term `owner`: std::int64_t or a finite double. @throws InvalidArgument
+/// Parses an argument of the term `owner` as std::int64_t or a finite double.
+/// @throws InvalidArgument
 template <class T>
 T read_number(std::string_view owner, const Argument& argument) {
   const std::string_view text = argument.value;
@@ -59,7 +60,7 @@ T read_number(std::string_view owner, const Argument& argument) {
   return value;
 }
 
-/// As short as it can be read back.
+/// The shortest text that parses back to the same value.
 std::string value_text(double value);
 inline std::string value_text(std::int64_t value) { return std::to_string(value); }
 
@@ -76,7 +77,7 @@ class TermWriter {
   bool has_arguments_ = false;
 };
 
-/// The names of `items`, for messages.
+/// The names of `items`, for error messages.
 template <class Items>
 std::string names_of(const Items& items) {
   std::string names;
@@ -84,7 +85,8 @@ std::string names_of(const Items& items) {
   return names.empty() ? "none" : names;
 }
 
-/// The parameter of that name. @throws InvalidArgument if `owner`, which has `parameters`, has none
+/// Returns the parameter called `name`.
+/// @throws InvalidArgument if the term `owner` has no such entry in `parameters`
 template <class Parameters>
 const auto& parameter_named(std::string_view name, std::string_view owner,
                             const Parameters& parameters) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How long the text of a rule or an attack may be.
+// The length limit for the text of a rule or an attack.
 
 #pragma once
 
@@ -8,7 +8,7 @@
 
 namespace byzccl {
 
-/// All that can be written takes less; messages quote the text, and stay short.
+/// Every meaningful text is shorter. The limit keeps error messages that quote the text short.
 constexpr std::size_t kMostLetters = 400;
 
 /// @throws InvalidArgument

@@ -11,7 +11,8 @@
 namespace byzccl::collective {
 namespace {
 
-/// The outcome of headers that all ranks received alike. @param differ  some differ in any byte
+/// Evaluates headers that all ranks received identically.
+/// @param differ  whether some header differs from this rank's
 Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, bool differ,
                      std::exception_ptr refusal) {
   std::int64_t step = 0;
@@ -45,35 +46,36 @@ Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, 
 
 }  // namespace
 
-Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& headers,
+Agreement agree(Subgroup& among, Echoes& echoes, std::vector<Header>& headers,
                 std::exception_ptr refusal) {
-  const int n = messenger.size();
-  const bool on_device = &messenger.transport().control() != &messenger.transport();
-  messenger.clear();
-  // Echoes find a rank that lies about its header, which unchecked sketches rule out anyway. Ranks
-  // that disagree still echo, because some of them may run another algorithm and expect it.
-  const Header& own = headers[messenger.rank()];
+  const int n = among.size();
+  const bool on_device = &among.transport().control() != &among.transport();
+  among.clear();
+  // Echoes detect a rank that lies about its header, but unchecked `sketched` assumes that no rank
+  // does. Ranks that disagree still echo, because some of them may run another algorithm and expect
+  // echoes.
+  const Header& own = headers[among.rank()];
   const bool trusts = own.algorithm == Algorithm::kSketched && own.integrity == Integrity::kNone;
   if (!on_device && !trusts) echoes.expect();
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (int offset = 1; offset < n; ++offset) {
-    in.push_back({messenger.peer(-offset), &headers[messenger.peer(-offset)], sizeof(Header)});
-    out.push_back({messenger.peer(offset), &headers[messenger.rank()], sizeof(Header)});
+    in.push_back({among.peer(-offset), &headers[among.peer(-offset)], sizeof(Header)});
+    out.push_back({among.peer(offset), &headers[among.rank()], sizeof(Header)});
   }
-  const Deadline deadline = messenger.deadline();
-  const Parcels parcels = messenger.post_uncut(Channel::kHeaders, out, in);
-  messenger.wait_received(parcels, deadline);
+  const Deadline deadline = among.deadline();
+  const Parcels parcels = among.post_uncut(Channel::kHeaders, out, in);
+  among.wait_received(parcels, deadline);
   for (int r = 0; r < n; ++r) {
-    const std::string fault = find_fault(headers[r], messenger.rank_of(r));
-    if (!fault.empty()) throw ProtocolError(messenger.rank_of(r), fault);
+    const std::string fault = find_fault(headers[r], among.rank_of(r));
+    if (!fault.empty()) throw ProtocolError(among.rank_of(r), fault);
   }
-  messenger.wait_sent(parcels, deadline);
-  Agreement agreement = outcome_of(messenger, headers, echoes.compare(headers), std::move(refusal));
+  among.wait_sent(parcels, deadline);
+  Agreement agreement = outcome_of(among, headers, echoes.compare(headers), std::move(refusal));
   if (trusts && !agreement.error) return agreement;
   echoes.post(headers);
-  // Where payload follows, the echoes travel with it; but what a device has been given cannot be
-  // taken back.
+  // If payload follows, the echoes overlap with it. On a device they are settled first, because
+  // enqueued work cannot be canceled.
   if (agreement.error || on_device) echoes.settle();
   return agreement;
 }

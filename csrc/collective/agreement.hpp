@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Before any payload moves, every rank learns what every other is about to do.
+// The header exchange: before any payload is sent, every rank learns what the others are about to
+// do.
 
 #pragma once
 
@@ -14,22 +15,23 @@
 namespace byzccl::collective {
 
 struct Agreement {
-  std::int64_t next_step = 0;  ///< of the exchange after this one, the same on every rank
-  std::exception_ptr error;    ///< null if all ranks are about to do the same
-  bool last = false;           ///< on every rank the finish follows this add at once
+  std::int64_t next_step = 0;  ///< step of the next exchange, the same on every rank
+  std::exception_ptr error;    ///< null if all ranks are about to make the same call
+  bool last = false;           ///< every rank finishes immediately after this bucket
 };
 
-/// Sends `headers[rank]` to every peer, reads theirs into the rest, and echoes them. Ranks that
-/// agree on an unchecked `sketched` call send no echoes.
+/// Sends `headers[rank]` to every peer, receives the peers' headers into the other entries, and
+/// echoes them. Ranks that agree on an unchecked `sketched` call send no echoes.
 ///
-/// If they differ, `error` is a MismatchError that lists who sent what: the same on every rank. If
-/// they are equal and all refuse, `error` is the caller's own `refusal`. No payload must follow.
-/// Otherwise payload may be posted, but echoes.settle() comes before anything of it is used.
+/// If the headers differ, `error` is a MismatchError, identical on every rank, that lists who sent
+/// what. If they are equal and all ranks refuse, `error` is the caller's own `refusal`. In both
+/// cases no payload may follow. Otherwise payload may be posted, but echoes.settle() must be called
+/// before any of it is used.
 ///
-/// @param headers  [n]; must outlive the messages if this throws, and stay as it is until settle()
-/// @throws PeerError  a peer is late, gone, or sent something that is no header; with an `error`
-/// also what settle() throws
-Agreement agree(Subgroup& messenger, Echoes& echoes, std::vector<Header>& headers,
+/// @param headers  [n]; must outlive the messages if this throws, and stay unchanged until settle()
+/// @throws PeerError  if a peer timed out, disconnected or sent an invalid header; when there is an
+///     `error`, also what settle() throws
+Agreement agree(Subgroup& among, Echoes& echoes, std::vector<Header>& headers,
                 std::exception_ptr refusal);
 
 }  // namespace byzccl::collective

@@ -57,11 +57,11 @@ void Audits::hold_sums(const BucketState& add, const void* sums) {
 
 void Audits::run(const Work& work) {
   if (!on()) return work.compare();
-  const std::optional<Words> owners = draw_owners(work);
+  const std::optional<Ranks> owners = draw_owners(work);
   if (!owners) return;
   const std::optional<Fault> found = audit(*owners, work);
-  const Words accused = gather(found ? found->suspects.back() : kNobody, work);
-  work.compare();  // only ranks that have heard the same go on alike
+  const Ranks accused = gather(found ? found->suspects.back() : kNobody, work);
+  work.compare();  // Ranks act alike only if they received the same accusations.
   std::optional<Fault> fault = judge(*owners, accused, work);
   if (!fault) return;
   std::vector<int> suspects;
@@ -71,10 +71,10 @@ void Audits::run(const Work& work) {
   throw ContradictionError(suspects, fault->text);
 }
 
-/// The fault with the fewest suspects. Every accusation is looked into: a false one could hide
-/// another.
-/// @param accused  by each rank: whom the owner that it audited contradicts, or that owner
-std::optional<Audits::Fault> Audits::judge(const Words& owners, const Words& accused,
+/// Returns the fault with the fewest suspects. Every accusation is examined, because a false one
+/// could hide a true one.
+/// @param accused  per auditor: the rank that the audited owner contradicts, that owner, or kNobody
+std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& accused,
                                            const Work& work) {
   std::optional<Fault> worst;
   for (int accuser = 0; accuser < among_.size(); ++accuser) {
@@ -84,7 +84,7 @@ std::optional<Audits::Fault> Audits::judge(const Words& owners, const Words& acc
     if (with < 0 || with >= among_.size()) {
       throw ProtocolError(number(accuser), concat("it accuses rank ", number(with)));
     }
-    Words all(owners.size(), owner);
+    Ranks all(owners.size(), owner);
     all[owner] = kNobody;
     std::optional<Fault> fault = audit(all, work);
     if (!fault) {
@@ -96,44 +96,46 @@ std::optional<Audits::Fault> Audits::judge(const Words& owners, const Words& acc
     }
     if (!worst || fault->suspects.size() < worst->suspects.size()) worst = std::move(fault);
   }
-  // The owner itself can confirm nothing. Who can does not come here, and what it says stands.
+  // The owner cannot confirm a fault of its own. A rank that did confirm one skips this gather and
+  // fails, so its diagnosis prevails.
   if (worst && !worst->confirmed) gather(kNobody, work);
   return worst;
 }
 
-/// The owner that each rank audits; none: there is no audit in this exchange.
-std::optional<Audits::Words> Audits::draw_owners(const Work& work) {
+/// Returns the owner that each rank audits, or nullopt if this exchange is not audited.
+std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
   bool doubted = false;
   if (witnesses_) {
     const bool doubts = witnesses_->doubts(work.weights());
-    const Words& all = gather(doubts ? among_.peer(-1) : kNobody, work);
+    const Ranks& all = gather(doubts ? among_.peer(-1) : kNobody, work);
     doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
   }
   const Beacon::Numbers drawn = work.compare_and_draw();
-  doubted = doubted || work.repaired();  // witnesses have not seen what came then
+  doubted = doubted || work.repaired();  // The witnesses have not seen the repaired data.
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
   if (!doubted && below_one >= among_.options().audit_rate) return std::nullopt;
   const int n = among_.size();
   const int drawn_distance = 1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1));
-  const int distance = doubted ? n - 1 : drawn_distance;  // a witness audits its own owner
-  Words owners;
+  // A witness audits the owner that it checked.
+  const int distance = doubted ? n - 1 : drawn_distance;
+  Ranks owners;
   for (int rank = 0; rank < n; ++rank) owners.push_back((rank + distance) % n);
   return owners;
 }
 
-/// The words of all ranks.
-const Audits::Words& Audits::gather(std::int32_t word, const Work& work) {
-  words_.assign(static_cast<std::size_t>(among_.size()), kNobody);
-  words_[among_.rank()] = word;
-  const auto [out, in] = among_.gathering(words_.data(), sizeof word);
+/// All-gathers one value from each rank.
+const Audits::Ranks& Audits::gather(std::int32_t value, const Work& work) {
+  gathered_.assign(static_cast<std::size_t>(among_.size()), kNobody);
+  gathered_[among_.rank()] = value;
+  const auto [out, in] = among_.gathering(gathered_.data(), sizeof value);
   work.exchange({Content::kHeld}, out, in, true);
-  return words_;
+  return gathered_;
 }
 
-/// Each rank audits the one that has its place in `owners`. All call it alike.
-std::optional<Audits::Fault> Audits::audit(const Words& owners, const Work& work) {
+/// Rank r audits `owners[r]`. All ranks must call this with the same `owners`.
+std::optional<Audits::Fault> Audits::audit(const Ranks& owners, const Work& work) {
   pull_columns(owners, work);
-  gather(kNobody, work);  // keys go out only when all that audit have their columns
+  gather(kNobody, work);  // Barrier: keys are sent only after all auditors have their columns.
   pull_seals(owners, work);
   const int owner = owners[among_.rank()];
   if (owner == kNobody) return std::nullopt;
@@ -142,7 +144,7 @@ std::optional<Audits::Fault> Audits::audit(const Words& owners, const Work& work
   return check_result(owner, work);
 }
 
-void Audits::pull_columns(const Words& owners, const Work& work) {
+void Audits::pull_columns(const Ranks& owners, const Work& work) {
   const int rank = among_.rank();
   const int owner = owners[rank];
   columns_.clear();
@@ -169,7 +171,7 @@ void Audits::pull_columns(const Words& owners, const Work& work) {
   }
 }
 
-void Audits::pull_seals(const Words& owners, const Work& work) {
+void Audits::pull_seals(const Ranks& owners, const Work& work) {
   const int n = among_.size();
   const int rank = among_.rank();
   const std::size_t bytes = (1 + 2 * adds_.size()) * sizeof(std::uint64_t);
@@ -197,7 +199,7 @@ void Audits::pull_seals(const Words& owners, const Work& work) {
   if (owners[rank] != kNobody) seals_in_[rank] = seals_out_[owners[rank]];
 }
 
-/// Whether the owner had of each other rank what that one had sent.
+/// Checks that the columns which the owner holds of every other rank match that rank's seal.
 std::optional<Audits::Fault> Audits::check_columns(int owner) const {
   for (int of = 0; of < among_.size(); ++of) {
     if (of == owner) continue;
@@ -236,7 +238,7 @@ std::optional<Audits::Fault> Audits::check_sums(int owner, const Work& work) con
   return std::nullopt;
 }
 
-/// Of the result this rank compares what the owner has sent it.
+/// Recomputes the owner's shard and compares it with the part that this rank received.
 std::optional<Audits::Fault> Audits::check_result(int owner, const Work& work) const {
   for (const BucketState& columns : columns_) {
     const Range mine = wanted(call_, columns.grid, among_.rank());

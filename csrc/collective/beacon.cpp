@@ -8,7 +8,7 @@
 namespace byzccl::collective {
 namespace {
 
-/// The rank is a part of it: nobody can repeat what another one says.
+/// The hash includes the rank, so that no rank can replay another rank's commitment.
 integrity::Sha256 commitment(int rank, const Beacon::Numbers& secret) {
   std::array<std::uint64_t, 5> message{static_cast<std::uint64_t>(rank)};
   std::copy(secret.begin(), secret.end(), message.begin() + 1);

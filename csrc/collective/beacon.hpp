@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Random numbers that ranks draw together ("commit and reveal").
+// Random numbers that the ranks draw jointly, by commit and reveal.
 
 #pragma once
 
@@ -14,30 +14,30 @@
 
 namespace byzccl::collective {
 
-/// Every rank gets the same numbers. As long as one rank is honest, nobody can choose them, or know
+/// Every rank gets the same numbers. As long as one rank is honest, no rank can choose them or know
 /// them before reveal().
 ///
-/// 1. Each rank draws secret numbers, and tells all others their SHA-256 with its rank.
-/// 2. The ranks compare what they were told: see Comparison.
-/// 3. Each rank tells its secret numbers. They must fit their SHA-256. All are combined.
+/// 1. Each rank draws secret numbers and broadcasts the SHA-256 of its rank and these numbers.
+/// 2. The ranks compare the commitments that they received: see Comparison.
+/// 3. Each rank reveals its numbers, which must match its commitment. The result is their XOR.
 class Beacon {
  public:
   using Numbers = std::array<std::uint64_t, 4>;
-  /// Carries out a gathering.
+  /// Runs an all-gather.
   using Gather = std::function<void(const Gathering& gathering)>;
 
   explicit Beacon(const Subgroup& among) : among_(among) {}
 
   void commit(const Gather& gather);
-  /// [ranks] as they have told them.
+  /// [ranks] the commitments as this rank received them.
   std::span<const integrity::Sha256> commitments() const { return commitments_; }
-  /// After all ranks have compared their commitments.
-  /// @throws ProtocolError  a rank reveals other numbers than it had committed itself to
+  /// Call it only after all ranks have compared the commitments.
+  /// @throws ProtocolError  if a rank reveals numbers that do not match its commitment
   Numbers reveal(const Gather& gather);
 
  private:
   const Subgroup& among_;
-  // Members, as messages may still arrive in them after a failure.
+  // These buffers are members because messages may still arrive in them after a failure.
   std::vector<integrity::Sha256> commitments_;  // [ranks]
   std::vector<Numbers> secrets_;                // [ranks]
 };

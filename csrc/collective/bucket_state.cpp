@@ -9,20 +9,20 @@ constexpr std::size_t kAlignment = 64;
 
 }  // namespace
 
-void BucketState::hold(Range columns, const Subgroup& messenger, Device& device,
+void BucketState::hold(Range columns, const Subgroup& among, Device& device,
                        OwnColumns own_columns) {
   held = columns;
   const std::size_t stride = (bytes(held.size()) + kAlignment - 1) / kAlignment * kAlignment;
-  const int n = messenger.size();
+  const int n = among.size();
   const int received_rows = own_columns == OwnColumns::kStay ? n - 1 : n;
   received = device.allocate_receive_buffer(stride * static_cast<std::size_t>(received_rows));
   rows.resize(static_cast<std::size_t>(n));
-  rows[messenger.rank()] = own(held.begin);
+  rows[among.rank()] = own(held.begin);
   const std::byte* row = static_cast<const std::byte*>(received.get());
-  for (int offset = 1; offset < n; ++offset, row += stride) rows[messenger.peer(-offset)] = row;
-  if (own_columns != OwnColumns::kStay) rows[messenger.rank()] = row;
+  for (int offset = 1; offset < n; ++offset, row += stride) rows[among.peer(-offset)] = row;
+  if (own_columns != OwnColumns::kStay) rows[among.rank()] = row;
   if (own_columns == OwnColumns::kCopied) {
-    device.copy(place(messenger.rank(), held.begin), own(held.begin), bytes(held.size()));
+    device.copy(place(among.rank(), held.begin), own(held.begin), bytes(held.size()));
   }
   if (bucket.previous == nullptr) return;
   rows.push_back(static_cast<const std::byte*>(bucket.previous) + bytes(held.begin));

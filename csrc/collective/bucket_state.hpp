@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One add, and the columns that this rank holds of every vector in it.
+// One bucket, and the columns of every rank's vector that this rank holds for it.
 
 #pragma once
 
@@ -14,11 +14,11 @@
 
 namespace byzccl::collective {
 
-/// This rank's columns among those that are held.
+/// Where the held columns of this rank's own vector are stored.
 enum class OwnColumns : std::uint8_t {
   kStay,    ///< in the caller's vector
-  kCopied,  ///< to the other ranks', as the caller's vector may be written over
-  kCome,    ///< from another rank, as the others do
+  kCopied,  ///< copied next to the other ranks', as the caller's vector may be overwritten
+  kCome,    ///< received from another rank, like the other rows
 };
 
 struct BucketState {
@@ -28,7 +28,7 @@ struct BucketState {
   const int index;
   const Bucket bucket;
   const rules::Grid grid;
-  Range held;                      ///< the columns that this rank has of every vector
+  Range held;                      ///< the columns of every vector that this rank holds
   std::vector<const void*> rows;   ///< as Rows::x, at column `held.begin`
   std::shared_ptr<void> received;  ///< the memory of the other ranks' rows
 
@@ -39,14 +39,14 @@ struct BucketState {
   const std::byte* own(std::int64_t column) const {
     return static_cast<const std::byte*>(bucket.x) + bytes(column);
   }
-  /// Gives `columns` of every vector a place; those of other ranks are in a receive buffer.
-  void hold(Range columns, const Subgroup& messenger, Device& device,
+  /// Sets up a row for `columns` of every vector. The rows of other ranks are in a receive buffer.
+  void hold(Range columns, const Subgroup& among, Device& device,
             OwnColumns own_columns = OwnColumns::kStay);
-  /// Where column `column` of another rank's vector is received.
+  /// The address at which column `column` of another rank's vector is received.
   std::byte* place(int rank, std::int64_t column) const;
-  /// `columns`, which lie within `held`, of all vectors. `x` is what the result points into.
+  /// Returns `columns`, a subrange of `held`, of all vectors. The result points into `x`.
   Rows part(Range columns, std::vector<const void*>& x) const;
-  /// Lets go of the vectors.
+  /// Releases the rows and the receive buffer.
   void release() {
     rows.clear();
     received.reset();

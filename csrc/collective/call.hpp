@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The call that all ranks of an exchange must make alike, and the columns that each of them wants.
+// The call on which all ranks of an exchange must agree, and the columns that each rank receives.
 
 #pragma once
 
@@ -16,9 +16,9 @@ enum class Operation : std::uint8_t { kAllReduce, kReduce, kReduceScatter };
 
 struct Call {
   Rule rule;
-  std::string rule_text;  ///< canonical
+  std::string rule_text;  ///< the rule's canonical text
   Operation operation = Operation::kAllReduce;
-  int root = 0;  ///< of a reduce
+  int root = 0;  ///< the root of a reduce
   Algorithm algorithm = Algorithm::kSharded;
   bool enforces = true;  ///< as Ballot::enforce
 };
@@ -26,7 +26,7 @@ struct Call {
 /// "all_reduce", "reduce(root=1)" or "reduce_scatter".
 std::string to_text(Operation operation, int root);
 
-/// Columns [begin, end) of an add.
+/// Columns [begin, end) of a bucket.
 struct Range {
   std::int64_t begin = 0;
   std::int64_t end = 0;
@@ -56,7 +56,7 @@ inline Range wanted(const Call& call, const rules::Grid& grid, int rank) {
   return {0, grid.d};
 }
 
-/// One add: the caller's vector x [d], and where its wanted columns go.
+/// One bucket: the caller's vector x [d], and the destination of this rank's wanted() columns.
 struct Bucket {
   const void* x = nullptr;
   void* out = nullptr;  ///< may be the wanted columns of x; otherwise it overlaps no part of x

@@ -22,12 +22,13 @@ Checks::Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& he
     : among_(among), headers_(headers), reader_(reader) {
   if (among.options().integrity == Integrity::kNone) return;
   digest_.emplace(static_cast<std::uint64_t>(step));
-  told_.resize(static_cast<std::size_t>(among.size()));
-  if (among.options().algorithm == Algorithm::kRing) hashes_.resize(told_.size());
+  broadcasts_.resize(static_cast<std::size_t>(among.size()));
+  if (among.options().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
 }
 
-/// Different for all messages of an exchange, but for those that are the same bytes. The receipt of
-/// a message has it, too: so its sender sees if the receipt comes from another communicator.
+/// A number that is unique among the messages of an exchange, except for copies of the same bytes.
+/// The receipt for a message includes it too, so the sender detects a receipt from another
+/// communicator.
 std::uint64_t Checks::number_of(const Delivery& delivery, int sender) const {
   return headers_[static_cast<std::size_t>(among_.rank_of(sender))].nonce +
          delivery.number * static_cast<std::uint64_t>(among_.size()) +
@@ -57,13 +58,13 @@ void Checks::post(const ContentTag& tag, std::span<const Outgoing> out,
   if (!delivery.secret) post_digests(delivery);
   if (!shared || delivery.out.empty()) return;
   const Outgoing& own = delivery.out.front();
-  hear(among_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
+  record(among_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
 }
 
 void Checks::take_digests(Delivery& delivery) const {
   const integrity::Digester& digest = delivery.secret ? *delivery.secret : *digest_;
-  std::vector<MessageReader::Message> messages;  // those that are not the one before
-  std::vector<std::size_t> which;                // of them each parcel is
+  std::vector<MessageReader::Message> messages;  // without consecutive duplicates
+  std::vector<std::size_t> which;                // for each parcel, its index in `messages`
   for (const Outgoing& parcel : delivery.out) {
     const bool again = !messages.empty() && parcel.data == messages.back().data &&
                        parcel.bytes == messages.back().bytes;
@@ -79,8 +80,8 @@ void Checks::take_digests(Delivery& delivery) const {
   }
 }
 
-/// Tells each sender that its message is here, and waits until all receivers have said the same.
-/// From then on no relay can change what they have.
+/// Acknowledges each incoming message, and waits until all receivers have acknowledged this rank's
+/// messages. From then on no relay can change what they received.
 void Checks::await_arrivals(Delivery& delivery) {
   reader_.await_vectors();
   delivery.arrivals.resize(delivery.in.size() + delivery.out.size());
@@ -96,11 +97,11 @@ void Checks::await_arrivals(Delivery& delivery) {
 
 void Checks::post_digests(Delivery& delivery) {
   const std::size_t bytes = delivery.secret ? sizeof(SeededDigest) : sizeof(Digest);
-  delivery.told.resize(delivery.in.size());
+  delivery.expected.resize(delivery.in.size());
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (std::size_t i = 0; i < delivery.in.size(); ++i) {
-    in.push_back({delivery.in[i].peer, &delivery.told[i], bytes});
+    in.push_back({delivery.in[i].peer, &delivery.expected[i], bytes});
   }
   for (std::size_t i = 0; i < delivery.out.size(); ++i) {
     out.push_back({delivery.out[i].peer, &delivery.sent[i], bytes});
@@ -108,19 +109,20 @@ void Checks::post_digests(Delivery& delivery) {
   delivery.digests = among_.post_uncut(Channel::kDigests, out, in);
 }
 
-/// [in] whether each message has the digest that its sender gave.
+/// Returns, for each incoming message, whether it matches the digest from its sender.
 std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
   std::deque<integrity::Digester> revealed;
   std::vector<MessageReader::Message> messages;
   for (std::size_t i = 0; i < delivery.in.size(); ++i) {
     const Incoming& parcel = delivery.in[i];
     const integrity::Digester& digest =
-        delivery.secret ? revealed.emplace_back(delivery.told[i].seed) : *digest_;
+        delivery.secret ? revealed.emplace_back(delivery.expected[i].seed) : *digest_;
     messages.push_back({digest, number_of(delivery, parcel.peer), parcel.data, parcel.bytes});
   }
   const std::vector<Digest> came = digests(delivery, messages);
   std::vector<bool> fits;
-  for (std::size_t i = 0; i < came.size(); ++i) fits.push_back(came[i] == delivery.told[i].digest);
+  for (std::size_t i = 0; i < came.size(); ++i)
+    fits.push_back(came[i] == delivery.expected[i].digest);
   return fits;
 }
 
@@ -155,7 +157,7 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   return satisfied;
 }
 
-/// The segment of each rank's vector, the own one included. `peer` is that rank.
+/// Returns the segment of each rank's vector, including this rank's. `peer` is that rank.
 std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   std::vector<Outgoing> vectors;
   vectors.reserve(delivery.in.size() + 1);
@@ -165,13 +167,14 @@ std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   return vectors;
 }
 
-/// An objection counts as told. So a rank that makes only some others hash is named for that, and
-/// not the senders whose hashes then differ.
+/// Hashes the vectors if any rank objected. An objection counts as a broadcast. So a rank that
+/// objects to only some of its peers is blamed for that, rather than the senders whose hashes then
+/// differ.
 void Checks::hash_disputed(const Delivery& delivery, std::span<const Outgoing> vectors) {
   if (delivery.objectors.empty()) return;
   for (const int rank : delivery.objectors) {
-    Digest& told = told_[static_cast<std::size_t>(rank)];
-    told = extend(told, std::as_bytes(std::span(&delivery.number, 1)));
+    Digest& running = broadcasts_[static_cast<std::size_t>(rank)];
+    running = extend(running, std::as_bytes(std::span(&delivery.number, 1)));
   }
   for (const Outgoing& vector : vectors) {
     Digest& hash = hashes_[static_cast<std::size_t>(vector.peer)];
@@ -179,11 +182,11 @@ void Checks::hash_disputed(const Delivery& delivery, std::span<const Outgoing> v
   }
 }
 
-/// Tells each sender whether its message fits, and hears the same of the own ones. What fits is
-/// settled.
+/// Reports to each sender whether its message matches the digest, and receives the receipts for
+/// this rank's messages. Intact messages are removed from the delivery.
 void Checks::exchange_receipts(Delivery& delivery, int tries,
                                const std::function<bool()>& objects) {
-  // A digest as well: another message, or an altered one, cannot be taken for a receipt.
+  // A receipt is itself a digest, so an unrelated or corrupted message cannot pass for one.
   const auto receipt = [&](int sender, Receipt says) {
     const std::uint64_t words[] = {static_cast<std::uint64_t>(tries),
                                    static_cast<std::uint64_t>(says)};
@@ -238,24 +241,25 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
     const Incoming& parcel = delivery.in[i];
     if (!fits[i]) in.push_back(parcel);
     if (fits[i] && delivery.shared) {
-      hear(parcel.peer, delivery.tag, delivery.told[i].digest, parcel.data, parcel.bytes);
+      record(parcel.peer, delivery.tag, delivery.expected[i].digest, parcel.data, parcel.bytes);
     }
   }
   delivery.out = std::move(out);
   delivery.in = std::move(in);
 }
 
-/// In a ring the first rank that got something else than was sent has the altering link before it.
+/// Warns about a corrupted message. In a ring, the faulty link is the one that leads to the first
+/// rank that received corrupted data.
 void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) const {
-  const auto& tell = among_.options().warn;
+  const auto& callback = among_.options().warn;
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
-  if (!tell || lost == arrived.end()) return;
+  if (!callback || lost == arrived.end()) return;
   const int to = delivery.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   const int from = delivery.secret ? (to + among_.size() - 1) % among_.size() : among_.rank();
   try {
-    tell(concat(describe_link(from, to), " has altered a message; rank ",
-                among_.rank_of(among_.rank()), " sends it again"));
-  } catch (const std::exception&) {  // nobody hears it
+    callback(concat(describe_link(from, to), " has altered a message; rank ",
+                    among_.rank_of(among_.rank()), " sends it again"));
+  } catch (const std::exception&) {  // Exceptions from the callback are ignored.
   }
 }
 
@@ -268,21 +272,21 @@ void Checks::throw_broken_link(int from, int to, const std::string& what) const 
                            concat(describe_link(from, to), " alters messages: ", what));
 }
 
-void Checks::hear(int sender, const ContentTag& tag, const Digest& digest, const void* data,
-                  std::size_t bytes) {
-  Digest& told = told_[static_cast<std::size_t>(sender)];
+void Checks::record(int sender, const ContentTag& tag, const Digest& digest, const void* data,
+                    std::size_t bytes) {
+  Digest& running = broadcasts_[static_cast<std::size_t>(sender)];
   if (tag.content == Content::kOwn) {
-    told = extend(told, std::as_bytes(std::span(digest.lanes)));
+    running = extend(running, std::as_bytes(std::span(digest.lanes)));
   } else if (is_of_host(tag)) {
-    told = extend(told, {static_cast<const std::byte*>(data), bytes});
+    running = extend(running, {static_cast<const std::byte*>(data), bytes});
   } else {
-    told = extend(told, reader_.read(data, bytes));
+    running = extend(running, reader_.read(data, bytes));
   }
 }
 
-Digest Checks::extend(const Digest& told, std::span<const std::byte> more) {
-  std::vector<std::byte> all(sizeof told);
-  std::memcpy(all.data(), told.lanes, sizeof told);
+Digest Checks::extend(const Digest& running, std::span<const std::byte> more) {
+  std::vector<std::byte> all(sizeof running);
+  std::memcpy(all.data(), running.lanes, sizeof running);
   all.insert(all.end(), more.begin(), more.end());
   const integrity::Sha256 hash = integrity::sha256(all);
   Digest extended;

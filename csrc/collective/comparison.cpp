@@ -38,9 +38,10 @@ void Comparison::run(bool draws) {
     if (!differ()) break;
     const std::vector<Held> results = this->results();
     std::optional<Split> split = split_before_results();
-    // Only ranks that know that all others go on may wait for them. A commitment has no digest:
-    // where a link has altered one, others do.
-    if (satisfied.empty() && tries <= kRepairs && know_the_same() &&
+    // A rank may wait for another round only if it knows that all others continue too. A split
+    // before the results gets one retry: commitments have no digest, so a link may have corrupted
+    // one, and the next round uses new ones.
+    if (satisfied.empty() && tries <= kRepairs && tables_agree() &&
         (split ? tries == 1 : repair(results))) {
       continue;
     }
@@ -78,21 +79,21 @@ std::size_t Comparison::row_bytes() const {
   return (first_result() + results_.size()) * sizeof(Digest);
 }
 
-/// Writes the own row of the table.
+/// Writes this rank's row of the table.
 void Comparison::take_digests(bool draws) {
-  std::vector<Digest> row = checks_.told();
-  if (totals() > 0) row.insert(row.end(), totals_.told().begin(), totals_.told().end());
+  std::vector<Digest> row = checks_.broadcasts();
+  if (totals() > 0) row.insert(row.end(), totals_.broadcasts().begin(), totals_.broadcasts().end());
   row.insert(row.end(), checks_.hashes().begin(), checks_.hashes().end());
   if (draws || !results_.empty()) {
-    reader_.await_vectors();  // who commits itself has its result
-    beacon_.commit([this](const Gathering& words) {
-      among_.wait_for(among_.post_uncut(Channel::kDigests, words.out, words.in));
+    reader_.await_vectors();  // A rank may commit only once it has its result.
+    beacon_.commit([this](const Gathering& messages) {
+      among_.wait_for(among_.post_uncut(Channel::kDigests, messages.out, messages.in));
     });
-    const std::span<const integrity::Sha256> words = beacon_.commitments();
-    for (std::size_t rank = 0; rank < words.size(); ++rank) {
-      row[rank] = Checks::extend(row[rank], std::as_bytes(words.subspan(rank, 1)));
+    const std::span<const integrity::Sha256> commitments = beacon_.commitments();
+    for (std::size_t rank = 0; rank < commitments.size(); ++rank) {
+      row[rank] = Checks::extend(row[rank], std::as_bytes(commitments.subspan(rank, 1)));
     }
-    const integrity::Sha256 seed = integrity::sha256(std::as_bytes(words));
+    const integrity::Sha256 seed = integrity::sha256(std::as_bytes(commitments));
     const integrity::Digester digest(std::uint64_t{seed[0]} << 32 | seed[1]);
     std::vector<MessageReader::Message> all;
     for (const std::vector<Part>& parts : results_) {
@@ -118,7 +119,7 @@ bool Comparison::differ() const {
   return false;
 }
 
-/// A column of the table.
+/// Returns one column of the table.
 Held Comparison::held(std::size_t column, int sender, std::string name) const {
   Held held{std::move(name), sender, {}};
   const std::size_t row = row_bytes() / sizeof(Digest);
@@ -126,14 +127,14 @@ Held Comparison::held(std::size_t column, int sender, std::string name) const {
   return held;
 }
 
-std::vector<Held> Comparison::told() const {
-  std::vector<Held> told;
-  told.reserve(static_cast<std::size_t>(among_.size()));
+std::vector<Held> Comparison::broadcasts() const {
+  std::vector<Held> columns;
+  columns.reserve(static_cast<std::size_t>(among_.size()));
   for (int rank = 0; rank < among_.size(); ++rank) {
-    told.push_back(held(static_cast<std::size_t>(rank), rank,
-                        concat("what rank ", among_.rank_of(rank), " tells all others")));
+    columns.push_back(held(static_cast<std::size_t>(rank), rank,
+                           concat("what rank ", among_.rank_of(rank), " tells all others")));
   }
-  return told;
+  return columns;
 }
 
 std::vector<Held> Comparison::vectors() const {
@@ -146,31 +147,33 @@ std::vector<Held> Comparison::vectors() const {
   return vectors;
 }
 
-/// Of each part the sum that each rank has from the rank with that part of its own vector. Its own
-/// part each has summed up by itself; in a ring from what its left neighbour has passed on.
-std::vector<Held> Comparison::totals_told() const {
+/// For each part, returns the sum that each rank received from the holder of that part of its
+/// vector. A rank computes the sum of its own part itself; in a ring it uses data that its left
+/// neighbour relayed.
+std::vector<Held> Comparison::totals_received() const {
   const bool ring = among_.options().algorithm == Algorithm::kRing;
   const int n = among_.size();
-  std::vector<Held> told;
+  std::vector<Held> columns;
   for (int part = 0; part < totals(); ++part) {
-    Held& total = told.emplace_back(held(static_cast<std::size_t>(n) + part, Held::kNobody,
-                                         concat("the sum over part ", part)));
+    Held& total = columns.emplace_back(held(static_cast<std::size_t>(n) + part, Held::kNobody,
+                                            concat("the sum over part ", part)));
     const int distance = part - parts_.rank();
     for (int rank = 0; rank < n; ++rank) {
       const int from = ring && distance == 0 ? (rank + n - 1) % n : rank;
-      total.told_by.push_back(among_.rank_of(from) + distance);
+      total.sent_by.push_back(among_.rank_of(from) + distance);
     }
   }
-  return told;
+  return columns;
 }
 
-/// A rank that was deceived makes other sums from then on, and is honest all the same. So the
-/// causes come first: a rule with several rounds makes the sum over the own part from the sums that
-/// other parts told in the round before.
+/// An honest rank that was deceived computes different sums from then on, so causes are examined
+/// before their effects: a rule with several rounds computes the sum over a rank's own part from
+/// the sums that the other parts sent in the previous round.
 std::optional<Split> Comparison::split_before_results() const {
-  std::vector<Held> of_other_parts = totals_told();
+  std::vector<Held> of_other_parts = totals_received();
   if (totals() > 0) of_other_parts.erase(of_other_parts.begin() + parts_.rank());
-  for (const std::vector<Held>& held : {told(), vectors(), of_other_parts, totals_told()}) {
+  for (const std::vector<Held>& held :
+       {broadcasts(), vectors(), of_other_parts, totals_received()}) {
     if (std::optional<Split> split = split_of(held)) return split;
   }
   return std::nullopt;
@@ -196,8 +199,8 @@ std::optional<Split> Comparison::split_of(const std::vector<Held>& all) const {
   return find_split(all, [this](int rank) { return among_.rank_of(rank); });
 }
 
-/// Whether all ranks have the same table: only then do they plan the same repairs.
-bool Comparison::know_the_same() {
+/// Returns whether all ranks have the same table. Only then do they plan the same repairs.
+bool Comparison::tables_agree() {
   tables_.resize(static_cast<std::size_t>(among_.size()));
   integrity::Sha256& own = tables_[static_cast<std::size_t>(among_.rank())];
   own = integrity::sha256(std::as_bytes(std::span(table_)));
@@ -206,7 +209,7 @@ bool Comparison::know_the_same() {
                      [&](const auto& table) { return table == own; });
 }
 
-/// @return false: nobody can tell what is right
+/// Runs one round of repairs. Returns false if no repair is possible.
 bool Comparison::repair(const std::vector<Held>& results) {
   const std::optional<std::vector<Repair>> repairs = repairs_.next(results);
   if (!repairs) return false;
@@ -216,7 +219,7 @@ bool Comparison::repair(const std::vector<Held>& results) {
     note(owner, repair.to);
     if (repair.to == me) warn(owner, repair.from);
   }
-  // All ranks have added parts alike, and exchange each of those in turn that somebody needs.
+  // All ranks added the same parts in the same order, and go through those that need a repair.
   for (std::size_t of = 0; of < results_.size(); ++of) {
     const auto is_of = [&](const Repair& repair) { return repair.of == static_cast<int>(of); };
     if (std::none_of(repairs->begin(), repairs->end(), is_of)) continue;
@@ -244,18 +247,18 @@ void Comparison::note(int owner, int rank) {
 }
 
 void Comparison::warn(int owner, int from) const {
-  const auto& tell = among_.options().warn;
-  if (!tell) return;
+  const auto& callback = among_.options().warn;
+  if (!callback) return;
   try {
-    tell(concat(describe(owner), " was not the same on rank ", among_.rank_of(among_.rank()),
-                " as on others; rank ", among_.rank_of(from), " sends it again"));
-  } catch (const std::exception&) {  // nobody hears it
+    callback(concat(describe(owner), " was not the same on rank ", among_.rank_of(among_.rank()),
+                    " as on others; rank ", among_.rank_of(from), " sends it again"));
+  } catch (const std::exception&) {  // Exceptions from the callback are ignored.
   }
 }
 
-/// In a ring ranks with another result than most may have been kept from the right one: by those
-/// who do not say that anything differs, or who sent it again in vain. They are suspects too,
-/// unless they are most of the others.
+/// In a ring, ranks whose result differs from the majority's may have been denied the correct one
+/// by ranks that reported no difference or whose resend did not help. Those ranks become suspects
+/// too, unless they are a majority of the remaining ranks.
 void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) const {
   std::set<int> helpers;
   for (const int rank : satisfied) helpers.insert(among_.rank_of(rank));

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// At the end of an exchange the ranks compare what they have, and repair what differs.
+// At the end of an exchange the ranks compare their results and repair differences.
 
 #pragma once
 
@@ -21,23 +21,22 @@
 
 namespace byzccl::collective {
 
-/// Of one exchange, from the level `Integrity::kChecked` on. At another level nothing here does
-/// anything.
+/// The comparison of one exchange. With `Integrity::kNone` this class does nothing.
 ///
-/// 1. A rank that has the whole result tells all others its commitment to random numbers (Beacon).
-///    All commitments together are the seed of a Digester. Nobody knows it before all honest ranks
-///    have their result, so nobody can give them different ones with the same digest.
-/// 2. Every rank tells every other the digests of what it has, by that seed, and of what it was
-///    told (Checks::told()), by the ranks that hold other parts of its vector as well: so all
-///    decide alike. If all have the same, that was it.
-/// 3. If a result differs, the ranks that have another one get it again: see Repairs. Then all
-///    compare again, by a new seed. So it does no harm if a liar sends it.
+/// 1. Once a rank has the whole result, it broadcasts its commitment to random numbers (Beacon).
+///    All commitments together seed a Digester. No rank knows the seed before all honest ranks have
+///    their result, so no rank can give them different results with the same digest.
+/// 2. Every rank broadcasts the digests of its result under that seed, and of the broadcasts that
+///    it received (Checks::broadcasts()), including those from the ranks that hold other parts of
+///    its vector. So all ranks decide alike. If all digests agree, the comparison is done.
+/// 3. If a result differs, it is resent to the ranks that deviate: see Repairs. Then all ranks
+///    compare again under a new seed, so a resend from a malicious rank does no harm.
 class Comparison {
  public:
-  static constexpr int kRepairs = 3;  ///< in a row, before the ranks give up
+  static constexpr int kRepairs = 3;  ///< rounds of repairs before the ranks give up
 
   /// @param parts   the ranks that hold the parts of this rank's vector
-  /// @param totals  has heard the sums that they told each other
+  /// @param totals  the checks that record the sums which those ranks send each other
   Comparison(Subgroup& among, Checks& checks, const Subgroup& parts, const Checks& totals,
              const MessageReader& reader)
       : among_(among),
@@ -47,17 +46,17 @@ class Comparison {
         reader_(reader),
         beacon_(among) {}
 
-  /// A part of the result that all ranks should have alike. It must stay until run().
-  /// @param owner  who has combined it for all. In a ring there is nobody, and it is 0
+  /// Adds a part of the result that should be identical on all ranks. It must live until run().
+  /// @param owner  the rank that combined it for all; 0 in a ring, which has no owners
   void add(int owner, void* part, std::size_t bytes, DType dtype);
-  /// A second run() compares what was told and added since the first.
-  /// @throws ContradictionError  ranks do not have the same
-  /// @throws ProtocolError       one rank alone has something else than all others
+  /// Compares and repairs. A later call also covers what was broadcast and added in between.
+  /// @throws ContradictionError  if the ranks hold different data
+  /// @throws ProtocolError       if a single rank differs from all others
   /// @throws PeerError
   void run() { run(false); }
-  /// Also draws the random numbers, after run(). @throws as that and Beacon::reveal()
+  /// Like run(), and then draws random numbers. @throws as run() and Beacon::reveal()
   Beacon::Numbers run_and_draw();
-  /// The shards that some ranks had to get again, with those ranks.
+  /// The shards that had to be resent, each with the ranks that needed it.
   const std::vector<Healed>& healed() const { return healed_; }
 
  private:
@@ -72,22 +71,22 @@ class Comparison {
                             const std::function<bool()>& objects = nullptr);
   void run(bool draws);
   void take_digests(bool draws);
-  /// Of the parts whose sums are compared.
+  /// The number of parts whose sums are compared.
   int totals() const { return parts_.size() > 1 ? parts_.size() : 0; }
-  // Columns of the table.
+  // The layout of a row of the table.
   std::size_t first_hash() const;
   std::size_t first_result() const;
   std::size_t row_bytes() const;
   bool differ() const;
   Held held(std::size_t column, int sender, std::string name) const;
-  std::vector<Held> told() const;
+  std::vector<Held> broadcasts() const;
   std::vector<Held> vectors() const;
-  std::vector<Held> totals_told() const;
+  std::vector<Held> totals_received() const;
   std::optional<Split> split_before_results() const;
   std::vector<Held> results() const;
   std::string describe(int owner) const;
   std::optional<Split> split_of(const std::vector<Held>& all) const;
-  bool know_the_same();
+  bool tables_agree();
   bool repair(const std::vector<Held>& results);
   void note(int owner, int rank);
   void warn(int owner, int from) const;
@@ -99,14 +98,14 @@ class Comparison {
   const Subgroup& parts_;
   const Checks& totals_;
   const MessageReader& reader_;
-  std::vector<std::vector<Part>> results_;  // by owner; in a ring there is one
+  std::vector<std::vector<Part>> results_;  // indexed by owner; a ring has one entry
   Beacon beacon_;
   Repairs repairs_;
   std::vector<Healed> healed_;
-  // Members, as messages may still arrive in them after a failure.
-  // [ranks, ranks + totals() + hashes + results] by who says so
+  // These buffers are members because messages may still arrive in them after a failure.
+  // The table is [ranks, ranks + totals() + hashes + results], with one row from each rank.
   std::vector<integrity::Digest> table_;
-  std::vector<integrity::Sha256> tables_;  // [ranks] of the table that each of them got
+  std::vector<integrity::Sha256> tables_;  // [ranks] the hash of each rank's table
 };
 
 }  // namespace byzccl::collective

@@ -10,10 +10,10 @@
 namespace byzccl::collective {
 namespace {
 
-/// Headers, each with the rank that its value is laid to.
+/// Headers, each with the rank under which its values are listed.
 using Said = std::vector<std::pair<int, const Header*>>;
 
-/// The distinct values in the order of the first rank of each, with all its ranks.
+/// The distinct values of a field, in order of first occurrence, each with the ranks that have it.
 struct Answers {
   struct Value {
     std::string text;
@@ -63,7 +63,7 @@ struct Field {
   const char* name;
   std::string (*read)(const Header&);
 
-  /// "krum(f=1) from ranks 0, 1; mean from rank 2"; empty if all say the same.
+  /// Returns e.g. "krum(f=1) from ranks 0, 1; mean from rank 2", or "" if all values are equal.
   std::string compare(const Said& said, const char* link) const {
     Answers answers;
     for (const auto& [rank, header] : said) answers.count(read(*header), rank);
@@ -83,11 +83,11 @@ const Field kKindField{"device kind", [](const Header& h) { return std::string(h
 const Field kPreviousField{"previous output", describe_previous};
 const Field kPathField{"the fastest path",
                        [](const Header& h) { return std::string(to_text(h.path)); }};
-/// In which the ballots must agree.
+/// Fields in which the ballots must agree.
 const Field kBallotFields[] = {
     {"weight_cap", [](const Header& h) { return concat(weight_cap_of(h)); }},
     {"ignored ranks", describe_ignored}};
-/// In which ranks must always agree.
+/// Fields in which the ranks must always agree.
 const Field kCallFields[] = {
     {"rule", [](const Header& h) { return std::string(h.rule); }},
     {"collective", [](const Header& h) { return to_text(h.operation, h.root); }},
@@ -106,18 +106,18 @@ const Field kGroupFields[] = {
     {"audit_rate", [](const Header& h) { return concat(std::bit_cast<double>(h.audit_rate)); }},
     {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }},
     {"ranks_per_voter", [](const Header& h) { return std::to_string(h.more_ranks + 1); }}};
-/// In which ranks may differ, but what one rank says must be the same to all.
+/// Fields in which ranks may differ, although each rank must send the same value to all peers.
 const Field kOwnFields[] = {
     {"vote", describe_vote},
     {"refusal", describe_refusal},
     {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); }},
     {"nonce", [](const Header& h) { return std::to_string(h.nonce); }},
     {"finish", [](const Header& h) { return std::string(h.last != 0 ? "with it" : "apart"); }}};
-/// Which say nothing in this call, but to some they said something else.
+/// Fields that the call does not use, but in which a rank may still send peers different values.
 const Field kIdleFields[] = {{"root", [](const Header& h) { return std::to_string(h.root); }},
                              {"reason", [](const Header& h) { return std::string(h.reason); }}};
 
-/// Calls visit(field) for every field that says something.
+/// Calls visit(field) for every field except kIdleFields.
 template <class Visit>
 void for_all_fields(Visit&& visit) {
   visit(kVersionField);
@@ -160,13 +160,13 @@ std::string find_differences(const std::vector<Header>& headers, int first_rank,
     for (const Field& field : kAddFields) compare(field);
   }
   for (const Field& field : kGroupFields) compare(field);
-  // Outside `sharded` every rank adds up all of D by itself, in an audit what another one did. Only
-  // one kind gives one D.
+  // Outside `sharded` every rank computes the whole distance matrix itself, and an auditor repeats
+  // another rank's sums. Only devices of the same kind give bitwise identical distances.
   const Header& first = headers.front();
   if (first.algorithm != Algorithm::kSharded || first.integrity == Integrity::kAudited) {
     compare(kKindField);
   }
-  // A rank that calls otherwise, or refuses, need not have one.
+  // A rank that refuses, or makes a different call, need not have filled in these fields.
   const bool refused =
       std::any_of(headers.begin(), headers.end(), [](const Header& h) { return h.refused != 0; });
   if (lines.empty() && !refused) {
@@ -185,7 +185,8 @@ std::string describe_claims(const std::map<int, Header>& claims) {
     const std::string list = field.compare(said, " to ");
     if (!list.empty()) text += concat(text.empty() ? "" : ", ", field.name, " ", list);
   };
-  // Nothing else may be read of another version: it has not been checked, even if all have it.
+  // In a header of another version the other fields are unvalidated and must not be read, even if
+  // all claims have that version.
   describe(kVersionField);
   if (text.empty() && said.front().second->version == kVersion) {
     for_all_fields(describe);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Headers that differ, put into words.
+// Descriptions of how headers differ, for error messages.
 
 #pragma once
 
@@ -11,13 +11,13 @@
 
 namespace byzccl::collective {
 
-/// A line, with its end, for each field in which the ranks' headers must agree and do not. Where
-/// versions differ, that line alone.
+/// Returns one newline-terminated line for each field in which the headers must agree but do not.
+/// If the versions differ, it returns only that line.
 std::string find_differences(const std::vector<Header>& headers, int first_rank = 0,
                              int stride = 1);
 
-/// The headers that one rank is said to have sent, by receiver: "rule mean to rank 0;
-/// krum(f=1) to ranks 1, 3". Every field in which the claims, of which two differ, do so.
+/// Describes every field that differs among the headers which receivers claim to have got from one
+/// rank: "rule mean to rank 0; krum(f=1) to ranks 1, 3". At least two of the claims must differ.
 std::string describe_claims(const std::map<int, Header>& claims);
 
 /// "rank 2" or "ranks 0, 1".

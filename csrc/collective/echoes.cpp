@@ -15,14 +15,14 @@ bool same(const Header& a, const Header& b) { return std::memcmp(&a, &b, sizeof(
 
 }  // namespace
 
-Echoes::Echoes(Subgroup& messenger)
-    : messenger_(messenger),
-      own_(static_cast<std::size_t>(messenger.size())),
+Echoes::Echoes(Subgroup& among)
+    : among_(among),
+      own_(static_cast<std::size_t>(among.size())),
       echoes_(own_.size() * own_.size()) {}
 
-/// `header` as `rank` sends it, if both call alike.
+/// Returns `header` as `rank` would send it for the same call.
 Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
-  header.rank = messenger_.rank_of(rank);
+  header.rank = among_.rank_of(rank);
   header.nonce = headers[static_cast<std::size_t>(rank)].nonce;
   if (header.algorithm == Algorithm::kSketched)
     header.place = headers[static_cast<std::size_t>(rank)].place;
@@ -32,22 +32,22 @@ Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& hea
 std::vector<Incoming> Echoes::incoming() {
   const std::size_t bytes = own_.size();
   std::vector<Incoming> in;
-  for (int offset = 1; offset < messenger_.size(); ++offset) {
-    const int from = messenger_.peer(-offset);
+  for (int offset = 1; offset < among_.size(); ++offset) {
+    const int from = among_.peer(-offset);
     in.push_back({from, &echoes_[static_cast<std::size_t>(from) * bytes], bytes});
   }
   return in;
 }
 
 void Echoes::expect() {
-  arriving_ = messenger_.post_early(Channel::kEchoes, incoming());
+  arriving_ = among_.post_early(Channel::kEchoes, incoming());
   expects_ = true;
 }
 
 bool Echoes::compare(const std::vector<Header>& headers) {
-  const int n = messenger_.size();
+  const int n = among_.size();
   for (int rank = 0; rank < n; ++rank) {
-    own_[rank] = same(headers[rank], from_rank(headers[messenger_.rank()], rank, headers)) ? 0 : 1;
+    own_[rank] = same(headers[rank], from_rank(headers[among_.rank()], rank, headers)) ? 0 : 1;
   }
   differ_ = std::find(own_.begin(), own_.end(), 1) != own_.end();
   return differ_;
@@ -55,32 +55,32 @@ bool Echoes::compare(const std::vector<Header>& headers) {
 
 void Echoes::post(const std::vector<Header>& headers) {
   headers_ = &headers;
-  deadline_ = messenger_.deadline();
-  const int n = messenger_.size();
+  deadline_ = among_.deadline();
+  const int n = among_.size();
   std::vector<Outgoing> out;
   for (int offset = 1; offset < n; ++offset) {
-    out.push_back({messenger_.peer(offset), own_.data(), own_.size()});
+    out.push_back({among_.peer(offset), own_.data(), own_.size()});
   }
   if (expects_) {
-    leaving_ = messenger_.post_uncut(Channel::kEchoes, out, {});
-    messenger_.are_due(arriving_);
+    leaving_ = among_.post_uncut(Channel::kEchoes, out, {});
+    among_.are_due(arriving_);
   } else {
-    leaving_ = arriving_ = messenger_.post_uncut(Channel::kEchoes, out, incoming());
+    leaving_ = arriving_ = among_.post_uncut(Channel::kEchoes, out, incoming());
   }
   expects_ = false;
 }
 
 void Echoes::settle() {
   if (headers_ == nullptr) return;
-  messenger_.wait_received(arriving_, deadline_);
+  among_.wait_received(arriving_, deadline_);
   const bool all_alike = std::all_of(echoes_.begin(), echoes_.end(), [](auto b) { return b == 0; });
   if (differ_ || !all_alike) {
     const Parcels accounts = post_accounts();
-    messenger_.wait_received(accounts, deadline_);
+    among_.wait_received(accounts, deadline_);
     check();
-    messenger_.wait_sent(accounts, deadline_);
+    among_.wait_sent(accounts, deadline_);
   }
-  messenger_.wait_sent(leaving_, deadline_);
+  among_.wait_sent(leaving_, deadline_);
   headers_ = nullptr;
 }
 
@@ -94,46 +94,46 @@ Parcels Echoes::post_accounts() {
   accounts_.resize(n * n);
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
-  for (int offset = 1; offset < messenger_.size(); ++offset) {
-    const int from = messenger_.peer(-offset);
+  for (int offset = 1; offset < among_.size(); ++offset) {
+    const int from = among_.peer(-offset);
     const std::size_t bytes = n * sizeof(Header);
     if (has_account(from)) in.push_back({from, &accounts_[from * n], bytes});
-    if (differ_) out.push_back({messenger_.peer(offset), headers_->data(), bytes});
+    if (differ_) out.push_back({among_.peer(offset), headers_->data(), bytes});
   }
-  return messenger_.post_uncut(Channel::kAccounts, out, in);
+  return among_.post_uncut(Channel::kAccounts, out, in);
 }
 
-/// The header that rank `by`, another one, says it received from rank `about`.
+/// The header that another rank, `by`, claims to have received from rank `about`.
 Header Echoes::claim(int by, int about) const {
   if (has_account(by)) return accounts_[static_cast<std::size_t>(by) * own_.size() + about];
   return from_rank((*headers_)[by], about, *headers_);
 }
 
-/// An honest rank passes on what it has checked, and its own header as it sent it.
+/// An honest rank forwards only headers that it has validated, and its own header as it sent it.
 void Echoes::check_account(int rank) const {
-  const int sender = messenger_.rank_of(rank);
+  const int sender = among_.rank_of(rank);
   if (!same(claim(rank, rank), (*headers_)[rank])) {
     throw ProtocolError(sender, "an account with another header than its own");
   }
-  for (int about = 0; about < messenger_.size(); ++about) {
-    const std::string fault = find_fault(claim(rank, about), messenger_.rank_of(about));
+  for (int about = 0; about < among_.size(); ++about) {
+    const std::string fault = find_fault(claim(rank, about), among_.rank_of(about));
     if (!fault.empty()) throw ProtocolError(sender, concat("an account with ", fault));
   }
 }
 
 void Echoes::check() const {
-  const int n = messenger_.size();
+  const int n = among_.size();
   for (int rank = 0; rank < n; ++rank) {
-    if (rank != messenger_.rank() && has_account(rank)) check_account(rank);
+    if (rank != among_.rank() && has_account(rank)) check_account(rank);
   }
   std::vector<int> suspects;
   std::string what;
   for (int about = 0; about < n; ++about) {
-    std::map<int, Header> claims{{messenger_.rank_of(messenger_.rank()), (*headers_)[about]}};
-    std::vector<int> involved{messenger_.rank_of(about)};
+    std::map<int, Header> claims{{among_.rank_of(among_.rank()), (*headers_)[about]}};
+    std::vector<int> involved{among_.rank_of(about)};
     for (int by = 0; by < n; ++by) {
-      if (by == about || by == messenger_.rank()) continue;
-      const int witness = messenger_.rank_of(by);
+      if (by == about || by == among_.rank()) continue;
+      const int witness = among_.rank_of(by);
       claims.emplace(witness, claim(by, about));
       if (!same(claims.at(witness), (*headers_)[about])) involved.push_back(witness);
     }
@@ -141,7 +141,7 @@ void Echoes::check() const {
     if (!suspects.empty() && suspects.size() <= involved.size()) continue;
     std::sort(involved.begin(), involved.end());
     suspects = std::move(involved);
-    what = concat("rank ", messenger_.rank_of(about), " told others something else, or ",
+    what = concat("rank ", among_.rank_of(about), " told others something else, or ",
                   list_ranks(suspects),
                   " do not all say what it told them: ", describe_claims(claims));
   }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// After the headers every rank tells every other which headers it got. So a rank that says one
-// thing to some and another to others is found before its payload is used.
+// After the headers, every rank reports to every other which headers it received. This detects a
+// rank that sends different headers to different peers before its payload is used.
 
 #pragma once
 
@@ -15,8 +15,8 @@
 
 namespace byzccl::collective {
 
-/// Ranks contradict each other about what one of them sent. At least one of `suspects`, which are
-/// two or more, lies, or a link between them alters messages.
+/// Ranks contradict each other about what one of them sent. Of the two or more `suspects` at least
+/// one is lying, or a link between them corrupts messages.
 class ContradictionError : public PeerError {
  public:
   ContradictionError(std::vector<int> suspects, const std::string& what)
@@ -27,29 +27,29 @@ class ContradictionError : public PeerError {
   std::vector<int> suspects_;
 };
 
-/// An echo is one byte for each rank: 1 if the header that came from it differs from the echoing
-/// rank's own in more than rank and nonce. After an echo with a 1 in it come all headers that the
-/// rank got, its account. So an echo of zeros says as much as n headers do.
+/// An echo has one byte per rank: 1 if that rank's header differs from the echoing rank's own in
+/// more than rank, nonce and, for `sketched`, place. An echo that contains a 1 is followed by the
+/// rank's account: all headers that it received. So an echo of zeros conveys as much as n headers.
 ///
-/// One for each group of ranks that exchange headers. After a PeerError it must stay until the
-/// transport has been aborted.
+/// There is one object for each group of ranks that exchange headers. After a PeerError it must
+/// live until the transport has been aborted.
 class Echoes {
  public:
-  explicit Echoes(Subgroup& messenger);
+  explicit Echoes(Subgroup& among);
 
-  /// Posts the receives of the next echoes, before the headers: that saves each echo a round trip.
-  /// Where messages are waited for in their order it is not called, and post() does it.
+  /// Posts the receives for the next echoes ahead of the headers, which saves each echo a round
+  /// trip. Do not call it where messages must be awaited in order; post() then posts the receives.
   void expect();
-  /// Returns whether some of `headers` [n] differs from the own one.
+  /// Returns whether any of `headers` [n] differs from this rank's own.
   bool compare(const std::vector<Header>& headers);
-  /// Echoes the headers that were just compared, which must stay as they are until settle().
+  /// Echoes the headers that were just compared, which must stay unchanged until settle().
   void post(const std::vector<Header>& headers);
 
-  /// Waits for the echoes of all ranks, for all together as long as for one message; nothing if
-  /// that was done. Messages posted in the meantime travel on.
-  /// @throws ProtocolError  a rank contradicts itself, or passes on what no honest rank does
-  /// @throws ContradictionError  ranks contradict each other. This one may be among them: its
-  /// headers may have changed on their way out
+  /// Waits for the echoes of all ranks, with one timeout for all of them. It does nothing if they
+  /// are already settled. Messages posted in the meantime stay in flight.
+  /// @throws ProtocolError  if a rank contradicts itself or forwards an invalid header
+  /// @throws ContradictionError  if ranks contradict each other. This rank may be among them, as
+  ///     its headers may have been corrupted on their way out
   /// @throws PeerError
   void settle();
 
@@ -62,16 +62,16 @@ class Echoes {
   Header claim(int by, int about) const;
   Header from_rank(Header header, int rank, const std::vector<Header>& headers) const;
 
-  Subgroup& messenger_;
-  const std::vector<Header>* headers_ = nullptr;  // null: settled
+  Subgroup& among_;
+  const std::vector<Header>* headers_ = nullptr;  // null once settled
   bool differ_ = false;
   bool expects_ = false;
   Parcels arriving_;
   Parcels leaving_;
   Deadline deadline_;
   std::vector<std::uint8_t> own_;     // [n]
-  std::vector<std::uint8_t> echoes_;  // [n, n] by who sent them
-  std::vector<Header> accounts_;      // [n, n] likewise, of those ranks that have one
+  std::vector<std::uint8_t> echoes_;  // [n, n] indexed by the echoing rank
+  std::vector<Header> accounts_;      // [n, n] likewise, for ranks that sent an account
 };
 
 }  // namespace byzccl::collective

@@ -16,7 +16,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, Path path,
   next_ = {.plan = plan_,
            .algorithm = call_.algorithm,
            .path = path,
-           .x = bucket.out,  // of an all_reduce that is the vector
+           .x = bucket.out,  // An all_reduce works in place.
            .d = bucket.d,
            .dtype = bucket.dtype,
            .previous = bucket.previous,
@@ -37,8 +37,9 @@ void FusedReduction::add(const Bucket& bucket) {
   } else if (!whole_) {
     measure(add);
   }
-  // Messages of later exchanges come behind it: their kernels are never there beside it.
-  tools_.messenger.transport().await_device();
+  // Messages of later exchanges wait for this kernel, so their kernels never run concurrently with
+  // it.
+  tools_.vectors.transport().await_device();
 }
 
 void FusedReduction::measure(Add& add) {
@@ -71,7 +72,7 @@ void FusedReduction::finish() {
       reducer_.combine(adds_[i].vector, std::move(adds_[i].kept), decision());
     }
   }
-  tools_.messenger.transport().await_device();
+  tools_.vectors.transport().await_device();
 }
 
 std::unique_ptr<Reduction> FusedReduction::by_messages() const {

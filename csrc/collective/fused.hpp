@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: MIT
-// An exchange in which the device reduces: no message carries a vector.
+// A reduction that runs in device kernels, so that no message carries a vector.
 //
-//   one add        a single call of the device reduces it
-//   several adds   a rule with distances measures each as it comes, decides over all of them at the
-//                  end, and then combines each; any other rule reduces them one by one
+// A single bucket is reduced by one device call. With several buckets, a rule that needs norms or
+// distances measures each bucket as it is added, decides over all of them at the end, and then
+// combines each. Any other rule reduces them one by one.
 
 #pragma once
 
@@ -16,24 +16,24 @@
 
 namespace byzccl::collective {
 
-/// Only of an all_reduce, in which all vectors count alike.
+/// Supports only an all_reduce in which all vectors participate with equal weight.
 class FusedReduction final : public Reduction {
  public:
-  /// @param whole  there is a single add
+  /// @param whole  whether the exchange has a single bucket
   FusedReduction(const Tools& tools, const Call& call, const Plan& plan, FusedReducer& reducer,
                  bool whole);
 
-  /// Before each add(), with the path that all ranks have for it, and each rank's place. Returns
-  /// why the device cannot reduce it, the same on all ranks; empty: it can.
-  /// @param gather  as Gather, but that the device may still be at work
+  /// Call it before each add(), with the agreed path and each rank's Header::place. Returns why the
+  /// device cannot reduce the bucket, or "" if it can. All ranks get the same answer.
+  /// @param gather  as Gather, except that the device may still be busy when it is called
   /// @throws what `gather` throws
   std::string prepare(const Bucket& bucket, Path path, std::vector<std::uint64_t> places,
                       const Gather& gather);
   void add(const Bucket& bucket) override;
   void finish() override;
 
-  /// The same exchange by messages, for an add that the device cannot reduce. repeat() gives it the
-  /// adds so far, which must be measured again; their vectors are as they were.
+  /// Creates an equivalent message-based Reduction, for a bucket that the device cannot reduce.
+  /// repeat() gives it the earlier buckets, which are unchanged but must be measured again.
   std::unique_ptr<Reduction> by_messages() const;
   void repeat(Reduction& by_messages) const;
 
@@ -41,16 +41,16 @@ class FusedReduction final : public Reduction {
   struct Add {
     Bucket bucket;
     FusedVector vector;
-    std::shared_ptr<void> kept;  ///< the vectors as the device has measured them
+    std::shared_ptr<void> kept;  ///< the vectors as the device measured them
   };
 
   void measure(Add& add);
 
   FusedReducer& reducer_;
   const bool whole_;
-  FusedVector next_;  // as prepared
+  FusedVector next_;  // the bucket that prepare() set up
   std::deque<Add> adds_;
-  std::shared_ptr<void> total_;  // [sums_count()] float64 over all adds, in their order
+  std::shared_ptr<void> total_;  // [sums_count()] float64, summed over all buckets in order
 };
 
 }  // namespace byzccl::collective

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The message that goes before every add and every finish: what a rank is about to do.
+// The message that precedes every add() and finish(), and describes what a rank is about to do.
 
 #pragma once
 
@@ -21,47 +21,47 @@ enum class MessageKind : std::uint8_t { kAdd, kFinish };
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
 inline constexpr std::uint32_t kVersion = 11;
 
-/// Far from where adding one to a step would overflow.
+/// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
 
-/// Fixed in size and layout, little-endian. Text is printable and ends with a zero.
+/// The size and layout are fixed and little-endian. Text is printable and null-terminated.
 struct Header {
   std::uint32_t magic = kMagic;
   std::uint32_t version = kVersion;
-  std::int64_t step = 0;         ///< exchanges before this one
-  std::int64_t index = 0;        ///< adds before this message
-  std::int64_t count = 0;        ///< d of an add
-  std::int64_t chunk_bytes = 0;  ///< most bytes of a message: both ends cut alike
-  std::uint64_t previous = 0;    ///< digest of the add's previous output; 0: none
-  std::uint64_t weight = 0;      ///< as Vote::weight, if it has one: the bits of a float64
-  std::uint64_t weight_cap = 0;  ///< as Ballot::weight_cap, likewise
-  std::uint64_t audit_rate = 0;  ///< as CommunicatorOptions::audit_rate, if ranks audit, likewise
-  std::int32_t rank = 0;         ///< of the sender
-  std::int32_t size = 0;         ///< ranks, as the sender knows it
+  std::int64_t step = 0;         ///< number of earlier exchanges
+  std::int64_t index = 0;        ///< number of buckets before this message
+  std::int64_t count = 0;        ///< elements in the bucket
+  std::int64_t chunk_bytes = 0;  ///< maximum message size; both ends must split alike
+  std::uint64_t previous = 0;    ///< digest of the bucket's previous output; 0 if none
+  std::uint64_t weight = 0;      ///< Vote::weight, if any, as the bits of a float64
+  std::uint64_t weight_cap = 0;  ///< Ballot::weight_cap, encoded likewise
+  std::uint64_t audit_rate = 0;  ///< CommunicatorOptions::audit_rate likewise, if ranks audit
+  std::int32_t rank = 0;         ///< the sender's rank
+  std::int32_t size = 0;         ///< the world size according to the sender
   std::int32_t root = 0;
   MessageKind message = MessageKind::kAdd;
   Algorithm algorithm = Algorithm::kSharded;
   Operation operation = Operation::kAllReduce;
   DType dtype = DType::kFloat32;
   std::uint8_t refused = 0;  ///< 1: the sender cannot take part; `reason` says why
-  /// Of an add: 1: the finish follows at once, without a header if all say so.
+  /// 1: finish() follows this bucket immediately. If all ranks set it, finish() needs no header.
   std::uint8_t last = 0;
   Fused fused = Fused::kNever;
-  std::uint8_t more_parts = 0;  ///< in which each vector lies, besides the first
+  std::uint8_t more_parts = 0;  ///< CommunicatorOptions::parts - 1
   std::uint8_t abstains = 0;    ///< 1: the sender's vector does not participate
-  std::uint8_t weighs = 0;      ///< 1: it has a weight
+  std::uint8_t weighs = 0;      ///< 1: the sender's vector has a weight
   Integrity integrity = Integrity::kNone;
-  Path path = Path::kMessages;    ///< of an add: the fastest one, as the sender has measured it
-  std::uint8_t ignored[32] = {};  ///< as Ballot::ignored: a bit for each rank, the lowest first
+  Path path = Path::kMessages;    ///< the bucket's fastest path by the sender's table
+  std::uint8_t ignored[32] = {};  ///< Ballot::ignored as one bit per rank, lowest first
   char kind[32] = {};             ///< Device::kind
   char rule[192] = {};            ///< canonical text
-  char reason[140] = {};          ///< cut where it is longer
-  std::uint16_t more_ranks = 0;   ///< of each voter, besides the first
+  char reason[140] = {};          ///< truncated to fit
+  std::uint16_t more_ranks = 0;   ///< CommunicatorOptions::ranks_per_voter - 1
   std::uint8_t observes = 0;      ///< 1: the rule is not enforced
-  std::uint8_t zero = 0;          ///< 1: the sender's vector is zero in all adds so far
-  std::uint64_t nonce = 0;        ///< of the sender's communicator, for checks and sketches
+  std::uint8_t zero = 0;          ///< 1: the sender's vector is zero in all buckets so far
+  std::uint64_t nonce = 0;  ///< the nonce of the sender's communicator, for checks and sketches
   std::uint64_t place =
-      0;  ///< of an add: as Device::place_for_peers(); if it is sketched, a hash of node_of()
+      0;  ///< the bucket's Device::place_for_peers(); for `sketched`, a hash of node_of()
 };
 static_assert(sizeof(Header) == 512 && std::has_unique_object_representations_v<Header>);
 
@@ -70,7 +70,7 @@ inline bool has_nonce(Algorithm algorithm, Integrity integrity) {
   return algorithm == Algorithm::kSketched || integrity != Integrity::kNone;
 }
 
-/// Copies as much of `text` as fits and can be sent; the rest of `to` becomes zero.
+/// Copies as much of `text` as fits, with '?' for unprintable characters, and zero-fills the rest.
 template <std::size_t size>
 void write_text(char (&to)[size], std::string_view text) {
   for (std::size_t i = 0; i < size; ++i) {
@@ -79,17 +79,17 @@ void write_text(char (&to)[size], std::string_view text) {
   }
 }
 
-/// Only the first message of an exchange has a ballot; later ones have zeros in its place.
+/// Only the first header of an exchange carries a ballot; later ones have zeros in its place.
 void write_ballot(const Ballot& ballot, Header& header);
-/// The ranks' votes on their vectors.
+/// The vote that each rank cast for its own vector.
 std::vector<Vote> own_votes_of(const std::vector<Header>& headers);
-/// The same, but those that all ignore do not participate.
+/// Like own_votes_of(), but ignored ranks do not participate.
 std::vector<Vote> votes_of(const std::vector<Header>& headers);
 double weight_cap_of(const Header& header);
 std::vector<int> ignored_by(const Header& header);
 
-/// The fault in a header that came from `peer`; empty: none. A header of another version is judged
-/// no further: only its version may be read.
+/// Returns what is wrong with a header from `peer`, or "" if it is valid. A header of another
+/// version is not validated further, and only its version may be read.
 std::string find_fault(const Header& header, int peer);
 
 }  // namespace byzccl::collective

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Measures adds beside the worker, so that the next add's messages travel meanwhile.
+// Measures buckets on a background thread, to overlap with the messages of the next bucket.
 
 #pragma once
 
@@ -12,19 +12,19 @@
 
 namespace byzccl::collective {
 
-/// Runs measurements one after the other, in the order of start(). One thread takes what is there
-/// and ends: a slow measurement must not pile up threads.
+/// Runs measurements one at a time, in the order of start(). A single thread drains the queue and
+/// then exits, so that slow measurements do not pile up threads.
 class Measuring {
  public:
-  /// @param beside  false: start() measures by itself, as where a device only enqueues
+  /// @param beside  if false, start() measures inline, which suits a device that only enqueues work
   explicit Measuring(bool beside) : beside_(beside) {}
-  /// Forgets measurements that have not begun, and waits for the rest.
+  /// Drops measurements that have not started, and waits for the running one.
   ~Measuring();
   Measuring(const Measuring&) = delete;
   Measuring& operator=(const Measuring&) = delete;
 
   void start(std::function<void()> measure);
-  /// Waits for all. @throws what one of them threw; none began after that
+  /// Waits for all measurements. @throws what one of them threw; no later one was started
   void wait();
 
  private:
@@ -34,9 +34,9 @@ class Measuring {
   const bool beside_;
   std::mutex mutex_;
   std::deque<std::function<void()>> waiting_;
-  bool running_ = false;      // a thread is at it; stays so if it failed
-  std::exception_ptr error_;  // what the thread threw; its alone until it is joined
-  Thread thread_;             // the last such one
+  bool running_ = false;      // a thread is draining the queue; stays true if it failed
+  std::exception_ptr error_;  // what the thread threw; owned by the thread until it is joined
+  Thread thread_;             // the most recently started thread
 };
 
 }  // namespace byzccl::collective

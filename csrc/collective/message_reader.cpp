@@ -6,7 +6,8 @@ namespace byzccl::collective {
 using integrity::Digest;
 using integrity::Projection;
 
-/// [count] values that the device is about to write. Reading has no deadline, waiting for it has.
+/// Reads `count` values that the device is about to write. It drains the device first, because that
+/// wait has a timeout and the read does not.
 template <class T>
 std::vector<T> MessageReader::fetch(const std::shared_ptr<void>& values, std::size_t count) const {
   drain_();
@@ -24,7 +25,7 @@ std::vector<Digest> MessageReader::digests_on_host(std::span<const Message> mess
 std::vector<Digest> MessageReader::digests(std::span<const Message> messages) const {
   if (!device_.enqueues()) return digests_on_host(messages);
   if (messages.empty()) {
-    drain_();  // peers have the timeout from when this rank's vectors are there
+    drain_();  // The peers' timeout starts only once this rank's vectors are ready.
     return {};
   }
   std::vector<rules::MessageView> views;

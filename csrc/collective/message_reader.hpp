@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Digests, projections and copies of vectors for the host's checks, wherever the vectors lie.
+// Digests, projections and host copies of vectors in host or device memory, for integrity checks.
 
 #pragma once
 
@@ -18,7 +18,7 @@
 
 namespace byzccl::collective {
 
-/// Where vectors lie on a device, each call waits until it has done all its work.
+/// If the vectors are on a device, each call waits until the device has finished all its work.
 class MessageReader {
  public:
   /// @param drain  as Tools::drain
@@ -27,28 +27,28 @@ class MessageReader {
 
   struct Message {
     const integrity::Digester& digest;
-    std::uint64_t number;  ///< that goes into the digest
+    std::uint64_t number;  ///< the message number, which enters the digest
     const void* data;
     std::size_t bytes;
   };
-  /// @throws PeerError  the device waits for another rank in vain
+  /// @throws PeerError  if the device waits for another rank that does not respond
   std::vector<integrity::Digest> digests(std::span<const Message> messages) const;
-  /// Of messages in the memory of the host, whatever the device.
+  /// Like digests(), for messages that are in host memory regardless of the device.
   static std::vector<integrity::Digest> digests_on_host(std::span<const Message> messages);
 
   struct Columns {
     integrity::Projector project;
-    std::uint64_t number;  ///< of the vector that they are projected on
+    std::uint64_t number;  ///< selects the random vector to project on
     const void* x;
     std::int64_t count;
   };
   /// @throws as digests()
   std::vector<integrity::Projection> projections(std::span<const Columns> all, DType dtype) const;
 
-  /// Returns when all vectors are here, as far as this rank has waited for their messages.
+  /// Blocks until the data of all messages that this rank has waited for is in memory.
   /// @throws as digests()
   void await_vectors() const { drain_(); }
-  /// A copy on the host. @throws as digests()
+  /// Returns a copy in host memory. @throws as digests()
   std::vector<std::byte> read(const void* data, std::size_t bytes) const;
 
  private:

@@ -42,8 +42,8 @@ void Messenger::post_cut(Transport& over, Channel channel, const ContentTag& tag
                          std::size_t limit) {
   const Waits::Scope scope(waits_);
   over.start_batch();
-  // A round posts the next message of every parcel. Receives go first, so that data can land where
-  // it belongs without a copy in between.
+  // Each round posts the next chunk of every parcel. Receives are posted first, so that data
+  // arrives in place without an intermediate copy.
   bool more = true;
   for (std::size_t offset = 0; more; offset += limit) {
     more = false;

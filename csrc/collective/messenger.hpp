@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Messages of bounded size over a transport, counted, each waited for with a deadline.
+// Sends and receives messages of bounded size over a transport, with byte counts and timeouts.
 
 #pragma once
 
@@ -17,22 +17,22 @@
 
 namespace byzccl::collective {
 
-/// Bytes that one rank has moved. Read by any thread.
+/// Bytes that one rank has transferred. Any thread may read them.
 struct Traffic {
   std::atomic<std::int64_t> sent{0};
   std::atomic<std::int64_t> received{0};
 };
 
-/// Messages of so many bytes take longer to move than to start: 4 MiB, and 32 MiB between devices,
-/// where a start takes the host 30 to 60 us and NVLink moves 13 to 27 MB in that time.
+/// The message size at which the transfer takes longer than its launch: 4 MiB, or 32 MiB between
+/// devices, where a launch costs the host 30 to 60 us and NVLink moves 13 to 27 MB in that time.
 inline std::size_t worthwhile_bytes(const Device& device) {
   return std::size_t{device.enqueues() ? 32u : 4u} << 20;
 }
 
-/// Payload of the host's own, which never lies on a device.
+/// Whether payload with this tag is always in host memory.
 inline bool is_of_host(const ContentTag& tag) { return tag.content == Content::kHeld; }
 
-/// `bytes` at `data` that go to `peer`, or come from it.
+/// A parcel: `bytes` bytes at `data` to send to `peer` or to receive from it.
 struct Outgoing {
   int peer = 0;
   const void* data = nullptr;
@@ -51,8 +51,8 @@ struct Parcels {
   std::size_t end = 0;
 };
 
-/// Posted messages stay in here until they are done or, after a failure, until clear(): a transport
-/// may touch a buffer until then, so buffers must outlive the failure too.
+/// Owns posted messages until they complete or, after a failure, until clear(). The transport may
+/// access their buffers until then, so the buffers must outlive a failure too.
 class Messenger {
  public:
   Messenger(Transport& transport, const CommunicatorOptions& options, Traffic& traffic)
@@ -65,52 +65,52 @@ class Messenger {
   const Traffic& traffic() const { return traffic_; }
   Waits& waits() { return waits_; }
 
-  /// The peer `offset` ranks further on: ranks that go through the offsets in the same order meet a
-  /// different peer each, so nobody is the target of all at once.
+  /// The peer at `offset` from this rank. Ranks that iterate over the offsets in the same order
+  /// each address a different peer, so no rank is the target of all others at once.
   int peer(int offset) const { return (rank() + offset + size()) % size(); }
 
-  /// Starts all transfers of payload: parcels larger than chunk_bytes are cut, and the peers take
-  /// turns. Finish with wait_through() of what this returns; each message has the timeout for
-  /// itself. What is_of_host() travels between hosts.
+  /// Starts payload transfers. Parcels larger than chunk_bytes are split, and the chunks are
+  /// interleaved across peers. Pass the result to wait_through(); each message has its own timeout.
+  /// Payload that is_of_host() uses the control transport.
   std::size_t post(const ContentTag& tag, std::span<const Outgoing> out,
                    std::span<const Incoming> in);
-  /// Waits for what was posted until post() returned `end`. @throws PeerError
+  /// Waits for everything posted up to the post() that returned `end`. @throws PeerError
   void wait_through(std::size_t end);
-  /// From host to host, for short parcels that are not payload: none is cut, and none is empty.
-  /// wait_received() and wait_sent() finish them.
+  /// Posts short control parcels from host to host. They are not split and must not be empty.
+  /// Complete them with wait_received() and wait_sent().
   Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
-  /// Receives parcels that no peer sends before it has got something from this rank. Until
-  /// are_due() no peer counts as missing because of them.
+  /// Posts receives for parcels that a peer sends only in response to this rank. Until are_due() is
+  /// called, they do not make a peer count as missing.
   Parcels post_early(Channel channel, std::span<const Incoming> in);
   void are_due(Parcels parcels);
-  /// Waits for these, whatever else is under way. Receives first: a peer that sends but takes
-  /// nothing is found by its messages. @throws PeerError
+  /// These wait for `parcels` only, whatever else is in flight. Wait for the receives first, so
+  /// that a peer that sends but does not receive is diagnosed by its messages. @throws PeerError
   void wait_received(Parcels parcels, Deadline deadline);
   void wait_sent(Parcels parcels, Deadline deadline);
   /// The deadline of a wait that begins now.
   Deadline deadline() const { return Clock::now() + options_.timeout; }
-  /// ... for peers that may have messages of their own to wait for.
+  /// A doubled timeout, for peers that may first have to wait for other messages.
   Deadline late_deadline() const { return Clock::now() + 2 * options_.timeout; }
 
   struct PostedPair {
     std::size_t in;
     std::size_t out;
   };
-  /// One message of payload each way, as a batch. They count as moved once they are waited for.
+  /// Posts one payload send and one receive as a batch. Their bytes are counted by wait().
   PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in);
-  /// Waits for what post_* returned, unless that was done. @throws PeerError
+  /// Waits for one posted message, unless it was already waited for. @throws PeerError
   void wait(std::size_t posted) { wait(posted, deadline()); }
 
   /// Enqueues the transport's own sum. Its traffic is counted as that of a ring. @throws PeerError
   void sum(const PlainSum& sum);
 
-  /// Once a wait has failed: the peers of messages that are not done, ascending. Messages under way
-  /// may end.
+  /// After a failed wait, returns the peers with incomplete messages, in ascending order. Calling
+  /// it may terminate messages in flight.
   std::vector<int> missing();
-  /// Those of them that are known to be gone. Nothing ends.
+  /// The subset of missing() that is known to be disconnected. Calling it terminates nothing.
   std::vector<int> lost();
 
-  /// Forgets everything posted. Only when all of it is done, or the transport aborted.
+  /// Drops all posted messages. They must all be complete, or the transport must have been aborted.
   void clear();
 
  private:
@@ -133,7 +133,7 @@ class Messenger {
   Traffic& traffic_;
   Waits waits_;
   std::vector<Posted> posted_;
-  std::size_t waited_ = 0;  // wait_through() has come so far
+  std::size_t waited_ = 0;  // wait_through() has completed all messages before this index
 };
 
 }  // namespace byzccl::collective

@@ -19,8 +19,8 @@ void unite(std::vector<int>& rows, const std::vector<int>& more) {
   rows = std::move(all);
 }
 
-/// Adds the decision for one more add to those in `all`, whose `d` counts their columns. Reaches
-/// add up as squared distances do, and a weight is the mean over the columns.
+/// Merges the decision for one more bucket into `all`, whose `d` counts the columns so far. Reaches
+/// add up like squared distances, and weights are averaged over the columns.
 void merge(const Report& add, Report& all) {
   all.d += add.d;
   const double part = all.d > 0 ? static_cast<double>(add.d) / static_cast<double>(all.d) : 0;
@@ -38,7 +38,7 @@ void merge(const Report& add, Report& all) {
   if (all.failed) std::fill(all.weights.begin(), all.weights.end(), 0.0);
 }
 
-/// `report` describes the first add, with the distances of all.
+/// On entry `report` describes the first bucket, with the distances of all buckets.
 void merge_adds(const PendingReport& pending, Device& device, Report& report) {
   report.d = pending.adds.front().columns;
   for (std::size_t i = 1; i < pending.adds.size(); ++i) {

@@ -15,9 +15,9 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
       votes_(std::move(votes)),
       first_squares_(plan.needs_norms ? Squares::kNorms : Squares::kDistances),
       reader_(tools.device, tools.drain),
-      checks_(tools.messenger, plan.step, tools.headers, reader_),
+      checks_(tools.vectors, plan.step, tools.headers, reader_),
       checks_of_parts_(tools.parts, plan.step, tools.headers, reader_),
-      comparison_(tools.messenger, checks_, tools.parts, checks_of_parts_, reader_) {
+      comparison_(tools.vectors, checks_, tools.parts, checks_of_parts_, reader_) {
   if (!keeps_vectors()) decide(nullptr);
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
 }
@@ -27,8 +27,8 @@ void Reduction::count(const Bucket& bucket) {
   if (bucket.dtype != DType::kFloat64) narrowest_ = bucket.dtype;
 }
 
-/// Payload is posted before the echoes are there, and travels meanwhile. But a rank that got
-/// another header sends none, so the echoes are waited for first.
+/// Payload is posted before the echoes arrive, so that both overlap. The echoes are awaited first,
+/// because a rank that received a different header sends no payload.
 void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
                          std::span<const Outgoing> out, std::span<const Incoming> in, bool shared) {
   const std::size_t end = among.post(tag, out, in);
@@ -67,17 +67,17 @@ void Reduction::decide(const SourceOfSums& sums) {
       byzccl::decide(plan_, votes_, narrowest_, tools_.device, over_all_parts, tools_.phases);
 }
 
-/// Every rank of the communicator then has the same bytes, and decides alike.
+/// Afterwards every rank of the communicator has identical sums and makes the same decision.
 Sums Reduction::gather_parts(const Sums& total, std::size_t count) {
   Subgroup& parts = tools_.parts;
   if (parts.size() == 1 || count == 0) return total;
   const Timed timed(tools_.phases.gather);
   const std::size_t bytes = count * sizeof(double);
   const ContentTag tag{.content = Content::kSums};
-  // Ranks with the same part must agree on its total before others hear of it: an honest one that
-  // was deceived would pass for a liar.
-  checks_of_parts_.hear_own(tag, total.memory.get(), bytes);
-  if (checks_.on()) tools_.echoes.settle();  // the comparison forgets all messages
+  // Ranks that hold the same part must agree on its total before sending it to others. Otherwise an
+  // honest rank that was deceived would appear malicious.
+  checks_of_parts_.record_own(tag, total.memory.get(), bytes);
+  if (checks_.on()) tools_.echoes.settle();  // The comparison clears all posted messages.
   comparison_.run();
   totals_ = tools_.device.allocate(bytes * static_cast<std::size_t>(parts.size()));
   tools_.device.copy(
@@ -102,8 +102,9 @@ void Reduction::await_other_parts() {
   const Timed timed(tools_.phases.gather);
   Subgroup& all = tools_.everybody;
   done_.resize(static_cast<std::size_t>(all.size()));
-  const Gathering words = all.gathering(done_.data(), 1);
-  all.wait_long_for(all.post_uncut(Channel::kDigests, words.out, words.in));  // they may audit
+  const Gathering barrier = all.gathering(done_.data(), 1);
+  // The other parts may still be auditing.
+  all.wait_long_for(all.post_uncut(Channel::kDigests, barrier.out, barrier.in));
   all.clear();
 }
 
@@ -135,31 +136,31 @@ void Reduction::audit(Audits& audits) {
 
 void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines) {
   const Timed timed(tools_.phases.gather);
-  Subgroup& messenger = tools_.messenger;
-  const int rank = messenger.rank();
+  Subgroup& among = tools_.vectors;
+  const int rank = among.rank();
   constexpr std::size_t kBytes = sizeof(std::int64_t);
-  const std::size_t n = static_cast<std::size_t>(messenger.size());
+  const std::size_t n = static_cast<std::size_t>(among.size());
   nan_columns_ = allocate_zeros(tools_.device, n * kBytes);
   std::int64_t* const counts = static_cast<std::int64_t*>(nan_columns_.get());
   tools_.device.copy(counts + rank, &selection_.decision().outcome->nan_columns, kBytes);
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
-  for (int offset = 1; offset < messenger.size(); ++offset) {
-    const int from = messenger.peer(-offset);
+  for (int offset = 1; offset < among.size(); ++offset) {
+    const int from = among.peer(-offset);
     if (combines(from)) in.push_back({from, counts + from, kBytes});
-    if (combines(rank)) out.push_back({messenger.peer(offset), counts + rank, kBytes});
+    if (combines(rank)) out.push_back({among.peer(offset), counts + rank, kBytes});
   }
-  messenger.transport().await_device();
+  among.transport().await_device();
   exchange({.content = Content::kCount}, out, in, true);
   if (tools_.device.enqueues()) return;
   try {
     pending_report().count_nan_columns(tools_.device);
   } catch (const ProtocolError& error) {
-    throw ProtocolError(messenger.rank_of(error.peer()), error.what());
+    throw ProtocolError(among.rank_of(error.peer()), error.what());
   }
 }
 
-void keep_for_good(std::unique_ptr<Reduction> exchange) {
+void keep_forever(std::unique_ptr<Reduction> exchange) {
   static std::mutex mutex;
   static auto& kept = *new std::vector<std::unique_ptr<Reduction>>;
   const std::lock_guard lock(mutex);

@@ -9,7 +9,7 @@ namespace {
 
 using integrity::Digest;
 
-/// The digest that more than half of the ranks have; null: none.
+/// Returns the digest that more than half of the ranks have, or null.
 const Digest* majority(const std::vector<Digest>& by_rank) {
   for (const Digest& digest : by_rank) {
     const auto same = std::count(by_rank.begin(), by_rank.end(), digest);
@@ -50,7 +50,7 @@ bool Repairs::plan(int of, const Held& held, std::vector<Repair>& repairs) {
       repairs.push_back({of, held.sender, to});
       continue;
     }
-    // A sender that contradicts most others is at fault itself.
+    // A sender that contradicts the majority is itself at fault.
     if (most == nullptr || to == held.sender) return false;
     int offset = 1;
     const auto from = [&] { return (to + offset) % n; };

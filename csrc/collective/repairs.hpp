@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plans which rank sends which other its bytes again when their results differ.
+// Plans which rank resends its result to which other rank when results differ.
 
 #pragma once
 
@@ -12,30 +12,31 @@
 namespace byzccl::collective {
 
 struct Repair {
-  int of = 0;  ///< the index of what is sent again
+  int of = 0;  ///< the index of the data to resend
   int from = 0;
   int to = 0;
 
   friend auto operator<=>(const Repair&, const Repair&) = default;
 };
 
-/// All ranks plan alike, as they know the same. With less than half of the ranks bad, an honest one
-/// ends with what the sender gave to an honest rank, and with the truth if the sender is honest.
+/// All ranks make the same plan, because they have the same information. If fewer than half of the
+/// ranks are faulty, an honest rank ends up with what the sender gave to some honest rank, which is
+/// the correct data if the sender is honest.
 class Repairs {
  public:
-  /// The next thing to try, after all earlier ones. At first the sender sends its bytes again to
-  /// all who hold others: mostly a link has altered them. Then whoever holds something else than
-  /// more than half of the ranks gets it from one of these, each time from another one.
-  /// @return none: nobody can tell what is right, or all who could help have been asked
+  /// Plans the next round of repairs. First the sender resends to all ranks whose data differs from
+  /// its own, because the usual cause is a faulty link. After that, each rank that differs from the
+  /// majority gets the data from a member of the majority, a different one in each round.
+  /// @return nullopt if the correct data cannot be determined, or all possible sources were tried
   std::optional<std::vector<Repair>> next(const std::vector<Held>& all);
-  /// The ranks that have been asked to send rank `to` something again.
+  /// The ranks that have been asked to resend something to rank `to`.
   std::set<int> helpers_of(int to) const;
 
  private:
   bool plan(int of, const Held& held, std::vector<Repair>& repairs);
 
   std::set<Repair> tried_;
-  std::set<int> sent_again_;  // of what the sender has been asked
+  std::set<int> sent_again_;  // indices of the data that the sender has already resent
 };
 
 }  // namespace byzccl::collective

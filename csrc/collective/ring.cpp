@@ -1,22 +1,22 @@
 // SPDX-License-Identifier: MIT
-// Every rank sees every vector, and decides and combines by itself. Each rank sends (n-1) d, and
-// there is no aggregator to lie.
+// The algorithm `ring`: every rank receives every vector, and decides and combines locally. Each
+// rank sends (n-1) d elements, and there is no owner that could falsify a result.
 //
 //   add, for each bucket of d columns:
-//     1. Pass on.   The grid of n shards (rules::Grid) cuts the columns into segments of whole
-//                   shards, as many as it takes to fill a message. Segment by segment, n - 1
+//     1. Relay.     The grid of n shards (rules::Grid) splits the columns into segments of whole
+//                   shards, as many as it takes to fill a message. Each segment takes n - 1
 //                   rounds: in round s this rank sends the columns of rank r - s + 1 to its right,
-//                   and gets those of rank r - s from its left. They travel in messages of
-//                   chunk_bytes, and each is passed on as soon as it has come.
-//     2. Measure.   Norms or distances, shard by shard: beside the worker while the next add
-//                   travels, or on a device that enqueues while the next segment does.
+//                   and receives those of rank r - s from its left. They are sent in messages of
+//                   chunk_bytes, and each message is forwarded as soon as it arrives.
+//     2. Measure.   Norms or distances are computed shard by shard: on a background thread while
+//                   the next bucket is in flight, or on a device while the next segment is.
 //   finish, once:
-//     3. Decide.    Every rank has the same sums, so all decide alike.
+//     3. Decide.    Every rank has the same sums, so all make the same decision.
 //     4. Combine.   Each rank combines the columns that it wants.
-//     5. Count.     NaN columns for the report, where no rank has combined all.
-//     6. Compare.   Vectors and results by digest, if the option `integrity` asks for it.
+//     5. Count.     If not all ranks combine all columns, they gather NaN counts for the report.
+//     6. Compare.   With the option `integrity`, the ranks compare vectors and results by digest.
 //
-// A rule without norms or distances has decided before the first add; 4 then follows 1 in each add.
+// A rule without norms or distances decides before the first bucket; 4 then follows 1 in each add.
 
 #include <algorithm>
 #include <deque>
@@ -41,7 +41,7 @@ class Ring final : public Reduction {
     Add& add = adds_.emplace_back(static_cast<int>(adds_.size()), bucket, votes_.ranks);
     {
       const Timed timed(tools_.phases.exchange, add.index);
-      add.hold({0, bucket.d}, tools_.messenger, tools_.device);
+      add.hold({0, bucket.d}, tools_.vectors, tools_.device);
       for (int shard = 0; shard < add.grid.n;) {
         const int end = segment_end(add, shard);
         pass_on(add, {add.grid.first_column(shard), add.grid.first_column(end)});  // 1.
@@ -84,11 +84,11 @@ class Ring final : public Reduction {
   struct Add : BucketState {
     using BucketState::BucketState;
     std::shared_ptr<void> sums;  ///< [shards, sums_count()] float64
-    int summed = 0;              ///< shards that are in them
+    int summed = 0;              ///< number of shards already in `sums`
   };
 
-  /// The shard behind the segment that begins with shard `first`. n - 1 messages that wait for each
-  /// other go round for each segment, so small shards go together.
+  /// Returns the end of the segment that starts at shard `first`. Each segment costs n - 1
+  /// sequential messages, so small shards are grouped.
   int segment_end(const Add& add, int first) const {
     const std::size_t least = worthwhile_bytes(tools_.device);
     int end = first + 1;
@@ -100,24 +100,23 @@ class Ring final : public Reduction {
   }
 
   void pass_on(const Add& add, Range columns) {
-    Subgroup& messenger = tools_.messenger;
-    const int left = messenger.peer(-1);
-    const int right = messenger.peer(1);
+    Subgroup& among = tools_.vectors;
+    const int left = among.peer(-1);
+    const int right = among.peer(1);
     const std::size_t bytes = add.bytes(columns.size());
-    const std::size_t chunk = messenger.options().chunk_bytes;
+    const std::size_t chunk = among.options().chunk_bytes;
     std::vector<std::size_t> sent;
-    std::vector<std::size_t> arriving;  // messages of the round before
-    for (int round = 1; round < messenger.size(); ++round) {
+    std::vector<std::size_t> arriving;  // messages of the previous round
+    for (int round = 1; round < among.size(); ++round) {
       if (round > 1) tools_.echoes.settle();  // before the first wait
       const ContentTag tag{round == 1 ? Content::kOwn : Content::kRelayed, add.bucket.dtype};
-      const std::byte* const out = add.place(messenger.peer(1 - round), columns.begin);
-      std::byte* const in = add.place(messenger.peer(-round), columns.begin);
+      const std::byte* const out = add.place(among.peer(1 - round), columns.begin);
+      std::byte* const in = add.place(among.peer(-round), columns.begin);
       std::vector<std::size_t> next;
       for (std::size_t at = 0; at < bytes; at += chunk) {
         const std::size_t size = std::min(chunk, bytes - at);
-        if (round > 1) messenger.wait(arriving[next.size()]);
-        const auto posted =
-            messenger.post_pair(tag, {right, out + at, size}, {left, in + at, size});
+        if (round > 1) among.wait(arriving[next.size()]);
+        const auto posted = among.post_pair(tag, {right, out + at, size}, {left, in + at, size});
         next.push_back(posted.in);
         sent.push_back(posted.out);
       }
@@ -125,33 +124,33 @@ class Ring final : public Reduction {
       if (round == 1) post_digests(add, columns);
     }
     tools_.echoes.settle();
-    for (const std::size_t posted : arriving) messenger.wait(posted);
-    for (const std::size_t posted : sent) messenger.wait(posted);
-    if (messenger.size() > 1) checks_.verify();
-    messenger.clear();
+    for (const std::size_t posted : arriving) among.wait(posted);
+    for (const std::size_t posted : sent) among.wait(posted);
+    if (among.size() > 1) checks_.verify();
+    among.clear();
   }
 
-  /// Of the own columns, to every rank directly: so it does not matter who passes them on.
+  /// Sends the digest of this rank's columns directly to every rank, so relays need not be trusted.
   void post_digests(const Add& add, Range columns) {
-    Subgroup& messenger = tools_.messenger;
+    Subgroup& among = tools_.vectors;
     const std::size_t bytes = add.bytes(columns.size());
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
-    for (int offset = 1; offset < messenger.size(); ++offset) {
-      const int from = messenger.peer(-offset);
+    for (int offset = 1; offset < among.size(); ++offset) {
+      const int from = among.peer(-offset);
       in.push_back({from, add.place(from, columns.begin), bytes});
-      out.push_back({messenger.peer(offset), add.own(columns.begin), bytes});
+      out.push_back({among.peer(offset), add.own(columns.begin), bytes});
     }
     checks_.post({Content::kOwn, add.bucket.dtype}, out, in, true);
   }
 
-  /// From now on the total is of these sums.
+  /// Starts a new total for sums of the kind `squares`.
   void begin_total(Squares squares) {
     total_squares_ = squares;
     total_ = allocate_zeros(tools_.device, sums_count(plan_, squares) * sizeof(double));
   }
 
-  /// Adds an add to the total, in the order in which `sharded` does: its shards first.
+  /// Adds a bucket's sums to the total in the same order as `sharded`: over its shards first.
   void measure(Add& add, const rules::Decision& decision) {
     const Timed timed(tools_.phases.distances, add.index);
     measure_shards(add, votes_.ranks, decision);
@@ -161,7 +160,7 @@ class Ring final : public Reduction {
     add.summed = 0;
   }
 
-  /// Sums the shards up to `end`, from where it was left off.
+  /// Measures the shards before `end` that have not been measured yet.
   void measure_shards(Add& add, int end, const rules::Decision& decision) {
     const std::size_t sums = sums_count(plan_, total_squares_);
     if (!add.sums) {
@@ -176,7 +175,7 @@ class Ring final : public Reduction {
   }
 
   void combine_wanted(Add& add) {
-    combine(add, wanted(call_, add.grid, tools_.messenger.rank()), add.bucket.out);
+    combine(add, wanted(call_, add.grid, tools_.vectors.rank()), add.bucket.out);
     if (call_.operation == Operation::kAllReduce) {
       comparison_.add(0, add.bucket.out, add.bytes(add.bucket.d), add.bucket.dtype);
     }
@@ -185,8 +184,8 @@ class Ring final : public Reduction {
 
   std::deque<Add> adds_;
   Squares total_squares_ = Squares::kDistances;
-  std::shared_ptr<void> total_;  // [sums_count()] float64 over all adds, in their order
-  Measuring measuring_;          // last: it ends before what it measures goes
+  std::shared_ptr<void> total_;  // [sums_count()] float64, summed over all buckets in order
+  Measuring measuring_;          // declared last, so that it stops before its data is destroyed
 };
 
 }  // namespace

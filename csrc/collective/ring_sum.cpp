@@ -15,7 +15,7 @@ namespace {
 
 /// A piece on the host stays in the cache between its arrival and its sum.
 constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
-/// Receives that are under way at a time.
+/// The number of receives in flight at a time.
 constexpr std::int64_t kWindow = 2;
 /// On NVLink, the sum of an eighth of a vector takes about as long as it takes to weight the rest.
 constexpr int kHeadParts = 8;
@@ -36,11 +36,11 @@ Range ring_shard(std::int64_t d, int n, int k) {
   return {std::min(d, k * size), std::min(d, (k + 1) * size)};
 }
 
-/// Some steps of the ring for one bucket. Message m is piece m % pieces of step m / pieces.
+/// Runs a range of ring steps for one bucket. Message m is piece m % pieces of step m / pieces.
 class RingSum::Pass {
  public:
-  /// @param whole  [d] where shards are summed and gathered; if it is null, partial sums alternate
-  ///               between two buffers, and the own shard ends in bucket.out
+  /// @param whole  [d] the buffer in which shards are summed and gathered. If it is null, partial
+  ///     sums alternate between two buffers, and this rank's shard ends up in bucket.out
   Pass(RingSum& ring, Subgroup& among, void* share, const Bucket& bucket, void* whole)
       : ring_(ring),
         among_(among),
@@ -67,8 +67,8 @@ class RingSum::Pass {
     return std::max<std::int64_t>(1, std::min(most, longest_));
   }
 
-  /// Over Gloo, what is left behind the whole pieces is copied at both ends. In a long shard it is
-  /// cut shorter, so that those copies take little memory.
+  /// Over Gloo, the remainder after the full-size pieces is copied at both ends. In a long shard it
+  /// is split into smaller pieces, so that those copies take little memory.
   std::int64_t short_piece_columns() const {
     const bool is_long = whole_pieces_ >= 4 && !ring_.device_.enqueues();
     return is_long ? (piece_ + 7) / 8 : piece_;
@@ -88,7 +88,7 @@ class RingSum::Pass {
             std::min(shard.end, shard.begin + offset_of(m % pieces_ + 1))};
   }
 
-  /// Where they lie.
+  /// The address of the columns sent in message m.
   std::byte* source(std::int64_t m) const {
     if (whole_ != nullptr) return column_of(bucket_, whole_, sent(m).begin);
     const std::int64_t offset = offset_of(m % pieces_);
@@ -96,7 +96,7 @@ class RingSum::Pass {
     return column_of(bucket_, ring_.partial_.get(), m / pieces_ % 2 * longest_ + offset);
   }
 
-  /// Where message m arrives.
+  /// The address at which message m is received.
   std::byte* target(std::int64_t m) const {
     if (m >= half_) return source(m + pieces_);
     return column_of(bucket_, ring_.arriving_.get(), m % kWindow * piece_);
@@ -115,11 +115,11 @@ class RingSum::Pass {
       // must start together, since a receive alone would block the stream of messages.
       const std::int64_t sends = std::min(end, m + std::min(kWindow, pieces_));
       const std::int64_t receives = std::min(end, m + std::min(kWindow, half_));
-      await_send(m - kWindow);  // A transport may hold a copy of a piece until then.
+      await_send(m - kWindow);  // A transport may hold a copy of a piece until its send is awaited.
       post_until(sends, ring_.device_.enqueues() ? sends : receives);
       among_.wait(receives_[static_cast<std::size_t>(m - first)]);
       if (m >= half_) continue;
-      if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is used again.
+      if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is reused.
       ring_.add_term(share_, bucket_, sent(m + pieces_), target(m), source(m + pieces_));
     }
     for (const std::size_t send : sends_) among_.wait(send);
@@ -164,8 +164,8 @@ class RingSum::Pass {
   const std::int64_t longest_;  // columns of a shard
   const std::int64_t piece_;    // columns of a whole piece
   const std::int64_t whole_pieces_;
-  const std::int64_t short_piece_;  // columns of each piece behind those
-  const std::int64_t pieces_;       // of a shard
+  const std::int64_t short_piece_;  // columns of each piece of the remainder
+  const std::int64_t pieces_;       // pieces per shard
   const std::int64_t half_;         // messages of the reduce-scatter
   std::int64_t first_ = 0;
   std::vector<std::size_t> sends_;
@@ -208,8 +208,8 @@ void RingSum::add_term(void* share, const Bucket& bucket, Range columns, const v
                   out);
 }
 
-/// A long vector is summed in two calls, so that most of it is weighted while the first is under
-/// way.
+/// A long vector is summed in two calls, so that most of it is weighted while the first is in
+/// flight.
 void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
   const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.options().chunk_bytes;
   const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;

@@ -18,11 +18,11 @@ namespace byzccl::collective {
 /// The columns whose sum ends at rank k of n. If n divides d, all shards are equally long.
 Range ring_shard(std::int64_t d, int n, int k);
 
-/// Each column is added up once, in an order that d and n fix, so all ranks get the same bits.
-/// Every partial sum is rounded to the dtype of the vectors. Each call returns when its result is
-/// there, or enqueued, and leaves no message posted; the echoes must be settled before.
+/// Each column is summed once, in an order fixed by d and n, so all ranks get bitwise identical
+/// results. Every partial sum is rounded to the dtype of the vectors. Each call returns when its
+/// result is written or enqueued, and leaves no message posted. The echoes must be settled first.
 ///
-/// After a PeerError the object must stay until the transport has been aborted.
+/// After a PeerError the object must live until the transport has been aborted.
 class RingSum {
  public:
   RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
@@ -31,8 +31,9 @@ class RingSum {
   /// on the device. @param vector  as rules::ShareOf
   void use_weight(const Selection& selection, int vector);
 
-  /// Says that so many consecutive ranks share each node. all_reduce() then adds inside the nodes
-  /// first, so that less crosses the network, and the order of its sums depends on that number too.
+  /// Declares that each node has `ranks_per_node` consecutive ranks. all_reduce() then sums within
+  /// the nodes first, to reduce network traffic, and the summation order depends on that number
+  /// too.
   void use_nodes(int ranks_per_node);
 
   /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part.
@@ -42,7 +43,7 @@ class RingSum {
   /// The first half of all_reduce() in place: this rank's ring_shard() of x gets the sum, and the
   /// rest of x is overwritten.
   void scatter_in_place(const Bucket& bucket);
-  /// The second half: out [d], of which each rank has its ring_shard(), becomes complete.
+  /// The second half of all_reduce(): completes out [d], of which each rank has its ring_shard().
   void all_gather(const Bucket& bucket);
 
  private:
@@ -58,11 +59,11 @@ class RingSum {
   Device& device_;
   std::shared_ptr<void> share_;  // rules::Share
   int ranks_per_node_ = 1;
-  std::shared_ptr<void> whole_share_;  // A weight of 1, for what is weighted already.
+  std::shared_ptr<void> whole_share_;  // a weight of 1, for data that is already weighted
   // These are members, because messages may still use them after a failure.
   std::shared_ptr<void> arriving_;
   std::shared_ptr<void> partial_;
-  std::shared_ptr<void> unwanted_;  // the sum, on a rank that only takes part
+  std::shared_ptr<void> unwanted_;  // the sum, on a rank that has no `out`
 };
 
 }  // namespace byzccl::collective

@@ -1,23 +1,23 @@
 // SPDX-License-Identifier: MIT
-// Rank k owns shard k of every add: the columns that rules::Grid gives it. It has them of all n
-// vectors, measures them, and combines them. Each rank sends (n-1)/n d to spread the shards, and as
-// much to bring the result together.
+// The algorithm `sharded`: rank k owns shard k of every bucket, the columns that rules::Grid
+// assigns to it. It receives these columns of all n vectors, measures them and combines them. Each
+// rank sends (n-1)/n d elements to scatter the shards, and as many to gather the result.
 //
 //   add, for each bucket:
-//     1. Exchange.  Shard k of this rank's vector goes to rank k, and the other ranks' columns of
-//                   this rank's own shard come back.
-//     2. Measure.   Norms or distances over the own shard, beside the worker while the next add
-//                   travels.
+//     1. Exchange.  This rank sends shard k of its vector to rank k, and receives its own shard of
+//                   the other ranks' vectors.
+//     2. Measure.   A background thread computes norms or distances over this rank's shard while
+//                   the next bucket is in flight.
 //   finish, once:
 //     3. Gather.    Every rank gets the sums of all ranks, and adds the same bytes in the same
-//                   order: shards first, then adds.
-//     4. Decide.    So all decide alike.
+//                   order: shards first, then buckets.
+//     4. Decide.    So all ranks make the same decision.
 //     5. Combine.   The owner combines its shard, and sends each rank the part that the rank wants.
-//     6. Count.     NaN columns of all owners, for the report.
-//     7. Compare.   What the ranks got, by digest, if the option `integrity` asks for it.
-//     8. Audit.     Now and then each rank repeats the work of one owner, likewise.
+//     6. Count.     The ranks gather the NaN column counts of all owners, for the report.
+//     7. Compare.   With the option `integrity`, the ranks compare their results by digest.
+//     8. Audit.     With `Integrity::kAudited`, each rank sometimes repeats the work of one owner.
 //
-// A rule without norms or distances has decided before the first add; 5 then follows 1 in each add.
+// A rule without norms or distances decides before the first bucket; 5 then follows 1 in each add.
 
 #include <algorithm>
 #include <deque>
@@ -31,14 +31,14 @@
 namespace byzccl::collective {
 namespace {
 
-/// Most bytes of sums that are gathered at a time; a single add may need more.
+/// The maximum size of the sums that are gathered at a time; a single bucket may exceed it.
 constexpr std::size_t kGatherBytes = std::size_t{64} << 20;
 
 class Sharded final : public Reduction {
  public:
   Sharded(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
       : Reduction(tools, call, plan, std::move(votes)),
-        audits_(tools.messenger, call, plan, tools.device, reader_),
+        audits_(tools.vectors, call, plan, tools.device, reader_),
         measuring_(!tools.device.enqueues()) {}
 
   void add(const Bucket& bucket) override {
@@ -50,7 +50,7 @@ class Sharded final : public Reduction {
     } else {
       send_result(add);  // 5.
       await_result(add);
-      tools_.messenger.clear();
+      tools_.vectors.clear();
     }
   }
 
@@ -64,10 +64,10 @@ class Sharded final : public Reduction {
         return {gather_total(squares)};  // 3.
       });
       tools_.echoes.settle();
-      // 5. One result travels while the next is combined.
+      // 5. One result is in flight while the next is combined.
       for (Add& add : adds_) send_result(add);
       for (Add& add : adds_) await_result(add);
-      tools_.messenger.clear();
+      tools_.vectors.clear();
     }
     tools_.echoes.settle();
     if (plan_.combiner == Combiner::kColumns) {
@@ -83,24 +83,24 @@ class Sharded final : public Reduction {
  private:
   struct Add : BucketState {
     using BucketState::BucketState;
-    std::shared_ptr<void> sums;      ///< [sums_count()] float64 over the own shard
-    std::shared_ptr<void> combined;  ///< the own shard's result where it has no place in `out`
-    std::size_t sent = 0;            ///< what wait_through() takes to await the result
+    std::shared_ptr<void> sums;      ///< [sums_count()] float64 over this rank's shard
+    std::shared_ptr<void> combined;  ///< this shard's result, unless all of it belongs in `out`
+    std::size_t sent = 0;            ///< the argument of wait_through() that awaits the result
   };
 
-  /// The own columns of the own shard are read where they lie.
+  /// This rank's own columns of its shard are read in place, unless an audit needs a copy.
   void exchange_shards(Add& add) {
     const Timed timed(tools_.phases.exchange, add.index);
-    Subgroup& messenger = tools_.messenger;
-    add.hold(shard(add.grid, messenger.rank()), messenger, tools_.device,
+    Subgroup& among = tools_.vectors;
+    add.hold(shard(add.grid, among.rank()), among, tools_.device,
              audits_.on() ? OwnColumns::kCopied : OwnColumns::kStay);
     audits_.seal(add);
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
-    for (int offset = 1; offset < messenger.size(); ++offset) {
-      const int from = messenger.peer(-offset);
+    for (int offset = 1; offset < among.size(); ++offset) {
+      const int from = among.peer(-offset);
       in.push_back({from, add.place(from, add.held.begin), add.bytes(add.held.size())});
-      const int to = messenger.peer(offset);
+      const int to = among.peer(offset);
       const Range theirs = shard(add.grid, to);
       out.push_back({to, add.own(theirs.begin), add.bytes(theirs.size())});
     }
@@ -115,7 +115,7 @@ class Sharded final : public Reduction {
     sum_squares(add, add.held, squares, decision, static_cast<double*>(add.sums.get()));
   }
 
-  /// The total [sums_count()] over all ranks and adds. Sums are gathered for many adds at a time.
+  /// Returns the total [sums_count()] over all ranks and buckets, gathered in batches of buckets.
   std::shared_ptr<void> gather_total(Squares squares) {
     const std::size_t count = sums_count(plan_, squares);
     const std::shared_ptr<void> total = allocate_zeros(tools_.device, count * sizeof(double));
@@ -125,7 +125,7 @@ class Sharded final : public Reduction {
     const std::size_t batch = std::max<std::size_t>(1, kGatherBytes / (2 * of_add));
     const std::size_t most = std::min(batch, adds_.size());
     gathered_ = tools_.device.allocate(most * of_add);
-    // The sums of a single add arrive where they are added up.
+    // The sums of a single bucket need no unpacking, so they are received in place.
     packets_ = most == 1 ? gathered_ : tools_.device.allocate(most * of_add);
     for (std::size_t first = 0; first < adds_.size(); first += batch) {
       const std::size_t adds = std::min(batch, adds_.size() - first);
@@ -141,14 +141,13 @@ class Sharded final : public Reduction {
     return total;
   }
 
-  /// Fills gathered_ [adds, n, bytes] for the adds from `first` on. A rank sends its sums of all of
-  /// them in one packet. Those of a shard without columns are zero, as everyone knows, and are in
-  /// none.
+  /// Fills gathered_ [adds, n, bytes] for the buckets from `first` on. A rank sends its sums for
+  /// all of them in one packet. The sums of an empty shard are known to be zero and are not sent.
   void gather_sums(std::size_t first, std::size_t adds, std::size_t bytes) {
     const Timed timed(tools_.phases.gather);
-    Subgroup& messenger = tools_.messenger;
-    const std::size_t n = static_cast<std::size_t>(messenger.size());
-    const int rank = messenger.rank();
+    Subgroup& among = tools_.vectors;
+    const std::size_t n = static_cast<std::size_t>(among.size());
+    const int rank = among.rank();
     const auto owns = [&](int k, std::size_t i) { return adds_[first + i].grid.columns(k) > 0; };
     const auto sums_at = [&](std::size_t i, int k) {
       return static_cast<std::byte*>(gathered_.get()) +
@@ -160,7 +159,7 @@ class Sharded final : public Reduction {
     };
     std::vector<std::size_t> packed(n);  // bytes of each rank's packet
     for (std::size_t i = 0; i < adds; ++i) {
-      for (int k = 0; k < messenger.size(); ++k) {
+      for (int k = 0; k < among.size(); ++k) {
         if (!owns(k, i)) {
           tools_.device.clear(sums_at(i, k), bytes);
           continue;
@@ -175,15 +174,15 @@ class Sharded final : public Reduction {
     }
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
-    for (int offset = 1; offset < messenger.size(); ++offset) {
-      const int from = messenger.peer(-offset);
+    for (int offset = 1; offset < among.size(); ++offset) {
+      const int from = among.peer(-offset);
       if (packed[from] > 0) in.push_back({from, packet(from), packed[from]});
-      if (packed[rank] > 0) out.push_back({messenger.peer(offset), packet(rank), packed[rank]});
+      if (packed[rank] > 0) out.push_back({among.peer(offset), packet(rank), packed[rank]});
     }
-    messenger.transport().await_device();
+    among.transport().await_device();
     exchange({.content = Content::kSums}, out, in, true);
     if (adds == 1) return;
-    for (int k = 0; k < messenger.size(); ++k) {
+    for (int k = 0; k < among.size(); ++k) {
       const std::byte* next = packet(k);
       for (std::size_t i = 0; i < adds; ++i) {
         if (k == rank || !owns(k, i)) continue;
@@ -193,14 +192,16 @@ class Sharded final : public Reduction {
     }
   }
 
-  /// All ranks get the same result. Then its digests are compared at the end, and no others taken.
+  /// Whether all ranks get the same result. If so, it is compared by digest at the end, and its
+  /// messages need no digests of their own.
   bool all_compare() const { return call_.operation == Operation::kAllReduce; }
 
-  /// Combines the own shard, in `out` where all of it is wanted here, and posts what others want.
+  /// Combines this rank's shard, directly into `out` if this rank wants all of it, and posts the
+  /// transfers of the result.
   void send_result(Add& add) {
-    Subgroup& messenger = tools_.messenger;
+    Subgroup& among = tools_.vectors;
     const Range owned = add.held;
-    const Range mine = wanted(call_, add.grid, messenger.rank());
+    const Range mine = wanted(call_, add.grid, among.rank());
     const Range kept = intersect(owned, mine);
     const auto place = [&](Range part) {
       return static_cast<std::byte*>(add.bucket.out) + add.bytes(part.begin - mine.begin);
@@ -220,24 +221,24 @@ class Sharded final : public Reduction {
 
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
-    for (int offset = 1; offset < messenger.size(); ++offset) {
-      const int from = messenger.peer(-offset);
+    for (int offset = 1; offset < among.size(); ++offset) {
+      const int from = among.peer(-offset);
       const Range theirs = intersect(shard(add.grid, from), mine);
       if (theirs.size() > 0) in.push_back({from, place(theirs), add.bytes(theirs.size())});
-      const int to = messenger.peer(offset);
+      const int to = among.peer(offset);
       const Range part = intersect(owned, wanted(call_, add.grid, to));
       if (part.size() > 0) out.push_back({to, at(part), add.bytes(part.size())});
     }
-    messenger.transport().await_device();
+    among.transport().await_device();
     const ContentTag tag{Content::kCombined, add.bucket.dtype};
-    add.sent = messenger.post(tag, out, in);
+    add.sent = among.post(tag, out, in);
     if (!all_compare()) checks_.post(tag, out, in, false);
   }
 
-  /// Afterwards nothing that the add held is needed, but for an audit.
+  /// Waits for a bucket's result, then releases its buffers unless an audit may need them.
   void await_result(Add& add) {
     const Timed timed(tools_.phases.gather, add.index);
-    tools_.messenger.wait_through(add.sent);
+    tools_.vectors.wait_through(add.sent);
     if (all_compare()) {
       auto* const out = static_cast<std::byte*>(add.bucket.out);
       for (int owner = 0; owner < votes_.ranks; ++owner) {
@@ -254,10 +255,10 @@ class Sharded final : public Reduction {
 
   std::deque<Add> adds_;
   Audits audits_;
-  // Members, as messages may still arrive in them after a failure.
-  std::shared_ptr<void> gathered_;  // sums [adds of a batch, n, sums_count()] float64
-  std::shared_ptr<void> packets_;   // the same by rank: [n, adds of a batch, sums_count()]
-  Measuring measuring_;             // last: it ends before what it measures goes
+  // These buffers are members because messages may still arrive in them after a failure.
+  std::shared_ptr<void> gathered_;  // sums [buckets of a batch, n, sums_count()] float64
+  std::shared_ptr<void> packets_;   // the same by rank: [n, buckets of a batch, sums_count()]
+  Measuring measuring_;             // declared last, so that it stops before its data is destroyed
 };
 
 }  // namespace

@@ -1,19 +1,20 @@
 // SPDX-License-Identifier: MIT
-// The rule selects on sketches of the vectors (rules/sketch.hpp), and an ordinary sum does the
-// rest. Each rank sends what a plain all-reduce sends, and one summary to each other rank.
+// The algorithm `sketched`: the rule selects on sketches of the vectors (rules/sketch.hpp), and an
+// ordinary sum does the rest. Each rank sends what a plain all-reduce sends, plus one summary to
+// each other rank.
 //
 //   add, for each bucket:
-//     1. Summarize. This rank reads its vector once, for its sketch and its norm.
+//     1. Summarize. This rank reads its vector once, to compute its sketch and its norm.
 //     2. Gather.    Every rank gets all summaries.
-//     3. Measure.   Distances between the sketches, as between any vectors.
+//     3. Measure.   Distances between the sketches are computed as for any other vectors.
 //   finish, once:
-//     4. Decide.    Every rank has measured the same bytes, so all decide alike.
-//     5. Sum.       Each rank applies its own weight, and the vectors are added up (ring_sum.hpp).
+//     4. Decide.    Every rank has measured the same bytes, so all make the same decision.
+//     5. Sum.       Each rank applies its own weight, and the vectors are summed (ring_sum.hpp).
 //     6. Check.     With `integrity`, the ranks compare their results by digest. The sketch of the
 //                   result must then be the weighted sum of the sketches.
 //
-// A separable rule decides for each add, so 4 and 5 follow 3 at once. If the rule is not enforced,
-// 5 does. The plain mean needs no summary, unless it is checked.
+// A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
+// enforced, 5 does. The plain mean needs no summary, unless it is checked.
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>
@@ -30,7 +31,7 @@
 namespace byzccl::collective {
 namespace {
 
-/// The smallest tile of a grid; a summary has only a few.
+/// The smallest tile size of a grid. A summary spans only a few tiles.
 constexpr std::int64_t kTile = 1024;
 
 /// The type of the values of a summary.
@@ -40,7 +41,7 @@ std::size_t summary_bytes(DType dtype) {
   return rules::kSummaryValues * size_of(summary_dtype(dtype));
 }
 
-/// The number of consecutive ranks on each node; 1 if the nodes are not all like that.
+/// Returns the number of consecutive ranks per node, or 1 if the layout is not uniform.
 int ranks_per_node(const std::vector<Header>& headers) {
   std::size_t size = 1;
   while (size < headers.size() && headers[size].place == headers.front().place) ++size;
@@ -100,7 +101,7 @@ class Sketched final : public Reduction {
   Sketched(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
       : Reduction(tools, call, plan, std::move(votes)),
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
-        sum_(tools.messenger, tools.device) {
+        sum_(tools.vectors, tools.device) {
     if (keeps_vectors()) total_ = allocate_sums(first_squares_);
     if (tools.parts.size() == 1) sum_.use_nodes(ranks_per_node(tools.headers));
   }
@@ -155,7 +156,7 @@ class Sketched final : public Reduction {
     int index;
     Bucket bucket;
     std::uint64_t seed;
-    /// [ranks + 1] those of all ranks, and that of the previous output if there is one
+    /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
     std::shared_ptr<void> summaries = nullptr;
     Selection applied = {};  ///< the weights of its sum, kept for the check
   };
@@ -174,16 +175,16 @@ class Sketched final : public Reduction {
 
   /// Gives every rank the summary of each rank's `own` in `table` [ranks].
   void gather(const rules::SketchedView& own, void* table, int index) {
-    Subgroup& messenger = tools_.messenger;
+    Subgroup& among = tools_.vectors;
     const std::size_t bytes = summary_bytes(own.dtype);
     {
       const Timed timed(tools_.phases.distances, index);
       tools_.device.summarize(
-          own, static_cast<std::byte*>(table) + static_cast<std::size_t>(messenger.rank()) * bytes);
+          own, static_cast<std::byte*>(table) + static_cast<std::size_t>(among.rank()) * bytes);
     }
     const Timed timed(tools_.phases.gather, index);
-    const Gathering all = messenger.gathering(table, bytes);
-    messenger.transport().await_device();
+    const Gathering all = among.gathering(table, bytes);
+    among.transport().await_device();
     exchange({Content::kSketch, summary_dtype(own.dtype)}, all.out, all.in, true);
   }
 
@@ -198,7 +199,7 @@ class Sketched final : public Reduction {
                             static_cast<std::byte*>(add.summaries.get()) + ranks * bytes);
   }
 
-  /// The sums that the rule asks for are followed by the exact squared norm of each voter.
+  /// The number of sums: those that the rule asks for, then the exact squared norm of each voter.
   std::size_t count_of(Squares squares) const {
     return sums_count(plan_, squares) + votes_.voters.size();
   }
@@ -209,7 +210,7 @@ class Sketched final : public Reduction {
     return {sums, static_cast<double*>(sums.get()) + sums_count(plan_, squares)};
   }
 
-  /// total [count_of(squares)] += those of one add.
+  /// Adds the sums of one bucket to `total` [count_of(squares)].
   void measure(const Add& add, Squares squares, const rules::Decision& decision, void* total) {
     const Timed timed(tools_.phases.distances, add.index);
     Device& device = tools_.device;
@@ -237,8 +238,8 @@ class Sketched final : public Reduction {
     device.add_shards(sums, 1, count_of(squares), static_cast<double*>(total));
   }
 
-  /// Decides by the sums that `of_this_part` gives, with exact norms wherever the rule asks for
-  /// those of the vectors themselves. Returns the last sums, over all parts.
+  /// Decides from the sums that `of_this_part` returns, using exact norms wherever the rule asks
+  /// for the norms of the original vectors. Returns the last sums, totaled over all parts.
   template <class Measure>
   std::shared_ptr<void> decide_by(DType dtype, const Measure& of_this_part) {
     std::shared_ptr<void> total;
@@ -259,7 +260,8 @@ class Sketched final : public Reduction {
     return total;
   }
 
-  /// Decides for one add alone. Here total_ adds up the sums over all parts, for the report.
+  /// Decides for a single bucket. In this mode total_ accumulates the sums over all parts, for the
+  /// report.
   void decide_for(const Add& add) {
     const auto total =
         decide_by(add.bucket.dtype, [&](Squares squares, const rules::Decision& decision) {
@@ -284,7 +286,7 @@ class Sketched final : public Reduction {
   void sum(Add& add) {
     tools_.echoes.settle();
     const Timed timed(tools_.phases.exchange, add.index);
-    const int rank = tools_.messenger.rank();
+    const int rank = tools_.vectors.rank();
     add.applied = {applied().plan, votes_, applied().memory};
     sum_.use_weight(add.applied, votes_.place_of(rank));
     Bucket bucket = add.bucket;
@@ -301,10 +303,10 @@ class Sketched final : public Reduction {
     }
   }
 
-  /// The columns of the result that this rank sketches. Those of all ranks cover it once.
+  /// The columns of the result that this rank sketches. Across all ranks they partition the result.
   rules::SketchedView own_result(const Add& add) const {
     const Bucket& bucket = add.bucket;
-    const int rank = tools_.messenger.rank();
+    const int rank = tools_.vectors.rank();
     const Range held = wanted(call_, rules::grid(bucket.d, votes_.ranks), rank);
     const Range own =
         call_.operation == Operation::kAllReduce ? ring_shard(bucket.d, votes_.ranks, rank) : held;
@@ -313,8 +315,8 @@ class Sketched final : public Reduction {
     return {x, own.size(), bucket.dtype, add.seed, own.begin};
   }
 
-  /// Every rank compares the same numbers, so all come to the same end.
-  /// @throws ContradictionError that names all ranks, since any of them may have altered a sum
+  /// Checks the sketch of a bucket's result. All ranks compare the same numbers, so they agree.
+  /// @throws ContradictionError that blames all ranks, since any of them may have altered a sum
   void check_sum(const Add& add) {
     const DType dtype = add.bucket.dtype;
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
@@ -334,14 +336,14 @@ class Sketched final : public Reduction {
     double size = 0;  // It bounds the norm of every partial sum.
     for (std::size_t row = 0; row < rows; ++row) {
       if (weights[row] == 0) continue;
-      double norm = 0;  // The exact one is 0 where squares underflow.
+      double norm = 0;  // The exact norm is 0 if the squares underflow.
       for (int i = 0; i < rules::kSketchValues; ++i) {
         errors[i] += weights[row] * terms.at(row, i);
         norm = std::hypot(norm, terms.at(row, i));
       }
       size += weights[row] * std::max(norm, terms.at(row, rules::kNormAt));
     }
-    if (!std::isfinite(size)) return;  // The plain mean passes on what is not finite.
+    if (!std::isfinite(size)) return;  // The plain mean propagates non-finite values.
     double error = 0;
     for (int i = 0; i < rules::kSketchValues; ++i) {
       for (std::size_t rank = 0; rank < ranks; ++rank) errors[i] -= result.at(rank, i);
@@ -351,7 +353,7 @@ class Sketched final : public Reduction {
     if (error <= allowed) return;
     std::vector<int> all;
     all.reserve(static_cast<std::size_t>(votes_.ranks));
-    for (int rank = 0; rank < votes_.ranks; ++rank) all.push_back(tools_.messenger.rank_of(rank));
+    for (int rank = 0; rank < votes_.ranks; ++rank) all.push_back(tools_.vectors.rank_of(rank));
     throw ContradictionError(std::move(all), concat("a rank or a link has altered the sum of add ",
                                                     add.index, ": its sketch is off by ", error,
                                                     ", and rounding explains ", allowed));
@@ -370,10 +372,10 @@ class Sketched final : public Reduction {
     return 2 * of_ring + 8 * of_sketches;
   }
 
-  const Plan of_voters_;  // the vectors as they are, whatever pre-aggregation the rule has
+  const Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
   RingSum sum_;
   std::deque<Add> adds_;
-  std::shared_ptr<void> total_;  // [count_of(first_squares_)] over the adds so far
+  std::shared_ptr<void> total_;  // [count_of(first_squares_)] over the buckets so far
   std::vector<PendingReport::OfAdd> of_adds_;
   std::shared_ptr<void> of_result_;  // [ranks] summaries; messages may arrive after a failure
 };

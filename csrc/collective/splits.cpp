@@ -16,7 +16,7 @@ namespace {
 
 using integrity::Digest;
 
-/// Ranks that hold the same.
+/// Ranks that hold the same data.
 struct Camp {
   Digest digest;
   std::vector<int> ranks;
@@ -36,8 +36,8 @@ std::vector<Camp> camps_of(std::span<const Digest> by_rank) {
   return camps;
 }
 
-/// The sender, and the ranks outside the largest camp. The sender is no voice for its own
-/// camp, but decides between two that are as large.
+/// Returns the sender and the ranks outside the largest camp. The sender does not count toward the
+/// size of its camp, but breaks a tie.
 std::vector<int> suspects_among(const std::vector<Camp>& camps, int n, int sender) {
   const auto size = [&](const Camp& camp) {
     return camp.ranks.size() - (contains(camp.ranks, sender) ? 1 : 0);
@@ -49,7 +49,7 @@ std::vector<int> suspects_among(const std::vector<Camp>& camps, int n, int sende
     alone = size(camp) > size(*largest);
     if (alone || contains(camp.ranks, sender)) largest = &camp;
   }
-  // Nor is a single rank that contradicts the sender more to be believed than the sender.
+  // A single rank that contradicts the sender is no more credible than the sender.
   const bool counts = contains(largest->ranks, sender) || (alone && size(*largest) > 1);
   std::vector<int> suspects;
   for (int rank = 0; rank < n; ++rank) {
@@ -74,13 +74,13 @@ std::string describe(const std::vector<Camp>& camps, const Number& number) {
   return text;
 }
 
-/// With those who told them something else than the others were told.
-std::vector<int> with_tellers(const std::vector<int>& ranks, const Held& held,
+/// Returns `ranks` as communicator ranks, together with the ranks that sent them their data.
+std::vector<int> with_senders(const std::vector<int>& ranks, const Held& held,
                               const Number& number) {
   std::set<int> all;
   for (const int rank : ranks) {
     all.insert(number(rank));
-    if (!held.told_by.empty()) all.insert(held.told_by[static_cast<std::size_t>(rank)]);
+    if (!held.sent_by.empty()) all.insert(held.sent_by[static_cast<std::size_t>(rank)]);
   }
   return {all.begin(), all.end()};
 }
@@ -93,7 +93,7 @@ std::optional<Split> find_split(std::span<const Held> all, const Number& number)
     const std::vector<Camp> camps = camps_of(held.by_rank);
     if (camps.size() < 2) continue;
     const int n = static_cast<int>(held.by_rank.size());
-    std::vector<int> suspects = with_tellers(suspects_among(camps, n, held.sender), held, number);
+    std::vector<int> suspects = with_senders(suspects_among(camps, n, held.sender), held, number);
     if (split && split->suspects.size() <= suspects.size()) continue;
     std::string text = concat(held.name, " is not the same on all ranks: digest ",
                               describe(camps, number), "; ", list_ranks(suspects),

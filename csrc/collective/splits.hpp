@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that should hold the same, and do not.
+// Finds the suspects when ranks hold different copies of data that should be identical.
 
 #pragma once
 
@@ -13,26 +13,27 @@
 
 namespace byzccl::collective {
 
-/// Bytes of which all ranks should have the same.
+/// Data that should be identical on all ranks.
 struct Held {
   static constexpr int kNobody = -1;
 
   std::string name;
-  int sender = kNobody;  ///< who gave them to all; kNobody: each rank made them by itself
-  std::vector<integrity::Digest> by_rank;  ///< of those that each rank has, or gave to the others
-  std::vector<int> told_by = {};  ///< [ranks] in the communicator; empty: the sender told all
+  int sender = kNobody;  ///< the rank that sent it to all; kNobody if each rank computed it
+  std::vector<integrity::Digest> by_rank;  ///< the digest of each rank's copy
+  /// [ranks] each copy's source, as a communicator rank; empty if `sender` sent all.
+  std::vector<int> sent_by = {};
 };
 
 struct Split {
-  std::vector<int> suspects;  ///< ascending; one of them lies, or has altered something
+  std::vector<int> suspects;  ///< ascending; at least one of them lied or corrupted data
   std::string text;
 };
 
-/// The split that fewest ranks explain; of several the first.
+/// Returns the split with the fewest suspects, or the first of several such splits.
 ///
-/// One rank cannot bring a suspicion on another without being a suspect itself.
+/// A rank cannot make another rank a suspect without becoming one itself.
 ///
-/// @param number  of a rank, in the communicator
+/// @param number  maps a rank to its rank in the communicator
 std::optional<Split> find_split(std::span<const Held> all,
                                 const std::function<int(int rank)>& number);
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Payload among some of a communicator's ranks.
+// Messaging among a subset of a communicator's ranks.
 
 #pragma once
 
@@ -11,16 +11,16 @@
 
 namespace byzccl::collective {
 
-/// The messages by which every rank gives every other its row of a table.
+/// The messages of an all-gather, in which every rank sends its row of a table to every other.
 struct Gathering {
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
 };
 
-/// The messenger of ranks that lie at equal distances. They are numbered from 0 here.
+/// A view of a Messenger for evenly spaced ranks, which are renumbered from 0.
 class Subgroup {
  public:
-  /// Ranks first, first + stride, .., `size` of them. This rank must be one.
+  /// Selects the `size` ranks first, first + stride, ..., which must include this rank.
   Subgroup(Messenger& messenger, int first, int stride, int size)
       : messenger_(messenger),
         first_(first),
@@ -33,17 +33,17 @@ class Subgroup {
   Transport& transport() { return messenger_.transport(); }
   const CommunicatorOptions& options() const { return messenger_.options(); }
 
-  /// In the communicator.
+  /// Converts a subgroup rank to its rank in the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }
   int stride() const { return stride_; }
-  /// Some of these ranks, given as in the constructor but by their numbers here.
+  /// Selects a subset as the constructor does, but by subgroup ranks.
   Subgroup subgroup(int first, int stride, int size) const {
     return {messenger_, rank_of(first), stride_ * stride, size};
   }
-  /// @param table  [size()] rows of so many bytes, of which this rank's own is there
+  /// @param table  [size()] rows of `row_bytes` each, with this rank's row filled in
   Gathering gathering(void* table, std::size_t row_bytes) const;
 
-  // As Messenger's.
+  // These are as in Messenger, with subgroup ranks.
 
   int peer(int offset) const { return (rank_ + offset + size_) % size_; }
   std::size_t post(const ContentTag& tag, std::span<const Outgoing> out,
@@ -57,12 +57,12 @@ class Subgroup {
   }
   void wait_sent(Parcels parcels, Deadline deadline) { messenger_.wait_sent(parcels, deadline); }
   Deadline deadline() const { return messenger_.deadline(); }
-  /// Whether sum() can be called: the transport has one, and these are all its ranks.
+  /// Whether sum() can be called: the transport has a native sum, and the subgroup has all ranks.
   bool has_sum() { return size_ == messenger_.size() && transport().has_sum(); }
   void sum(const PlainSum& sum) { messenger_.sum(sum); }
-  /// For what post_uncut() returned: receives, then sends.
+  /// Waits for what post_uncut() returned: first the receives, then the sends.
   void wait_for(Parcels parcels) { wait_for(parcels, messenger_.deadline()); }
-  /// The same for peers that may have messages of their own to wait for.
+  /// Like wait_for(), with Messenger::late_deadline().
   void wait_long_for(Parcels parcels) { wait_for(parcels, messenger_.late_deadline()); }
   Messenger::PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in) {
     return messenger_.post_pair(tag, {rank_of(out.peer), out.data, out.bytes},

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
-// Several consecutive ranks vote as one (CommunicatorOptions::ranks_per_voter). Only one vector of
-// each voter crosses to the others, and each of its ranks carries one part of that.
+// Several consecutive ranks vote as one (CommunicatorOptions::ranks_per_voter). Only one vector per
+// voter is sent to the other voters, and each of its ranks sends one part of that vector.
 //
 //   add, for each bucket:
-//     1. Norm.      Each rank takes the norm of its own vector, so that a report can name it.
+//     1. Norm.      Each rank computes the norm of its own vector, so that a report can identify
+//     it.
 //     2. Average.   A reduce-scatter inside the voter leaves part k of its mean on its k-th rank.
 //     3. Vote.      The k-th ranks of all voters run the call's algorithm on part k. Distances are
 //                   added over the parts, as with CommunicatorOptions::parts, so there is one
@@ -12,7 +13,7 @@
 //     4. Spread.    An all-gather inside the voter gives each rank all parts of the result.
 //     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
 //
-// Where the algorithm has the result of an add at once, 4 follows 3 in each add.
+// If the algorithm does not defer its results, 4 follows 3 in each add.
 
 #include <limits>
 #include <utility>
@@ -33,7 +34,7 @@ class Voters final : public Reduction {
         inside_(tools.parts, tools.device),
         across_(make_reduction(tools, call, plan, votes)),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
-    // A false weight can only spoil the rank's own voter, whose weight is capped like any other.
+    // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
     const Votes counted = count_votes(members, std::numeric_limits<double>::max());
     inside_.use_weight(decide_mean(counted.voters.empty() ? plain_votes(1) : counted, tools.device),
                        counted.place_of(members_.rank()));
@@ -111,10 +112,10 @@ class Voters final : public Reduction {
       tools_.device.fill(norm_of(tools_.everybody.rank()), PendingReport::kAbsent, sizeof(double));
     }
     gather(members_, Content::kSums, norm_of(members_.rank_of(0)), sizeof(double));
-    gather(tools_.messenger, Content::kSums, norm_of(0), sizeof(double) * members_.size());
+    gather(tools_.vectors, Content::kSums, norm_of(0), sizeof(double) * members_.size());
   }
 
-  /// `sharded` has a count from each voter, and `ring` one of all columns of the part.
+  /// `sharded` has one count per voter; `ring` has a single count for all columns of the part.
   void gather_nan_counts() {
     const PendingReport part = across_->pending_report();
     const void* const counts =

@@ -20,8 +20,8 @@ void Witnesses::send_own(const BucketState& add, std::vector<Outgoing>& out,
 void Witnesses::exchange_seeds() {
   const auto n = static_cast<std::size_t>(among_.size());
   seeds_.assign(n, 0);
-  told_.resize(n);
-  heard_.resize(n);
+  sent_.resize(n);
+  received_.resize(n);
   std::uint64_t& drawn = seeds_[static_cast<std::size_t>(owner())];
   drawn = Scheduler::current().draw_secret();
   std::vector<Outgoing> out;
@@ -53,9 +53,9 @@ void Witnesses::project(const BucketState& add) {
   const std::vector<Projection> found = reader_.projections(all, add.bucket.dtype);
   auto next = found.begin();
   for (int of = 0; of < among_.size(); ++of) {
-    told_[static_cast<std::size_t>(of)].push_back(of == among_.rank() ? Projection{} : *next++);
+    sent_[static_cast<std::size_t>(of)].push_back(of == among_.rank() ? Projection{} : *next++);
   }
-  heard_[static_cast<std::size_t>(owner())].push_back(*next);
+  received_[static_cast<std::size_t>(owner())].push_back(*next);
   owners_columns_.reset();
 }
 
@@ -67,18 +67,18 @@ bool Witnesses::doubts(std::span<const double> weights) {
   for (int offset = 1; offset < among_.size(); ++offset) {
     const int from = among_.peer(-offset);
     if (from != owner()) {
-      heard_[static_cast<std::size_t>(from)].resize(adds_.size());
-      in.push_back({from, heard_[static_cast<std::size_t>(from)].data(), bytes});
+      received_[static_cast<std::size_t>(from)].resize(adds_.size());
+      in.push_back({from, received_[static_cast<std::size_t>(from)].data(), bytes});
     }
     const int witness = among_.peer(offset);
     const int of = among_.peer(offset - 1);
     if (of != among_.rank()) {
-      out.push_back({witness, told_[static_cast<std::size_t>(of)].data(), bytes});
+      out.push_back({witness, sent_[static_cast<std::size_t>(of)].data(), bytes});
     }
   }
   among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
-  heard_[static_cast<std::size_t>(among_.rank())] = told_[static_cast<std::size_t>(owner())];
-  // A result without vectors is NaN.
+  received_[static_cast<std::size_t>(among_.rank())] = sent_[static_cast<std::size_t>(owner())];
+  // If no vector has any weight, the result is NaN by design.
   if (std::all_of(weights.begin(), weights.end(), [](double w) { return w == 0; })) return false;
   for (std::size_t add = 0; add < adds_.size(); ++add) {
     if (doubts(add, weights)) return true;
@@ -91,7 +91,7 @@ bool Witnesses::doubts(std::size_t add, std::span<const double> weights) const {
   double norms = 0;
   for (std::size_t rank = 0; rank < weights.size(); ++rank) {
     if (weights[rank] == 0) continue;
-    const Projection& x = heard_[rank][add];
+    const Projection& x = received_[rank][add];
     along += weights[rank] * x.along;
     norms += std::fabs(weights[rank]) * std::sqrt(x.squares);
   }
@@ -102,7 +102,7 @@ bool Witnesses::doubts(std::size_t add, std::span<const double> weights) const {
   const MessageReader::Columns combined{
       integrity::Projector(seeds_[static_cast<std::size_t>(owner())]), add, result, columns.size()};
   const Projection y = reader_.projections({&combined, 1}, state.bucket.dtype).front();
-  // Vectors that are not finite make a result that is not.
+  // The result must be finite exactly if the vectors are.
   const bool x_is_finite = std::isfinite(along) && std::isfinite(norms);
   const bool y_is_finite = std::isfinite(y.along) && std::isfinite(y.squares);
   if (!x_is_finite || !y_is_finite) return x_is_finite != y_is_finite;

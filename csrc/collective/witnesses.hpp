@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where the result is a weighted sum of vectors, every shard of it is checked in every call.
+// If the result is a weighted sum of the vectors, a witness checks every shard in every call.
 
 #pragma once
 
@@ -17,29 +17,30 @@
 
 namespace byzccl::collective {
 
-/// Of one exchange. The witness of the shard that rank k owns is rank k + 1.
+/// The witness checks of one exchange. Rank k + 1 is the witness for the shard that rank k owns.
 ///
-/// 1. It gets the owner's own columns as well, and draws the seed of a random vector r, which it
-///    tells all but the owner.
-/// 2. Each rank takes r . x over its columns, before the result is written over them.
-/// 3. When all results are there, each tells the witness.
-/// 4. The witness takes r . y over the owner's result. It must be the sum of the others' numbers,
-///    each times its weight, but for rounding (integrity::rounding_bound()).
+/// 1. The witness receives the owner's own columns of the shard. It draws the seed of a random
+///    vector r and sends it to all ranks but the owner.
+/// 2. Each rank computes r . x over its columns of the shard, before the result overwrites them.
+/// 3. Once all results have arrived, each rank sends that number to the witness.
+/// 4. The witness computes r . y over the owner's result. It must equal the weighted sum of the
+///    ranks' numbers, up to rounding (integrity::rounding_bound()).
 ///
-/// That is no proof, as a rank may tell the witness a false number. So a witness in doubt repeats
-/// the owner's work: see Audits. A liar can hide what is smaller than the bound, or have the
-/// witness as an accomplice.
+/// A mismatch is no proof, because a rank may send the witness a false number. So a witness in
+/// doubt repeats the owner's work: see Audits. A malicious owner escapes this check if its error is
+/// below the bound or if the witness colludes with it.
 class Witnesses {
  public:
   Witnesses(Subgroup& among, Device& device, const MessageReader& reader)
       : among_(among), device_(device), reader_(reader) {}
 
-  /// The columns that go to the witness, beside those that go to the owners.
+  /// Appends the messages that carry each owner's own columns to its witness.
   void send_own(const BucketState& add, std::vector<Outgoing>& out, std::vector<Incoming>& in);
-  /// Of the caller's vector, and of the owner's columns, which have come in.
+  /// Projects the caller's vector and the owner's columns, which must have arrived.
   void project(const BucketState& add);
-  /// Whether this rank doubts the result of its owner. After project() of all adds.
-  /// @param weights  [ranks] of the vectors
+  /// Whether this rank doubts the result of the owner that it checks. Call it after project() for
+  /// all buckets.
+  /// @param weights  [ranks] the weight of each vector
   bool doubts(std::span<const double> weights);
 
  private:
@@ -53,11 +54,12 @@ class Witnesses {
   Device& device_;
   const MessageReader& reader_;
   std::vector<const BucketState*> adds_;
-  // Members, as messages may still arrive in them after a failure.
-  std::vector<std::uint64_t> seeds_;            // [ranks] by owner; 0: this rank's own
-  std::shared_ptr<void> owners_columns_;        // of one add
-  std::vector<std::vector<Projection>> told_;   // [ranks, adds] by owner, for its witness
-  std::vector<std::vector<Projection>> heard_;  // [ranks, adds] of the shard that this rank checks
+  // These buffers are members because messages may still arrive in them after a failure.
+  std::vector<std::uint64_t> seeds_;           // [ranks] by owner; 0 for this rank's shard
+  std::shared_ptr<void> owners_columns_;       // for the current bucket
+  std::vector<std::vector<Projection>> sent_;  // [ranks, buckets] by owner, for its witness
+  // [ranks, buckets] by sender, for the shard that this rank checks.
+  std::vector<std::vector<Projection>> received_;
 };
 
 }  // namespace byzccl::collective

@@ -28,7 +28,7 @@ bool overlap(const void* a, std::uint64_t a_bytes, const void* b, std::uint64_t 
   return begin_a < begin_b + b_bytes && begin_b < begin_a + a_bytes;
 }
 
-/// Two threads of a communicator warn; the caller's function sees one at a time.
+/// Serializes calls to the user's callback, because two threads of a communicator issue warnings.
 std::function<void(const std::string&)> in_turn(std::function<void(const std::string&)> warn) {
   if (!warn) return nullptr;
   return [warn = std::move(warn), mutex = std::make_shared<std::mutex>()](const std::string& text) {

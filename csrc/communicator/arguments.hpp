@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Checks of the arguments of a communicator's calls, as far as one rank can tell. Each find_*()
-// gives the text of an error, or nothing.
+// Local checks of the arguments of a communicator's calls. Each find_*() returns an error message,
+// or "" if the arguments are valid.
 
 #pragma once
 
@@ -11,18 +11,18 @@
 
 namespace byzccl {
 
-/// The options, with `fused` and `fused_table` as the environment has them. @throws InvalidArgument
-/// for one out of range
+/// Validates the options, and resolves `fused` and `fused_table` from the environment.
+/// @throws InvalidArgument if an option is out of range
 CommunicatorOptions check_options(CommunicatorOptions options, int ranks);
 
-/// The options with messages that suit the device, where their size was left open.
+/// Returns the options with a `chunk_bytes` that suits the device, if it was left at 0.
 CommunicatorOptions with_chunks(CommunicatorOptions options, const Device& device);
 
-/// The mistake in any add.
+/// Checks the requirements that apply to every bucket.
 std::string find_mistake(const collective::Bucket& bucket);
-/// A misaligned pointer, which kernels cannot read.
+/// Checks for a misaligned pointer, which kernels cannot read.
 std::string find_misaligned(const collective::Bucket& bucket);
-/// The mistake in a reduce_scatter that would be none in another add.
+/// Checks the additional requirements of a reduce_scatter.
 std::string find_scatter_mistake(const collective::Bucket& bucket, int rank, int n);
 
 }  // namespace byzccl

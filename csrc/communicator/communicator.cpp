@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The caller's side of a communicator: checks arguments, describes the work, and returns. A mistake
-// is raised at once and also sent round, so that the other ranks do not wait for this one.
+// The caller's side of a communicator: it checks arguments, queues the work, and returns. A usage
+// error is thrown immediately and also sent to the other ranks, so that they do not wait for this
+// one.
 
 #include <algorithm>
 #include <byzccl/communicator.hpp>
@@ -24,7 +25,7 @@ using collective::Operation;
 
 namespace {
 
-/// Between two looks whether a device has come to its end.
+/// The longest interval between two polls of whether the device has finished.
 constexpr std::chrono::microseconds kLongestPause{1000};
 
 }  // namespace
@@ -57,7 +58,7 @@ class Pending::State {
 
   bool wait_for(std::chrono::milliseconds time) const {
     constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 366);
-    return outcome_->wait_for(std::min(time, kYear));  // what is longer overflows the clock
+    return outcome_->wait_for(std::min(time, kYear));  // A longer time could overflow the clock.
   }
 
   bool done() const {
@@ -78,16 +79,16 @@ class Pending::State {
     if (error) std::rethrow_exception(error);
   }
 
-  /// Of the result, which is there; null: nothing is under way, nor will be.
+  /// Returns the result's device work, or null if there is none. The outcome must be known.
   const InFlight* in_flight_now() const {
     try {
       return outcome_->get().in_flight.get();
-    } catch (const std::exception&) {  // wait() throws it
+    } catch (const std::exception&) {  // wait() reports this error.
       return nullptr;
     }
   }
 
-  /// Waits for the device, but no longer than the worker does. @throws as check()
+  /// Waits until the device finishes or the worker reports a failure. @throws as check()
   static void await_end(const Result& result) {
     std::chrono::microseconds pause{20};
     while (result.in_flight && !result.in_flight->is_reached()) {
@@ -98,7 +99,8 @@ class Pending::State {
     check(result);
   }
 
-  /// Each call throws an error object of its own: who catches it shares nothing with the worker.
+  /// Runs `call` and rethrows a copy of its error, so that the catcher shares no exception object
+  /// with the worker.
   template <class Call>
   static std::invoke_result_t<Call> raise(const Call& call) {
     try {
@@ -125,19 +127,19 @@ class Exchange::State {
     open_ = true;
   }
 
-  /// Dropped before finish(): the others learn of it rather than wait.
+  /// If the exchange is dropped before finish(), the other ranks are notified so they do not wait.
   ~State() {
     if (!open_) return;
     try {
       refuse(MessageKind::kFinish, {}, "the exchange was dropped before finish()");
-    } catch (const std::exception&) {  // out of memory: they will wait, and time out
+    } catch (const std::exception&) {  // Out of memory: the other ranks will time out.
     }
   }
   State(const State&) = delete;
   State& operator=(const State&) = delete;
 
-  /// @param mistake   what the caller found; empty: nothing
-  /// @param finishes  the finish comes with it, in one message
+  /// @param mistake   a usage error that the caller found, or ""
+  /// @param finishes  whether finish() is included, in the same message
   void add(Bucket bucket, std::string mistake = "", bool finishes = false) {
     check_open();
     if (!row_of(request_->call.rule.kind).needs_previous) bucket.previous = nullptr;
@@ -183,14 +185,15 @@ class Exchange::State {
 
   void refuse(MessageKind message, Bucket bucket, const std::string& mistake) {
     open_ = false;
-    if (bucket.dtype > DType::kFloat64) bucket.dtype = dtype_;  // no header can carry it
+    // A header cannot carry an invalid dtype.
+    if (bucket.dtype > DType::kFloat64) bucket.dtype = dtype_;
     worker_->enqueue({request_, message, bucket, mistake});
   }
 
   const std::shared_ptr<Worker> worker_;
   const std::shared_ptr<Request> request_;
   bool open_ = false;
-  DType dtype_ = DType::kFloat32;  // of the newest add
+  DType dtype_ = DType::kFloat32;  // the dtype of the latest bucket
 };
 
 Pending::Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}

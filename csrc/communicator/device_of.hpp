@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where a communicator computes.
+// Selects the device on which a communicator computes.
 
 #pragma once
 
@@ -10,7 +10,7 @@
 
 namespace byzccl {
 
-/// A new device for the memory that the transport's messages lie in: the host's unless it brings
+/// Creates the device that holds the transport's messages: the CPU, unless the transport provides
 /// one.
 std::shared_ptr<Device> device_of(Transport& transport);
 

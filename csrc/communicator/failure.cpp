@@ -13,7 +13,7 @@ using collective::Stage;
 
 namespace {
 
-/// Thrown when the device does not let go of the memory in time.
+/// Extends `error` to say that the device did not release the vectors in time.
 std::exception_ptr held_up(const std::exception_ptr& error) {
   const std::string more =
       "; the device did not let go of the vectors in time: it may still read and write them";
@@ -27,7 +27,7 @@ std::exception_ptr held_up(const std::exception_ptr& error) {
   }
 }
 
-/// Those that an error names; an error of its own is this rank's.
+/// Returns the ranks that an error blames. Any error but a TransportError blames this rank.
 std::vector<int> suspects_in(const std::exception_ptr& error, int rank) {
   try {
     std::rethrow_exception(error);
@@ -67,7 +67,7 @@ std::exception_ptr CommunicatorFailure::given_up() {
   return std::make_exception_ptr(TransportError("gave up: " + reason_));
 }
 
-void CommunicatorFailure::see_off() noexcept {
+void CommunicatorFailure::wait_for_readers() noexcept {
   if (ended_ || !given_up()) return;
   transport_->control().stay_for_others({transport_->rank()});
 }
@@ -77,27 +77,27 @@ std::exception_ptr CommunicatorFailure::error() {
   return error_;
 }
 
-void CommunicatorFailure::strike(const std::exception_ptr& error,
-                                 const std::string& context) noexcept {
+void CommunicatorFailure::fail(const std::exception_ptr& error,
+                               const std::string& context) noexcept {
   try {
     std::rethrow_exception(error);
   } catch (const PeerError& peers) {
     end(judge(peers, context));
   } catch (const std::exception& own) {
-    strike_self(concat("it failed: ", own.what()), error);
+    fail_self(concat("it failed: ", own.what()), error);
   }
 }
 
-void CommunicatorFailure::strike_self(const std::string& reason,
-                                      std::exception_ptr error) noexcept {
+void CommunicatorFailure::fail_self(const std::string& reason, std::exception_ptr error) noexcept {
   collective::announce(*transport_, reason);
   end(std::move(error));
 }
 
-/// Messages and exchanges in flight may go once the transport has let go of their buffers.
+/// Messages and reductions in flight may be dropped only after the transport has released their
+/// buffers.
 void CommunicatorFailure::end(std::exception_ptr error) noexcept {
   ended_ = true;
-  in_flights_.doom_all();
+  in_flights_.mark_all_failing();
   transport_->abort();
   const bool held = !transport_->let_go();
   if (held) error = held_up(error);
@@ -110,11 +110,11 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
 std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std::string& context) {
   if (const std::exception_ptr reason = given_up()) return reason;
   collective::Witness seen = witness(error);
-  if (misses_ranks(seen.seen)) {  // a lie must be told in any case
+  if (misses_ranks(seen.seen)) {  // A protocol violation must be reported in any case.
     if (const auto verdict = watch_.verdict_while_stopped())
       return std::make_exception_ptr(*verdict);
   }
-  // A device comes to a call later than the call is made, and may take long to let go.
+  // Only on the host: a device reaches a call later than it was made, and may be slow to abort.
   if (is_on_host(*transport_)) {
     seen.since = messenger_.waits().state().begun_before;
     seen.close = [this] { transport_->abort(); };
@@ -123,8 +123,9 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
       collective::judge(*transport_, seen, messenger_.options().timeout, context));
 }
 
-/// Whom this rank misses. Before all have met, a rank may be late for a good reason: one that lives
-/// answers. Afterwards all that live must be there.
+/// Describes the failure as this rank observed it, and the ranks that it is missing. Until all
+/// ranks have entered the call, a rank may be late for a good reason, and one that is alive will
+/// respond. After that, every live rank is expected to be present.
 collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   using Kind = collective::FaultReport::Kind;
   collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}};

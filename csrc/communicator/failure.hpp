@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How a communicator fails: whom it blames, and what it tells the other ranks.
+// How a communicator fails: which ranks it blames, and what it reports to the others.
 
 #pragma once
 
@@ -16,29 +16,29 @@
 
 namespace byzccl {
 
-/// Once it has happened, no message of the group can be relied on any more.
+/// The failure state of a communicator. After a failure, no message of the group can be trusted.
 class CommunicatorFailure {
  public:
-  /// @param messenger  knows what is on its way, and how far the ranks have come
-  /// @param in_flights  fail with it
+  /// @param messenger  knows which messages are in flight, and the stage of the call
+  /// @param in_flights  the device work that fails with the communicator
   CommunicatorFailure(std::shared_ptr<Transport> transport, collective::Messenger& messenger,
                       InFlights& in_flights, collective::FailureWatch& watch);
 
-  /// Fails all that is under way and all that comes after it. Any thread; again is a no-op.
+  /// Fails all current and future calls. Any thread may call it; repeated calls do nothing.
   void give_up(std::string_view reason) noexcept;
 
-  // The rest is the worker's alone.
+  // Only the worker may call the functions below.
 
   /// The error that every call raises from now on; null while nothing has failed.
   std::exception_ptr error();
-  /// The exchange `context` failed with `error`: the ranks agree whom to name if peers are the
-  /// reason, else the others are told that it is this rank.
-  void strike(const std::exception_ptr& error, const std::string& context) noexcept;
-  /// The others are told that it is this rank, for `reason`.
-  void strike_self(const std::string& reason, std::exception_ptr error) noexcept;
-  /// At the end of a communicator that gave up while nothing was under way: if the store ends with
-  /// this process, the others get to read why.
-  void see_off() noexcept;
+  /// Handles `error` from the exchange `context`. If peers caused it, the ranks agree on whom to
+  /// blame. Otherwise this rank announces its own failure.
+  void fail(const std::exception_ptr& error, const std::string& context) noexcept;
+  /// Announces that this rank failed for `reason`, and fails the communicator with `error`.
+  void fail_self(const std::string& reason, std::exception_ptr error) noexcept;
+  /// Call it when the communicator shuts down. If it gave up while idle and the store would end
+  /// with this process, this waits so that the other ranks can read the reason.
+  void wait_for_readers() noexcept;
 
  private:
   std::exception_ptr given_up();
@@ -51,9 +51,9 @@ class CommunicatorFailure {
   InFlights& in_flights_;
   collective::FailureWatch& watch_;
   std::exception_ptr error_;
-  bool ended_ = false;  // and the others have been seen off
+  bool ended_ = false;  // end() has run, including its wait for the other ranks
 
-  std::mutex mutex_;  // guards what follows
+  std::mutex mutex_;  // guards the members below
   bool gave_up_ = false;
   std::string reason_;
 };

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The environment variable BYZCCL_FUSED: 0, 1, or the file of a PathTable.
+// The environment variable BYZCCL_FUSED: 0, 1, or the path of a PathTable file.
 
 #pragma once
 
@@ -10,10 +10,10 @@ namespace byzccl {
 
 struct FusedEnvironment {
   Fused automatic = Fused::kNever;  ///< what Fused::kAuto means
-  std::string table;                ///< text of a PathTable; empty: there is none
+  std::string table;                ///< the text of a PathTable, or empty
 };
 
-/// @throws InvalidArgument if the variable or the table is wrong
+/// @throws InvalidArgument if the variable or the table is invalid
 FusedEnvironment read_fused_environment();
 
 }  // namespace byzccl

@@ -30,7 +30,7 @@ Path Fusing::fastest(const collective::Bucket& bucket) const {
 }
 
 Path Fusing::look_up(const PathTable& table, const collective::Bucket& bucket) const {
-  constexpr std::int64_t kMost = std::int64_t{1} << 57;  // whose bytes can be counted
+  constexpr std::int64_t kMost = std::int64_t{1} << 57;  // keeps the byte count from overflowing
   const std::int64_t bytes =
       std::min(bucket.d, kMost) * static_cast<std::int64_t>(size_of(bucket.dtype));
   return table.at(messenger_.size(), messenger_.options().algorithm, bytes);
@@ -87,7 +87,7 @@ std::string Fusing::find_obstacle(const collective::Tools& tools, const Asked& a
     return concat("integrity is \"", to_text(messenger_.options().integrity), "\"");
   }
   if (!reducer_) {
-    // Before the host's own time is up, which does not say who was missing.
+    // The kernel must time out before the host, whose timeout does not identify the missing rank.
     const auto limit = messenger_.options().timeout * 7 / 8;
     reducer_ = tools.device.make_fused({messenger_.rank(), messenger_.size(), limit});
   }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Whether an exchange is one kernel on every rank, or messages. All ranks decide alike.
+// Decides whether an exchange runs as a fused kernel or by messages. All ranks decide alike.
 
 #pragma once
 
@@ -16,14 +16,15 @@
 
 namespace byzccl {
 
-/// Must stay until the transport has been aborted, if a call throws: messages may still arrive.
+/// If a call throws, the object must live until the transport has been aborted, because messages
+/// may still arrive.
 class Fusing {
  public:
-  /// @param headers  [ranks] the newest of each
+  /// @param headers  [ranks] the latest header of each rank
   Fusing(collective::Messenger& messenger, const std::vector<collective::Header>& headers);
 
-  /// Says in this rank's header what is the fastest path for an add by its table, whether the ranks
-  /// can take it or not, and where the vector lies. They must agree on the path.
+  /// Writes into this rank's header the bucket's fastest path according to the table, whether or
+  /// not that path is available, and the location of the vector. The ranks must agree on the path.
   void declare(const collective::Bucket& bucket, Device& device, collective::Header& header) const;
 
   /// An exchange that all ranks have agreed on.
@@ -31,24 +32,24 @@ class Fusing {
     const collective::Call& call;
     const Plan& plan;
     const Votes& votes;
-    const collective::Bucket& bucket;  ///< of its first add
-    bool whole = false;                ///< there is no other add
+    const collective::Bucket& bucket;  ///< the first bucket
+    bool whole = false;                ///< there is no other bucket
   };
 
-  /// Ready for its first add. Null: by messages, as the option or the table says for that add, or
-  /// because kernels cannot reduce it.
-  /// @throws InvalidArgument  it must go by kernels, and cannot: on all ranks alike
+  /// Returns a fused reduction that is prepared for its first bucket. Returns null if messages are
+  /// to be used, because the option or the table says so or kernels cannot reduce that bucket.
+  /// @throws InvalidArgument  on all ranks, if fusing is required but impossible
   /// @throws PeerError
   std::unique_ptr<collective::FusedReduction> make_reduction(const collective::Tools& tools,
                                                              const Asked& asked);
 
-  /// Makes request.fused ready for a later add, whatever the table says. If kernels cannot reduce
-  /// that one, the exchange goes on by messages. @throws as make_reduction()
+  /// Prepares request.fused for a later bucket, regardless of the table. If kernels cannot reduce
+  /// that bucket, the exchange continues by messages. @throws as make_reduction()
   void prepare_add(Request& request, const collective::Bucket& bucket);
 
  private:
   Path fastest(const collective::Bucket& bucket) const;
-  /// The fastest path for an add by `table`.
+  /// The fastest path for a bucket according to `table`.
   Path look_up(const PathTable& table, const collective::Bucket& bucket) const;
   std::string find_obstacle(const collective::Tools& tools, const Asked& asked);
   std::string prepare(collective::FusedReduction& exchange, const collective::Bucket& bucket);

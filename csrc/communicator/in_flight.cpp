@@ -13,7 +13,7 @@ void InFlights::watch(Transport& transport) {
   transport.poll();
   std::size_t ended = 0;
   while (ended < in_order_.size() && in_order_[ended]->reached()) ++ended;
-  transport.poll();  // an abort ends them too
+  transport.poll();  // Poll again, because an abort also completes the events.
   in_order_.erase(in_order_.begin(), in_order_.begin() + static_cast<std::ptrdiff_t>(ended));
   if (ended > 0) deadline_.reset();
   if (empty()) return;
@@ -21,11 +21,11 @@ void InFlights::watch(Transport& transport) {
   if (deadline_ && Clock::now() >= *deadline_) {
     throw PeerError(PeerError::kAny, true, "the device did not finish in time");
   }
-  lookout_.look(transport);
+  poller_.look(transport);
 }
 
 void InFlights::watch_all(Transport& transport) {
-  constexpr int kLooks = 20;  // at first without a pause: mostly it takes microseconds
+  constexpr int kLooks = 20;  // polls without a pause, as the wait usually takes microseconds
   int looks = 0;
   std::chrono::microseconds pause{20};
   for (watch(transport); !empty(); watch(transport)) {
@@ -35,8 +35,8 @@ void InFlights::watch_all(Transport& transport) {
   }
 }
 
-void InFlights::doom_all() noexcept {
-  for (const auto& in_flight : in_order_) in_flight->doom();
+void InFlights::mark_all_failing() noexcept {
+  for (const auto& in_flight : in_order_) in_flight->mark_failing();
 }
 
 void InFlights::fail_all(const std::exception_ptr& error,

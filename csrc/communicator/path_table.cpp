@@ -32,7 +32,7 @@ std::vector<std::string_view> words_of(std::string_view line) {
   return words;
 }
 
-/// For errors: short, and nothing but letters.
+/// Quotes a word for an error message, truncated and with printable characters only.
 std::string quoted(std::string_view word) {
   std::string text(word.substr(0, 40));
   std::replace_if(text.begin(), text.end(), [](char c) { return c < ' ' || c > '~'; }, '?');

@@ -28,19 +28,20 @@ class PathTable {
     Path path = Path::kMessages;
   };
 
-  /// Nothing was measured.
+  /// An empty table.
   PathTable() = default;
-  /// @param name  of the text, for errors. @throws InvalidArgument with the number of the line
+  /// @param name  what error messages call the text. @throws InvalidArgument with the line number
   static PathTable parse(std::string_view text, std::string_view name);
 
-  /// Where nothing was measured for so many ranks, kernels: one-shot as far as it goes.
+  /// Returns the path for a vector of `bytes`. Without a line for these ranks and algorithm, it
+  /// returns a fused path: one-shot, except for `ring`, which has none.
   Path at(int ranks, Algorithm algorithm, std::int64_t bytes) const;
 
-  /// `lines` take the place of those for the same ranks and algorithm.
+  /// Replaces the lines that have the same ranks and algorithm as any of `lines`.
   void replace(const std::vector<Line>& lines);
-  /// As parse() reads it.
+  /// The table in the format that parse() reads.
   std::string text() const;
-  /// Of ranks for which it has lines, ascending.
+  /// The world sizes for which the table has lines, in ascending order.
   std::vector<int> ranks() const;
 
  private:

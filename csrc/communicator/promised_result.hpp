@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How an exchange ended: told once by the worker, and read by the caller.
+// The outcome of an exchange, which the worker sets once and the caller reads.
 
 #pragma once
 
@@ -17,8 +17,8 @@ namespace byzccl {
 
 struct Result {
   std::shared_ptr<Device> device;
-  /// Work that the device still does; null: none. It is there after a failure, too, if the device
-  /// may still touch x.
+  /// Work that the device is still doing, or null. It is also set after a failure if the device may
+  /// still access x.
   std::shared_ptr<const InFlight> in_flight;
   collective::PendingReport pending_report;
   Report report;  ///< without what pending_report adds
@@ -39,14 +39,14 @@ class PromisedResult {
     changed_.notify_all();
   }
 
-  /// Waits for it. @throws what the exchange failed with
+  /// Waits for the outcome. @throws what the exchange failed with
   const Result& get() const {
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] { return known_; });
     if (error_) std::rethrow_exception(error_);
     return result_;
   }
-  /// Whether it is known, after `time` at the latest.
+  /// Waits for at most `time`, and returns whether the outcome is known.
   bool wait_for(Clock::duration time) const {
     std::unique_lock lock(mutex_);
     return changed_.wait_for(lock, time, [&] { return known_; });

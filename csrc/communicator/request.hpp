@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One exchange between the caller, who describes it, and the worker, who carries it out.
+// The state of one exchange, shared by the caller, who describes it, and the worker, who runs it.
 
 #pragma once
 
@@ -21,56 +21,56 @@ struct Request {
   explicit Request(collective::Call made, Ballot cast = {})
       : call(std::move(made)), ballot(std::move(cast)) {}
 
-  /// For errors: the step and the call.
+  /// The step and the call, for error messages.
   std::string context() const;
 
   const collective::Call call;
   const Ballot ballot;
 
-  // The worker's alone, until it has told the outcome.
+  // Only the worker accesses the members below until it has set the outcome.
   Phases phases;
   std::unique_ptr<collective::Reduction> exchange;
   /// Once it is set, the rest of the exchange is skipped. At the end the worker gives it to the
   /// outcome and keeps no copy, because the waiting thread reads it.
   std::exception_ptr error;
-  std::int64_t step = -1;  ///< once it has begun
+  std::int64_t step = -1;  ///< set when the exchange begins
   std::int64_t adds = 0;
-  collective::FusedReduction* fused = nullptr;  ///< the exchange, while the device reduces
-  std::shared_ptr<const DeviceEvent> ready;     ///< as the newest task's
+  collective::FusedReduction* fused = nullptr;  ///< `exchange`, while it is fused
+  std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
   std::int64_t bytes_sent_before = 0;
-  bool is_zero = true;     ///< this rank has found only zeros in its adds so far
-  std::vector<int> zeros;  ///< the vectors of which the headers of the newest add say so
+  bool is_zero = true;     ///< all of this rank's buckets so far were found to be zero
+  std::vector<int> zeros;  ///< the vectors that the latest bucket's headers declare zero
 
-  Result result;  ///< if there is no error, once the last task is done
+  Result result;  ///< valid after the last task, if there is no error
 
   const std::shared_ptr<PromisedResult> outcome = std::make_shared<PromisedResult>();
 };
 
-/// One call of the caller's: an add, the finish, or both at once.
+/// One call by the user: an add(), the finish(), or both at once.
 struct Task {
   std::shared_ptr<Request> request;
   collective::MessageKind message = collective::MessageKind::kFinish;
   collective::Bucket bucket = {};
-  std::string refusal = {};  ///< not empty: a mistake, and only a header goes out, which says so
-  bool finishes = false;     ///< of an add: the finish comes with it
-  std::shared_ptr<const DeviceEvent> ready = {};  ///< where x is there; null: it is
+  std::string refusal = {};  ///< a usage error; if set, only a header that reports it is sent
+  bool finishes = false;     ///< the add() includes the finish()
+  std::shared_ptr<const DeviceEvent> ready = {};  ///< signals that x is ready; null if it is
 
   bool adds() const { return message == collective::MessageKind::kAdd; }
-  /// No task of the request follows: its outcome is to be told.
+  /// Whether this is the request's last task, after which the outcome must be set.
   bool last() const { return !adds() || finishes || !refusal.empty(); }
 };
 
 /// A rank's announcement to the others before a task.
 struct Declaration {
   collective::Header header;   ///< without rank, kind and the digest of the previous output
-  std::exception_ptr refusal;  ///< why it cannot take part, as the header says; or null
+  std::exception_ptr refusal;  ///< why this rank cannot take part, as in the header; or null
 };
 Declaration declare(const Task& task, collective::MessageKind message,
                     const CommunicatorOptions& options, int n);
 
-/// The announcement of a whole voter to the others, which each of its ranks makes: it has the vote
-/// of all of them, and refuses if they do not agree.
-/// @param members  the headers that its ranks have exchanged, with the outcome `inside`
+/// Builds the announcement of a whole voter, which each of its ranks sends to the other voters. It
+/// carries the combined vote of these ranks, and is a refusal if they disagree.
+/// @param members  the headers that the voter's ranks exchanged, with the outcome `inside`
 Declaration declare_for_voter(Declaration mine, const std::vector<collective::Header>& members,
                               const collective::Agreement& inside);
 

@@ -19,17 +19,18 @@ using collective::Stage;
 
 namespace {
 
-/// Between two looks at what a device still does.
+/// The interval between two polls of the work in flight on a device.
 constexpr std::chrono::milliseconds kWatchPause{5};
-/// Work still under way may take this long once the communicator is to end.
+/// How long work in flight may continue once the communicator is being destroyed.
 constexpr std::chrono::seconds kPatience{10};
 
-/// The number of consecutive ranks that hold one vector of the rule between them.
+/// The number of consecutive ranks that together hold one input vector of the rule.
 int ranks_per_vector(const CommunicatorOptions& options) {
   return options.parts * options.ranks_per_voter;
 }
 
-/// [voters] the number of each voter's ranks that participate, by which all ranks count alike.
+/// [voters] the number of participating ranks in each voter. Used as weights, these make all ranks
+/// count equally.
 std::vector<double> participating_ranks(const Votes& votes,
                                         const std::vector<collective::Header>& headers, int most) {
   std::vector<double> counts;
@@ -77,8 +78,8 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       in_flights_(options.timeout),
       failure_watch_(*transport_, messenger_.waits(), options_),
       failure_(transport_, messenger_, in_flights_, failure_watch_),
-      lookout_(options.timeout) {
-  transport_->interrupt_by([this] { lookout_.look(*transport_); });
+      poller_(options.timeout) {
+  transport_->interrupt_by([this] { poller_.look(*transport_); });
   thread_ = Thread([this] { loop(); });
 }
 
@@ -116,7 +117,7 @@ void Worker::stop() noexcept {
   if (!thread_.joinable()) return;
   thread_.join();
   transport_->interrupt_by(nullptr);
-  failure_.see_off();
+  failure_.wait_for_readers();
 }
 
 void Worker::loop() {
@@ -133,7 +134,7 @@ void Worker::loop() {
       lock.unlock();
       watch();
       if (end && Clock::now() >= *end && !in_flights_.empty()) {
-        failure_.strike_self(
+        failure_.fail_self(
             "its communicator was destroyed",
             std::make_exception_ptr(TransportError("the communicator was destroyed")));
       }
@@ -148,7 +149,8 @@ void Worker::loop() {
     lock.lock();
     busy_ = false;
     lock.unlock();
-    // Not before: who learns the outcome may destroy the communicator, and nothing is pending.
+    // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,
+    // which must find nothing pending.
     if (task.last()) settle(*task.request);
     task = {};
     lock.lock();
@@ -162,7 +164,7 @@ void Worker::run(const Task& task) noexcept {
   try {
     carry_out(task);
   } catch (const std::exception&) {
-    failure_.strike(std::current_exception(), request.context());
+    failure_.fail(std::current_exception(), request.context());
     abandon(request);
   }
 }
@@ -212,7 +214,7 @@ void Worker::finish(Request& request) {
   messenger_.waits().enter(Stage::kMeeting);
 }
 
-/// Watches what has been enqueued for the request; null if that is done.
+/// Starts to track the work enqueued for the request. Returns null if the device is synchronous.
 std::shared_ptr<InFlight> Worker::track(const Request& request) {
   std::shared_ptr<const DeviceEvent> end = device_->record_event();
   if (!end) return nullptr;
@@ -221,7 +223,7 @@ std::shared_ptr<InFlight> Worker::track(const Request& request) {
   return in_flight;
 }
 
-/// Until all that has been enqueued is done. @throws as InFlights::watch()
+/// Waits until all enqueued work is done. @throws as InFlights::watch()
 void Worker::drain_device(const Request& request) {
   if (track(request)) in_flights_.watch_all(*transport_);
 }
@@ -230,7 +232,7 @@ void Worker::watch() noexcept {
   try {
     in_flights_.watch(*transport_);
   } catch (const std::exception&) {
-    failure_.strike(std::current_exception(), in_flights_.front().context());
+    failure_.fail(std::current_exception(), in_flights_.front().context());
   }
 }
 
@@ -238,13 +240,13 @@ void Worker::watch() noexcept {
 Digest Worker::digest_previous(const Task& task) {
   const collective::Bucket& bucket = task.bucket;
   if (bucket.previous == nullptr || !task.refusal.empty()) return {};
-  drain_device(*task.request);  // the digest is read, and reading has no deadline
+  drain_device(*task.request);  // Reading the digest has no timeout, so wait here first.
   const Timed timed(task.request->phases.headers);
   return device_->digest(bucket.previous, bucket.d, bucket.dtype);
 }
 
-/// Exchanges headers; then either all ranks go on, and request.exchange is there, or the request
-/// fails on all. Returns whether every rank finishes with this add, without another header.
+/// Exchanges headers. Then either all ranks continue, with request.exchange set, or the request
+/// fails on all. Returns whether every rank finishes with this bucket, without another header.
 bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous) {
   Request& request = *task.request;
   const bool adds = message == MessageKind::kAdd;
@@ -252,14 +254,14 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
   const collective::Agreement agreement = exchange_headers(declare_own(task, message, previous));
   step_ = agreement.next_step;
   if (agreement.error) {
-    if (request.exchange) drain_device(request);  // adds before this one may still be under way
+    if (request.exchange) drain_device(request);  // Earlier buckets may still be in flight.
     fail(request, agreement.error);
     return false;
   }
   if (adds) request.zeros = declared_zeros();
   if (adds || !request.exchange) make_reduction(task, agreement.last);
-  // In a ring of messages the headers of the finish are what keeps a rank that has everything from
-  // finishing alone when another dies.
+  // An unfused ring always exchanges the headers of finish(). They keep a rank that has received
+  // everything from finishing alone when another rank dies.
   return agreement.last && (request.fused != nullptr || options_.algorithm != Algorithm::kRing);
 }
 
@@ -281,8 +283,8 @@ Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint
   return mine;
 }
 
-/// Every group of counterparts has a rank of each voter, and so hears of any voter whose ranks do
-/// not agree: all ranks come to the same outcome, although most pairs of them exchange nothing.
+/// Every group of counterparts has one rank of each voter, and so learns of any voter whose ranks
+/// disagree. All ranks thus reach the same outcome, although most pairs of them exchange nothing.
 collective::Agreement Worker::exchange_headers(Declaration mine) {
   std::exception_ptr inner_mismatch;
   if (has_voters()) {
@@ -295,11 +297,12 @@ collective::Agreement Worker::exchange_headers(Declaration mine) {
   }
   headers_[agreeing_.rank()] = mine.header;
   collective::Agreement agreement = collective::agree(agreeing_, echoes_, headers_, mine.refusal);
-  if (inner_mismatch) agreement.error = inner_mismatch;  // A header has only its beginning.
+  // A header carries only the beginning of the error text.
+  if (inner_mismatch) agreement.error = inner_mismatch;
   return agreement;
 }
 
-/// The vectors of which the newest headers say that every part is zero.
+/// Returns the vectors whose parts are all zero according to the latest headers.
 std::vector<int> Worker::declared_zeros() const {
   std::vector<int> zeros;
   auto part = headers_.begin();
@@ -310,7 +313,8 @@ std::vector<int> Worker::declared_zeros() const {
   return zeros;
 }
 
-/// Readies the exchange for the task. If that cannot be, on all ranks alike, the request fails.
+/// Creates or prepares the Reduction for the task. If that is impossible, which all ranks find
+/// alike, the request fails.
 void Worker::make_reduction(const Task& task, bool whole) {
   Request& request = *task.request;
   try {
@@ -320,7 +324,7 @@ void Worker::make_reduction(const Task& task, bool whole) {
       fusing_.prepare_add(request, task.bucket);
     }
   } catch (const InvalidArgument&) {
-    echoes_.settle();  // an exchange would have done it
+    echoes_.settle();  // Otherwise the Reduction would have done this.
     if (request.exchange) drain_device(request);
     fail(request, std::current_exception());
   }
@@ -361,23 +365,23 @@ void Worker::warn_if_unprotected(const collective::Call& call, const Plan& plan)
   try {
     options_.warn(concat(call.rule_text, " tolerates no bad rank here: with ranks_per_voter = ",
                          options_.ranks_per_voter, " it has only ", plan.ranks, " voters"));
-  } catch (const std::exception&) {  // CommunicatorOptions::warn says that they are swallowed.
+  } catch (const std::exception&) {  // CommunicatorOptions::warn says that exceptions are ignored.
   }
 }
 
-/// Once the caller learns of it, nothing reads its vectors any more.
+/// Destroys the Reduction first, so that nothing reads the vectors once the caller sees the error.
 void Worker::fail(Request& request, std::exception_ptr error) noexcept {
   messenger_.waits().enter(Stage::kMeeting);
   request.exchange.reset();
   request.error = std::move(error);
 }
 
-/// After a failure. Buffers go after the transport has let go; if it cannot, those of the exchange
-/// stay for good, and its caller is told to keep the vectors.
+/// Cleans up after a failure. The Reduction's buffers are freed once the transport has released
+/// them. If it cannot, they are leaked, and the result tells the caller to keep the vectors alive.
 void Worker::abandon(Request& request) noexcept {
   const std::exception_ptr error = failure_.error();
   if (!transport_->let_go()) {
-    collective::keep_for_good(std::move(request.exchange));
+    collective::keep_forever(std::move(request.exchange));
     const auto in_flight = std::make_shared<InFlight>(nullptr, nullptr, request.context());
     in_flight->fail(error, transport_);
     request.result = {device_, in_flight, {}, {}};

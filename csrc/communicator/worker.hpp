@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The thread that carries out a communicator's calls, in their order.
+// The thread that executes a communicator's calls in order.
 
 #pragma once
 
@@ -37,19 +37,19 @@ class Worker {
   const CommunicatorOptions& options() const { return options_; }
   const collective::Traffic& traffic() const { return traffic_; }
   Device& device() const { return *device_; }
-  /// The stream that the caller's calls from now on are ordered with.
+  /// The stream with which the caller's subsequent calls are ordered.
   CUstream_st* stream() const { return stream_; }
   void use_stream(CUstream_st* stream) { stream_ = stream; }
 
-  /// One exchange is open at a time. @throws InvalidArgument
+  /// Opens an exchange. @throws InvalidArgument if one is already open
   void open();
   std::int64_t opened() const { return opened_; }
-  /// The next task of the open exchange, which its last one closes. Whatever becomes of that one,
-  /// the outcome of the request is told.
+  /// Queues the next task of the open exchange. The last task closes the exchange, and the
+  /// request's outcome is set whether that task succeeds or not.
   void enqueue(Task task);
 
   void abort(std::string_view reason) noexcept { failure_.give_up(reason); }
-  /// Joins the thread; gives up the tasks under way. Later tasks fail. Again is a no-op.
+  /// Aborts pending tasks and joins the thread. Later tasks fail. Repeated calls do nothing.
   void stop() noexcept;
 
  private:
@@ -79,13 +79,13 @@ class Worker {
   const std::shared_ptr<Device> device_;
   const CommunicatorOptions options_;
   std::atomic<CUstream_st*> stream_{nullptr};
-  std::atomic<std::int64_t> opened_{0};  // exchanges
+  std::atomic<std::int64_t> opened_{0};  // number of exchanges opened
   collective::Traffic traffic_;
   collective::Messenger messenger_;
 
-  // The thread's alone.
-  collective::Subgroup vectors_;  // this rank's part of each
-  collective::Subgroup parts_;    // of this rank's vector, or of its voter's
+  // Only the worker thread accesses the members below, up to the mutex.
+  collective::Subgroup vectors_;  // the ranks that hold the same part of each vector
+  collective::Subgroup parts_;    // the ranks that share this rank's vector or voter
   collective::Subgroup everybody_;
   // Headers go to all ranks. With `ranks_per_voter` they go to the ranks of this voter, and then
   // from each of these to its counterpart in the other voters.
@@ -97,12 +97,12 @@ class Worker {
   Fusing fusing_;
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
-  const std::uint64_t node_;  // as Header::place of a sketched add
+  const std::uint64_t node_;  // the Header::place of a sketched bucket
   bool has_warned_ = false;
   InFlights in_flights_;
   collective::FailureWatch failure_watch_;
   CommunicatorFailure failure_;
-  collective::FailurePoller lookout_;  // while a call waits for peers
+  collective::FailurePoller poller_;  // polled while a call waits for peers
 
   std::mutex mutex_;
   Condition changed_;
@@ -110,9 +110,9 @@ class Worker {
   bool open_ = false;
   bool busy_ = false;
   bool stopping_ = false;
-  bool finished_ = false;  // the thread touches no request any more
+  bool finished_ = false;  // the thread no longer accesses any request
 
-  Thread thread_;  // last: it starts when all else is there
+  Thread thread_;  // declared last, so that it starts after all other members exist
 };
 
 }  // namespace byzccl

@@ -17,13 +17,13 @@ namespace byzccl::integrity::HWY_NAMESPACE {
 
 namespace hn = hwy::HWY_NAMESPACE;
 
-/// Asks for what comes 2 KiB later, also behind the end of the message. Without it the processor
-/// reads or computes, but does not do both.
+/// Prefetches 2 KiB ahead, even past the end of the message. Without it the processor does not
+/// overlap loads with computation.
 inline void prefetch(const std::uint8_t* from) {
   hwy::Prefetch(reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(from) + 2048));
 }
 
-/// The sums of `words` words, a multiple of 8 and at most a chunk.
+/// Computes the sums over `words` words, which is a multiple of 8 and at most one chunk.
 void sum_chunk(const std::byte* data, std::size_t words, const Digester::Keys& keys,
                std::uint64_t* sums) {
 #if HWY_TARGET == HWY_SCALAR
@@ -81,7 +81,7 @@ constexpr std::uint64_t kPrime = rules::kFieldPrime;
 constexpr std::uint64_t kHalf = 0xffffffff;
 constexpr std::size_t kWord = sizeof(std::uint64_t);
 constexpr std::size_t kChunkBytes = Digester::kChunkWords * kWord;
-constexpr std::size_t kStep = 64;  ///< a chunk has a multiple of these bytes
+constexpr std::size_t kStep = 64;  ///< a chunk is padded to a multiple of this many bytes
 
 }  // namespace
 

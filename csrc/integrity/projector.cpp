@@ -28,7 +28,7 @@ const hn::ScalableTag<double> kWide;
 using Doubles = hn::Vec<decltype(kWide)>;
 using Words = hn::Rebind<std::uint32_t, decltype(kWide)>;
 
-/// As rules::projection_element(), by places: (key + column) * kPlaceStep.
+/// Vectorized rules::projection_element(). `places` holds (key + column) * kPlaceStep.
 HWY_INLINE Doubles random_elements(hn::Vec<Words> places) {
   const Words words;
   auto bits = hn::Mul(hn::Xor(places, hn::ShiftRight<16>(places)), hn::Set(words, 0x7feb352du));
@@ -42,7 +42,7 @@ HWY_INLINE Doubles widen(const float* x) {
 }
 HWY_INLINE Doubles widen(const double* x) { return hn::LoadU(kWide, x); }
 
-/// Of a block of at most kBlock columns. `key` is another one for each block.
+/// Projects a block of at most kBlock columns. Each block has a different `key`.
 Projection project(std::uint32_t key, const void* x, std::size_t columns, DType dtype) {
   Projection found;
   with_dtype(dtype, [&]<class T>(Type<T>) HWY_ATTR {

@@ -13,13 +13,13 @@ struct Projection {
   double squares = 0;  ///< x . x
 };
 
-/// Projects on a vector r whose elements lie in [-1, 1). Who does not know the seed cannot tell
-/// them from independent uniform ones.
+/// Projects on a vector r whose elements lie in [-1, 1). Without the seed they cannot be
+/// distinguished from independent uniform values.
 class Projector {
  public:
   explicit Projector(std::uint64_t seed) : seed_(seed) {}
 
-  /// @param number  another r for each
+  /// @param number  selects r; each number gives a different vector
   Projection operator()(std::uint64_t number, const void* x, std::int64_t d, DType dtype) const;
   std::uint64_t seed() const { return seed_; }
 

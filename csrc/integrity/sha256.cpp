@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/integrity/sha256.hpp"
 
-// OpenSSL 3 calls these functions deprecated. Their successor, EVP, would link 4 MB of it in place
-// of 30 KB, and keep state that a configuration file can change.
+// OpenSSL 3 deprecates these functions. Their successor, EVP, would link 4 MB of OpenSSL instead of
+// 30 KB, and keep state that a configuration file can change.
 #define OPENSSL_API_COMPAT 10101
 #include <endian.h>
 #include <openssl/sha.h>

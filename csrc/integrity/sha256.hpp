@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A hash that binds: nobody can find another message with the same one.
+// A collision-resistant hash, for commitments and for digests that a malicious rank must not forge.
 
 #pragma once
 

@@ -11,7 +11,7 @@ bool same(const NodeFrame& a, const NodeFrame& b) {
   return std::memcmp(&a, &b, sizeof(NodeFrame)) == 0;
 }
 
-/// The frame that an honest node would have made of what this one says.
+/// Returns the frame that an honest node would send for the same message.
 NodeFrame honest(const NodeFrame& frame, const Shape& shape) {
   switch (frame.what) {
     case What::kVector:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The header of each vector, and the other messages between nodes.
+// The wire format between nodes: the header of each vector, and the control messages.
 
 #pragma once
 
@@ -10,23 +10,23 @@
 
 namespace byzccl::node {
 
-/// The settings that all nodes of a group share. None of them is ever taken from a message.
+/// The settings that all nodes of a group share. They are never taken from a message.
 struct Shape {
   std::int64_t count = 0;  ///< elements of every vector
   DType dtype = DType::kFloat32;
   int kinds = 1;
   int kept = 1;
-  int unsent = 1;  ///< of this node alone
+  int unsent = 1;  ///< local to this node
 };
 
 enum class What : std::uint8_t {
   kVector,  ///< `count` elements of `kind` and `step` follow
-  kRoom,    ///< the receiver has let go of `number` vectors of `kind` so far
-  kAsk,     ///< to be answered with the same `number` when all before it has arrived
+  kRoom,    ///< flow control: the receiver has released `number` vectors of `kind` so far
+  kAsk,     ///< asks for a kAnswer with the same `number` once all earlier messages have arrived
   kAnswer,
 };
 
-/// Fixed in size and layout, little-endian. A field that a message of its kind does not use is 0.
+/// The size and layout are fixed and little-endian. Fields that a message does not use are 0.
 struct NodeFrame {
   std::uint32_t magic = 0x4f4e425au;  // "ZBNO" in memory
   std::uint8_t version = 1;
@@ -36,18 +36,18 @@ struct NodeFrame {
   std::int64_t step = 0;
   std::int64_t count = 0;
   std::int64_t number = 0;
-  std::uint8_t digest[16] = {};    ///< room for one of the vector; zeros
+  std::uint8_t digest[16] = {};    ///< reserved for a digest of the vector; zeros
   std::uint8_t reserved[16] = {};  ///< zeros
 };
 static_assert(sizeof(NodeFrame) == 64 && std::has_unique_object_representations_v<NodeFrame>);
 
-/// The frame of one message.
+/// These build the frame for each type of message.
 NodeFrame vector_frame(const Shape& shape, int kind, std::int64_t step);
 NodeFrame room_frame(const Shape& shape, int kind, std::int64_t number);
 NodeFrame ask_frame(const Shape& shape, What what, std::int64_t number);
 
-/// The fault in a frame, whatever came before it; none: "". It reads all fields, and none is
-/// trusted before.
+/// Returns what is wrong with a frame, regardless of earlier frames, or "" if it is valid. It
+/// checks all fields; none may be trusted before this check.
 std::string find_fault(const NodeFrame& frame, const Shape& shape);
 
 }  // namespace byzccl::node

@@ -50,7 +50,7 @@ void Inbox::arrive(int from, int kind, std::int64_t step, Fate fate, Vector vect
   PeerAccount& account = accounts_[from];
   if (fate == Fate::kReplayed) {
     ++account.replayed;
-  } else if (step <= lane.floor) {  // also if that rose while the vector was on its way
+  } else if (step <= lane.floor) {  // The floor may have risen while the vector was in flight.
     ++account.late;
     --lane.held;
     ++lane.freed;
@@ -87,7 +87,7 @@ const Inbox::Letter* Inbox::find(int from, const Quorum& quorum) const {
 Inbox::Standing Inbox::standing(int from, const Quorum& quorum) const {
   if (find(from, quorum) != nullptr) return Standing::kHere;
   const Lane& lane = this->lane(from, quorum.kind);
-  // Messages of a kind come in the order of their steps. A vector on its way is the newest.
+  // Messages of one kind arrive in step order. A vector in flight already counts as `newest`.
   if (lane.newest > quorum.step || lane.floor >= quorum.step) return Standing::kPassed;
   return accounts_[from].gone ? Standing::kGone : Standing::kMissing;
 }

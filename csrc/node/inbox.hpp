@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Messages from the other ranks that were not collected yet. No thread, no clock: the caller has
-// the lock.
+// Vectors from other ranks that have not been collected yet. The inbox has no thread or clock of
+// its own, and the caller must hold the lock.
 
 #pragma once
 
@@ -19,12 +19,12 @@ namespace byzccl::node {
 
 using Vector = std::shared_ptr<const void>;
 
-/// The fate of a vector whose header has come.
+/// What happens to a vector whose header has arrived.
 enum class Fate : std::uint8_t {
   kKeep,
-  kLate,      ///< its step was collected, or a later one asked for
-  kReplayed,  ///< no later step than the last of its kind: no honest node sends that
-  kNoRoom,    ///< there are `kept` before it: no honest node sends that either
+  kLate,      ///< its step was already collected, or a later one was requested
+  kReplayed,  ///< its step is not after the last one of its kind; no honest node sends that
+  kNoRoom,    ///< `kept` vectors are already waiting; no honest node sends that either
 };
 
 class Inbox {
@@ -34,24 +34,24 @@ class Inbox {
   /// @throws InvalidArgument
   void check(const Quorum& quorum) const;
 
-  /// A header has come. Unless there is no room, the vector follows, and arrive() is next.
+  /// Registers a vector's header. Unless this returns kNoRoom, the vector and arrive() follow.
   Fate announce(int from, int kind, std::int64_t step);
-  /// The vector of the last header of that rank is here; null where it is not to be kept.
+  /// Registers the vector for that rank's latest header. `vector` is null if it is not to be kept.
   void arrive(int from, int kind, std::int64_t step, Fate fate, Vector vector);
-  /// Nothing comes from that rank any more. Vectors that have come stay.
+  /// Marks a rank as disconnected. Its vectors that have already arrived are kept.
   void lose(int from, const std::string& why);
 
-  /// Vectors of that rank and kind that this node has let go of. A replayed one takes its room
-  /// along: so a rank that replays runs out of it.
+  /// The number of vectors of that rank and kind that this node has released. The slot of a
+  /// replayed vector is never released, so a rank that replays runs out of slots.
   std::int64_t freed(int from, int kind) const { return lane(from, kind).freed; }
 
-  /// Steps before the quorum's are not wanted from its sources any more. So a sender has room for
-  /// the vectors that are wanted.
+  /// Discards the sources' vectors of steps before the quorum's, which frees slots for the vectors
+  /// that are wanted.
   void begin(const Quorum& quorum);
-  /// The quorum's vectors, if they are there. Then its step is not wanted any more, either.
+  /// Returns the quorum's vectors if enough have arrived. Later vectors of that step are discarded.
   std::optional<Collected> take(const Quorum& quorum);
   bool has(const Quorum& quorum) const;
-  /// Whether it may still come, and the others have not gone on without this node.
+  /// Whether the quorum can still be reached, and the others have not moved on without this node.
   bool can_come(const Quorum& quorum) const;
   QuorumError failure(const Quorum& quorum, bool timed_out) const;
 
@@ -60,22 +60,22 @@ class Inbox {
  private:
   struct Letter {
     std::int64_t step;
-    std::uint64_t ticket;  ///< in the order of arrival, over all ranks
+    std::uint64_t ticket;  ///< order of arrival across all ranks
     Vector vector;         ///< null once taken
   };
-  /// The vectors from one rank of one kind, in the order of its steps.
+  /// The vectors of one kind from one rank, in step order.
   struct Lane {
     std::deque<Letter> letters;  // at most `kept`
-    std::int64_t newest = -1;    // step of the last header
-    std::int64_t floor = -1;     // steps up to here are not wanted any more
+    std::int64_t newest = -1;    // step of the latest header
+    std::int64_t floor = -1;     // steps up to this one are no longer wanted
     std::int64_t freed = 0;
-    int held = 0;  // of the room: letters, what is on its way, and what was replayed
+    int held = 0;  // slots in use: letters, the vector in flight, and replayed vectors
   };
   enum class Standing : std::uint8_t { kHere, kMissing, kPassed, kGone };
 
   Lane& lane(int from, int kind) { return lanes_[from * shape_.kinds + kind]; }
   const Lane& lane(int from, int kind) const { return lanes_[from * shape_.kinds + kind]; }
-  /// Without this rank, ascending.
+  /// The quorum's sources without this rank, in ascending order.
   std::vector<int> sources(const Quorum& quorum) const;
   static int needed(const Quorum& quorum) { return quorum.q - (quorum.own ? 1 : 0); }
   const Letter* find(int from, const Quorum& quorum) const;
@@ -83,8 +83,8 @@ class Inbox {
     return const_cast<Letter*>(std::as_const(*this).find(from, quorum));
   }
   Standing standing(int from, const Quorum& quorum) const;
-  /// As many as are needed have reached a later step. Those who are missing may never come, and a
-  /// quorum need not be waited for that does not wait for this node.
+  /// Whether as many sources as the quorum needs have reached a later step. The missing vectors may
+  /// never arrive, and this node need not wait for a quorum that did not wait for it.
   bool has_gone_on(const Quorum& quorum) const;
   std::int64_t next_step(const Quorum& quorum) const;
   std::string describe(int from, const Quorum& quorum) const;

@@ -8,7 +8,7 @@
 namespace byzccl::node {
 namespace {
 
-/// Of one message of a vector; a transport may have a limit, and Gloo's is 1 GiB.
+/// The maximum size of one message of a vector. Transports may have a limit; Gloo's is 1 GiB.
 constexpr std::size_t kMessage = std::size_t{256} << 20;
 
 Deadline never() { return Clock::now() + std::chrono::hours(24 * 365); }
@@ -25,7 +25,8 @@ std::unique_ptr<Work> Lines::post_send(int peer, const void* data, std::size_t b
 }
 
 void Lines::send(int peer, const NodeMessage& outgoing) {
-  // The header's Work is waited for whatever becomes of the vector's: it may not be dropped before.
+  // The header's Work must not be dropped before it completes, so it is awaited even if sending the
+  // vector fails.
   const auto header = post_send(peer, &outgoing.frame, sizeof(NodeFrame), Channel::kHeaders);
   std::exception_ptr failure;
   try {

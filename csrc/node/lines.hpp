@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How frames and vectors move over a transport, from and to any number of threads.
+// Sends and receives frames and vectors over a transport, from any number of threads.
 
 #pragma once
 
@@ -15,17 +15,17 @@
 
 namespace byzccl::node {
 
-/// Waits have no end of their own: over Gloo one that runs out of time closes the connections to
-/// all ranks. abort() ends them, and the loss of the peer does.
+/// Waits have no timeout, because over Gloo a timeout closes the connections to all ranks. They end
+/// on abort() or when the peer is lost.
 class Lines {
  public:
   Lines(std::shared_ptr<Transport> transport, std::size_t vector_bytes);
 
   Transport& transport() { return *transport_; }
-  /// Room for a vector, of any content. @throws std::bad_alloc
+  /// Allocates an uninitialized buffer for one vector. @throws std::bad_alloc
   std::shared_ptr<void> room() { return pool_->allocate(vector_bytes_); }
 
-  // One thread for each peer and direction. @throws PeerError
+  // At most one thread per peer and direction may call these. @throws PeerError
   void send(int peer, const NodeMessage& outgoing);
   void receive(int peer, NodeFrame& frame);
   void receive(int peer, void* vector);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Two threads for each other rank, around the state that they share.
+// A Node runs one sending and one receiving thread per peer, which share a NodeState.
 
 #include <byzccl/node.hpp>
 #include <cstring>
@@ -143,7 +143,7 @@ class Node::Impl {
     for (int peer = 0; peer < state_.size(); ++peer) outgoing_[peer].notify_all();
   }
 
-  /// Whether `done`, at `deadline` at the latest. @throws Error once the node is closed
+  /// Waits until done() or `deadline`, and returns done(). @throws Error once the node is closed
   template <class Done>
   bool wait_until(std::unique_lock<std::mutex>& lock, Deadline deadline, const Done& done) {
     return incoming_.wait_until(lock, deadline, [&] {
@@ -152,7 +152,7 @@ class Node::Impl {
     });
   }
 
-  /// Whether the quorum is there, or cannot be any more.
+  /// Waits until the quorum is complete or has become unreachable. Returns false on timeout.
   bool await(std::unique_lock<std::mutex>& lock, const Quorum& quorum, Deadline deadline) {
     check_open();
     const node::Inbox& inbox = state_.inbox();
@@ -162,13 +162,13 @@ class Node::Impl {
     return wait_until(lock, deadline, [&] { return inbox.has(quorum) || !inbox.can_come(quorum); });
   }
 
-  // A thread ends with its peer, or when the node is closed, and with nothing else.
+  // These threads end only when their peer is lost or the node is closed.
 
   void send_all(int peer) noexcept {
     try {
       while (const std::optional<node::NodeMessage> outgoing = next(peer))
         lines_.send(peer, *outgoing);
-    } catch (const std::exception&) {  // who is gone is said by what receives
+    } catch (const std::exception&) {  // Only the receiving thread marks a peer as lost.
       const std::lock_guard lock(mutex_);
       state_.close_outbox(peer);
       incoming_.notify_all();
@@ -189,7 +189,7 @@ class Node::Impl {
     outgoing_[peer].notify_all();
   }
 
-  /// The next message to send; nothing once there are no more.
+  /// Waits for the next message to send. Returns nullopt once there will be no more.
   std::optional<node::NodeMessage> next(int peer) {
     std::unique_lock lock(mutex_);
     outgoing_[peer].wait(lock,
@@ -197,7 +197,7 @@ class Node::Impl {
     return closed_ ? std::nullopt : state_.next(peer);
   }
 
-  /// One message. Returns why there is to be no other; "": go on.
+  /// Receives one message. Returns the reason to stop receiving from the peer, or "" to continue.
   std::string receive(int peer) {
     NodeFrame frame;
     lines_.receive(peer, frame);
@@ -223,8 +223,8 @@ class Node::Impl {
   node::NodeState state_;
   const std::size_t vector_bytes_;
   node::Lines lines_;
-  Condition incoming_;                     // whoever waits for other ranks
-  std::unique_ptr<Condition[]> outgoing_;  // [rank]: its sender
+  Condition incoming_;                     // wakes callers that wait for other ranks
+  std::unique_ptr<Condition[]> outgoing_;  // [rank] wakes the sending thread for that rank
   bool closed_ = false;
   std::mutex joining_;
   std::vector<Thread> threads_;

@@ -22,7 +22,7 @@ void Outbox::publish(int kind, std::int64_t step, Vector vector) {
   unconfirmed_ = true;
   std::uint64_t ticket = tickets_++;
   if (static_cast<int>(lane.unsent.size()) == shape_.unsent) {
-    // Its place in the queue stays the kind's, or it would never be its turn.
+    // The kind keeps the dropped vector's place in the queue; otherwise it could starve.
     ticket = lane.unsent.front().ticket;
     lane.unsent.pop_front();
     if (!lane.unsent.empty()) {
@@ -33,7 +33,7 @@ void Outbox::publish(int kind, std::int64_t step, Vector vector) {
   lane.unsent.push_back({step, ticket, std::move(vector)});
 }
 
-/// The kind whose vector is to leave; -1: none.
+/// Returns the kind whose vector is to be sent next, or -1.
 int Outbox::next_lane() const {
   int best = -1;
   for (int kind = 0; kind < shape_.kinds; ++kind) {
@@ -44,10 +44,10 @@ int Outbox::next_lane() const {
   return best;
 }
 
-/// The kind of which the receiver is to be told that there is room; -1: none.
+/// Returns a kind with released slots that have not been reported to the peer yet, or -1.
 int Outbox::room_lane(int to, const Inbox& inbox) const {
   for (int kind = 0; kind < shape_.kinds; ++kind) {
-    if (inbox.freed(to, kind) > lanes_[kind].told) return kind;
+    if (inbox.freed(to, kind) > lanes_[kind].reported) return kind;
   }
   return -1;
 }
@@ -57,7 +57,7 @@ bool Outbox::has_unsent() const {
                      [](const Lane& lane) { return !lane.unsent.empty(); });
 }
 
-/// One question at a time.
+/// At most one kAsk is outstanding at a time.
 bool Outbox::may_ask() const { return wanted_ && asked_ == answered_ && !has_unsent(); }
 
 bool Outbox::has_next(int to, const Inbox& inbox) const {
@@ -69,8 +69,8 @@ std::optional<NodeMessage> Outbox::next(int to, const Inbox& inbox) {
   if (closed_) return std::nullopt;
   if (owed_ != 0) return NodeMessage{ask_frame(shape_, What::kAnswer, std::exchange(owed_, 0))};
   if (const int kind = room_lane(to, inbox); kind >= 0) {
-    lanes_[kind].told = inbox.freed(to, kind);
-    return NodeMessage{room_frame(shape_, kind, lanes_[kind].told)};
+    lanes_[kind].reported = inbox.freed(to, kind);
+    return NodeMessage{room_frame(shape_, kind, lanes_[kind].reported)};
   }
   if (const int kind = next_lane(); kind >= 0) {
     Lane& lane = lanes_[kind];
@@ -104,8 +104,9 @@ std::string Outbox::give_room(int kind, std::int64_t number) {
 }
 
 std::string Outbox::ask(std::int64_t number) {
-  if (owed_ != 0 || number != heard_ + 1) return "it asks twice, or out of turn, what has arrived";
-  heard_ = number;
+  if (owed_ != 0 || number != last_ask_received_ + 1)
+    return "it asks twice, or out of turn, what has arrived";
+  last_ask_received_ = number;
   owed_ = number;
   return "";
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Messages to one other rank that have not left yet. No thread, no clock: the caller has the lock.
+// Unsent messages for one peer. The outbox has no thread or clock of its own, and the caller must
+// hold the lock.
 
 #pragma once
 
@@ -16,7 +17,7 @@ namespace byzccl::node {
 
 struct NodeMessage {
   NodeFrame frame;
-  Vector vector = nullptr;  ///< null: no vector follows
+  Vector vector = nullptr;  ///< null if no vector follows
 };
 
 class Outbox {
@@ -25,21 +26,22 @@ class Outbox {
 
   /// @throws InvalidArgument unless the step comes after the last of its kind
   void check(int kind, std::int64_t step) const;
-  /// Of those of its kind that have not left, the oldest goes where there are too many.
+  /// Queues a vector. If too many of its kind are unsent, the oldest is dropped.
   void publish(int kind, std::int64_t step, Vector vector);
-  /// The next message to send: first this node's own notices, then the vector that has waited
-  /// longest among those that the receiver has room for. `inbox` says what this node has let go of.
+  /// Returns the next message to send: first answers and flow control, then the oldest vector that
+  /// the peer has room for. `inbox` supplies the number of vectors that this node has released.
   std::optional<NodeMessage> next(int to, const Inbox& inbox);
   bool has_next(int to, const Inbox& inbox) const;
-  /// Nothing leaves any more.
+  /// Drops the unsent vectors and sends nothing more.
   void close();
 
-  // Notices from the receiver. Each returns a fault if no honest node sends it, otherwise "".
+  // These handle control messages from the peer. Each returns a fault if no honest node would send
+  // the message, otherwise "".
   std::string give_room(int kind, std::int64_t number);
   std::string ask(std::int64_t number);
   std::string answer(std::int64_t number);
 
-  /// The receiver is to be asked whether all that was published has arrived; is_flushed() tells.
+  /// Asks the peer to confirm that all published vectors have arrived. See is_flushed().
   void flush();
   bool is_flushed() const;
 
@@ -51,10 +53,10 @@ class Outbox {
   };
   struct Lane {
     std::deque<Unsent> unsent;  // at most shape_.unsent, in the order of their steps
-    std::int64_t last = -1;     // step that was published
+    std::int64_t last = -1;     // the last step that was published
     std::int64_t sent = 0;
-    std::int64_t freed = 0;  // by the receiver
-    std::int64_t told = 0;   // what this node has let go of, as far as the receiver was told
+    std::int64_t freed = 0;     // vectors that the peer has released
+    std::int64_t reported = 0;  // vectors that this node has reported to the peer as released
   };
   int next_lane() const;
   int room_lane(int to, const Inbox& inbox) const;
@@ -65,12 +67,12 @@ class Outbox {
   std::vector<Lane> lanes_;  // [kind]
   bool closed_ = false;
   std::uint64_t tickets_ = 0;
-  bool unconfirmed_ = false;  // vectors were published after the last question
-  bool wanted_ = false;       // a question is to be asked
+  bool unconfirmed_ = false;  // vectors were published after the last kAsk
+  bool wanted_ = false;       // a kAsk is to be sent
   std::int64_t asked_ = 0;
   std::int64_t answered_ = 0;
-  std::int64_t owed_ = 0;  // the receiver's question that is to be answered; 0: none
-  std::int64_t heard_ = 0;
+  std::int64_t owed_ = 0;  // the number of the peer's unanswered kAsk, or 0
+  std::int64_t last_ask_received_ = 0;
 };
 
 }  // namespace byzccl::node

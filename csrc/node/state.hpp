@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// All that a node knows: the vectors that have come and those that are to go. No thread, no clock,
-// no transport, so a test may drive the state of many nodes through any schedule.
+// The whole state of a node: its received and its unsent vectors. It has no thread, clock or
+// transport, so a test can drive the states of many nodes through any schedule.
 
 #pragma once
 
@@ -18,7 +18,7 @@ namespace byzccl::node {
 
 /// The consequences of a header for its receiver.
 struct Reception {
-  std::string fault = {};  ///< no honest node sends it: the rank is to be cut off
+  std::string fault = {};  ///< set if no honest node sends this header; the peer is then cut off
   bool vector_follows = false;
   Fate fate = Fate::kKeep;
 };
@@ -36,18 +36,18 @@ class NodeState {
 
   /// @throws InvalidArgument as Node::publish
   void check(int kind, std::int64_t step, const std::vector<int>& to) const;
-  /// Checks first, as check() does.
+  /// Calls check(), then queues the vector for each rank in `to`.
   void publish(int kind, std::int64_t step, const Vector& vector, const std::vector<int>& to);
 
   bool has_next(int peer) const { return outboxes_[peer].has_next(peer, inbox_); }
   std::optional<NodeMessage> next(int peer) { return outboxes_[peer].next(peer, inbox_); }
 
   Reception header(int from, const NodeFrame& frame);
-  /// The vector that follows a header without a fault; null where it is not to be kept.
+  /// Registers the vector that follows a valid header. `vector` is null if it is not to be kept.
   void arrive(int from, const NodeFrame& frame, Fate fate, Vector vector);
-  /// Nothing goes to that rank any more; its vectors may still come.
+  /// Stops sending to that rank. Its vectors may still arrive.
   void close_outbox(int peer) { outboxes_[peer].close(); }
-  /// Nothing comes from that rank, or goes to it, any more.
+  /// Marks that rank as disconnected in both directions.
   void lose(int peer, const std::string& why);
 
   void flush();

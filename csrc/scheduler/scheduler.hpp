@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Time, waits, threads and random numbers of the code that speaks to other ranks. It uses nothing
-// else for them, so a test can run the same code on virtual time, and repeat it
+// The clock, waits, threads and random numbers of all code that communicates with other ranks. That
+// code uses no other source for them, so a test can run it reproducibly on virtual time
 // (tests/cpp/support/simulation.hpp).
 
 #pragma once
@@ -18,7 +18,7 @@ namespace byzccl {
 
 class Condition;
 
-/// Runs threads and lets time pass: the operating system, or a simulation.
+/// Runs threads and advances time. It is either the operating system or a simulation.
 class Scheduler {
  public:
   virtual ~Scheduler() = default;
@@ -30,7 +30,7 @@ class Scheduler {
   /// A number that no other rank can guess.
   virtual std::uint64_t draw_secret() = 0;
 
-  /// A thread that was started. It is joined or detached before this goes.
+  /// A running thread. It must be joined or detached before this object is destroyed.
   class Started {
    public:
     virtual ~Started() = default;
@@ -39,13 +39,13 @@ class Scheduler {
   };
   virtual std::unique_ptr<Started> start(std::function<void()> run) = 0;
 
-  /// Of the calling thread: the system, unless use() has set another.
+  /// The calling thread's scheduler: the operating system, unless use() has set another.
   static Scheduler& current() noexcept;
-  /// For the calling thread; null: the system.
+  /// Sets the calling thread's scheduler; null selects the operating system.
   static void use(Scheduler* scheduler) noexcept;
 };
 
-/// std::condition_variable, by the scheduler.
+/// A std::condition_variable that waits through the current Scheduler.
 class Condition {
  public:
   static constexpr Deadline kNever = Deadline::max();
@@ -56,7 +56,7 @@ class Condition {
   void wait(std::unique_lock<std::mutex>& lock, const Done& done) {
     while (!done()) Scheduler::current().wait(*this, lock, kNever);
   }
-  /// Returns done(), at `deadline` at the latest.
+  /// Waits until done() or `deadline`, and returns done().
   template <class Done>
   bool wait_until(std::unique_lock<std::mutex>& lock, Deadline deadline, const Done& done) {
     while (!done()) {
@@ -70,10 +70,10 @@ class Condition {
     return wait_until(lock, Clock::now() + time, done);
   }
 
-  std::condition_variable system;  ///< the operating system's alone
+  std::condition_variable system;  ///< used only by the operating system's scheduler
 };
 
-/// std::thread, by the scheduler of the thread that starts it.
+/// A std::thread that runs on the Scheduler of the thread that starts it.
 class Thread {
  public:
   Thread() = default;
