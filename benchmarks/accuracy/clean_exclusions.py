@@ -1,11 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""How often healthy ranks are left out, far out or suspected: counted while nobody is bad.
+"""Counts how often healthy ranks are excluded, outliers or suspects when no rank is faulty.
 
     python -m benchmarks.accuracy.clean_exclusions            # see docs/results/accuracy.md
     python -m benchmarks.accuracy.clean_exclusions --json
 
-Eight workers train on Fashion-MNIST by the mean of their gradients. In each step each rule is asked
-whom it would leave out, and a watch with the default settings looks on.
+Eight workers train on Fashion-MNIST with the mean of their gradients. In each step, the benchmark
+records which ranks each rule would exclude, and feeds a watch with the default settings.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where the ranks of a benchmark meet, be they threads or processes of one machine.
+// Rendezvous for the ranks of a benchmark, which are threads or processes on one machine.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The command line of nccl-tests' all_reduce_perf, and what is ours besides.
+// The command line of nccl-tests' all_reduce_perf, plus byzccl's own options.
 
 #pragma once
 

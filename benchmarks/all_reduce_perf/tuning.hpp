@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// From measured times to the lines of a PathTable.
+// Turns measured times into the entries of a PathTable.
 
 #pragma once
 

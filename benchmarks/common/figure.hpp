@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One figure: what was measured, and its floor.
+// One benchmark figure: a measurement and its roofline bound (floor).
 
 #pragma once
 

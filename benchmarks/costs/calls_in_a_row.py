@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""All-reduces that follow each other without a pause: are the processors ever idle?
+"""Measures back-to-back all-reduces, to show whether the CPUs are ever idle.
 
-Each case stands beside Gloo's own sum, and beside the processor time of all ranks divided by the
-cores, which it cannot beat. An exchange of several adds is a pipeline: one add is measured while
-the next one travels, and combined while the last result travels. Two bare rounds of 512 bytes
-between all ranks are the floor of headers and echoes.
+Each case is compared with Gloo's own sum, and with a lower bound: the CPU time of all ranks divided
+by the number of cores. An exchange of several buckets is a pipeline: one bucket's distances are
+computed while the next is in flight, and it is combined while the previous result is in flight. Two
+bare rounds of 512 bytes between all ranks give a lower bound for headers and echoes.
 
     python -m benchmarks.costs.calls_in_a_row --ranks 4 --megabytes 25
     python -m benchmarks.costs.calls_in_a_row --ranks 64 --megabytes 0.004 --calls 3 --adds

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
 """Registers and instructions of the fused kernels and the sketch, counted without a GPU.
 
-The GPU's benchmark runs on the interpreter of PTX (docs/internals/emulator.md), with vectors
-whose lengths differ by known columns and strips. Registers are those that the assembler has given
-the kernel. The distances of vectors on one GPU are there for comparison.
+The GPU benchmark runs on the PTX interpreter (docs/internals/emulator.md), with vectors whose
+lengths differ by known numbers of columns and strips. Register counts are the assembler's. The
+single-GPU distance kernel is included for comparison.
 
     cmake --build build --target byzccl_gpu_bench ptx_on_cpu
     python -m benchmarks.costs.instruction_cost

@@ -6,7 +6,8 @@
     python -m benchmarks.costs.integrity_cost --bytes-only  # no clock, so the machine may be busy
     python -m benchmarks.costs.integrity_cost --json
 
-All take turns. Of each turn the slowest rank counts, of all turns the median of the ratios.
+The cases are interleaved. A round takes as long as its slowest rank, and the result is the median
+of the ratios over all rounds.
 
 Bytes are those that the TCP connections of all ranks carry in one call, divided by the ranks. From
 25 MB on they must be within 1 % of the formulas in docs/internals/, or the run fails.

@@ -1,14 +1,15 @@
 # SPDX-License-Identifier: MIT
-"""The cost of collecting from all ranks, beside a blocking all-to-all of the same bytes.
+"""The cost of collecting from all ranks, compared with a blocking all-to-all of the same bytes.
 
     python -m benchmarks.costs.node_cost  # 4 processes, 25 MB to each other, over loopback
     python -m benchmarks.costs.node_cost --json
 
-Each round does all, in turn: every rank sends its vector to all others and has theirs. The
-all-to-all is torch's own isend and irecv over Gloo, all at once, which leave the vector to whoever
-sends it until they are done; so does publish(copy=False). publish() copies first. A round counts as
-its slowest rank; of each the fastest round counts, as other work on the machine only ever adds.
-Processor time is that of all ranks and their threads; it says most where other work goes on.
+Each round runs every case in turn: every rank sends its vector to all others and receives theirs.
+The all-to-all posts all of torch's isend and irecv calls over Gloo at once. Like
+publish(copy=False), they use the sender's vector in place until they complete; publish() copies it
+first. A round takes as long as its slowest rank, and each case reports its fastest round, because
+other load only adds time. CPU time is summed over all ranks and threads; it is the more reliable
+figure on a busy machine.
 """
 
 from __future__ import annotations

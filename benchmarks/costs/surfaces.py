@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""A training step by every surface of byzccl, beside torch's own, over Gloo.
+"""Times a training step through each byzccl API, compared with torch's own, over Gloo.
 
     python -m benchmarks.costs.surfaces  # 4 and 8 processes, gradients of 1 and 25 MB
     python -m benchmarks.costs.surfaces --json FILE
 
-All cases take turns in one run. Of each turn the slowest rank counts, and of all turns the median.
-The floors are the same step without communication, and that plus one all-reduce of the gradient.
+The cases are interleaved in one run. A round takes as long as its slowest rank, and the result is
+the median over rounds. The lower bounds are the same step without communication, and that step plus
+one all-reduce of the gradient.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""Counts what a step of each system sends, and how many messages it takes one after another.
+"""Counts the bytes and the sequential message rounds in one step of each system.
 
     python -m benchmarks.costs.system_cost            # the table of docs/reference/systems.md
     python -m benchmarks.costs.system_cost --json
 
-Both engines count the bytes. Rounds are read off a clock on which a message takes one second and
-all else no time; of the all-reduces, off a network that holds every message back for a while, on
-which they are what a step takes, in delays.
+Both engines count the bytes. Rounds are read from a simulated clock on which a message takes one
+second and everything else takes no time. The all-reduces instead run on a network that delays every
+message, and their rounds are the step time divided by that delay.
 """
 
 from __future__ import annotations

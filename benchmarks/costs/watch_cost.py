@@ -4,10 +4,9 @@
     python -m benchmarks.costs.watch_cost            # 4 processes, gradients of 1 and 25 MB
     python -m benchmarks.costs.watch_cost --json
 
-Three models take turns: not watched, watched, and watched with a log. Of each turn the slowest rank
-counts, of all turns the median of the ratios. That is noisy where other work goes on, so the
-processor time that rank 0, which logs, spends on looking is shown as well: it is the figure to
-trust.
+Three models are interleaved: not watched, watched, and watched with a log. A round takes as long as
+its slowest rank, and the result is the median of the ratios. That is noisy on a busy machine, so
+the benchmark also shows the more reliable CPU time that rank 0, which logs, spends in the watch.
 """
 
 from __future__ import annotations

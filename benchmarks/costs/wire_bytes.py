@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The bytes of an all_reduce: as the kernel counts them, and as the documentation promises them."""
+"""The bytes that an all_reduce sends: measured by the operating system, and as documented."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The fixed cost of an add: an exchange of 1,000 adds of 1 KB each, among ranks that are
-// threads. Prints microseconds an add, the median of 9 exchanges, for each algorithm and two rules.
+// Measures the fixed cost per bucket, with an exchange of 1,000 buckets of 1 KB among ranks that
+// are threads. Prints microseconds per bucket, as the median of 9 exchanges, for each algorithm and
+// two rules.
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: MIT
-// How fast one thread digests messages, beside how fast it reads them. Run by hand.
+// Compares one thread's checksum throughput with its read throughput. Run it by hand.
 
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
 #include <vector>
 
-#include "benchmarks/cpu/rates.hpp"
 #include "benchmarks/common/stopwatch.hpp"
+#include "benchmarks/cpu/rates.hpp"
 #include "csrc/integrity/digest.hpp"
 
 int main() {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The machine's best rates, measured: floors are computed from them.
+// Measures the machine's peak rates, from which the roofline bounds (floors) are computed.
 
 #pragma once
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// How long rules take to select as the number of vectors grows, beside D itself for vectors of
-// 1,000 elements. All on one thread. For all rules with f = (n - 3) / 4 (mda: at most 31; smea: at
-// most 1,000 sets), or for the given ones.
+// Measures how the rules' selection time grows with the number of vectors, compared with computing
+// the distance matrix D for vectors of 1,000 elements, on one thread. It runs the given rules, or
+// all rules with f = (n - 3) / 4 (mda: at most 31; smea: at most 1,000 sets).
 
 #include <CLI/CLI.hpp>
 #include <algorithm>

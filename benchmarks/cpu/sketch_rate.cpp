@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How fast one thread summarizes a vector for algorithm="sketched", beside how fast it reads it.
+// Compares one thread's throughput when it sketches a vector with its read throughput.
 
 #include <algorithm>
 #include <byzccl/cpu.hpp>
@@ -8,8 +8,8 @@
 #include <cstdio>
 #include <vector>
 
-#include "benchmarks/cpu/rates.hpp"
 #include "benchmarks/common/stopwatch.hpp"
+#include "benchmarks/cpu/rates.hpp"
 #include "csrc/device/cpu/sketch.hpp"
 
 int main() {

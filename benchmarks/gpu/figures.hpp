@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The figures of one n, d and dtype on the device: each step by itself, the peer, every rule.
+// The figures for one n, d and dtype on the device: each step alone, the peer, and every rule.
 
 #pragma once
 

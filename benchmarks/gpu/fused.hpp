@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A fused all-reduce whose ranks share one GPU: each is a stream with multiprocessors of its own.
+// A fused all-reduce whose ranks share one GPU. Each rank is a stream with its own SMs.
 
 #pragma once
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The goal of each figure on GPUs of the H200's class: of a kernel from 25.6 million columns on, of
-// an all-reduce from 64 MiB on.
+// The target for each figure on H200-class GPUs. Targets apply to kernels from 25.6 million
+// columns, and to all-reduces from 64 MiB.
 
 #pragma once
 

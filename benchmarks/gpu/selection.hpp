@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A plan's selection on the device, ready to be repeated: D is there.
+// A plan's selection on the device, with the distance matrix D precomputed so that it can repeat.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How long work on a stream takes, by events around it, each time with a cold cache.
+// Times work on a stream with CUDA events, each time with a cold cache.
 
 #pragma once
 

@@ -1,10 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""Builds, tests and measures everything CUDA, the steps that are likeliest to tell something first:
-the tests, two of the sanitizer's tools, the first contact with NCCL, the first figures, Python, and
-only then all of the benchmarks. The findings are in the out folder after every step, a stage's in a
-file of its own once it ends, and a short table comes last.
+"""Builds, tests and measures all CUDA code, starting with the most informative steps.
 
-Without a GPU everything is built and the device double stands in; that ends with 0."""
+The order is: the tests, two sanitizer tools, a first NCCL run, a few figures, Python, and then all
+benchmarks. Results are written to the output folder after every step, each finished stage gets its
+own file, and a short table is printed at the end.
+
+Without a GPU, everything is built, the device emulator is used, and the exit code is 0.
+"""
 
 from __future__ import annotations
 

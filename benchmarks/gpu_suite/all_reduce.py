@@ -60,7 +60,7 @@ def on_gpus(gpus: int, quick: bool) -> list[Run]:
 
 
 def on_double() -> list[Run]:
-    """The same as on four GPUs, which the double has for ranks that are threads."""
+    """The same as on four GPUs, which the emulator has for ranks that are threads."""
     sizes = ["-b", "1K", "-e", "16K", "-f", "16", "-n", "1", "-w", "0", "--as-threads"]
     devices = {"CUDA_ON_CPU_DEVICES": "4"}
     return [

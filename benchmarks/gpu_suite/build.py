@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The build of the suite, and the folder that takes it to a machine where nothing can be built or
-downloaded."""
+"""Builds the suite, and bundles it for a machine that cannot build or download anything."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ def gpu_programs() -> list[str]:
 
 
 def doubles() -> list[str]:
-    """The tests that run on the device double."""
+    """The tests that run on the device emulator."""
     return sorted(path.stem for path in (ROOT / "tests" / "cuda").glob("*_test.cpp"))
 
 

@@ -97,7 +97,7 @@ def correctness(record: Record, log: Path, bundle: Path | None, has_gpu: bool) -
 
 
 def doubles(record: Record, log: Path) -> None:
-    """The same tests on the device double."""
+    """The same tests on the device emulator."""
     for program in build.doubles():
         command = [str(build.place_of(program, None))]
         record.add(step_of(f"{program}, on the double", *execute(command, record, log, None, 300)))

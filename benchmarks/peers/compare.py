@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""Times byzccl and its peers on the same vectors, one after the other, and writes JSON.
+"""Times byzccl and other libraries on the same vectors, one after the other, and writes JSON.
 
-Runs where all of them can be imported: benchmarks/peers/make_venv makes such an environment.
+All of the libraries must be importable: benchmarks/peers/make_venv creates such an environment.
 """
 
 from __future__ import annotations

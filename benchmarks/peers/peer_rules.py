@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Which rule of which peer does the work of which of ours.
+"""Maps each byzccl rule to its counterparts in other libraries.
 
-What a peer computes may differ in detail (docs/rules.md is exact, peers differ from each other);
-the work is the same: the same rule, f and vectors, in float32.
+The libraries' results may differ in detail, from each other and from the definitions in
+docs/rules.md. The workload is the same: the same rule, f and vectors, in float32.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The model as a picture: how many times as long as NCCL's sum, over d and over ranks."""
+"""Plots the model's time as a multiple of NCCL's sum, against d and against the number of ranks."""
 
 from __future__ import annotations
 

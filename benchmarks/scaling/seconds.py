@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""How long an all-reduce takes on a cluster: hops one after the other, each as long as its latency
-and its bytes at the rate of what carries them. docs/internals/scaling.md says where each number
-comes from.
+"""Models the time of an all-reduce on a cluster as a sequence of hops.
+
+A hop takes its latency plus its bytes divided by the link's bandwidth. docs/internals/scaling.md
+gives the source of each number.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""A training step of robust DDP beside plain DDP and beside the floor.
+"""Times a training step of robust DDP, compared with plain DDP and with a lower bound.
 
-The floor is made of what the same run measures: forward and backward without communication, and
-the communication that cannot hide behind them. For a rule with distances that is bringing the
-result together, since the selection waits for the last bucket; for any other rule it is the
-exchange of the last bucket and bringing its result together. Both are taken as what
-all_to_all_single needs for the same bytes.
+The lower bound ("floor") is measured in the same run: forward and backward without communication,
+plus the communication that cannot overlap with them. For a distance rule, that is gathering the
+result, since the selection waits for the last bucket. For any other rule, it is exchanging the last
+bucket and gathering its result. Both are taken as the time of all_to_all_single for the same bytes.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ranks as forked processes, and cases that take turns in them."""
+"""Runs ranks as forked processes, and interleaves the measured cases in them."""
 
 from __future__ import annotations
 

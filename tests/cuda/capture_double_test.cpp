@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Captures of the runtime double itself: what they forbid, whom, and what a graph does.
+// Captures of the runtime emulator itself: what they forbid, whom, and what a graph does.
 
 #include <cuda_runtime_api.h>
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The device double itself: what it must find, and what it must get right.
+// The device emulator itself: what it must find, and what it must get right.
 
 #include <algorithm>
 #include <chrono>

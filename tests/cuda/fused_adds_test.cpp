@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Exchanges of several adds that go by kernels, on the doubles: the bits and reports of messages,
+// Exchanges of several adds that go by kernels, on the emulators: the bits and reports of messages,
 // and messages on all ranks alike from where it cannot be.
 
 #include <byzccl/byzccl.hpp>

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// all_reduce of a communicator as one kernel on every rank, on the doubles: the bits and reports of
-// messages, and messages on all ranks alike where it cannot be.
+// all_reduce of a communicator as one kernel on every rank, on the emulators: the bits and reports
+// of messages, and messages on all ranks alike where it cannot be.
 
 #include <cuda_runtime_api.h>
 

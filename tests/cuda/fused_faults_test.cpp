@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Fused all-reduces in which a rank never comes, stops on the way, or is told to abort: on the
-// device double, whose memory a test may write as that rank would have.
+// device emulator, whose memory a test may write as that rank would have.
 
 #include <atomic>
 #include <chrono>

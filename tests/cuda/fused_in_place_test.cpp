@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Vectors that peers reach where they lie, on the doubles: the same bits, and no copies.
+// Vectors that peers reach where they lie, on the emulators: the same bits, and no copies.
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>

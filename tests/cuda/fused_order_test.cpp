@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The fused all-reduce on the device double alone: other orders of lanes and blocks.
+// The fused all-reduce on the device emulator alone: other orders of lanes and blocks.
 
 #include <cstring>
 #include <deque>

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The bits of D and of outputs, as the device double gave them when golden_bits.txt was written: a
-// GPU must give the same. BYZCCL_WRITE_GOLDEN=1 writes the file anew, which changes the contract;
+// The bits of D and of outputs, as the device emulator gave them when golden_bits.txt was written:
+// a GPU must give the same. BYZCCL_WRITE_GOLDEN=1 writes the file anew, which changes the contract;
 // BYZCCL_GOLDEN_BITS names it where the sources lie elsewhere than when this was built.
 
 #include <byzccl/rules/grid.hpp>

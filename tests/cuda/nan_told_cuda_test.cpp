@@ -17,7 +17,7 @@ namespace {
 
 using test::Row;
 
-/// Every input with one text of `stride`, another one for each input: the double is slow.
+/// Every input with one text of `stride`, another one for each input: the emulator is slow.
 void check(const std::vector<std::string>& texts, int n, DType dtype, std::size_t stride) {
   const std::int64_t d = 9;
   const cuda::Stream stream;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Giving up where NCCL's own abort hangs, on the double: it takes a bounded time, and what the
+// Giving up where NCCL's own abort hangs, on the emulator: it takes a bounded time, and what the
 // device may still touch stays.
 
 #include <nccl.h>

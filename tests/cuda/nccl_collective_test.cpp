@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Every rule over the CUDA device and the transport over NCCL, on the doubles: on every rank the
+// Every rule over the CUDA device and the transport over NCCL, on the emulators: on every rank the
 // bits of byzccl::cuda::aggregate, by every algorithm.
 
 #include <cuda_runtime_api.h>

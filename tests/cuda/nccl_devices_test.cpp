@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are threads of one process, each on a device of its own, over the doubles: NCCL reads
-// and writes the memory of one from the other.
+// Ranks that are threads of one process, each on a device of its own, over the emulators: NCCL
+// reads and writes the memory of one from the other.
 
 #include <byzccl/byzccl.hpp>
 #include <byzccl/rules/all.hpp>
@@ -24,7 +24,7 @@ using test::NcclRank;
 using test::run_nccl;
 using test::Way;
 
-TEST_CASE("the double tells memory that is closed to another device") {
+TEST_CASE("the emulator detects memory that is closed to another device") {
   const test::Devices devices(2);
   const cuda::Stream stream;
   void* closed = nullptr;

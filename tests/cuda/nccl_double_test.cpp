@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The NCCL double itself: what it must find, and what it must get right.
+// The NCCL emulator itself: what it must find, and what it must get right.
 
 #include <nccl.h>
 

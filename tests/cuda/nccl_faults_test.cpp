@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The transport over NCCL, on the double: ranks that do not come, fall silent, or give up.
+// The transport over NCCL, on the emulator: ranks that do not come, fall silent, or give up.
 
 #include <nccl.h>
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks over the NCCL double lose some of them. The others abort their communicator, make a new
+// Ranks over the NCCL emulator lose some of them. The others abort their communicator, make a new
 // one, and repeat the step: with the bits that they would have alone.
 
 #include <atomic>

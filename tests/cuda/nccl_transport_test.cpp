@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The transport over NCCL, on the double: order, batches, streams.
+// The transport over NCCL, on the emulator: order, batches, streams.
 
 #include <cuda_runtime_api.h>
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Kernels that meet in NCCL's windows, on the doubles; where there are none, on any rank, all meet
-// in memory that CUDA's handles open. Other programs have an NCCL that knows no windows.
+// Kernels that meet in NCCL's windows, on the emulators; where there are none, on any rank, all
+// meet in memory that CUDA's handles open. Other programs have an NCCL that knows no windows.
 
 #include "cuda_on_cpu/nccl_windows.hpp"
 

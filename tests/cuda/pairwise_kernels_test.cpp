@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The distance kernels, on a GPU or the device double: against float64, and their bits against
+// The distance kernels, on a GPU or the device emulator: against float64, and their bits against
 // themselves.
 
 #include <byzccl/rule.hpp>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The distance kernels on the device double alone: other orders of lanes, and dropped barriers.
+// The distance kernels on the device emulator alone: other orders of lanes, and dropped barriers.
 
 #include <algorithm>
 #include <set>

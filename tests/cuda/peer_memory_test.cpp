@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Ranks that are processes: each opens the memory of the others by a handle, and their kernels
-// reduce in it. On the doubles, whose device memory may be mapped by other processes.
+// reduce in it. On the emulators, whose device memory may be mapped by other processes.
 
 #include <byzccl/cuda.hpp>
 #include <chrono>

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Which sanitizer a test runs under. Instrumented code is ten times slower, and the device double's
-// lanes are threads under TSan: such tests take fewer cases, or smaller ones.
+// Which sanitizer a test runs under. Instrumented code is ten times slower, and the device
+// emulator's lanes are threads under TSan: such tests take fewer cases, or smaller ones.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// support/checked_ranks.hpp over the NCCL double: the same bad links and liars, with vectors on
+// support/checked_ranks.hpp over the NCCL emulator: the same bad links and liars, with vectors on
 // devices. A program that is linked with this has it in place of the host's.
 
 #include <atomic>
@@ -70,7 +70,7 @@ class Below final : public PassingTransport {
 };
 
 /// Above a liar, which sees all that the rank sends. Its vectors are there by then, and lie in
-/// memory that the double shares with the host.
+/// memory that the emulator shares with the host.
 class Above final : public PassingTransport {
  public:
   Above(std::shared_ptr<Transport> liar, std::shared_ptr<Below> below,

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Values on a device that the CUDA runtime alone reaches: what is written with these runs on a GPU
-// as it does on the double.
+// as it does on the emulator.
 
 #pragma once
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The machine on which a test runs: how many devices the double has, and what the environment says.
+// The machine on which a test runs: how many devices the emulator has, and what the environment
+// says.
 
 #pragma once
 

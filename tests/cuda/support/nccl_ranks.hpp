@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are threads, each with a transport over the NCCL double and the device that it serves.
+// Ranks that are threads, each with a transport over the NCCL emulator and the device that it
+// serves.
 
 #pragma once
 
@@ -19,7 +20,7 @@ namespace byzccl::test {
 /// How a group comes together.
 enum class Way { kControl, kSplit, kId };
 
-/// One rank. Host memory serves as the device's: the double's memory is the host's.
+/// One rank. Host memory serves as the device's: the emulator's memory is the host's.
 struct NcclRank {
   explicit NcclRank(std::shared_ptr<Transport> made)
       : transport(std::move(made)), device(device_of(*transport)) {}
@@ -36,8 +37,7 @@ struct NcclRank {
 };
 
 /// Calls fn(rank) for each of n ranks, on threads of their own, which take turns at the devices of
-/// the double; afterwards no NCCL communicator may
-/// be left.
+/// the emulator; afterwards no NCCL communicator may be left.
 void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way = Way::kControl,
               std::chrono::milliseconds timeout = std::chrono::seconds(60));
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// For the device double; tests/cuda/gpu has those for a GPU.
+// For the device emulator; tests/cuda/gpu has those for a GPU.
 #include "tests/cuda/support/rank_streams.hpp"
 
 namespace byzccl::test {

@@ -22,7 +22,7 @@ inline std::vector<std::shared_ptr<CUstream_st>> plain_streams(int n) {
   return streams;
 }
 
-/// One for each rank on the current device. The device double runs all kernels side by side. On a
+/// One for each rank on the current device. The device emulator runs all kernels side by side. On a
 /// GPU each rank gets multiprocessors of its own where there are enough, so that its kernel need
 /// not wait until another one has ended.
 std::vector<std::shared_ptr<CUstream_st>> rank_streams(int n);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks over the NCCL double that go on without lost ones, as the extension has them: threads with
-// a store, and with new connections for whoever is left.
+// Ranks over the NCCL emulator that go on without lost ones, as the extension has them: threads
+// with a store, and with new connections for whoever is left.
 
 #pragma once
 
@@ -130,7 +130,7 @@ class NcclSurvivors final : public recovery::Survivors {
   std::unique_ptr<Communicator> communicator_;
 };
 
-/// One rank. What it reduces lies in the double's device memory, which is the host's.
+/// One rank. What it reduces lies in the emulator's device memory, which is the host's.
 class SurvivingRank {
  public:
   SurvivingRank(MeetingPlace& place, int rank, int size, const CommunicatorOptions& options,

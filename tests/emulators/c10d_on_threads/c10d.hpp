@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// torch's store and Gloo among ranks that are threads: with them the extension's own code by which
-// ranks meet (torch_ext/csrc/rendezvous/meeting.cpp) runs in a simulation, and without torch.
+// Emulates torch's store and Gloo for ranks that are threads, so that the extension's rendezvous
+// code (torch_ext/csrc/rendezvous/meeting.cpp) runs in a simulation without torch.
 
 #pragma once
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Gloo: each rank writes its address on the store, reads those of all others, and waits until they
-// have read its own.
+// Emulates Gloo's rendezvous: each rank writes its address to the store, reads those of all other
+// ranks, and waits until they have read its own.
 
 #include <algorithm>
 #include <byzccl/local_transport.hpp>

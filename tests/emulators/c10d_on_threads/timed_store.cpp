@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A store that always answers. How long that takes is its own affair.
+// A TimedStore for a store that always answers. The store itself determines how long that takes.
 
 #include "torch_ext/csrc/store/timed_store.hpp"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A block while it runs: what its lanes share, and how they wait for each other.
+// A running thread block: the state that its lanes share, and how they synchronize.
 
 #pragma once
 

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: MIT
-// Captures of the runtime double: what the calls on a stream become, and what they forbid others.
+// Stream capture in the runtime emulator: how calls are recorded, and which calls it forbids.
 //
-// A call that waits, allocates or asks how far something is may be unsafe. It fails, and the
-// captures that forbid it become invalid, unless the calling thread's mode is relaxed: those of its
-// own that are not relaxed forbid it, and, in the mode that threads start with, the global ones of
-// all others. The double counts as unsafe whatever CUDA does not promise to be safe. One stream is
-// captured at a time by each capture; forks and joins are refused.
+// A call that waits, allocates or queries progress may be unsafe during a capture. Unless the
+// calling thread's capture mode is relaxed, the call fails and invalidates the captures that forbid
+// it. Those are the thread's own non-relaxed captures and, in the default mode, the global captures
+// of all other threads. The emulator treats a call as unsafe unless CUDA promises that it is safe.
+// Each capture covers one stream; forks and joins are rejected.
 
 #pragma once
 

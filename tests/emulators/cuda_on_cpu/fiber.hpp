@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Functions that suspend themselves, each on a stack of its own. ASan and TSan are told of every
-// switch.
+// Fibers: functions that can suspend themselves, each on its own stack. ASan and TSan are notified
+// of every switch.
 
 #pragma once
 

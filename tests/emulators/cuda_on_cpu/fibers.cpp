@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The lanes of a grid as fibers of one thread. Which lane goes next is drawn from the seed among
-// all lanes of the resident blocks that can go on: the same seed gives the same run.
+// Runs the lanes of a grid as fibers of one thread. The next lane is drawn at random from the
+// runnable lanes of the resident blocks, so the same seed gives the same run.
 
 #include <chrono>
 #include <deque>

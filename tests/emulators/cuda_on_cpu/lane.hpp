@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The device double's functions for one CUDA thread, a lane, and where it is in the grid.
+// The device emulator's functions for one CUDA thread (a lane), and its position in the grid.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The calls of nccl.h that make and end communicators.
+// The calls of nccl.h that create and destroy communicators.
 
 #include <nccl.h>
 

@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: MIT
-// The NCCL double's additions to nccl.h, and where it is stricter than NCCL.
+// The NCCL emulator's additions to nccl.h, and the ways in which it is stricter than NCCL.
 //
-// - A send is done when its receive has taken the data, however small: NCCL may buffer it.
-// - The messages of a group start together and end together. Everything else on the stream waits.
-// - The first group in which two ranks meet ends only when both are in it: connections are made
-// then.
-// - A non-blocking communicator is in progress until it has been polled often enough: what was
-//   enqueued is not on the stream before, so an event recorded too early misses it.
-// - Sizes that disagree, a communicator used while in progress, after it was finalized, or on a
-//   second stream: a line on stderr and an error, where NCCL may hang or go on.
-// - A message between two devices fails unless each can reach the other's memory: NCCL among the
-//   threads of a process reads and writes it in place.
-// - A communicator is one thread's at a time; its state is plain, so TSan finds who breaks that.
+// - A send completes only once its receive has taken the data, however small. NCCL may buffer it.
+// - The messages of a group start and end together. Everything else on the stream waits.
+// - The first group between two ranks ends only when both have entered it, because connections are
+//   established then.
+// - A non-blocking communicator is in progress until it has been polled often enough. Enqueued work
+//   reaches the stream only then, so an event recorded too early misses it.
+// - Mismatched sizes, and using a communicator while it is in progress, after it was finalized, or
+//   on a second stream, print to stderr and return an error. NCCL may hang or continue.
+// - A message between two devices fails unless each can access the other's memory, because NCCL
+//   reads and writes it in place among the threads of a process.
+// - Only one thread at a time may use a communicator. Its state is not synchronized, so TSan
+//   detects violations.
 
 #pragma once
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// NCCL's sums: every rank sends each peer all that the peer adds up. As in NCCL, each partial sum
-// is rounded to the type of the elements.
+// Emulates NCCL's sums: every rank sends each peer the data that the peer adds up. As in NCCL, each
+// partial sum is rounded to the element type.
 
 #include <nccl.h>
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The ranks of one communicator of the NCCL double: who is there, and how their messages meet.
+// The ranks of one emulated NCCL communicator: its membership, and the matching of messages.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One rank's end of a communicator of the NCCL double.
+// One rank's end of a communicator of the NCCL emulator.
 
 #pragma once
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How the messages of a group move: all are posted at once, the receiver of each copies it, and the
-// stream goes on when the last is done.
+// Transfers the messages of a group: all are posted at once, each is copied by its receiver, and
+// the stream continues when the last one is done.
 
 #include <algorithm>
 #include <cstdio>

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Symmetric windows of the NCCL double. A program that uses nothing of this header has an NCCL
-// without them, as 2.28 is.
+// Symmetric windows of the NCCL emulator. A program that uses nothing from this header gets an NCCL
+// without windows, like 2.28.
 //
-// - A window is there when all ranks have registered theirs. If one is refused, the others wait.
-// - Memory stays for as long as some rank has a window of it open, as pages that are mapped do.
+// - A window is ready once all ranks have registered. If one registration fails, the others wait.
+// - Like mapped pages, memory stays valid as long as some rank has a window on it open.
 
 #pragma once
 

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: MIT
-// Every lane a thread of the operating system, for TSan: a missing barrier is a race that it sees.
-// Shuffles pass values by relaxed atomics and fences. The fences order them on every processor, and
-// TSan, which does not know fences, takes no order from them: as on a GPU, where a shuffle orders
-// no other memory.
+// Runs every lane as an OS thread, so that TSan sees a missing barrier as a data race. Shuffles
+// pass values through relaxed atomics and fences. The fences order them on every CPU, but TSan does
+// not model fences and infers no ordering from them. This matches a GPU, where a shuffle orders no
+// other memory accesses.
 
 #include <sched.h>
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Runs kernels without a stream, in each of the double's ways.
+// Runs kernels without a stream, in each of the emulator's execution modes.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The parts of the runtime double that launches, graphs and the NCCL double use.
+// The parts of the runtime emulator that launches, graphs and the NCCL emulator use.
 
 #pragma once
 

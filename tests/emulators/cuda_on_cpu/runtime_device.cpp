@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The devices of the runtime double: small ones, so that what is measured on them takes little
-// time.
+// The devices of the runtime emulator. They are small, so that benchmarks finish quickly on them.
 
 #include <cstdlib>
 #include <mutex>

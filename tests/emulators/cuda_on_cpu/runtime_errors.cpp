@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The names of the errors that the runtime double knows.
+// The names of the errors that the runtime emulator knows.
 
 #include "cuda_on_cpu/runtime.hpp"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Memory of the runtime double, pools, and which device may touch what.
+// The runtime emulator's memory and pools, and which device may access which allocation.
 
 #include <fcntl.h>
 #include <sys/mman.h>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Bytes that move between registers, and between lanes.
+// Instructions that move bytes between registers and between lanes.
 
 #include "ptx_on_cpu/lanes.hpp"
 #include "ptx_on_cpu/operations.hpp"

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A launch: its blocks, in turns.
+// A kernel launch, whose blocks run interleaved.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The 16-bit floating-point types, by their definition.
+// The 16-bit floating-point types, implemented from their definitions.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which memory a kernel may touch, and what its threads did to each other in shared memory.
+// Tracks which memory a kernel may access, and conflicts between its threads in shared memory.
 
 #pragma once
 

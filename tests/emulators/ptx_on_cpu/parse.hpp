@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// PTX as text -> kernels.
+// Parses PTX text into kernels.
 
 #pragma once
 

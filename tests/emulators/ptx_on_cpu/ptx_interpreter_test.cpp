@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The interpreter of PTX: it computes, and notices what a kernel must not do.
+// Tests that the PTX interpreter computes correctly and detects what a kernel must not do.
 
 #include <algorithm>
 #include <cstdint>

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Finds accesses to the memory of the device that nothing puts in order: neither a flag that one
-// block releases and another acquires, nor the end of a grid before another begins.
+// Finds data races in device memory: accesses that are ordered neither by a flag that one block
+// releases and another acquires, nor by one grid ending before another begins.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The lines of our sources that a kernel's instructions come from, as nvcc tells with -lineinfo.
+// Maps a kernel's instructions to source lines, using nvcc's -lineinfo.
 
 #pragma once
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Streams and events of the stand-in for the CUDA runtime. Streams have no threads: they advance in
-// turns while the host waits or asks, and PTX_SEED decides whose turn it is. So a program with one
-// host thread runs in the same order every time.
+// Streams and events of the emulated CUDA runtime. Streams have no threads: they advance in turn
+// while the host waits or polls, and PTX_SEED decides the order. A program with one host thread
+// therefore runs in the same order every time.
 
 #pragma once
 

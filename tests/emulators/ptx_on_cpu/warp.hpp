@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// 32 threads of a block, each with a place of its own in the code.
+// A warp: 32 threads of a block, each with its own program counter.
 
 #pragma once
 

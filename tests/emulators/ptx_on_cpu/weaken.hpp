@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Takes away one of the things that keep a kernel's threads in order, to see whether tests notice.
+// Removes one synchronization operation from a kernel, to check that the tests notice.
 
 #pragma once
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Fused all-reduces on PTX that has lost a barrier, an order or a wait, and what comes of them.
+// Runs fused all-reduces on PTX that lacks a barrier, a memory order or a wait, and reports the
+// outcome.
 
 #pragma once
 

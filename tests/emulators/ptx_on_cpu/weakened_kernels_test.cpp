@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The PTX of the fused kernels without one of its barriers, flags or waits: the interpreter tells
-// of a fault, or the result is wrong. These are samples; weakening_sweep.cpp tries all.
+// Runs the fused kernels' PTX without one of its barriers, flags or waits. The interpreter must
+// report a fault, or the result must be wrong. These are samples; weakening_sweep.cpp tries all.
 
 #include <cstdlib>
 #include <filesystem>

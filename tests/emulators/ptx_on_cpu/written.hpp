@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which bytes of some memory anybody has written, a bit for each.
+// Tracks which bytes of a memory region have been written, with one bit per byte.
 
 #pragma once
 

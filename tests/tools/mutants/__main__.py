@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Shows that the tests notice every small change: of a kernel, on the device double, each barrier
+"""Shows that the tests notice every small change: of a kernel, on the device emulator, each barrier
 dropped, each memory order relaxed, each comparison, 1, first index and subscript off by one; of the
 code that carries out and guards a collective (`--part csrc`), each comparison off by one, each
 check that passes and each early end that is not taken; and in both, the guards of protocols that

@@ -28,7 +28,7 @@ MUTATED = {
         "csrc/recovery/survival.cpp",
     ),
 }
-# The double's own test sees its memory orders.
+# The emulator's own test sees its memory orders.
 FLAGS = ("tests/cuda/device_double_test.cpp",)
 PROGRAMS = {
     "kernels": (

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Experiments: workers on this machine, some of them Byzantine, trained with and without byzccl."""
+"""Training experiments with Byzantine workers, with and without byzccl."""

@@ -16,29 +16,29 @@ LABEL_FLIP = "label_flip"
 
 
 def on_messages(attack: str) -> bool:
-    """Whether the attack alters messages: a rank's gradient is right and what it tells is not."""
+    """Whether the attack alters a rank's messages and leaves its gradient correct."""
     name = attack.partition("(")[0].strip()
     return any(info.on_messages for info in adversaries.attacks() if info.name == name)
 
 
 def asks_rule(attack: str) -> bool:
-    """Whether the attack tries its vectors on the rule that they will meet."""
+    """Whether the attack tests its vectors against the rule that will aggregate them."""
     name = attack.partition("(")[0].strip()
     return any(info.asks_rule for info in adversaries.attacks() if info.name == name)
 
 
 def on_gradient(attack: str) -> bool:
-    """Whether Byzantine workers send another gradient than the one that they computed."""
+    """Whether Byzantine workers send a gradient other than the one that they computed."""
     return attack not in ("none", LABEL_FLIP) and not on_messages(attack)
 
 
 class Adversary:
-    """An injected tamper, or what a hook before a plain all-reduce calls, on every rank.
+    """Attacks gradient buckets. Every rank calls it, as a tamper or before a plain all-reduce.
 
-    The honest vectors of a bucket travel to the Byzantine ranks over a group of their own, which
-    nothing else uses; a Byzantine rank then overwrites its bucket with what the attack makes of
-    them, and of `rule` where it asks that. Real attackers know less: this is the strongest form of
-    each attack.
+    Honest ranks send each bucket to the Byzantine ranks over a dedicated process group. A Byzantine
+    rank then overwrites its bucket with the vector that the attack computes from the honest ones
+    and, for some attacks, from `rule`. Real attackers know less: this is the strongest form of each
+    attack.
     """
 
     def __init__(
@@ -52,10 +52,10 @@ class Adversary:
         self.workers = dist.get_world_size()
         self.step = 0
         self.bucket = 0
-        self.memories: list[adversaries.Adversary] = []  # one a bucket
+        self.memories: list[adversaries.Adversary] = []  # one per bucket
 
     def begin(self, step: int) -> None:
-        """A step begins; its number seeds what is random."""
+        """Starts a step. The step number seeds random attacks."""
         self.step, self.bucket = step, 0
 
     def __call__(self, bucket: torch.Tensor) -> None:
@@ -88,7 +88,7 @@ def wait_all(works: list[dist.Work | None]) -> None:
 
 
 def plain_hook(tamper: Adversary, group: dist.ProcessGroup) -> Any:
-    """DDP's own all-reduce with the adversary in front of it."""
+    """Returns a hook that calls the adversary and then DDP's own all-reduce."""
 
     def hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations as text
         tamper(bucket.buffer())

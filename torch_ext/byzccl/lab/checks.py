@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Whether an experiment can be run: its values alone, its attacks, and the bounds of its system."""
+"""Validation of an experiment: its field values, its attacks, and the bounds of its system."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from byzccl.lab.systems import system_of
 
 
 def checked(e: Experiment) -> Experiment:
-    """The experiment as it is. Raises ValueError, with bound and numbers, if it cannot be run."""
+    """Returns `e`. Raises ValueError, with the violated bound, if it cannot be run."""
     _one_of("system", e.system, SYSTEMS)
     _one_of("engine", e.engine, ENGINES)
     _one_of("schedule", e.schedule, SCHEDULES)
@@ -56,7 +56,7 @@ def checked(e: Experiment) -> Experiment:
 
 
 def check_sizes(e: Experiment) -> None:
-    """Raises ValueError for a number beyond its limit, before anything of that size is made."""
+    """Raises ValueError for a size above its limit, before anything of that size is allocated."""
     for name in ("workers", "servers"):
         limits.check_at_most(name, getattr(e, name), limits.MOST_NODES)
     for name in ("steps", "local_steps", "evaluations"):
@@ -67,7 +67,7 @@ def check_sizes(e: Experiment) -> None:
 
 
 def _check_attack(text: str, n: int, f: int) -> None:
-    """Raises ValueError for a text that is no attack, and if f of n nodes cannot carry it out."""
+    """Raises ValueError if `text` is not an attack, or if f of n nodes cannot carry it out."""
     if fault.is_fault(text):
         fault.parse(text)
         return

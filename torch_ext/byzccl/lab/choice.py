@@ -32,9 +32,9 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Choice:
-    """For one rule in one setting."""
+    """The chosen hyper-parameters for one rule in one setting."""
 
-    setting: dict[str, Any]  # the fields that tell the settings apart, rule among them
+    setting: dict[str, Any]  # the fields that distinguish the settings, including the rule
     chosen: dict[str, Any]
     worst_attack: str
     accuracy: float
@@ -42,11 +42,11 @@ class Choice:
     seeds: tuple[int, ...]
     attacks: tuple[str, ...]
     candidates: tuple[Candidate, ...]  # best first
-    incomplete: int  # candidates that had not met every attack on every seed
+    incomplete: int  # candidates that were not run under every attack with every seed
 
 
 def choose(store: Store, over: Sequence[str] | None = None) -> list[Choice]:
-    """The choices among all results of a store. Raises ValueError for a name that is no field."""
+    """Chooses among all results in a store. Raises ValueError for an invalid field in `over`."""
     known = set(Experiment.__dataclass_fields__)
     for name in over or ():
         if name not in known or name in (*ATTACK, "seed", "rule"):
@@ -57,11 +57,11 @@ def choose(store: Store, over: Sequence[str] | None = None) -> list[Choice]:
 def choices(results: list[Result], over: Sequence[str] | None = None) -> list[Choice]:
     """For each setting, the values of the fields `over` that do best under their worst attack.
 
-    A setting is all other fields but attack and seed. A candidate's worth is the minimum over
-    attacks of the mean over seeds of the final accuracy; of equal ones the first counts. Only
-    candidates that met every attack of the setting on every one of its seeds are compared. ByzFL
-    (69bd1ac, find_best_hyperparameters) takes the best point of each curve on data kept for that;
-    here it is the last point, on the test pictures, so the chosen accuracy is a little flattered.
+    A setting consists of all other fields except attack and seed. A candidate's score is the
+    minimum over attacks of the mean final accuracy over seeds; the first candidate wins a tie. Only
+    candidates that were run under every attack and seed of the setting are compared. ByzFL
+    (69bd1ac, find_best_hyperparameters) takes the best point of each curve on validation data. This
+    function takes the last point on the test set, so the chosen accuracy is slightly optimistic.
     """
     every = settings_of(results)
     over = differing(every, HYPER) if over is None else list(over)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which code a result came from, so that another code's result is not taken for it."""
+"""A hash of the code that produced a result, so that results of other code are not reused."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from byzccl._inputs.user_input import read_text, user_path
 from byzccl.lab import data, named
 
 PACKAGE = Path(__file__).parent.parent
-# They say what runs, keep or show results, and change none.
+# These files schedule runs, or store or display results. They do not affect any result.
 WITHOUT_EFFECT = (
     "_doctor/*", "__main__.py", "lab/report/*", "lab/recipes/*", "lab/resilience/*",
     "lab/commands.py", "lab/fields.py",
@@ -32,9 +32,9 @@ WITHOUT_EFFECT = (
 def version_of(settings: Mapping[str, Any]) -> str:
     """The version of all code that an experiment with these settings runs.
 
-    That is byzccl's Python, but for what only plans, keeps and shows results; its binaries;
-    torch's version; and the user's own files that the settings name (module:function, file:PATH).
-    Comments, docstrings and layout do not count. Raises ValueError for a module that is not there.
+    The version covers byzccl's Python files except WITHOUT_EFFECT, its binaries, torch's version,
+    and the user's files that the settings name (module:function, file:PATH). Comments, docstrings
+    and formatting are ignored. Raises ValueError if a module does not exist.
     """
     digest = hashlib.sha256(library().encode())
     for name, value in sorted(settings.items()):
@@ -52,7 +52,7 @@ def version_of(settings: Mapping[str, Any]) -> str:
 
 @cache
 def library() -> str:
-    """The version of byzccl and torch as they lie here."""
+    """A hash of the installed byzccl and of torch's version."""
     digest = hashlib.sha256(torch.__version__.encode())
     for path in sorted(PACKAGE.rglob("*.py")):
         name = path.relative_to(PACKAGE)
@@ -64,7 +64,7 @@ def library() -> str:
 
 
 def meaning(path: Path) -> bytes:
-    """The meaning of a source file to Python: its syntax tree without docstrings."""
+    """The syntax tree of a source file, without docstrings."""
     tree = ast.parse(path.read_bytes())
     for node in ast.walk(tree):
         if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):

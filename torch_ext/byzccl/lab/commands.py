@@ -72,8 +72,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    """Returns the exit code: 0, 1 if a run failed, 2 for a mistake of the user."""
-    torch.set_num_threads(1)  # what runs are forked from, and so that a result is the same anywhere
+    """Returns the exit code: 0, 1 if a run failed, 2 for a usage error, 130 if interrupted."""
+    # Runs are forked from this process, and their results must not depend on the core count.
+    torch.set_num_threads(1)
     action = {
         "run": run, "sweep": sweep, "plan": show_plan, "list": show_list, "report": report,
         "choose": choose, "recipe": recipe, "resilience": resilience,
@@ -102,7 +103,7 @@ def wanted(args: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def opened(args: argparse.Namespace, make: bool = False) -> Store:
-    """The store of --out. Raises ValueError if there is none, unless it is to be made."""
+    """Opens the store in --out. Raises ValueError if there is none and `make` is false."""
     path = args.out / STORE
     if make:
         args.out.mkdir(parents=True, exist_ok=True)
@@ -118,7 +119,7 @@ def run(args: argparse.Namespace) -> int:
     if len(tables) != 1:
         raise ValueError(f"{args.config} asks for {len(tables)} runs: take lab sweep")
     experiment = checked(fields.single(tables[0]))
-    if int(os.environ.get("RANK", 0)) > 0:  # of torchrun: rank 0 keeps and shows the result
+    if int(os.environ.get("RANK", 0)) > 0:  # under torchrun, rank 0 stores and prints the result
         run_experiment(experiment)
         return 0
     plan.possible([experiment])
@@ -152,7 +153,8 @@ def sweep(args: argparse.Namespace) -> int:
         raise ValueError(
             f"parallel and threads must be at least 1, got {args.parallel} and {args.threads}"
         )
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # ends the runs
+    # Cleanup stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     found = plan.possible(combinations(args))
     with opened(args, make=True) as store:
         planned = plan.plan(*found, store)
@@ -198,7 +200,8 @@ def report(args: argparse.Namespace) -> int:
 
 
 def recipe(args: argparse.Namespace) -> int:
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # ends the runs
+    # Cleanup stops the child processes.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     opened(args, make=True).close()
     content = answers.recipe(args.names, args.quick, args.parallel, args.out / STORE)
     text = answers.markdown(content)
@@ -210,7 +213,7 @@ def recipe(args: argparse.Namespace) -> int:
 
 
 def resilience(args: argparse.Namespace) -> int:
-    """Fails if a rule goes beyond its bound."""
+    """Returns 1 if a rule exceeds its bound."""
     sizes = matrix.sizes(args.workers, args.byzantine)
     content, text = matrix.resilience(args.rule, sizes, args.seed, args.out)
     broken = len(content["broken"])

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The output of the lab's commands: as content for JSON, as text, and while they go on."""
+"""The output of the lab's commands: JSON content, text, and progress bars."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Content = dict[str, Any]
 
 
 def names_of(settings: Iterable[Content]) -> list[str]:
-    """The fields by which the runs are called."""
+    """The fields that are used to label these runs."""
     defaults = asdict(Experiment())
     return telling([{**defaults, **one} for one in settings], defaults)
 
@@ -65,7 +65,7 @@ class Bar:
 
 
 class Bars:
-    """The progress of a sweep on standard error. No thread of its own: runs are forked beside."""
+    """The progress of a sweep on standard error. It starts no thread, because runs are forked."""
 
     def __init__(self, plan: Plan) -> None:
         runs = plan.to_run()
@@ -107,7 +107,7 @@ class Bars:
 
 
 def outcome(content: Content, out: Path) -> str:
-    """One run in a few lines."""
+    """A summary of one run in a few lines."""
     lines = [
         f"{content['system']} ({content['engine']}), {content['rule']} against "
         f"{content['attack']}: accuracy {100 * (content['accuracy'] or 0):.1f} % after "

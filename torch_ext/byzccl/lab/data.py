@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The pictures that the lab trains on."""
+"""The image data sets that the lab trains on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from byzccl.lab.picture_files import read_cifar, read_idx
 
 # Where Debian's package dataset-fashion-mnist puts its files.
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
-CLASSES = 10  # of every set of data here
+CLASSES = 10  # in every built-in data set
 NAMES = ("auto", "fashion-mnist", "digits", "synthetic", "mnist:FOLDER", "cifar10:FOLDER")
 IN_FOLDERS = ("fashion-mnist", "mnist", "cifar10")
 
@@ -46,7 +46,7 @@ class Dataset:
 
 
 def load(name: str = "auto", root: Path | None = None) -> Dataset:
-    """The data of that name, from the folder `root` where it comes from files.
+    """Loads the named data set. File-based data sets are read from the folder `root`.
 
     - "fashion-mnist": Debian's package unless there is a folder; 14 x 14 pixels.
     - "digits": scikit-learn's, 8 x 8 pixels. "auto": Fashion-MNIST if it is there, else digits.
@@ -54,8 +54,8 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     - "mnist", "cifar10": the published files; "mnist:FOLDER" is short for a `root`.
     - "module:function": what your function() returns: a Dataset or its four arrays or tensors.
 
-    Raises ValueError for another name or for data of a wrong shape, FileNotFoundError with the
-    file that is missing, ModuleNotFoundError where scikit-learn is not installed.
+    Raises ValueError for an unknown name or data of the wrong shape, FileNotFoundError for a
+    missing file, and ModuleNotFoundError if scikit-learn is needed but not installed.
     """
     kind, _, folder = name.partition(":")
     if kind in IN_FOLDERS:
@@ -77,10 +77,10 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     raise ValueError(f'unknown data "{name}"; known: {", ".join(NAMES)}, module:function')
 
 
-# The newest two are kept: runs that are forked one after the other find them in memory.
+# The last two data sets are cached, so that forked runs inherit them in memory.
 @lru_cache(maxsize=2)
 def fashion_mnist(root: Path) -> Dataset:
-    """60,000 and 10,000 pictures, averaged from 28 x 28 down to 14 x 14 pixels."""
+    """60,000 and 10,000 images, averaged from 28 x 28 down to 14 x 14 pixels."""
     if not root.is_dir():
         raise FileNotFoundError(
             f"Fashion-MNIST is not in {root}: apt-get install dataset-fashion-mnist, or take "
@@ -98,7 +98,7 @@ def fashion_mnist(root: Path) -> Dataset:
 
 @lru_cache(maxsize=2)
 def mnist(root: Path) -> Dataset:
-    """The idx files of MNIST, packed or not: 60,000 and 10,000 pictures of 28 x 28 pixels."""
+    """MNIST from idx files, gzipped or not: 60,000 and 10,000 images of 28 x 28 pixels."""
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
         pixels, labels = read_idx(root, part, "MNIST")
@@ -109,7 +109,7 @@ def mnist(root: Path) -> Dataset:
 
 @lru_cache(maxsize=2)
 def cifar10(root: Path) -> Dataset:
-    """The binary version of CIFAR-10: 50,000 and 10,000 pictures [3, 32, 32]."""
+    """The binary version of CIFAR-10: 50,000 and 10,000 images [3, 32, 32]."""
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     mean = np.array([125.3, 123.0, 113.9], np.float32)[:, None, None]
     for names in ([f"data_batch_{k}.bin" for k in range(1, 6)], ["test_batch.bin"]):
@@ -120,7 +120,7 @@ def cifar10(root: Path) -> Dataset:
 
 
 def digits() -> Dataset:
-    """1,797 pictures of 8 x 8 pixels, every fifth of them for the test."""
+    """1,797 images of 8 x 8 pixels. Every fifth image is in the test set."""
     try:
         from sklearn.datasets import load_digits  # type: ignore[import-untyped, import-not-found, unused-ignore]
     except ModuleNotFoundError as error:
@@ -137,9 +137,9 @@ def digits() -> Dataset:
 
 @lru_cache(maxsize=2)
 def synthetic(train: int = 4000, test: int = 1000, side: int = 8, noise: float = 2.0) -> Dataset:
-    """Ten Gaussian classes: a fixed picture for each, of 2 x 2 squares, and noise on every pixel.
+    """Ten Gaussian classes: a fixed image of 2 x 2 squares per class, plus noise on every pixel.
 
-    Drawn from one seed, so that all runs see the same; `side` is even.
+    The seed is fixed, so that all runs see the same data. `side` must be even.
     """
     random = np.random.default_rng(20260)
     squares = random.standard_normal((CLASSES, 1, side // 2, side // 2))
@@ -152,7 +152,7 @@ def synthetic(train: int = 4000, test: int = 1000, side: int = 8, noise: float =
 
 
 def of_user(text: str) -> Dataset:
-    """The data set that the function named "module:function" returns, checked."""
+    """Calls the function named "module:function" and validates the data set that it returns."""
     given = named.function(text)()
     if isinstance(given, Dataset):
         arrays = (given.train_images, given.train_labels, given.test_images, given.test_labels)
@@ -184,6 +184,6 @@ def of_user(text: str) -> Dataset:
 
 
 def shard(dataset: Dataset, rank: int, workers: int, seed: int) -> NDArray[np.int64]:
-    """Indices of the training pictures of one worker: an equal part of one random permutation."""
+    """Indices of the training images of one worker: an equal part of one random permutation."""
     order = np.random.default_rng(seed).permutation(len(dataset.train_labels))
     return order[rank::workers]

@@ -9,7 +9,7 @@ from pathlib import Path
 from byzccl._inputs.user_input import read_text
 
 _SEPARATORS = str.maketrans(',;|"', "    ")
-_SPREADSHEET_ERROR = re.compile(r"#(?:N/A|[A-Z/0]+[!?])[,;\t]")  # which looks like a comment
+_SPREADSHEET_ERROR = re.compile(r"#(?:N/A|[A-Z/0]+[!?])[,;\t]")  # not a comment, despite the #
 
 
 def read_edges(path: Path, n: int) -> list[tuple[int, int]]:
@@ -55,5 +55,5 @@ def _is_node(number: float, n: int) -> bool:
 
 
 def _is_header(line: str, numbers: list[float | None]) -> bool:
-    """A first edge with a typing error, such as "O 1", must not pass for one."""
+    """Whether the line is a header. A mistyped first edge, such as "O 1", is not one."""
     return all(number is None for number in numbers) and any(map(str.isalpha, line[:80]))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Where a result came from: versions and machine."""
+"""The library versions and the machine that produced a result."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def environment() -> dict[str, Any]:
 
 
 def cores() -> int:
-    """Those that this process may use."""
+    """The number of cores that this process may use."""
     return len(os.sched_getaffinity(0))

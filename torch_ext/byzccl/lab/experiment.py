@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""One experiment of the lab: what a run is asked for."""
+"""The settings of one experiment."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ INTEGRITY = ("none", "checked", "audited")
 
 @dataclass(frozen=True)
 class Experiment:
-    """Everything that a run is asked for.
+    """All settings of one run.
 
-    The same experiment gives the same result, but where nodes over real processes take the first
-    answers that come: then the outcome says who was heard, and that record replays.
+    The same experiment gives the same result, unless nodes run as real processes and use the first
+    answers that arrive. The outcome then records whose vectors each node used, and that record can
+    be replayed.
 
     Nodes are numbered from 0, servers first; the Byzantine ones are the last of the servers and
     the last of the workers. The names of the fields are those of the flags of `lab run`.
@@ -32,14 +33,14 @@ class Experiment:
     engine: str = "simulated"
     workers: int = 10
     byzantine: int = 2  # Byzantine workers
-    servers: int = 1  # of parameter_server and byzsgd
+    servers: int = 1  # used by parameter_server and byzsgd
     byzantine_servers: int = 0
-    graph: str = "complete"  # of gossip
+    graph: str = "complete"  # used by gossip
     rule: str = "mda"  # a name without parameters gets the declared f
-    f: int | None = None  # declared to the rule; as many as there are unless given
-    f_servers: int | None = None  # declared for servers; as many as there are unless given
-    attack: str = "none"  # of Byzantine workers
-    server_attack: str | None = None  # of Byzantine servers; `attack` unless given
+    f: int | None = None  # declared to the rule; defaults to `byzantine`
+    f_servers: int | None = None  # declared for servers; defaults to `byzantine_servers`
+    attack: str = "none"  # the attack of Byzantine workers
+    server_attack: str | None = None  # the attack of Byzantine servers; defaults to `attack`
     steps: int = 100
     seed: int = 1
     data: str = "auto"
@@ -48,17 +49,17 @@ class Experiment:
     batch: int = 32
     lr: float = 0.1
     schedule: str = "constant"
-    momentum: float = 0.0  # of each worker: m = momentum m + (1 - momentum) gradient
+    momentum: float = 0.0  # per worker: m = momentum m + (1 - momentum) gradient
     local_steps: int = 1  # steps of SGD that a worker takes before it answers (FedAvg)
-    quorum: int | None = None  # answers of workers (gossip: neighbours) to wait for; else all
-    server_quorum: int | None = None  # models of servers to wait for; else all
+    quorum: int | None = None  # workers (gossip: neighbours) to wait for; default: all
+    server_quorum: int | None = None  # servers' models to wait for; default: all
     gather_every: int = 10  # byzsgd: steps from one contraction to the next; 0: never
-    filters: bool = False  # byzsgd, synchronous: a worker reads one server a step and checks it
+    filters: bool = False  # synchronous byzsgd: workers read and check one server per step
     learn: bool = False  # gossip: LEARN, with gradients and rounds of agreement
-    integrity: str = "none"  # all-reduces: how far nodes check each other's messages
+    integrity: str = "none"  # all-reduces: how thoroughly nodes check each other's messages
     evaluations: int = 10
-    exact: bool = False  # simulated: node by node, the same bits as processes
-    delays: float = 0.0  # simulated: mean seconds of a message and of a gradient, drawn by the seed
+    exact: bool = False  # simulated: compute node by node, bitwise identical to processes
+    delays: float = 0.0  # simulated: mean random delay of a message or gradient, in seconds
     timeout: float = 30.0  # seconds that a node waits for others
 
     @property
@@ -80,7 +81,7 @@ class Experiment:
         takes = {
             info.name for info in byzccl.rules() if any(p.name == "f" for p in info.parameters)
         }
-        # A step without an f takes that of the rule behind it.
+        # A pre-aggregation without an f takes the f of the rule that follows it.
         return "+".join([*steps, f"{rule}(f={self.declared_f})" if rule in takes else rule])
 
     def lr_at(self, step: int) -> float:
@@ -93,7 +94,7 @@ class Experiment:
 
     @classmethod
     def of(cls, values: dict[str, Any]) -> Experiment:
-        """From a table, as JSON or TOML gives one. Raises ValueError for a name that is none."""
+        """Builds an experiment from a JSON or TOML table. Raises ValueError for an unknown key."""
         known = {field.name for field in fields(cls)}
         if unknown := sorted(set(values) - known):
             raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")

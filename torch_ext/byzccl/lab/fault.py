@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""Faults that are no attack on values: a node that is silent, late or gone."""
+"""Faults that do not alter values: a node is silent, crashes or is slow."""
 
 from __future__ import annotations
 
 from byzccl.lab.named import form
 
 FAULTS = {"silent": (), "crash": ("step",), "slow": ("seconds",)}
-"""Sends nothing from the start; is gone from that step on; waits before each message."""
+"""`silent` never sends, `crash` stops at the given step, `slow` waits before each message."""
 
 
 def is_fault(text: str) -> bool:
@@ -14,7 +14,7 @@ def is_fault(text: str) -> bool:
 
 
 def parse(text: str) -> tuple[str, float]:
-    """The fault and its number, 0 where it has none. Raises ValueError."""
+    """Returns the fault's name and its parameter, or 0 if it has none. Raises ValueError."""
     name, numbers = form(text, "fault", FAULTS)
     number = next(iter(numbers.values()), 0.0)
     if number < 0:

@@ -68,7 +68,7 @@ HELP = {
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")
 
 Given = Mapping[str, Any]
-"""Fields as they are written: text, or what TOML has; in a sweep a list of such."""
+"""Unparsed fields: text or TOML values. In a sweep, a field may be a list of them."""
 
 
 @cache
@@ -83,12 +83,12 @@ def kinds() -> dict[str, tuple[type, bool]]:
 
 
 def value_of(name: str, value: Any) -> Any:
-    """The value, given as text or as TOML has it, in its field's type. Raises ValueError."""
+    """Converts text or a TOML value to the type of its field. Raises ValueError."""
     kind, optional = kinds()[name]
     if isinstance(value, str):
         check_at_most(f"the length of {name}", len(value), MOST_CHARACTERS)
     if kind is str and isinstance(value, str):
-        # "none" stays text: a server_attack of none is one that is given.
+        # "none" stays text: server_attack = "none" differs from an unset server_attack.
         return spelling.of_field(name, value)
     word = value.strip().lower() if isinstance(value, str) else value
     if optional and (word in (None, "none") or (word == "all" and name.endswith("quorum"))):
@@ -109,7 +109,7 @@ def value_of(name: str, value: Any) -> Any:
 
 
 def add_flags(parser: argparse.ArgumentParser, many: bool) -> None:
-    """A flag for each field; only those given are in the result. `many`: each takes a list."""
+    """Adds a flag per field; flags not given stay unset. With `many`, each takes a list."""
     group = parser.add_argument_group(
         "the experiment", "each may have several values: --rule krum mda" if many else None
     )
@@ -136,13 +136,17 @@ def add_flags(parser: argparse.ArgumentParser, many: bool) -> None:
 
 
 def given(args: argparse.Namespace) -> dict[str, Any]:
-    """The fields among what was given on the command line."""
+    """The fields that were given on the command line."""
     return {field.name: vars(args)[field.name] for field in fields(Experiment)
             if field.name in vars(args)}  # fmt: skip
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Raises ValueError for what is not TOML, OSError, ModuleNotFoundError before Python 3.11."""
+    """Reads a TOML file.
+
+    Raises ValueError for invalid TOML, OSError, or ModuleNotFoundError on Python < 3.11 without
+    tomli.
+    """
     try:
         import tomllib
     except ModuleNotFoundError:
@@ -182,10 +186,10 @@ def _quoted_line(text: str, message: str) -> str:
 
 
 def tables(config: Given, flags: Given) -> list[dict[str, Any]]:
-    """The fields that are asked for, each with a value or a list. Flags count before the file.
+    """The requested fields, each with a value or a list. Flags override the file.
 
-    A file may have several [[runs]], each of which adds to what stands above them. Raises
-    ValueError for a name that is no field, and for more runs than a sweep may have.
+    A file may have several [[runs]] tables, each of which extends the top-level fields. Raises
+    ValueError for an unknown field, and for more runs than a sweep may have.
     """
     config = dict(config)
     parts = config.pop("runs", [{}])

@@ -16,12 +16,12 @@ FORMS = {
     "complete": (), "ring": (), "torus": (), "random": ("degree", "seed"), "two_cliques": (),
     "dumbbell": (),
 }  # fmt: skip
-"""And file:edges.txt, with two node numbers a line."""
+"""The parameters of each graph. A graph may also be file:PATH, with two node numbers per line."""
 
 
 @dataclass(frozen=True)
 class Graph:
-    """Undirected, without loops: neighbours of each node in ascending order."""
+    """An undirected graph without self-loops. Each node's neighbours are in ascending order."""
 
     text: str
     neighbours: tuple[tuple[int, ...], ...]
@@ -48,7 +48,7 @@ class Graph:
         return max(0.0, float(1 - values[-2]))
 
     def without(self, gone: tuple[int, ...]) -> Graph:
-        """The graph among the other nodes, with new numbers in the old order."""
+        """The graph without the nodes in `gone`. The other nodes are renumbered in order."""
         kept = [node for node in range(self.size) if node not in gone]
         place = {node: k for k, node in enumerate(kept)}
         edges = (tuple(place[o] for o in self.neighbours[node] if o in place) for node in kept)
@@ -100,7 +100,7 @@ def _ring(n: int) -> Edges:
 
 
 def _torus(n: int) -> Edges:
-    """A grid whose rows and columns close; as square as n allows."""
+    """A grid whose rows and columns wrap around, as close to square as n allows."""
     height = next(h for h in range(int(n**0.5), 0, -1) if n % h == 0)
     if height < 3:
         raise ValueError(f"a torus needs n = a * b with a, b >= 3, got n = {n}")
@@ -115,13 +115,13 @@ def _torus(n: int) -> Edges:
 
 
 def _two_cliques(n: int) -> Edges:
-    """The first and the second half, and an edge from each node to its like."""
+    """Two cliques, with an edge from each node of the first to its counterpart in the second."""
     half = n // 2
     return [*_clique(range(half)), *_clique(range(half, n)), *((k, half + k) for k in range(half))]
 
 
 def _dumbbell(n: int) -> Edges:
-    """The first and the second half, joined by one edge."""
+    """Two cliques joined by one edge."""
     if n < 2:
         raise ValueError(f"a dumbbell needs n >= 2, got {n}")
     half = n // 2
@@ -135,7 +135,7 @@ _MAKERS = {
 
 
 def _random_regular(n: int, degree: int, seed: int) -> Edges:
-    """Uniformly drawn pairings of `degree` stubs a node, until one has no loop or double edge.
+    """A random connected regular graph, made by pairing `degree` stubs per node.
 
     Steger and Wormald, 1999: pairs are drawn one by one among those that are still allowed.
     """
@@ -148,7 +148,8 @@ def _random_regular(n: int, degree: int, seed: int) -> Edges:
     if seed < 0:
         raise ValueError(f"random needs seed >= 0, got {seed}")
     random = np.random.default_rng(seed)
-    if 3 * degree > 2 * n:  # few pairings fit, so draw the missing edges; it is always connected
+    # Few pairings are valid, so draw the complement. A graph this dense is always connected.
+    if 3 * degree > 2 * n:
         return sorted(set(_complete(n)) - _pairing(n, n - 1 - degree, random))
     while True:
         found = sorted(_pairing(n, degree, random))
@@ -170,7 +171,7 @@ def _pairing(n: int, degree: int, random: np.random.Generator) -> set[tuple[int,
                 else:
                     edges.add(edge)
             if len(left) == len(stubs):
-                break  # nothing fits any more
+                break  # no valid pair was found, so start again
             stubs = left
         if not stubs:
             return edges

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Gradients of nodes at models that are vectors [d], and how good such a model is."""
+"""Gradients and accuracy of models that are stored as flat vectors [d]."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from byzccl.lab.systems.requests import Gradient
 
 
 class Task:
-    """A model's form: what a vector [d] means as its parameters."""
+    """A model architecture, which interprets a flat vector [d] as its parameters."""
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
@@ -48,12 +48,15 @@ class Task:
 
 @dataclass
 class Learner:
-    """One node's data and how it draws from them: a batch depends on seed, node and step alone, so
-    a node that leaves steps out, or is asked twice, finds the same."""
+    """One node's training data and batch sampling.
+
+    A batch depends only on the seed, the node, the step and the local step, so a node that skips
+    steps or is asked twice still draws the same batch.
+    """
 
     e: Experiment
     task: Task
-    number: int  # of the worker
+    number: int  # the worker's index
     images: torch.Tensor  # [count, channels, side, side]
     labels: torch.Tensor  # [count]
 
@@ -63,7 +66,7 @@ class Learner:
         return self.images[drawn], self.labels[drawn]
 
     def gradient(self, wanted: Gradient) -> torch.Tensor:
-        """[d]; after several local steps, what they moved by, divided by lr."""
+        """The gradient [d]. With several local steps, it is their total update divided by lr."""
         model = wanted.model
         lr = self.e.lr_at(wanted.step)
         for turn in range(self.e.local_steps):
@@ -77,7 +80,7 @@ class Learner:
 
 
 def gradients(learners: list[Learner], wanted: list[Gradient]) -> torch.Tensor:
-    """[k, d]: those of k nodes of one experiment in one go, equal to each one's up to rounding."""
+    """The gradients [k, d] of k nodes, vectorized. Equal to Learner.gradient() up to rounding."""
     e, task = learners[0].e, learners[0].task
     starts = torch.stack([one.model for one in wanted])
     lrs = torch.tensor([e.lr_at(one.step) for one in wanted])[:, None]
@@ -97,7 +100,7 @@ def gradients(learners: list[Learner], wanted: list[Gradient]) -> torch.Tensor:
 
 
 def moved(start: torch.Tensor, end: torch.Tensor, lr: float) -> torch.Tensor:
-    """The gradient that would have done in one step what several did; zero where lr is."""
+    """The gradient that moves `start` to `end` in one step; zero if lr is zero."""
     return (start - end) / lr if lr > 0 else torch.zeros_like(start)
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Small classifiers for small pictures."""
+"""Small classifiers for small images."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ MODELS = ("cnn", "mlp", "logistic", "resnet18")
 
 
 def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLASSES) -> nn.Module:
-    """A model for pictures [batch, channels, side, side] that returns [batch, classes].
+    """A model for images [batch, channels, side, side] that returns [batch, classes].
 
-    The same seed gives the same parameters. `name` is one of MODELS, or "module:function": your
-    function(side=, channels=, classes=), called once torch's generator is seeded, returns the
-    nn.Module. Raises ValueError for an unknown name, pictures too small for the model, or a model
-    that keeps running statistics (BatchNorm): they are no gradient, so no rule would guard them.
+    The same seed gives the same parameters. `name` is one of MODELS or "module:function". The
+    function is called with side=, channels= and classes= after torch's generator is seeded, and
+    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, or
+    a model with running statistics (BatchNorm): those are not gradients, so no rule would protect
+    them.
     """
     torch.manual_seed(seed)
     if named.is_function(name):

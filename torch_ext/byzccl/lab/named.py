@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Texts that name a form with numbers, such as dirichlet(alpha=0.1), or a function of a user."""
+"""Parses names with numeric parameters, such as dirichlet(alpha=0.1), and module:function."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ FUNCTION = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
 def form(text: str, kind: str, known: Mapping[str, Sequence[str]]) -> tuple[str, dict[str, float]]:
     """The name and the numbers of `text`, such as ("dirichlet", {"alpha": 0.1}).
 
-    `known` has the parameters of each name; all of them must be given, each once and as a finite
-    number. Raises ValueError otherwise; `kind` says in it what was asked for.
+    `known` lists the parameters of each name. Each must be given exactly once, as a finite number.
+    Raises ValueError otherwise; `kind` names the expected thing in the error message.
     """
     forms = ", ".join(
         f"{name}({', '.join(f'{p}=' for p in parameters)})" if parameters else name
@@ -51,7 +51,7 @@ def is_function(text: str) -> bool:
 
 
 def function(text: str) -> Callable[..., Any]:
-    """The function that "module:function" names; the current folder's modules count.
+    """Imports "module:function". The current directory is searched too.
 
     Raises ValueError if there is none. Importing a module runs it: only name modules you trust.
     """

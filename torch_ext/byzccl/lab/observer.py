@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Looks at the honest nodes' models, step by step: accuracy, and how far apart they are."""
+"""Measures the honest nodes' models at each step: their accuracy and how far apart they are."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from byzccl.lab.learner import Task
 from byzccl.lab.outcome import Outcome
 
 CURVE_PICTURES = 2000
-"""Of the test pictures that a point of the curve is measured on; the last one takes all."""
+"""The number of test images for each point of the curve. The last point uses all of them."""
 
 
 class Observer:
@@ -22,7 +22,7 @@ class Observer:
         self.stops = {e.steps * k // e.evaluations for k in range(e.evaluations)} | {e.steps}
 
     def see(self, step: int, models: dict[int, torch.Tensor], seconds: float) -> float | None:
-        """The models after `step` steps, by node. Returns the accuracy where it was measured."""
+        """Records each node's model after `step` steps. Returns the accuracy if it was measured."""
         if step > 0:
             self.outcome.spread.append(spread(list(models.values())))
         if step not in self.stops or not models:
@@ -47,12 +47,12 @@ class Observer:
 
 
 def spread(models: list[torch.Tensor]) -> float:
-    """The largest distance between two of them; 0 for one."""
+    """The largest distance between two models; 0 if there are fewer than two."""
     return float(farthest(models).max()) if models else 0.0
 
 
 def farthest(models: list[torch.Tensor]) -> torch.Tensor:
-    """For each of at least one model, its distance from the one that is farthest from it."""
+    """Each model's distance from the model farthest from it. `models` must not be empty."""
     count, first = len(models), models[0]
     found = torch.zeros(count, dtype=torch.float64)
     if all(torch.equal(first, other) for other in models[1:]):

@@ -11,14 +11,14 @@ from typing import Any
 from byzccl.lab.experiment import Experiment
 
 HeardBy = dict[str, list[int]]
-"""Of one step: "node/kind" -> the nodes whose vectors of that kind the node used."""
+"""For one step, maps "node/kind" to the senders whose vectors of that kind the node used."""
 Progress = Callable[[int, float], None]
-"""Called as the run goes on: steps done, and the accuracy then, NaN where it is not known."""
+"""Called during a run with the number of steps done and the accuracy, or NaN if it is unknown."""
 
 
 @dataclass
 class Outcome:
-    """Accuracies are fractions of the test pictures, over the honest nodes that hold a model."""
+    """The result of a run. Accuracies are test-set fractions for honest nodes that hold a model."""
 
     experiment: Experiment
     accuracy: float = 0.0  # mean, after the last step
@@ -26,18 +26,19 @@ class Outcome:
     # After the last step: the distance of each node's model from the one that is farthest from it.
     node_spread: dict[int, float] = field(default_factory=dict)
     curve: list[tuple[int, float, float]] = field(default_factory=list)  # step, seconds, accuracy
-    spread: list[float] = field(default_factory=list)  # a step: largest distance of two models
+    # Per step: largest distance between two models.
+    spread: list[float] = field(default_factory=list)
     heard: list[HeardBy] = field(default_factory=list)  # [steps]
     excluded: dict[int, int] = field(default_factory=dict)  # node -> times with weight 0
     bytes_sent: int = 0  # by all honest nodes together
     messages: int = 0
-    seconds: float = 0.0  # of the run; simulated with delays: on the simulated clock
-    notes: list[str] = field(default_factory=list)  # what a reader should know: gap of a graph
+    seconds: float = 0.0  # wall time, or simulated time if delays are simulated
+    notes: list[str] = field(default_factory=list)  # remarks, such as a graph's spectral gap
     failed: str | None = None  # why the run ended early
 
     @classmethod
     def of(cls, content: dict[str, Any]) -> Outcome:
-        """From what to_json() made; numbers that were not finite are NaN."""
+        """The inverse of to_json(). Non-finite numbers come back as NaN."""
         values = {field.name: content[field.name] for field in fields(cls)}
         values["experiment"] = Experiment.of(values["experiment"])
         for name in ("node_accuracy", "excluded"):
@@ -50,7 +51,7 @@ class Outcome:
         return cls(**values)
 
     def to_json(self) -> dict[str, Any]:
-        """Numbers that are not finite become null."""
+        """The outcome as JSON content. Non-finite numbers become null."""
         content = {name: value for name, value in asdict(self).items() if name != "experiment"}
         wanted = asdict(self.experiment)
         head = {name: wanted[name] for name in ("system", "engine", "rule", "attack")}

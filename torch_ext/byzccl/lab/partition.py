@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which pictures each worker holds: alike for all (iid), or skewed by label."""
+"""Partitions the training images among the workers: IID, or skewed by label."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ def parse(text: str) -> tuple[str, dict[str, float]]:
 def split(labels: NDArray[np.int64], workers: int, text: str, seed: int) -> list[Indices]:
     """The indices into `labels` [count] that each of the workers holds, in ascending order.
 
-    Every index belongs to one worker, and no worker is empty; the same seed gives the same parts.
+    Every index belongs to one worker, and no part is empty. The same seed gives the same parts.
 
     - iid: equal parts of a random permutation.
-    - dirichlet(alpha=): of each label, worker w has a share p_w, where p is drawn for that label
+    - dirichlet(alpha=): worker w gets a share p_w of each label, where p is drawn for that label
       from the symmetric Dirichlet distribution; a smaller alpha skews more. Hsu, Qi, Brown,
       "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-      Classification", 2019, as ByzFL 69bd1ac has it (data_distributor.py, dirichlet_niid).
-    - gamma(similarity=): this fraction of the pictures, drawn at random, is dealt out as iid, the
-      rest as extreme. 1 is iid, 0 extreme. ByzFL's gamma_similarity_niid, which takes the first
-      pictures of the file instead of random ones.
-    - per_label: all pictures of a label are on one worker, label after label to worker after
-      worker; with more workers than labels those of a label share its pictures.
-    - extreme: equal parts of the pictures sorted by label. ByzFL's extreme_niid.
+      Classification", 2019, as implemented in ByzFL 69bd1ac (data_distributor.py, dirichlet_niid).
+    - gamma(similarity=): this fraction of the images, drawn at random, is split as iid, and the
+      rest as extreme; 1 is iid and 0 is extreme. This follows ByzFL's gamma_similarity_niid, which
+      takes the first images of the file instead of random ones.
+    - per_label: whole labels are assigned to workers round-robin. With more workers than labels,
+      the workers assigned to a label share its images.
+    - extreme: equal parts of the images sorted by label, as in ByzFL's extreme_niid.
 
-    A worker that gets none takes one picture from a worker that has most. Raises ValueError for
-    an unknown partition, a number out of its bounds, or fewer pictures than workers.
+    A worker that gets no image takes one from the largest part. Raises ValueError for an unknown
+    partition, a parameter out of bounds, or fewer images than workers.
     """
     name, numbers = parse(text)
     if not 1 <= workers <= len(labels):
@@ -109,7 +109,7 @@ def per_label(
 
 
 def filled(parts: list[Indices]) -> list[Indices]:
-    """The parts with none empty: an empty one takes the last index of the largest."""
+    """Gives each empty part the last index of the largest part."""
     for k, part in enumerate(parts):
         if len(part) == 0:
             largest = max(range(len(parts)), key=lambda j: len(parts[j]))
@@ -118,10 +118,10 @@ def filled(parts: list[Indices]) -> list[Indices]:
 
 
 def skew(labels: NDArray[np.int64], parts: list[Indices]) -> float:
-    """How far the workers' labels are from all labels: 0 if alike, towards 1 if disjoint.
+    """The label skew of a partition: 0 if all workers are alike, near 1 if they are disjoint.
 
-    The mean over workers of the total variation distance between the distribution of their labels
-    and that of all.
+    It is the mean over workers of the total variation distance between the worker's label
+    distribution and the overall one.
     """
     known = np.unique(labels)
     whole = np.array([np.mean(labels == label) for label in known])

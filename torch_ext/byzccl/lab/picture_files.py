@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Files of pictures as they are published: MNIST's idx, CIFAR-10's binary version."""
+"""Readers for published image files: MNIST's idx format and the binary version of CIFAR-10."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from byzccl._inputs.user_input import open_bytes, read_at_most
 
 Pixels = NDArray[np.uint8]
 Labels = NDArray[np.int64]
-RECORD = 1 + 3 * 32 * 32  # of CIFAR-10: a label, then 32 x 32 bytes of red, of green, of blue
+RECORD = 1 + 3 * 32 * 32  # CIFAR-10: a label, then 32 x 32 bytes each of red, green and blue
 
 
 def read_idx(root: Path, part: str, dataset: str) -> tuple[Pixels, Labels]:
-    """Pictures [count, height, width] and labels [count] of "train" or "t10k".
+    """Images [count, height, width] and labels [count] of "train" or "t10k".
 
     The files are in `root`, or where torchvision's class `dataset` puts them below it. Raises
     FileNotFoundError, or ValueError for a file that is not what its name says.
@@ -34,7 +34,7 @@ def read_idx(root: Path, part: str, dataset: str) -> tuple[Pixels, Labels]:
 
 
 def find(folders: tuple[Path, ...], name: str) -> Path:
-    """The file or its packed form. Some tools unpack it as train-images.idx3-ubyte."""
+    """Finds the file, gzipped or not. Some tools unpack it as train-images.idx3-ubyte."""
     for folder in folders:
         for spelling in (f"{name}.gz", name, name.replace("-idx", ".idx")):
             if (folder / spelling).is_file():
@@ -65,9 +65,9 @@ def check_size(what: str, count: int) -> None:
 
 
 def read_cifar(root: Path, names: list[str]) -> tuple[Pixels, Labels]:
-    """Pictures [count, 3, 32, 32] and labels [count] of the named files of the binary version.
+    """Images [count, 3, 32, 32] and labels [count] of the named files of the binary version.
 
-    The version for Python is a pickle, which runs what its maker wanted: it is not read.
+    The Python version is not supported: it is a pickle, which can run arbitrary code.
     """
     inside = root / "cifar-10-batches-bin"
     folder = inside if inside.is_dir() else root

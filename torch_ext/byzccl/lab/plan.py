@@ -26,7 +26,7 @@ class Planned:
 
     experiment: Experiment
     code: str
-    why: str  # one of the above
+    why: str  # one of the constants above
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -55,10 +55,10 @@ class Plan:
 
 
 def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], list[Refused]]:
-    """Those that can be run, each once, and the others.
+    """Splits the experiments into runnable and rejected ones, without duplicates.
 
-    A value with which no combination can be run is a mistake and no bound: raises ValueError with
-    the reason. So it does for data and models that cannot be had.
+    If no combination with some field value can be run, that value is a usage error, and this raises
+    ValueError with the reason. It also raises if a data set or model cannot be loaded.
     """
     wanted = list(dict.fromkeys(experiments))
     good: list[Experiment] = []
@@ -81,7 +81,7 @@ def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], list[
 
 
 def plan(good: list[Experiment], refused: list[Refused], store: Store | None) -> Plan:
-    """The sweep over what possible() has found, given what the store has."""
+    """Plans a sweep over the result of possible(), given the runs that the store already has."""
     runs = []
     for experiment in good:
         code = code_version.version_of(asdict(experiment))

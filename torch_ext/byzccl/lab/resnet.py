@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""ResNet-18 for small pictures, with GroupNorm."""
+"""ResNet-18 for small images, with GroupNorm."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from torch import nn
 
 
 class Block(nn.Module):
-    """Two 3 x 3 convolutions beside a shortcut."""
+    """Two 3 x 3 convolutions and a shortcut connection."""
 
     def __init__(self, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
@@ -34,9 +34,9 @@ def normed(channels: int) -> nn.GroupNorm:
 def resnet18(channels: int, classes: int) -> nn.Module:
     """He, Zhang, Ren, Sun, "Deep Residual Learning for Image Recognition", CVPR 2016.
 
-    For pictures of 32 x 32 pixels or so: it begins with a 3 x 3 convolution and does not pool
-    there. Wu, He, "Group Normalization", ECCV 2018 (32 groups), stands in for BatchNorm, whose
-    running statistics are no gradient.
+    This variant is for images of about 32 x 32 pixels: it begins with a 3 x 3 convolution and no
+    pooling. GroupNorm with 32 groups (Wu, He, "Group Normalization", ECCV 2018) replaces BatchNorm,
+    whose running statistics are not gradients.
     """
     layers: list[nn.Module] = [
         nn.Conv2d(channels, 64, 3, padding=1, bias=False), normed(64), nn.ReLU()

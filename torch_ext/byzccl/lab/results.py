@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Results from a store, and how they belong together: seeds of one run, attacks on one rule."""
+"""Loads results from a store and groups them by seed, attack and setting."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ATTACK = ("attack", "server_attack")
 HYPER = ("lr", "momentum", "schedule", "batch")
 """The fields chosen for a rule, as ByzFL's benchmark chooses learning rate and momentum."""
 TASK = ("data", "model", "workers", "byzantine", "partition", "steps", "evaluations")
-"""The fields that all results in a comparison must share. All other fields tell them apart."""
+"""The fields that all results in a comparison must share. The other fields distinguish them."""
 
 Settings = dict[str, Any]
 
@@ -32,7 +32,7 @@ class Result:
 
     @property
     def accuracy(self) -> float:
-        """A fraction; 0 where the run ended early, whatever it had reached."""
+        """The final accuracy as a fraction; 0 if the run ended early."""
         return 0.0 if self.ended_early else float(self.outcome["accuracy"] or 0.0)
 
     @property
@@ -49,13 +49,13 @@ class Result:
         return Experiment(**self.settings)
 
     def without(self, fields: Iterable[str]) -> tuple[tuple[str, Any], ...]:
-        """All settings but these, to group by."""
+        """All settings except `fields`, as a key for grouping."""
         left_out = set(fields)
         return tuple((k, v) for k, v in sorted(self.settings.items()) if k not in left_out)
 
 
 def done(store: Store) -> list[Result]:
-    """The runs that are done, once each: of the same settings, what the newest code gave."""
+    """The completed runs. Of several runs with equal settings, only the newest is kept."""
     defaults = asdict(Experiment())
     found: dict[str, Result] = {}
     for row in store.rows():
@@ -68,7 +68,7 @@ def done(store: Store) -> list[Result]:
 
 
 def grouped(results: Iterable[Result], key: Callable[[Result], Any]) -> dict[Any, list[Result]]:
-    """By key, in the order of their first result."""
+    """Groups results by key, in order of first appearance."""
     groups: dict[Any, list[Result]] = {}
     for result in results:
         groups.setdefault(key(result), []).append(result)
@@ -82,9 +82,10 @@ def differing(settings: Iterable[Settings], fields: Iterable[str]) -> list[str]:
 
 
 def telling(settings: Iterable[Settings], fields: Iterable[str]) -> list[str]:
-    """Fields that tell the settings apart as well as all of the fields do, the first ones first.
+    """A subset of `fields` that distinguishes the settings equally well. Earlier fields win.
 
-    One that changes only where others change too, such as the graph with the system, is left out.
+    A field that changes only together with earlier ones, such as the graph with the system, is left
+    out.
     """
     known = list(settings)
     found: list[str] = []
@@ -105,19 +106,19 @@ class Mean:
     """Accuracy over seeds, as fractions."""
 
     value: float
-    deviation: float  # of the sample; 0 for one seed
+    deviation: float  # sample standard deviation; 0 for one seed
     seeds: int
-    ended_early: int  # runs among them that ended early
+    ended_early: int  # the number of runs that ended early
 
     @property
     def text(self) -> str:
-        """In percent."""
+        """The mean and its deviation in percent."""
         error = f" ± {100 * self.deviation:.1f}" if self.seeds > 1 else ""
         return f"{100 * self.value:.1f}{error}"
 
 
 def mean_of(results: list[Result]) -> Mean:
-    """Over the seeds of runs that are otherwise the same. Several runs of a seed have equal say."""
+    """The mean accuracy of runs that differ only in their seed. Every run has equal weight."""
     values = [result.accuracy for result in results]
     deviation = float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
     early = sum(result.ended_early for result in results)
@@ -125,7 +126,7 @@ def mean_of(results: list[Result]) -> Mean:
 
 
 def worst_of(results: list[Result]) -> tuple[str, Mean]:
-    """The attack with the least mean over seeds, and that mean."""
+    """The attack with the lowest mean accuracy over seeds, and that mean."""
     means = {attack: mean_of(some) for attack, some in grouped(results, by_attack).items()}
     return min(means.items(), key=lambda item: item[1].value)
 
@@ -135,7 +136,7 @@ def by_attack(result: Result) -> str:
 
 
 def heterogeneity(partition: str) -> tuple[int, float, str]:
-    """Sorts partitions from alike to skewed."""
+    """A sort key that orders partitions from IID to most skewed."""
     from byzccl.lab.partition import parse
 
     name, numbers = parse(partition)
@@ -144,5 +145,5 @@ def heterogeneity(partition: str) -> tuple[int, float, str]:
 
 
 def finite(value: Any) -> float:
-    """A number of JSON, where null stands for one that is not finite."""
+    """Converts a JSON number to a float. Null stands for a non-finite number and becomes NaN."""
     return math.nan if value is None else float(value)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """One spelling for each name that users type, so that equal experiments have equal settings.
 
-Nothing here raises: a text that cannot be read stays as it is, and its reader names the mistake.
+Nothing here raises: text that cannot be parsed is left as it is, and its parser reports the error.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""All results of an experiment in one SQLite file, safe against kills and other writers."""
+"""Stores results in one SQLite file, safe against killed processes and concurrent writers."""
 
 from __future__ import annotations
 
@@ -26,11 +26,14 @@ FIRST_FIELDS = frozenset({
     "batch", "lr", "schedule", "momentum", "local_steps", "quorum", "server_quorum",
     "gather_every", "filters", "learn", "integrity", "evaluations", "exact", "delays", "timeout",
 })  # fmt: skip
-"""The fields that every stored experiment has. The default of a later field must never change, and
-must mean what the lab did before it had that field."""
+"""The fields that every stored experiment has.
+
+The default of a field added later must never change, and must reproduce what the lab did before the
+field existed.
+"""
 FLOCK = "hhqqi"  # struct flock of 64-bit Linux: type, whence, start, length, process
 BRIEF_OUTCOME = "json_remove(outcome, '$.heard', '$.experiment', '$.versions')"
-"""No list or page shows who was heard, which is most of an outcome. Row has the other two."""
+"""The outcome without its bulky `heard`, which no list or page shows, and the fields in Row."""
 FINAL_VALUES = (
     f"json_remove({BRIEF_OUTCOME}, '$.curve', '$.spread', '$.node_accuracy', '$.node_spread')"
 )
@@ -97,19 +100,18 @@ def key_of(settings: Mapping[str, Any], code: str) -> str:
 
 
 class Store:
-    """The results in one file. Each process opens one of its own, after it was forked.
+    """The results in one file. Each process opens its own Store, after any fork.
 
-    Every change is one transaction, so that a killed process leaves what it had recorded and no
-    more; writers wait for one another, up to a minute. The process that does a run holds a lock on
-    one byte, the row's id, of the file PATH-claims: the system drops it with the process, however
-    that ends.
+    Every change is one transaction, so a killed process leaves no partial record. Writers wait for
+    one another for up to a minute. The process that executes a run locks one byte of the file
+    PATH-claims, at the row's id. The operating system releases that lock however the process ends.
     """
 
     def __init__(self, path: Path) -> None:
-        """Makes the file if there is none. Raises ValueError if it is no store of this format."""
+        """Opens or creates the file. Raises ValueError if it is not a store of this format."""
         self.path = path
         self._claims = open(f"{path}-claims", "ab")  # noqa: SIM115  # closed by close()
-        # One after the other: SQLite does not wait where two turn a new file to WAL at once.
+        # Serialize opening: SQLite does not wait if two processes switch a new file to WAL at once.
         fcntl.lockf(self._claims, fcntl.LOCK_EX, 1, 0, os.SEEK_SET)
         try:
             self._base = sqlite3.connect(path, timeout=60, isolation_level=None)
@@ -128,7 +130,7 @@ class Store:
             raise ValueError(f"{path} has format {found}, and this byzccl reads format {FORMAT}")
 
     def close(self) -> None:
-        """Drops claimed runs, too."""
+        """Closes the file and releases this process's claims on runs."""
         self._base.close()
         self._claims.close()
 
@@ -154,8 +156,8 @@ class Store:
     ) -> str | None:  # fmt: skip
         """Begins a run and returns its key; None if it is done already or runs elsewhere.
 
-        `again`: a run that is done is begun nevertheless; its outcome stays until finish(). The
-        claim ends with finish(), fail() or this process.
+        With `again`, a completed run is started anyway, and its outcome is kept until finish(). The
+        claim ends with finish(), fail() or the end of this process.
         """
         key = key_of(settings, code)
         with self._transaction():
@@ -180,7 +182,7 @@ class Store:
         self._end(key, "done", text_of(outcome), None)
 
     def fail(self, key: str, error: str) -> None:
-        """Records why a claimed run gave nothing."""
+        """Records why a claimed run failed."""
         self._end(key, "failed", None, error)
 
     def _end(self, key: str, state: str, outcome: str | None, error: str | None) -> None:
@@ -200,7 +202,7 @@ class Store:
         return True
 
     def running(self, row: Row) -> bool:
-        """Whether another process has claimed the run; never true of this process's own."""
+        """Whether another process has claimed the run. This process's own claims do not count."""
         asked = struct.pack(FLOCK, fcntl.F_WRLCK, os.SEEK_SET, row.id, 1, 0)
         kind, *_ = struct.unpack(FLOCK, fcntl.fcntl(self._claims, fcntl.F_GETLK, asked))
         return bool(kind != fcntl.F_UNLCK)

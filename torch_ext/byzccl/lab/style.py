@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How pages and pictures look, the demo's and the report's alike."""
+"""Colours, markers and CSS shared by the demo and the report."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from html import escape
 from byzccl.lab.tables import Cell
 
 COLOURS = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00", "#8C6D1F", "#7F7F7F")
-"""Okabe and Ito's, which colour-blind readers can tell apart; the plain mean is black."""
+"""A colour-blind-safe palette, after Okabe and Ito. The plain mean is drawn in black."""
 MARKERS = "os^Dv<>P"
 PAGE = """
 body { font: 16px/1.5 system-ui, sans-serif; max-width: 62rem; margin: 2rem auto; padding: 0 1rem;
@@ -20,7 +20,7 @@ th:first-child, td:first-child { text-align: left; }
 td.bad { color: #b3002d; font-weight: bold; }
 img { max-width: 100%; } .note { color: #555; font-size: 0.9rem; }
 """
-"""CSS."""
+"""The style sheet of every page."""
 
 
 def cell_html(cell: Cell) -> str:

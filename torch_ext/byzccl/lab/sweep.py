@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Does the runs of a sweep, several at a time, each in a process of its own."""
+"""Executes the runs of a sweep, several at a time, each in its own process."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from byzccl.lab.store import Store
 
 PR_SET_PDEATHSIG = 1  # of Linux's prctl
 
-# Tells the one who watches about a run: the run, its steps done, and its state: "running", or
-# "done", "failed" or "elsewhere" once at its end.
+# A progress callback. It receives the run, its completed steps and its state: "running" or, once at
+# the end, "done", "failed" or "elsewhere".
 Watch = Callable[[Planned, int, str], None]
 
 
@@ -41,11 +41,12 @@ def sweep(
     path: Path, runs: Iterable[Planned], parallel: int, threads: int = 1,
     watch: Watch = lambda run, steps, state: None,
 ) -> None:  # fmt: skip
-    """Returns when all of the runs are done or have failed, whoever did them.
+    """Returns when every run is done or has failed, in this sweep or in another process.
 
-    At most `parallel` run at a time; one over real processes runs alone, so that its times mean
-    something. Each process sets `threads` threads of torch. This process must not have used more
-    than one: the others are forked from it. They end with it, however it ends.
+    At most `parallel` runs execute at a time. A run with engine = processes executes alone, so that
+    its timing is meaningful. Each child uses `threads` torch threads. This process must not have
+    used more than one, because the children are forked from it. They end when it ends, for any
+    reason.
     """
     waiting = deque(run for run in runs if run.why != DONE)
     children: dict[Connection, Child] = {}
@@ -98,7 +99,7 @@ def start(
 
 
 def listen(path: Path, pipe: Connection, child: Child) -> bool:
-    """Takes a message of a child, and returns whether that was its last."""
+    """Receives one message from a child. Returns whether the child has ended."""
     try:
         child.state, child.steps = pipe.recv()
         return False
@@ -123,18 +124,18 @@ def end_group(process: ForkProcess) -> None:
         try:
             os.killpg(process.pid, signal.SIGKILL)
         except ProcessLookupError:
-            process.kill()  # it had no time to found its group
+            process.kill()  # it has not created its process group yet
     process.join()
 
 
 def live(
     path: Path, run: Planned, threads: int, parent: int, pipe: Connection, others: list[Connection]
 ) -> None:
-    """A child's life: one run, recorded by itself."""
+    """The main function of a child: executes one run and records it in the store."""
     os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
-        os._exit(1)  # it died before that was set
+        os._exit(1)  # the parent died before the death signal was set
     for other in others:
         other.close()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -144,9 +145,9 @@ def live(
         with Store(path) as store:
             pipe.send((perform(store, run, pipe), run.experiment.steps))
     except OSError:
-        pass  # nobody listens any more
+        pass  # the parent has closed the pipe
     finally:
-        os._exit(0)  # no clean-up of what was inherited
+        os._exit(0)  # skip the cleanup of inherited objects
 
 
 def perform(store: Store, run: Planned, pipe: Connection) -> str:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A thread's asynchronous copies on the device double: a copy is made where the thread waits for
+// A thread's asynchronous copies on the device emulator: a copy is made where the thread waits for
 // it, as late as a GPU may make it.
 
 #pragma once

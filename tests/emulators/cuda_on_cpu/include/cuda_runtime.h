@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// CUDA C++ for the host compiler: what a kernel's source says becomes a call of the device double.
+// CUDA C++ for the host compiler: maps the built-ins of kernel code to calls of the device
+// emulator.
 
 #pragma once
 

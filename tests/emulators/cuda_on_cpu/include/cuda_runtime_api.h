@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: MIT
-// The CUDA runtime on the CPU: memory, streams and events, just wide enough for the calls that the
-// library makes. Names and contracts are those of the CUDA Runtime API; what differs is said here.
+// The CUDA runtime on the CPU: memory, streams and events, limited to the calls that the library
+// makes. Names and contracts are those of the CUDA Runtime API, with these differences.
 //
-// Device memory is host memory that starts as garbage. A stream is a thread that works in order; an
-// asynchronous copy is asynchronous whatever its memory, so a host buffer that goes too early is
-// found. There is one device, unless a test asks for more; the default stream is all of theirs. A
-// failure on a stream is sticky and printed where it happens. Captures: see
-// cuda_on_cpu/capture.hpp.
+// Device memory is host memory that starts as garbage. A stream is a thread that works in order. An
+// asynchronous copy is asynchronous for every kind of memory, which exposes a host buffer that is
+// freed too early. There is one device unless a test asks for more, and all devices share the
+// default stream. A failure on a stream is sticky and is printed where it happens. For stream
+// capture, see cuda_on_cpu/capture.hpp.
 
 #pragma once
 
@@ -135,7 +135,7 @@ cudaError_t cudaIpcCloseMemHandle(void* memory);
 
 cudaError_t cudaMallocAsync(void** memory, std::size_t bytes, cudaStream_t stream);
 cudaError_t cudaFreeAsync(void* memory, cudaStream_t stream);
-/// A pool of the double keeps nothing.
+/// A pool of the emulator keeps nothing.
 cudaError_t cudaMemPoolCreate(cudaMemPool_t* pool, const cudaMemPoolProps* properties);
 cudaError_t cudaMemPoolSetAttribute(cudaMemPool_t pool, cudaMemPoolAttr attribute, void* value);
 cudaError_t cudaMemPoolSetAccess(cudaMemPool_t pool, const cudaMemAccessDesc* list,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// NCCL on the CPU: communicators among threads of one process, just wide enough for the calls that
-// the library makes. Names, values and contracts are those of NCCL 2.28.9; what the double adds to
-// them is said in cuda_on_cpu/nccl.hpp.
+// NCCL on the CPU: communicators among the threads of one process, limited to the calls that the
+// library makes. Names, values and contracts are those of NCCL 2.28.9. cuda_on_cpu/nccl.hpp
+// describes what the emulator adds.
 
 #pragma once
 

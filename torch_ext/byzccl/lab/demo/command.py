@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl demo`: rules against attacks on a small training run, and what came of it."""
+"""`python -m byzccl demo`: compares rules under attacks on a small training run."""
 
 from __future__ import annotations
 
@@ -60,11 +60,12 @@ def main(args: argparse.Namespace) -> int:
         d = sum(parameter.numel() for parameter in example.parameters())
         runs = plan_runs(args.rules, args.attack, settings, d)
         args.out.mkdir(parents=True, exist_ok=True)
-        (args.out / "index.html").touch()  # told now rather than after the training
+        (args.out / "index.html").touch()  # fail now rather than after the training
     except (ValueError, ImportError, OSError) as error:
         console.print(f"demo: {error_line(error)}", style="red", markup=False)
         return 2
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # ends the workers
+    # Cleanup stops the workers.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     console.print(page.describe(settings, dataset.name), highlight=False, markup=False)
     for sentence in fewer_attackers(runs, settings):
         console.print(sentence, highlight=False, markup=False)
@@ -98,7 +99,7 @@ def main(args: argparse.Namespace) -> int:
 
 
 def compare(settings: DemoSettings, console: Console) -> dict[str, Outcome]:
-    """The five systems, side by side; nothing where the numbers allow none."""
+    """Simulates the five systems, leaving out those that the settings do not allow."""
     wanted = side_by_side.experiments(settings)
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # the models are small: threads would wait for one another
@@ -115,12 +116,12 @@ def compare(settings: DemoSettings, console: Console) -> dict[str, Outcome]:
 
 
 def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: int) -> list[Run]:
-    """Every rule under every attack, on gradients [d]. Raises ValueError for a mistake in one."""
+    """Plans every rule under every attack, on gradients [d]. Raises ValueError for a bad one."""
     n, runs = settings.workers, []
     for attack in attacks:
         for name in rules:
             rule, f = fit(name, n, settings.byzantine)
-            # Each is tried on zeros, so that a mistake is told before anything starts.
+            # Try each rule and attack on zeros, so that errors are reported before training starts.
             if rule != BASELINE:
                 byzccl.explain(torch.zeros(n, 1), rule)
                 core_rule(rule).check_ranks(n, CommunicatorOptions(settings.algorithm)._core())
@@ -134,7 +135,7 @@ def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: i
 
 
 def fewer_attackers(runs: list[Run], settings: DemoSettings) -> list[str]:
-    """A sentence for each rule that meets fewer Byzantine ranks than were asked for."""
+    """A sentence for each rule that faces fewer Byzantine ranks than were requested."""
     counts = {run.rule: len(run.byzantine) for run in runs}
     return [
         f"{rule}: {settings.workers} ranks allow no larger f, so it meets {count} Byzantine "
@@ -147,7 +148,7 @@ def fewer_attackers(runs: list[Run], settings: DemoSettings) -> list[str]:
 def train(
     runs: list[Run], settings: DemoSettings, dataset: data.Dataset, console: Console
 ) -> list[DemoResult]:
-    """Does the runs one after the other and says how it goes."""
+    """Executes the runs one after the other and shows their progress."""
     results: list[DemoResult] = []
     columns = (
         TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
@@ -185,7 +186,7 @@ def show(table: Table, console: Console) -> None:
 
 
 def finite(value: Any) -> Any:
-    """The value as JSON can have it: a number that is not finite becomes null."""
+    """Makes a value valid JSON content: non-finite numbers become null."""
     if isinstance(value, dict):
         return {key: finite(inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
@@ -200,7 +201,7 @@ def write(
     results: list[DemoResult],
     compared: dict[str, Outcome],
 ) -> str:
-    """results.json, the pictures and index.html; an earlier run's pictures go. Returns the JSON."""
+    """Writes results.json, the plots and index.html, and removes old plots. Returns the JSON."""
     for old in ("accuracy.png", "weights.png", "systems.png"):
         (out / old).unlink(missing_ok=True)
     versions = {

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Starts the workers once and deals out the runs to them."""
+"""Starts the workers once and sends each run to them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from byzccl.lab.data import Dataset
 from byzccl.lab.demo.runs import DemoResult, DemoSettings, Run
 from byzccl.lab.demo.worker import Worker
 
-# (steps done, accuracy) of the run under way.
+# Called with the completed steps and the accuracy of the current run.
 Progress = Callable[[int, float], None]
 
 
@@ -32,13 +32,13 @@ class WorkerFailed(RuntimeError):
 
 
 class Team:
-    """The workers, each behind a pipe."""
+    """The worker processes, each connected by a pipe."""
 
     def __init__(self, pipes: list[Connection]) -> None:
         self.pipes = pipes
 
     def train(self, run: Run, progress: Progress = lambda step, accuracy: None) -> DemoResult:
-        """Lets all workers do one run and returns what rank 0 saw. Raises WorkerFailed."""
+        """Executes one run on all workers and returns rank 0's result. Raises WorkerFailed."""
         for pipe in self.pipes:
             pipe.send(run)
         result: DemoResult | None = None
@@ -65,10 +65,10 @@ class Team:
 
 @contextmanager
 def team(settings: DemoSettings, dataset: Dataset) -> Iterator[Team]:
-    """Workers for the length of a with block.
+    """Starts the workers for the duration of a with block.
 
-    They are forked, so that torch and the data are loaded once: call it before torch has done
-    any parallel work in this process. All processes end with the block, whatever happened.
+    The workers are forked, so that torch and the data are loaded once. Call this before torch has
+    done any parallel work in this process. All workers end with the block, even after an error.
     """
     context = multiprocessing.get_context("fork")
     pipes: list[Connection] = []
@@ -107,16 +107,16 @@ def serve(
     pipe: Connection,
     others: list[Connection],
 ) -> None:
-    """A worker's life: runs from the pipe until None comes."""
+    """The main function of a worker: executes runs from the pipe until it receives None."""
     for other in others:
-        other.close()  # the parent's ends, inherited: a dead parent must read as end of file
+        other.close()  # close the parent's inherited ends, so that its death reads as end of file
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is inherited, too
-    # The parent's objects are no garbage here, and looking through them would copy each of their
-    # pages.
+    # Exclude inherited objects from garbage collection: scanning them would copy their pages.
     gc.freeze()
     try:
         torch.set_num_threads(1)
-        # Of the first layer's gradient, one channel deep, whose strides mean nothing.
+        # This warning concerns the first layer's gradient, whose single channel has no meaningful
+        # stride.
         warnings.filterwarnings("ignore", "Grad strides do not match bucket view strides")
         # All workers are on this machine, whatever its host name resolves to.
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
@@ -132,9 +132,10 @@ def serve(
         while (run := pipe.recv()) is not None:
             pipe.send(("done", worker.train(run, progress)))
     except (EOFError, KeyboardInterrupt):
-        pass  # the parent is gone, or takes us down
+        pass  # the parent has exited or is stopping the workers
     except BaseException:
         pipe.send(("error", traceback.format_exc()))
     finally:
-        # No teardown of the group: the others may be gone already, and nothing outlives the run.
+        # Do not destroy the process group: other ranks may have exited, and nothing outlives the
+        # run.
         os._exit(0)

@@ -27,7 +27,7 @@ ATTACKS = ["none", "sign_flip(scale=10)", "alie(z=1.5)", "nan"]
 
 
 class Help(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
-    """Defaults behind each option, and the list below as it is."""
+    """Shows each option's default and keeps the formatting of the list of attacks."""
 
 
 def known_attacks() -> list[tuple[str, str]]:
@@ -37,7 +37,7 @@ def known_attacks() -> list[tuple[str, str]]:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Every default is the one that `make demo` runs."""
+    """Adds the demo's flags. `make demo` runs with their defaults."""
     d = DemoSettings()
     parser.formatter_class = Help
     parser.epilog = "attacks, with their defaults (formulas: docs/reference/attacks.md):\n"

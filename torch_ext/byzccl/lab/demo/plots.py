@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The pictures: accuracy over the steps, and the weight that each rank was given."""
+"""The demo's plots: accuracy by step, and the weight that each rank was given."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def accuracy_curves(results: list[DemoResult], path: Path, title: str) -> None:
 
 
 def weight_maps(results: list[DemoResult], path: Path, title: str) -> bool:
-    """Rank by step, a map for each rule that weighs ranks; False if there is none."""
+    """Draws a rank-by-step heat map for each rule that weights ranks; False if none does."""
     shown = [r for r in results if r.weights]
     if not shown:
         return False
@@ -114,7 +114,7 @@ def weight_maps(results: list[DemoResult], path: Path, title: str) -> bool:
 
 
 def mark_ranks(axes: Axes, result: DemoResult) -> None:
-    """Names the ranks at the axis, the Byzantine ones in red below a line."""
+    """Labels the ranks on the axis. Byzantine ranks are red and below a separating line."""
     labels = [f"{r} Byz." if r in result.byzantine else str(r) for r in range(result.workers)]
     axes.set_yticks(range(result.workers), labels, fontsize=8)
     for rank in result.byzantine:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""One training run: what is asked for, and what came of it."""
+"""The settings and the result of one training run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Run:
 
 @dataclass
 class DemoResult:
-    """The result of one run. Accuracies are fractions of the test pictures."""
+    """The result of one run. Accuracies are fractions of the test images."""
 
     rule: str
     attack: str
@@ -50,12 +50,13 @@ class DemoResult:
     accuracy: float = 0.0  # after the last step
     # Net share of each rank, [steps][workers]; empty for rules that decide per coordinate.
     weights: list[list[float]] = field(default_factory=list)
-    excluded: list[int] = field(default_factory=list)  # [workers] steps in which a rank had none
+    # [workers] steps in which a rank had weight 0.
+    excluded: list[int] = field(default_factory=list)
     failed_steps: int = 0  # steps in which the rule failed closed
     bytes_sent: int = 0  # by rank 0
-    seconds: float = 0.0  # of training, evaluation left out
-    replicas_identical: bool = True  # every rank but those that lie in messages: the same bits
-    losses: list[float] = field(default_factory=list)  # of rank 0, one a step
+    seconds: float = 0.0  # training time, without evaluation
+    replicas_identical: bool = True  # bitwise, ignoring ranks that alter messages
+    losses: list[float] = field(default_factory=list)  # rank 0's loss at each step
 
     @property
     def steps_per_second(self) -> float:
@@ -81,8 +82,8 @@ class DemoResult:
 def fit(name: str, workers: int, byzantine: int) -> tuple[str, int]:
     """The rule `name` with the largest f <= byzantine that its bound on n allows, and that f.
 
-    A rule that is written with parameters stays as it is, and meets all Byzantine ranks: more than
-    its f, if so wanted.
+    A rule written with parameters is left unchanged and faces all Byzantine ranks, even if they
+    outnumber its f.
     """
     if name == BASELINE or "(" in name:
         return name, byzantine

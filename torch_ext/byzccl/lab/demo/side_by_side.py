@@ -25,7 +25,7 @@ ATTACK = "sign_flip(scale=3)"
 
 
 def experiments(settings: DemoSettings) -> dict[str, Experiment]:
-    """By what they are called in the picture. Those that the numbers do not allow are left out."""
+    """The experiments by their plot label, without those that the settings do not allow."""
     n, f = settings.workers, settings.byzantine
     base = Experiment(
         workers=n, byzantine=f, steps=settings.steps, seed=settings.seed, data=settings.data,

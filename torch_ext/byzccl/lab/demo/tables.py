@@ -7,7 +7,7 @@ from byzccl.lab.adversary import on_messages
 from byzccl.lab.demo.runs import BASELINE, DemoResult
 from byzccl.lab.tables import Cell, Table
 
-FAILED = 0.5  # an accuracy below this share of the plain mean's without attack is marked
+FAILED = 0.5  # mark an accuracy below this fraction of the plain mean's without attack
 
 
 def unique(items: list[str]) -> list[str]:
@@ -56,7 +56,7 @@ def accuracy_table(results: list[DemoResult]) -> Table:
 
 
 def exclusion_table(results: list[DemoResult]) -> Table:
-    """How often Byzantine and honest ranks had no weight, and the share left to the first."""
+    """How often Byzantine and honest ranks had no weight, and the Byzantine ranks' total share."""
     attacked = [r for r in results if r.attack != "none"]
     attacks = unique([r.attack for r in attacked])
     rows = []
@@ -85,7 +85,7 @@ def exclusion_text(result: DemoResult) -> str:
 
 
 def verdict(results: list[DemoResult]) -> list[str]:
-    """One sentence an attack: what became of the plain mean and of the robust rules."""
+    """One sentence per attack, with the accuracy of the plain mean and of the robust rules."""
     lines = []
     for attack in unique([r.attack for r in results]):
         mean = find(results, BASELINE, attack)

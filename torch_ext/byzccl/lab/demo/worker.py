@@ -19,7 +19,7 @@ from byzccl.lab.data import CLASSES, Dataset, shard
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run
 from byzccl.lab.model import build
 
-# Called on rank 0 as training goes on: steps done, newest accuracy.
+# Called on rank 0 during training with the completed steps and the latest accuracy.
 Progress = Callable[[int, float], None]
 
 
@@ -33,14 +33,14 @@ class Worker:
         mine = shard(dataset, self.rank, settings.workers, settings.seed)
         self.images = torch.from_numpy(dataset.train_images[mine])
         self.labels = torch.from_numpy(dataset.train_labels[mine])
-        # Each rank tests its part of the test pictures: the replicas are the same model.
+        # The replicas are identical, so each rank evaluates only its part of the test set.
         self.test_images = torch.from_numpy(dataset.test_images[self.rank :: settings.workers])
         self.test_labels = torch.from_numpy(dataset.test_labels[self.rank :: settings.workers])
-        self.counts = True  # whether this rank's model is looked at
+        self.counts = True  # whether this rank's model is evaluated
         self.side_group = dist.new_group(backend="gloo")
 
     def train(self, run: Run, progress: Progress) -> DemoResult:
-        """One run from the same start: parameters and batches depend on the seed alone."""
+        """Executes one run. The initial parameters and the batches depend only on the seed."""
         settings = self.settings
         model = build(settings.model, self.side, settings.seed)
         ddp = DistributedDataParallel(model)
@@ -48,7 +48,7 @@ class Worker:
         if run.byzantine and adversary.on_gradient(run.attack):
             attacker = adversary.Adversary(run.attack, run.byzantine, self.side_group, run.rule)
         robust = attach(ddp, run, attacker, settings)
-        # A rank that lies in messages may end with another model: the others' is what counts.
+        # A rank that alters messages may end with a different model, so it is not evaluated.
         liars = run.byzantine if adversary.on_messages(run.attack) else []
         self.counts = self.rank not in liars
         optimizer = torch.optim.SGD(model.parameters(), settings.lr, settings.momentum)
@@ -88,7 +88,7 @@ class Worker:
 
     @torch.no_grad()
     def accuracy(self, model: nn.Module, pictures: int) -> float:
-        """Fraction of about so many test pictures that the model names right; same on all ranks."""
+        """The accuracy on about `pictures` test images. All ranks return the same value."""
         part = -(-pictures // self.settings.workers)
         images, labels = self.test_images[:part], self.test_labels[:part]
         right = 0
@@ -106,17 +106,17 @@ def attach(
     attacker: adversary.Adversary | None,
     settings: DemoSettings,
 ) -> Any:
-    """Puts the rule in DDP's path; for the baseline nothing, or the adversary alone.
+    """Installs the rule in DDP. The baseline gets only the adversary, if there is one.
 
-    Nobody can lie in the messages of torch's own all-reduce from outside: there the baseline is
-    byzccl's mean.
+    The messages of torch's own all-reduce cannot be altered from outside, so under an attack on
+    messages the baseline is byzccl's mean.
     """
     lies = adversary.on_messages(run.attack)
     if run.rule != BASELINE or lies:
         lies = lies and dist.get_rank() in run.byzantine
         with byzccl.attack.inject(tamper=attacker, deceit=run.attack if lies else "none"):
             robust = byzccl.ddp.robustify(ddp, run.rule, algorithm=settings.algorithm)
-        robust.watch.close()  # who is bad is known here
+        robust.watch.close()  # the demo already knows which ranks are Byzantine
         return robust
     if attacker is not None:
         ddp.register_comm_hook(None, adversary.plain_hook(attacker, ddp.process_group))
@@ -124,7 +124,7 @@ def attach(
 
 
 def record(result: DemoResult, report: byzccl.Report) -> None:
-    """Adds what the rule did in this step."""
+    """Adds this step's report to the result."""
     weights = [float(weight) for weight in report.weights]
     if weights:
         result.weights.append(weights)
@@ -136,7 +136,7 @@ def record(result: DemoResult, report: byzccl.Report) -> None:
 
 
 def identical(model: nn.Module, counts: bool) -> bool:
-    """Whether all ranks that count hold the same bits."""
+    """Whether the parameters are bitwise identical on all ranks that pass counts=True."""
     mine = torch.cat([p.detach().reshape(-1) for p in model.parameters()]).view(torch.int32)
     limits = torch.iinfo(mine.dtype)
     low = mine.clone() if counts else torch.full_like(mine, limits.max)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Two engines for one experiment: real processes, and a simulation in one."""
+"""The two engines that run an experiment: real processes, and a single-process simulation."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ def run_experiment(
     progress: Progress = lambda step, accuracy: None,
     replay: list[HeardBy] | None = None,
 ) -> Outcome | None:
-    """Does the run. Raises ValueError if it cannot be; the reason for an early end is in `failed`.
+    """Runs an experiment. Raises ValueError if it is invalid; `failed` explains an early end.
 
-    None where another process has the outcome: under torchrun, on every rank but 0.
+    Under torchrun, every rank but 0 returns None. `replay` is the `heard` record of an earlier
+    outcome: each node then uses exactly those senders. Only the simulated engine can replay.
 
     `replay`: the `heard` of an earlier outcome; every node then hears exactly those (simulated).
     """

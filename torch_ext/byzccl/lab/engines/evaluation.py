@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""After a run: node 0 asks the others for their models, step by step, and for their accounts.
+"""Evaluation after a run: node 0 collects the other nodes' models and statistics.
 
-Models travel as the nodes' own messages, so that it works wherever the run did; whoever is gone or
-silent by then is left out.
+Models are sent step by step over the run's own transport, so evaluation works wherever the run did.
+Nodes that have crashed or are silent by then are left out.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from byzccl.lab.systems.requests import Collect, Heard, Kind
 
 
 def answer(member: Member, store: Store) -> None:
-    """For every node but 0: writes its account, and answers until it is told to go."""
+    """On every node but 0: stores its statistics and sends models until node 0 releases it."""
     store.set(_key(member.number), member.account())
     if member.number in member.setup.observed:
         for step in range(member.e.steps + 1):
@@ -44,7 +44,7 @@ def _is_asked(member: Member, step: int) -> bool:
 
 
 def evaluate(member: Member, store: Store, progress: Progress) -> Outcome:
-    """For node 0: returns the outcome of the run."""
+    """On node 0: collects and returns the outcome of the run."""
     e, setup = member.e, member.setup
     outcome = Outcome(e, notes=setup.system.notes(e), failed=member.failed)
     outcome.seconds = member.snapshots.seconds()
@@ -66,7 +66,7 @@ def evaluate(member: Member, store: Store, progress: Progress) -> Outcome:
 
 
 def _models(member: Member, step: int, others: tuple[int, ...]) -> dict[int, torch.Tensor]:
-    """Of all that answer in time."""
+    """The models of the nodes that answer before the timeout."""
     found = member.hear(Collect(Kind.SNAPSHOT, step, others, len(others), 1, patience=1))
     return dict(zip(found.nodes, found.rows, strict=True)) if isinstance(found, Heard) else {}
 
@@ -76,7 +76,7 @@ def _key(node: int) -> str:
 
 
 def _add_accounts(member: Member, store: Store, outcome: Outcome) -> None:
-    """Adds the nodes' accounts of themselves. Nodes that give none in time are noted."""
+    """Adds each node's statistics to the outcome, or a note if they do not arrive in time."""
     deadline = time.monotonic() + member.e.timeout
     accounts: dict[int, dict[str, Any]] = {0: json.loads(member.account())}
     for node in member.setup.nodes.all[1:]:

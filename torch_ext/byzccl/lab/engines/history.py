@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The nodes that each node heard, step by step: they make an asynchronous run repeatable."""
+"""Records whose vectors each node used in each step, so that asynchronous runs can be replayed."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ def key_of(node: int, kind: Kind) -> str:
 
 
 class History:
-    """`steps` [steps] maps "node/kind" to the nodes heard; a round of agreement has its number
-    behind: "node/agreement/2"."""
+    """For each step, a map from "node/kind" to the senders whose vectors the node used.
+
+    The key of an agreement round ends in the round's number: "node/agreement/2".
+    """
 
     def __init__(self, steps: int, record: Iterable[HeardBy] = ()) -> None:
         self.steps: list[HeardBy] = [dict(heard) for heard in record]
@@ -27,13 +29,13 @@ class History:
         self.steps[place][key] = sorted({*self.steps[place].get(key, ()), *nodes})
 
     def of(self, node: int, kind: Kind, step: int) -> tuple[int, ...] | None:
-        """Whom the node heard; None if it did not get so far in that step."""
+        """The senders that the node used; None if it did not get that far in the step."""
         place, key = _place(node, kind, step)
         found = self.steps[place].get(key)
         return None if found is None else tuple(found)
 
     def next_step(self, node: int, kind: Kind, step: int) -> int | None:
-        """The next step, in the kind's own numbers, in which the node heard anything of it."""
+        """The next step in which the node used vectors of this kind, in that kind's numbering."""
         place, _ = _place(node, kind, step)
         for later in range(place + 1, len(self.steps)):
             if any(key == key_of(node, kind) or key.startswith(key_of(node, kind) + "/")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The messages that have come to a simulated node, and when they are enough."""
+"""Buffers the messages that a simulated node receives, and decides when they form a quorum."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from byzccl.lab.systems.requests import Collect, Heard, Kind, Overtaken, QuorumL
 
 
 class Inbox:
-    """Of one node. Each sender has one vote a kind and step: the first that came."""
+    """One node's inbox. Only a sender's first vector of each kind and step counts."""
 
     def __init__(self, node: int, steps: int, history: History, replay: History | None) -> None:
         self.node, self.end, self.history, self.replay = node, steps, history, replay
         # (kind, step) -> sender -> vector, in the order of arrival.
         self.came: dict[tuple[Kind, int], dict[int, torch.Tensor]] = defaultdict(dict)
         self.done: dict[Kind, int] = {}  # the last step that was collected
-        self.used: dict[Kind, set[int]] = defaultdict(set)  # whose vectors of that step were
+        self.used: dict[Kind, set[int]] = defaultdict(set)  # the senders used in that step
         self.newest: dict[Kind, dict[int, int]] = defaultdict(dict)
-        self.silent: set[int] = set()  # nothing came from them by a deadline, nor since
+        self.silent: set[int] = set()  # nodes that missed a deadline and have sent nothing since
 
     def add(self, sender: int, kind: Kind, step: int, vector: torch.Tensor) -> None:
-        """Drops a vector that is late."""
+        """Stores a vector, unless it arrives too late to be used."""
         self.silent.discard(sender)
         done = self.done.get(kind, -1)
         if step > done or (step == done and sender not in self.used[kind]):
@@ -32,7 +32,7 @@ class Inbox:
             self.newest[kind][sender] = max(self.newest[kind].get(sender, -1), step)
 
     def answer(self, request: Collect) -> Heard | Overtaken | QuorumLost | None:
-        """The answer with which the node can go on, if anything."""
+        """The answer to the request, or None if the node must keep waiting."""
         if request.own is not None:
             self.came[request.kind, request.step].setdefault(self.node, request.own)
         if self.replay is not None:
@@ -52,7 +52,7 @@ class Inbox:
         return self._take(request, nodes) if self.has_least(request) else self._lost(request, nodes)
 
     def _first(self, request: Collect) -> list[int]:
-        """Those who came first, the node itself among them."""
+        """The first q senders, including the node itself if it contributes a vector."""
         came = list(self.came[request.kind, request.step])
         own = [self.node] if request.own is not None else []
         others = [node for node in came if node in request.sources and node not in own]
@@ -90,10 +90,12 @@ class Inbox:
         return self._take(request, wanted) if set(wanted) <= set(came) else None
 
     def _overtaken(self, request: Collect) -> Overtaken | None:
-        """Messages of a pair may overtake each other here, and one that is late still comes. Those
-        who go on without this node are seen by what they send: once so many have sent a later step
-        that they alone are a quorum, it follows them. byzccl.Node, where a newer vector may replace
-        one that has not left, counts the own vector in."""
+        """Returns Overtaken once q sources have sent a later step, so that the node follows them.
+
+        In the simulation, messages between two nodes may be reordered, and a late one still
+        arrives, so the senders that are ahead must form a quorum by themselves. byzccl.Node, where
+        a newer vector may replace an unsent one, also counts the node's own vector.
+        """
         newest = self.newest[request.kind]
         ahead = sorted(
             (step for sender, step in newest.items()

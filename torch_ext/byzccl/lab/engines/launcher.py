@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl.lab.engines.launcher`: one experiment, each node a process of this machine.
+"""`python -m byzccl.lab.engines.launcher`: runs one experiment with a local process per node.
 
-Reads the experiment as JSON, one line, from its input; writes progress and the outcome as lines of
-JSON. It loads torch and the data once and forks, so it must be a process of its own: a child of a
-process in which torch has used threads may hang. Its input stays open for as long as somebody
-waits for the outcome: when it ends, so do all nodes.
+The launcher reads the experiment as one line of JSON from standard input, and writes progress and
+the outcome as JSON lines. It loads torch and the data once and then forks. It must therefore be a
+separate process: a child of a process in which torch has used threads may hang. The caller keeps
+standard input open while it waits for the outcome; closing it stops all nodes.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 
 PORT = 8
-"""Bytes of a port in the pipe."""
+"""The number of bytes that encode a port number in the pipe."""
 
 
 def main() -> int:
     torch.set_num_threads(1)
     e = Experiment.of(json.loads(sys.stdin.readline()))
     setup = Setup(e)
-    gc.freeze()  # what is there by now is no garbage in the nodes, and looking would copy its pages
+    gc.freeze()  # otherwise garbage collection in the nodes would copy the inherited pages
     alive, ours = os.pipe()
-    port, told = os.pipe()
+    port, port_writer = os.pipe()
     processes: list[BaseProcess] = []
     for number in setup.nodes.all:
         args = (number, setup, port, alive, ours)
@@ -49,10 +49,10 @@ def main() -> int:
         process.start()
         processes.append(process)
     os.close(alive)
-    # The store is no node's: whichever dies, the others can still read why. It has threads, and so
-    # comes after the last fork.
+    # The launcher hosts the store, so that it remains readable whichever node dies. The store
+    # starts threads, so it is created after the last fork.
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    os.write(told, store.port.to_bytes(PORT, "little") * len(processes))
+    os.write(port_writer, store.port.to_bytes(PORT, "little") * len(processes))
     threading.Thread(target=end_with_input, args=(processes,), daemon=True).start()
     processes[0].join()
     code = processes[0].exitcode
@@ -81,14 +81,15 @@ def end_with_input(processes: list[BaseProcess]) -> None:
     os._exit(1)
 
 
-def live(number: int, setup: Setup, told: int, alive: int, theirs: int) -> None:
-    """A node's whole life. Node 0 says how it goes on, and ends with the outcome.
+def live(number: int, setup: Setup, port_pipe: int, alive: int, theirs: int) -> None:
+    """The main function of a node. Node 0 prints its progress and finally the outcome.
 
-    The store's port comes from `told`; `alive` ends with the parent.
+    The store's port is read from the pipe `port_pipe`. The pipe `alive` closes when the parent
+    exits.
     """
     os.close(theirs)
     threading.Thread(target=end_with_parent, args=(alive,), daemon=True).start()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent's to handle
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it
 
     def progress(step: int, accuracy: float) -> None:
         say({"step": step, "accuracy": None if math.isnan(accuracy) else accuracy})
@@ -96,7 +97,7 @@ def live(number: int, setup: Setup, told: int, alive: int, theirs: int) -> None:
     try:
         torch.set_num_threads(1)
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")  # whatever the host's name resolves to
-        port = int.from_bytes(os.read(told, PORT), "little")
+        port = int.from_bytes(os.read(port_pipe, PORT), "little")
         store = TCPStore("127.0.0.1", port, is_master=False)
         dist.init_process_group(
             "gloo", store=store, rank=number, world_size=len(setup.nodes.all),

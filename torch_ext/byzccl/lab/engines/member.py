@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""One node as a process: its requests go to a byzccl.Node, or to a communicator."""
+"""Runs one node as a process, serving its requests with a byzccl.Node or a communicator."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ from byzccl.lab.systems.requests import (
 
 
 class Member:
-    """Rank r of the default group is node r."""
+    """One node of the experiment. Rank r of the default process group is node r."""
 
     def __init__(self, setup: Setup, progress: Progress) -> None:
-        """`progress` is for node 0, whose steps stand for all."""
+        """Only node 0 calls `progress`; its steps represent the whole run."""
         self.setup, self.e, self.progress = setup, setup.e, progress
         self.number = dist.get_rank()
         self.node = byzccl.Node(count=setup.start.numel(), kinds=len(Kind), timeout=self.e.timeout)
@@ -49,7 +49,7 @@ class Member:
         self.learner = setup.learner(self.number) if self.number in workers else None
         self.history = History(self.e.steps)
         self.snapshots = Snapshots(setup.start, self.e.steps)
-        self.silent: set[int] = set()  # nothing came from them by a deadline, nor since
+        self.silent: set[int] = set()  # nodes that missed a deadline and have sent nothing since
         self.excluded: dict[int, int] = {}
         self.bytes_sent = 0
         self.messages = 0
@@ -71,7 +71,7 @@ class Member:
             )
 
     def run(self) -> None:
-        """Plays the node's part to its end. The reason for an early end is in `failed`."""
+        """Runs the node's role to its end. The reason for an early end is stored in `failed`."""
         role = self.setup.node(self.number)
         answer: Any = None
         self.begin = time.perf_counter()
@@ -120,14 +120,14 @@ class Member:
         self.node.publish(int(request.kind), request.step, vector, request.to)
 
     def collect(self, request: Collect) -> Heard | Exception:
-        """As hear(), and remembers who was heard."""
+        """Calls hear() and records the senders in the history."""
         found = self.hear(request)
         if isinstance(found, Heard):
             self.history.add(self.number, request.kind, request.step, found.nodes)
         return found
 
     def hear(self, request: Collect) -> Heard | Exception:
-        """The first q; once a timeout is over, or no more can come, as many as there are."""
+        """Returns the first q vectors, or fewer after a timeout or if no more can arrive."""
         begin = time.monotonic()
         sources = set(request.sources)
         expected = sources - self.silent
@@ -142,7 +142,7 @@ class Member:
             except byzccl.QuorumError as error:
                 possible = sources - {*error.gone, *error.passed}
                 if not error.timed_out and len(possible) >= q:
-                    return Overtaken(error.next_step)  # a whole quorum has gone on
+                    return Overtaken(error.next_step)  # a whole quorum is at a later step
                 came = possible - set(error.missing) if error.timed_out else possible
                 if len(came) >= request.least:
                     if error.timed_out:
@@ -185,7 +185,7 @@ class Member:
             self.communicator.close()
 
     def account(self) -> str:
-        """This node's account for the others, as JSON."""
+        """This node's statistics for node 0, as JSON."""
         return json.dumps({
             "heard": self.history.steps, "excluded": self.excluded, "bytes_sent": self.bytes_sent,
             "messages": self.messages, "failed": self.failed,

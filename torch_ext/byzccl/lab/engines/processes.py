@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Every node a process: of this machine, or wherever torchrun has started it."""
+"""The engine that runs each node as a process, started locally or by torchrun."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from byzccl.lab.outcome import Outcome, Progress
 
 
 def run_processes(e: Experiment, progress: Progress) -> Outcome | None:
-    """The outcome; under torchrun on rank 0 alone, and None elsewhere."""
+    """Returns the outcome. Under torchrun, every rank but 0 returns None."""
     if dist.is_torchelastic_launched():
         return _under_torchrun(e, progress)
     launcher = subprocess.Popen(
@@ -65,7 +65,7 @@ def _under_torchrun(e: Experiment, progress: Progress) -> Outcome | None:
 
 
 def run_node(setup: Setup, store: Store, progress: Progress) -> Outcome | None:
-    """The work of one process, once its default group is there: it is the node of its rank.
+    """Runs the node of this process's rank. The default process group must be initialized.
 
     Node 0 returns the outcome, the others None.
     """

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""An all-reduce among simulated nodes: what each of them sees, and so ends with."""
+"""Simulates an all-reduce: the vectors that each node receives, and its result."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import AllReduce, Heard
 
 SKETCH_BYTES = 8192
-"""What each node sends to each other one under `sketched`, before the sum."""
+"""The bytes that each node sends to each other node under `sketched`, before the sum."""
 
 
 class Reduction:
-    """Over the steps of a run. Nodes that see the same vectors share one aggregate."""
+    """The all-reduces of one run. Nodes that receive the same vectors share one aggregate."""
 
     def __init__(self, e: Experiment, nodes: Nodes) -> None:
         self.e, self.nodes = e, nodes
         self.waiting: dict[int, AllReduce] = {}
 
     def add(self, node: int, request: AllReduce) -> bool:
-        """Whether all nodes have come."""
+        """Adds a node's request. Returns whether all nodes have now made theirs."""
         self.waiting[node] = request
         return len(self.waiting) == len(self.nodes.all)
 
     def lacking(self) -> str:
-        """For whom the others wait, at the end of a run; empty if for nobody."""
+        """Names the nodes that an unfinished all-reduce waits for; empty if there is none."""
         missing = [node for node in self.nodes.all if node not in self.waiting]
         if not self.waiting:
             return ""
@@ -38,7 +38,7 @@ class Reduction:
         return f"step {step}: the all-reduce waits for {', '.join(map(str, missing))}"
 
     def results(self) -> tuple[dict[int, torch.Tensor | None], tuple[int, ...]]:
-        """Each node's result, and the nodes that node 0 gave no weight. None: it failed closed."""
+        """Each node's result (None if it failed closed), and the nodes that node 0 excluded."""
         wanted, self.waiting = self.waiting, {}
         nodes = tuple(sorted(wanted))
         rows = torch.stack([wanted[node].vector for node in nodes])
@@ -63,10 +63,11 @@ class Reduction:
         return results, left_out
 
     def seen_by(self, node: int, rows: torch.Tensor) -> torch.Tensor:
-        """The vectors [n, d] as they reach `node` in the ring. A liar's factor is -scale.
+        """The vectors [n, d] as they reach `node` in the ring.
 
-        `equivocate`: all others hear its vector times the factor. `tamper`: what it relays, it
-        relays times the factor: a vector comes from its origin through all nodes in between.
+        Under `equivocate`, all other nodes receive a Byzantine node's vector multiplied by -scale.
+        Under `tamper`, a Byzantine node multiplies every vector that it relays by -scale; a vector
+        passes through all nodes between its origin and `node`.
         """
         if not on_messages(self.e.attack):
             return rows
@@ -84,7 +85,7 @@ class Reduction:
         return seen
 
     def bytes_of_node(self, vector_bytes: int) -> int:
-        """Of vectors, as docs/internals/collectives.md counts them; headers left out."""
+        """The bytes that a node sends, without headers, as in docs/internals/collectives.md."""
         n = len(self.nodes.all)
         if self.e.system == "ring":
             return (n - 1) * vector_bytes

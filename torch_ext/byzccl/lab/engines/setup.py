@@ -28,7 +28,7 @@ class Setup:
         return self.system.node(self.e, number, self.start)
 
     def learner(self, number: int) -> Learner:
-        """Of a worker."""
+        """Builds the learner of the worker with this node number."""
         worker, flips = self.nodes.worker_number(number), self.nodes.flips_labels(number)
         return learner_of(self.e, self.task, self.dataset, self.parts, worker, flips)
 

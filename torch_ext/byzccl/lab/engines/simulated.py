@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""All nodes in one process, on a clock of their own: a seed gives one schedule, for ever."""
+"""The engine that simulates all nodes in one process. The seed determines the schedule."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from byzccl.lab.systems.requests import (
 )
 
 WAITS = object()
-"""In place of an answer: the node waits for one."""
+"""Returned instead of an answer when the node must wait."""
 
 
 @dataclass
@@ -49,14 +49,14 @@ class SimulatedNode:
     number: int
     role: Role
     inbox: Inbox
-    wanted: Any = None  # the request that it waits with
-    since: int = 0  # counts its requests: a timer for an older one means nothing
-    patience: float = 0.0  # of the timer that is set for it
+    wanted: Any = None  # the pending request
+    since: int = 0  # request counter, used to ignore the timers of earlier requests
+    patience: float = 0.0  # length of the current timer, in timeouts
     done: bool = False
 
 
 class Simulation:
-    """Events in the order of their time; those of one moment in the order of their making."""
+    """A discrete-event simulation. Simultaneous events run in the order of their creation."""
 
     def __init__(self, e: Experiment, progress: Progress, replay: History | None) -> None:
         self.e, self.progress = e, progress
@@ -73,11 +73,11 @@ class Simulation:
         self.reduction = Reduction(e, self.nodes)
         self.random = np.random.default_rng([e.seed, e.steps])
         self.now = 0.0
-        self.recorded = 0.0  # when the last model was: timers that nobody needs go on after it
+        self.recorded = 0.0  # time of the last recorded model; stale timers may fire later
         self.order = itertools.count()
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.computing: list[tuple[SimulatedNode, Gradient]] = []
-        self.models: dict[int, dict[int, torch.Tensor]] = defaultdict(dict)  # of steps to look at
+        self.models: dict[int, dict[int, torch.Tensor]] = defaultdict(dict)  # not yet evaluated
         self.looked_at = 0
 
     def run(self) -> Outcome:
@@ -103,15 +103,15 @@ class Simulation:
         heapq.heappush(self.events, (moment, next(self.order), event))
 
     def message_seconds(self) -> float:
-        """Of one that the system itself needs."""
+        """The delay of a message that belongs to the simulated system itself."""
         return self.drawn_seconds()
 
     def drawn_seconds(self) -> float:
-        """Of a message or a gradient: exponential, so that a few are very late."""
+        """The delay of a message or gradient. It is exponential, so that a few are very late."""
         return float(self.random.exponential(self.e.delays)) if self.e.delays else 0.0
 
     def resume(self, node: SimulatedNode, answer: Any) -> None:
-        """Lets the node go on until it has to wait."""
+        """Runs the node until it has to wait."""
         while not node.done:
             try:
                 if isinstance(answer, Exception):
@@ -156,7 +156,7 @@ class Simulation:
         return self.exclude(request.nodes)
 
     def publish(self, node: SimulatedNode, request: Publish) -> None:
-        """The messages that adversaries see and send take no time: they are as strong as can be."""
+        """Schedules delivery. Messages to and from adversaries are instant: the worst case."""
         counted = request.kind.is_of_system and self.nodes.is_honest(node.number)
         vector = request.vector.detach()
         if counted:
@@ -194,7 +194,7 @@ class Simulation:
             self.resume(node, node.inbox.at_deadline(request))
 
     def compute(self) -> None:
-        """All gradients that are asked for now: together or, to the bit of processes, each."""
+        """Computes all pending gradients: vectorized, or one by one if `exact` is set."""
         jobs, self.computing = self.computing, []
         learners = [self.learners[node.number] for node, _ in jobs]
         wanted = [request for _, request in jobs]
@@ -218,7 +218,7 @@ class Simulation:
             self.outcome.excluded[node] = self.outcome.excluded.get(node, 0) + 1
 
     def record(self, node: SimulatedNode, request: Record) -> None:
-        """Models are looked at once the last node has sent its own, or a later one."""
+        """Stores a model. A step is evaluated once every observed node has recorded its model."""
         if node.number not in self.setup.observed:
             return
         self.recorded = self.now

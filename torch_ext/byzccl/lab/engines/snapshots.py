@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A node's models of all steps, kept on disk until the run is over, and then shown to node 0."""
+"""A node's model after every step, kept on disk and sent to node 0 after the run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Snapshots:
         self.times[step] = seconds
 
     def at(self, step: int) -> torch.Tensor:
-        """The model after `step` steps; of a step that was left out, the one before it."""
+        """The model after `step` steps. For a skipped step, it is the latest earlier model."""
         known = max(k for k in self.times if k <= step)
         return torch.from_numpy(np.array(self.models[known]))
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The questions of the field, each one command: `python -m byzccl lab recipe NAME`."""
+"""Predefined studies, each run by one command: `python -m byzccl lab recipe NAME`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`lab recipe`: does the runs of a recipe that are not done yet, and answers its question."""
+"""`lab recipe`: executes a recipe's missing runs and builds its tables."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Worker momentum and nearest-neighbour mixing against attacks that hide in the spread."""
+"""Worker momentum and nearest-neighbour mixing against attacks that hide in gradient noise."""
 
 from __future__ import annotations
 

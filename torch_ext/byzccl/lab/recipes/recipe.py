@@ -20,17 +20,17 @@ QUICK: dict[str, Any] = {
     "batch": 8,
     "evaluations": 2,
 }
-"""The fields that --quick changes: enough to see that a recipe runs, not its result."""
+"""The fields that --quick overrides. They show that a recipe runs, but give no useful result."""
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """One command, `lab recipe NAME`, and what comes of it."""
+    """A study that `lab recipe NAME` runs."""
 
     name: str
     title: str
     question: str
-    runs: list[Experiment]  # of one seed
+    runs: list[Experiment]  # each is repeated for every seed
     tables: Callable[[list[Result]], list[Table]]
     source: str  # what was published, and where
 
@@ -40,7 +40,7 @@ class Recipe:
         return [replace(e, seed=seed) for e in self.runs for seed in SEEDS]
 
     def results(self, done: list[Result], quick: bool) -> list[Result]:
-        """Its own among all that are done, in the order of its runs."""
+        """This recipe's results among `done`, in the order of its runs."""
         wanted = {e: k for k, e in enumerate(self.experiments(quick))}
         mine = [result for result in done if result.experiment in wanted]
         return sorted(mine, key=lambda result: wanted[result.experiment])
@@ -66,7 +66,7 @@ def pivot(
     note: str = "",
     worst: bool = True,
 ) -> Table:
-    """Mean accuracy over seeds in percent; behind them the least of each row where `worst`."""
+    """A table of mean accuracy over seeds, in percent. `worst` adds each row's minimum."""
     columns = list(dict.fromkeys(column(result) for result in results))
     rows = []
     for name, mine in grouped(results, row).items():

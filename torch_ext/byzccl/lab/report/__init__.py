@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""One page of all results of a store."""
+"""Writes one HTML page with all results of a store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MOST = 12  # tasks whose curves are drawn; the tables have all
 
 
 def write(store: Store, path: Path) -> dict[str, Any]:
-    """Writes the page, whole or not at all. Returns what is on it.
+    """Writes the page atomically and returns a summary of its contents.
 
     Raises ValueError if no run is done.
     """

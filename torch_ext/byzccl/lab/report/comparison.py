@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The runs that one picture compares: those of the same task, told apart by line and attack."""
+"""Groups the runs that one plot compares: those of the same task, by line and attack."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Comparison:
 
     title: str
     results: tuple[Result, ...]
-    names: tuple[str, ...]  # the fields that tell lines apart
+    names: tuple[str, ...]  # the fields that distinguish lines
     every: tuple[str, ...]  # the lines of the whole report, which have one colour each
 
     def of(self, results: Iterable[Result]) -> Comparison:
@@ -36,18 +36,18 @@ class Comparison:
         return grouped(self.results, self.line)
 
     def attack_counts(self) -> dict[str, int]:
-        """How many attacks each line has met, no attack among them."""
+        """The number of attacks that each line was run under, counting "none"."""
         return {line: len(set(map(by_attack, some))) for line, some in self.lines().items()}
 
     @property
     def attacks(self) -> list[str]:
-        """No attack first."""
+        """The attacks, with "none" first."""
         found = list(dict.fromkeys(map(by_attack, self.results)))
         return sorted(found, key=lambda attack: attack != "none")
 
 
 def label(result: Result, names: Iterable[str]) -> str:
-    """Rule and system by their value alone, the other fields with their name."""
+    """Labels a result: rule, system, engine and graph by value, other fields with their name."""
     parts = []
     for name in names:
         value = result.settings[name]
@@ -63,7 +63,7 @@ def label(result: Result, names: Iterable[str]) -> str:
 
 
 def comparisons(results: list[Result]) -> list[Comparison]:
-    """The results by task, in the order in which they came."""
+    """Groups the results by task, in order of first appearance."""
     settings = settings_of(results)
     lines = telling(settings, ["system", *LINE])
     lines = ["rule", *(name for name in lines if name != "rule")]

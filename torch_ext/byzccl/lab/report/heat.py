@@ -16,7 +16,7 @@ Cells = dict[tuple[str, str], Mean]
 def heat_map(
     cells: Cells, rows: list[str], columns: list[str], axes_names: tuple[str, str]
 ) -> Figure:
-    """Accuracy in percent; what was not run stays white."""
+    """Draws accuracy in percent. Cells without a run stay white."""
     width = 2.0 + max(map(len, rows)) * 0.075 + 0.95 * len(columns)
     figure = Figure(figsize=(width, 1.6 + 0.46 * len(rows)), layout="constrained")
     axes = figure.subplots()
@@ -45,13 +45,13 @@ def heat_map(
     return figure
 
 
-def told(cells: Cells) -> str:
-    """The cells as text, for those who cannot see them."""
+def alt_text(cells: Cells) -> str:
+    """The cells as alt text."""
     return "; ".join(f"{row}, {column}: {mean.text} %" for (row, column), mean in cells.items())
 
 
 def by_attack(comparison: Comparison) -> tuple[Cells, list[str], list[str]]:
-    """Lines by attacks, with the worst of each line last."""
+    """The cells, rows (lines) and columns (attacks). The last column is each line's worst."""
     cells: Cells = {}
     for line, results in comparison.lines().items():
         for attack, some in grouped(results, lambda r: r.attack).items():
@@ -61,22 +61,22 @@ def by_attack(comparison: Comparison) -> tuple[Cells, list[str], list[str]]:
 
 
 def of_comparison(comparison: Comparison) -> Picture | None:
-    """Rule by attack; None where there is only one attack."""
+    """The heat map of rules by attacks; None if there is only one attack."""
     if len(comparison.attacks) < 2:
         return None
     cells, rows, columns = by_attack(comparison)
     return picture(
         heat_map(cells, rows, columns, ("", "attack")), f"Rule by attack: {comparison.title}",
-        f"Accuracy in percent for each rule under each attack. {told(cells)}.",
+        f"Accuracy in percent for each rule under each attack. {alt_text(cells)}.",
     )  # fmt: skip
 
 
 def over_comparisons(comparisons: list[Comparison]) -> list[Picture]:
-    """f by heterogeneity, the minimum over attacks: a map for each line, and one for the best.
+    """Heat maps of worst-case accuracy by f and heterogeneity: one per line, one for the best.
 
-    The comparisons must share all of the task but the number of Byzantine workers and the
-    partition: those that do not are mapped apart. The best is sought among the lines that have met
-    most attacks: one that was never attacked would win.
+    Comparisons share a map if their tasks differ only in the number of Byzantine workers and the
+    partition. The best line is chosen among those run under the most attacks; otherwise a line that
+    was never attacked would win.
     """
     others = ("data", "model", "workers", "steps", "evaluations")
     found = []
@@ -111,6 +111,6 @@ def over_comparisons(comparisons: list[Comparison]) -> list[Picture]:
             found.append(picture(
                 heat_map(cells, rows, parts, ("Byzantine workers", "from alike to skewed")),
                 f"f by heterogeneity, under the worst attack: {line}",
-                f"Accuracy in percent under the worst attack for {line}. {told(cells)}.",
+                f"Accuracy in percent under the worst attack for {line}. {alt_text(cells)}.",
             ))  # fmt: skip
     return found

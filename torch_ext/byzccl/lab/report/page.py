@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The page: one HTML file that needs no other, and no network."""
+"""Renders the report as one self-contained HTML file that needs no network."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ caption { text-align: left; font-weight: 600; padding: 0.3rem 0; }
 nav a { margin-right: 1rem; }
 """
 
-# Numbers before text; a cell such as "91.2 ± 0.4" counts by its number.
+# Numbers sort before text. A cell such as "91.2 ± 0.4" sorts by its first number.
 SCRIPT = """
 for (const table of document.querySelectorAll("table.sortable")) {
   const heads = [...table.tHead.rows[0].cells];
@@ -55,7 +55,7 @@ class Section:
 
 
 def table_html(table: Table) -> str:
-    """Every head is a button that sorts."""
+    """Renders a table whose column headers are sort buttons."""
     head = "".join(f'<th scope="col"><button>{escape(text)}</button></th>' for text in table.head)
     rows = "\n".join(
         "<tr>" + "".join(cell_html(cell) for cell in row) + "</tr>" for row in table.rows

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The report's pictures of curves: accuracy, spread, and the worst attack of each line."""
+"""The report's plots: accuracy, spread, and the worst attack of each line."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ Points = tuple[NDArray[np.float64], NDArray[np.float64]]
 
 @dataclass(frozen=True)
 class Picture:
-    """A picture that stands in the page itself."""
+    """An image that is embedded in the page."""
 
     title: str
-    alt: str  # what is to be seen, for those who cannot
+    alt: str  # alt text
     png: str  # base64
 
 
@@ -37,12 +37,12 @@ def picture(figure: Figure, title: str, alt: str) -> Picture:
 
 
 def literal(text: str) -> str:
-    """The text so that matplotlib draws it as it is, and not as a formula between dollar signs."""
+    """Escapes text so that matplotlib does not read dollar signs as a formula."""
     return printable(text).replace("$", r"\$")
 
 
 def styles(lines: list[str]) -> dict[str, dict[str, object]]:
-    """Colour and marker by line; after the last colour they come again, broken."""
+    """A colour and a marker for each line. When the colours repeat, the dash pattern changes."""
     dashes = ("-", (0, (4, 2)), (0, (1, 1.5)), (0, (5, 1, 1, 1)))
     return {
         line: {
@@ -67,7 +67,7 @@ def curve_by_time(result: Result) -> Points:
 
 
 def has_times(result: Result) -> bool:
-    """Whether its seconds are of the system, and not of a simulation that knows no time."""
+    """Whether the run's times are meaningful: it used real processes or simulated delays."""
     return bool(result.settings["engine"] == "processes" or result.settings["delays"] > 0)
 
 
@@ -79,12 +79,12 @@ def spread_by_step(result: Result) -> Points:
 def panels(
     comparison: Comparison, points: Callable[[Result], Points], percent: bool, axis: str, value: str
 ) -> Figure:
-    """A graph an attack: the mean over seeds, and a band of one standard deviation."""
+    """One panel per attack, with the mean over seeds and a band of one standard deviation."""
     attacks, lines = comparison.attacks, comparison.lines()
     look = styles(list(comparison.every))
     columns = min(3, len(attacks))
     rows = -(-len(attacks) // columns)
-    beside = min(2, columns)  # names of lines: a single graph is too narrow for two
+    beside = min(2, columns)  # legend columns: a single panel is too narrow for two
     figure = Figure(figsize=(1 + 3.4 * columns, 1.2 + 2.5 * rows + 0.2 * -(-len(lines) // beside)),
                     layout="constrained")  # fmt: skip
     grid = figure.subplots(rows, columns, sharex=True, sharey=True, squeeze=False)
@@ -110,7 +110,7 @@ def panels(
 
 
 def draw(axes: Axes, curves: list[Points], look: dict[str, object], percent: bool) -> None:
-    """One line: its seeds on a common grid of the horizontal axis."""
+    """Draws one line, after interpolating its seeds to common x values."""
     curves = [(x, y) for x, y in curves if len(x)]
     if not curves:
         return
@@ -130,7 +130,7 @@ def draw(axes: Axes, curves: list[Points], look: dict[str, object], percent: boo
 def worst_bars(worst: dict[str, tuple[str, Mean]], counts: dict[str, int]) -> Figure:
     """Each line's accuracy under its worst attack, with the deviation over seeds.
 
-    `counts`: how many attacks each line has met, no attack among them.
+    `counts` is the number of attacks that each line was run under, counting "none".
     """
     order = sorted(worst, key=lambda line: worst[line][1].value)
     figure = Figure(figsize=(8.5, 1.1 + 0.34 * len(order)), layout="constrained")
@@ -178,18 +178,18 @@ def of_comparison(comparison: Comparison) -> list[Picture]:
         ))  # fmt: skip
     if len(comparison.attacks) > 1:
         worst = {line: worst_of(some) for line, some in comparison.lines().items()}
-        told = ", ".join(
+        listed = ", ".join(
             f"{line} ({mean.text} %, {attack})" for line, (attack, mean) in worst.items()
         )
         found.append(picture(
             worst_bars(worst, comparison.attack_counts()),
             f"Under the worst attack: {comparison.title}",
-            f"Accuracy under the worst attack, one bar each, for {told}.",
+            f"Accuracy under the worst attack, one bar each, for {listed}.",
         ))  # fmt: skip
     return found
 
 
 def smallest(results: tuple[Result, ...]) -> float:
-    """The least spread above zero, from which the axis is logarithmic."""
+    """The smallest positive spread. The axis is logarithmic above it."""
     values = [finite(value) for result in results for value in result.outcome["spread"]]
     return min(value for value in values if value > 0)

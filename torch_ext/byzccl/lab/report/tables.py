@@ -16,7 +16,7 @@ SEED = ("seed",)
 
 
 def names_of(results: list[Result]) -> list[str]:
-    """The fields that tell the results apart, with system, rule and attack in any case."""
+    """The fields that distinguish the results. System, rule and attack are always included."""
     always = ["system", "rule", "attack"]
     others = telling(settings_of(results), [*always, *TASK, *LINE, *ATTACK])
     return [*always, *(name for name in others if name not in always)]
@@ -27,7 +27,7 @@ def cells(result: Result, names: Sequence[str]) -> list[Cell]:
 
 
 def all_results(results: list[Result]) -> Table:
-    """A row for each run but its seeds."""
+    """One row per setting, averaged over seeds."""
     names = names_of(results)
     rows = []
     for some in grouped(results, lambda r: r.without(SEED)).values():
@@ -94,7 +94,7 @@ def left_out(results: list[Result]) -> Table | None:
 
 
 def shares_left_out(result: Result) -> tuple[float, float] | None:
-    """Of Byzantine and of honest workers; None if nobody was ever left out."""
+    """The mean share of steps without weight for (Byzantine, honest) workers; None if all are 0."""
     counts = {int(node): count for node, count in result.outcome["excluded"].items()}
     if not counts:
         return None

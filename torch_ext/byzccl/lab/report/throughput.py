@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Steps a second against plain SGD, as a table and as pictures."""
+"""Steps per second compared with plain SGD, as a table and as plots."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from byzccl.lab.tables import Cell, Table
 
 PLAIN = {"system": "sharded", "rule": "mean", "attack": "none"}
 SAME = ("data", "model", "workers", "batch", "engine", "delays", "local_steps")
-"""The fields that a run shares with the plain SGD that it is set against."""
+"""The fields that a run must share with its plain SGD baseline."""
 
 
 class Throughput:
-    """Of runs whose seconds mean something: over real processes, or on a simulated clock."""
+    """The throughput of runs with meaningful times: real processes or simulated delays."""
 
     def __init__(self, results: list[Result]) -> None:
         self.results = [
@@ -27,7 +27,7 @@ class Throughput:
         self._plain = {task: speed(some) for task, some in grouped(plain, _task).items()}
 
     def plain(self, result: Result) -> float | None:
-        """Steps a second of plain SGD on the same task; None where that was not run."""
+        """Steps per second of plain SGD on the same task; None if that was not run."""
         return self._plain.get(_task(result))
 
     def table(self) -> Table | None:
@@ -52,9 +52,9 @@ class Throughput:
         )  # fmt: skip
 
     def picture(self, comparison: Comparison) -> Picture | None:
-        """A bar for each line of one task; None where nothing can be set against plain SGD."""
+        """A bar for each line of one task; None if there is nothing to compare with plain SGD."""
         timed = {id(result) for result in self.results}
-        bars: dict[str, tuple[float, float]] = {}  # steps a second, and those of plain SGD
+        bars: dict[str, tuple[float, float]] = {}  # steps per second: (this line, plain SGD)
         for line, results in comparison.lines().items():
             some = [r for r in results if id(r) in timed]
             plain = self.plain(some[0]) if some else None
@@ -62,10 +62,12 @@ class Throughput:
                 bars[line] = speed(some), plain
         if all(own == plain for own, plain in bars.values()):
             return None
-        told = ", ".join(f"{line} {100 * own / plain:.0f} %" for line, (own, plain) in bars.items())
+        listed = ", ".join(
+            f"{line} {100 * own / plain:.0f} %" for line, (own, plain) in bars.items()
+        )
         return picture(
             bars_against_plain(bars, comparison), f"Throughput: {comparison.title}",
-            f"Steps a second, in percent of plain SGD's, one bar each: {told}.",
+            f"Steps a second, in percent of plain SGD's, one bar each: {listed}.",
         )  # fmt: skip
 
 
@@ -74,13 +76,13 @@ def _task(result: Result) -> tuple[object, ...]:
 
 
 def speed(results: list[Result]) -> float:
-    """Steps a second, over all of the runs."""
+    """Steps per second over all of the runs."""
     seconds = sum(finite(r.outcome["seconds"]) for r in results)
     return float(sum(r.settings["steps"] for r in results) / seconds)
 
 
 def bars_against_plain(bars: dict[str, tuple[float, float]], comparison: Comparison) -> Figure:
-    """Longest first. Each line has the colour that it has in the curves."""
+    """Draws the bars, longest first. Each line has the same colour as in the curves."""
     order = sorted(bars, key=lambda line: bars[line][0] / bars[line][1])
     look = styles(list(comparison.every))
     figure = Figure(figsize=(8.5, 1.2 + 0.34 * len(order)), layout="constrained")
@@ -89,7 +91,7 @@ def bars_against_plain(bars: dict[str, tuple[float, float]], comparison: Compari
     colours = [str(look[line]["color"]) for line in order]
     axes.barh([*map(literal, order)], shares, color=colours, alpha=0.85)
     axes.axvline(100, color="black", linewidth=1.2, linestyle=(0, (4, 2)))
-    clear = {"facecolor": "white", "edgecolor": "none", "pad": 1.5}  # of the line behind the text
+    clear = {"facecolor": "white", "edgecolor": "none", "pad": 1.5}  # hides the dashed line
     for k, line in enumerate(order):
         text = f"{shares[k]:.0f} %, {bars[line][0]:.3g} steps/s"
         axes.text(shares[k] + 1.5, k, text, va="center", fontsize=8, bbox=clear)

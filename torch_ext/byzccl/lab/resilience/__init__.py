@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""How far Byzantine vectors push each rule, beside what is proven: `lab resilience`."""
+"""`lab resilience`: how far Byzantine vectors move each rule, compared with its proven bound."""

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The adversaries of the matrix: each attack on vectors, at strengths that differ in kind."""
+"""The adversaries of the resilience matrix: each attack on vectors, at several strengths."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KINDS = {
     ),
     "NaN, Inf": ("nan", "inf"),
 }  # fmt: skip
-"""By kind, from the subtle to the loud."""
+"""The attacks by kind, from subtle to obvious."""
 KIND_OF = {attack: kind for kind, attacks in KINDS.items() for attack in attacks}
 
 STEP = 100
@@ -38,7 +38,7 @@ STEP = 100
 
 
 def possible(attack: str, n: int, f: int) -> bool:
-    """Whether it is defined there: fang_krum asks Krum, which needs more honest ranks."""
+    """Whether the attack is defined for n and f: fang_krum runs Krum, which needs n >= 2 f + 3."""
     return attack != "fang_krum" or n >= 2 * f + 3
 
 
@@ -54,6 +54,6 @@ def colluders(attack: str, honest: torch.Tensor, earlier: torch.Tensor, f: int) 
 
 
 def tailored(attack: str, honest: torch.Tensor, f: int, rule: str) -> torch.Tensor:
-    """The same for an attack that asks the rule: f copies of one vector."""
+    """Like colluders(), for an attack that queries the rule: f copies of one vector."""
     row = craft(honest, attack, n=len(honest) + f, f=f, rank=0, step=STEP, rule=rule)
     return row.expand(f, -1)

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""How far f Byzantine vectors can push each rule at most; docs/resilience.md has the proofs.
+"""Upper bounds on how far f Byzantine vectors can move each rule from the honest mean.
 
 All distances are in spreads: the root mean square distance of the honest vectors from their mean.
+docs/resilience.md has the proofs.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ ZERO = 1.0
 """How far the zero vector lies from the honest mean; some rules measure from there."""
 
 LIMITS = {"multi_bulyan": 5.0}
-"""Where no bound is known: the most that was ever seen, and some room, in multiples of the
-trimmed mean's bound, which no rule can undercut. They are there to notice a change for the worse.
+"""Empirical limits for rules without a proven bound, used to detect regressions.
+
+Each is the largest distance observed plus a margin, in multiples of the trimmed mean's bound, which
+no rule can beat.
 """
 
 CAF_EXACT_ROWS = 32
@@ -24,17 +27,17 @@ CAF_EXACT_ROWS = 32
 
 
 def of_some(count: int, n: int, f: int) -> float:
-    """The mean of any `count` of the n - f honest vectors."""
+    """The bound for the mean of any `count` of the n - f honest vectors."""
     return math.sqrt((n - f - count) / count)
 
 
 def nearest(centre: float, n: int, f: int) -> float:
-    """The mean of the n - f vectors nearest to a centre."""
+    """The bound for the mean of the n - f vectors nearest to a point at distance `centre`."""
     return 2 * math.sqrt(f / (n - f) * (1 + centre**2))
 
 
 def nearest_few(centre: float) -> float:
-    """The mean of any number, up to n - f, of the vectors nearest to a centre."""
+    """The bound for the mean of up to n - f vectors nearest to a point at distance `centre`."""
     return math.sqrt(1 + centre**2) + centre
 
 
@@ -44,7 +47,7 @@ def clipped(tau: float) -> float:
 
 
 def shortened(n: int, f: int) -> float:
-    """How far the honest mean moves behind arc, which shortens the k longest vectors."""
+    """How far the honest mean moves under arc, which clips the k longest vectors."""
     k, honest = 2 * f * (n - f) // n, n - f
     return math.sqrt(k / honest) * (1 + math.sqrt(k / (honest - k)))
 
@@ -62,23 +65,24 @@ def krum(n: int, f: int) -> float:
 
 
 def within_reach(threshold: float, n: int, f: int) -> float:
-    """Each vector that counts sees n - 2 f honest ones within sqrt(threshold) widths."""
+    """The bound if each kept vector has n - 2 f honest ones within sqrt(threshold) diameters."""
     return f * math.sqrt(2 * threshold / (n - f)) + trimmed_mean(n, f)
 
 
 def clipped_mean(threshold: float, n: int, f: int) -> float:
     """The result is guarded_mean's, mixed with at most f vectors that are scaled down."""
-    farthest = math.sqrt(2 * threshold * (n - f)) + trimmed_mean(n, f)  # of an unflagged vector
+    # Bound for an unflagged vector.
+    farthest = math.sqrt(2 * threshold * (n - f)) + trimmed_mean(n, f)
     return (n - f) / n * within_reach(threshold, n, f) + f / n * (farthest + 2 * ZERO)
 
 
 def faba(n: int, f: int) -> float:
-    farthest = n / (n - 2 * f) * math.sqrt(n - f - 1)  # of a Byzantine vector that stays
+    farthest = n / (n - 2 * f) * math.sqrt(n - f - 1)  # bound for a kept Byzantine vector
     return f / (n - f) * farthest + trimmed_mean(n, f)
 
 
 def bulyan(n: int, f: int) -> float:
-    centre = of_some((n + 1) // 2 - 2 * f, n, f)  # of the n - 2 f that Krum selects
+    centre = of_some((n + 1) // 2 - 2 * f, n, f)  # median of the n - 2 f that Krum selects
     return math.sqrt((n - f) / (n - 3 * f) * (1 + centre**2)) + centre
 
 
@@ -87,8 +91,8 @@ def caf(n: int, f: int) -> float:
     return exact if n <= CAF_EXACT_ROWS else exact * math.sqrt(n)
 
 
-# Where n - f vectors are equal, all others are broken. The next two then go to that value, which
-# may be farther away than their formulas say.
+# If n - f vectors are equal, all others count as broken. The next two rules then move to that
+# common value, which may be farther away than their usual formulas allow.
 def centered_clipping(tau: float, n: int, f: int) -> float:
     to_equal = f / n * ZERO + (n - f) / n * trimmed_mean(n, f)
     return max(f / n * (ZERO + tau) + (n - f) / n * clipped(tau), to_equal)
@@ -117,11 +121,11 @@ PROVEN: dict[str, Callable[[int, int], float]] = {
     "phocas": lambda n, f: nearest(trimmed_mean(n, f), n, f),
     "sign_majority": median,
 }
-"""By n and f, for the rules that have no other parameter or keep its default."""
+"""Bounds as functions of n and f, for rules that have no other parameter or keep its default."""
 
 
 FROM_ZERO = ("cge", "clip", "centered_clipping", "clipped_mean")
-"""They measure from the zero vector, whose distance is known only before any other step."""
+"""These measure from the zero vector, whose distance is known only before any pre-aggregation."""
 COVERED = {"f", "m", "s", "seed", "tau", "threshold"}
 """Parameters for which the proofs hold, whatever their value."""
 

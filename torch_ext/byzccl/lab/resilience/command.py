@@ -17,7 +17,7 @@ from byzccl.lab.recipes.command import markdown_table
 from byzccl.lab.resilience import matrix, tables
 
 PICTURED = (11, 2)
-"""The smallest size that every rule allows: only there all can be compared."""
+"""The smallest (n, f) of the matrix that every rule allows, so that all rules can be compared."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,7 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def sizes(workers: int | None, byzantine: int | None) -> tuple[tuple[int, int], ...]:
-    """Those that were asked for. Raises ValueError for numbers that make no size."""
+    """The requested (n, f) pairs. Raises ValueError for an invalid pair."""
     if workers is None and byzantine is None:
         return matrix.SIZES
     if workers is None or byzantine is None:
@@ -46,10 +46,10 @@ def sizes(workers: int | None, byzantine: int | None) -> tuple[tuple[int, int], 
 def resilience(
     rules: list[str] | None, where: tuple[tuple[int, int], ...], seed: int, out: Path
 ) -> tuple[dict[str, Any], str]:
-    """Measures the matrix. Returns its content as JSON takes it, and as text.
+    """Measures the matrix. Returns it as JSON content and as text.
 
-    Writes resilience.json and resilience.svg into `out`. Raises ValueError for a rule that cannot
-    be read, and where no rule allows any of the sizes.
+    Writes resilience.json and resilience.svg into `out`. Raises ValueError if a rule cannot be
+    parsed, or if no rule allows any of the sizes.
     """
     check_at_most("seed", seed, MOST_SEED // 2)  # the matrix draws with 2 seed + 1
     names = rules or list(matrix.rules())
@@ -70,13 +70,13 @@ def resilience(
     out.mkdir(parents=True, exist_ok=True)
     (out / "resilience.json").write_text(json.dumps(content, allow_nan=False), encoding="utf-8")
     if shown:
-        from byzccl.lab.resilience import picture  # matplotlib, which other commands do without
+        from byzccl.lab.resilience import picture  # deferred: it imports matplotlib
 
         picture.draw(shown, out / "resilience.svg")
     return content, "\n".join(markdown_table(asdict(table)) for table in found)
 
 
 def as_json(cell: matrix.Cell) -> dict[str, Any]:
-    """Its fields and kind; a number that is not finite is null."""
+    """The cell's fields and kind. Infinite numbers become null."""
     fields = {**asdict(cell), "kind": cell.kind}
     return {k: None if v in (math.inf, -math.inf) else v for k, v in fields.items()}

@@ -27,14 +27,14 @@ SIZES = ((3, 1), (4, 1), (5, 2), (7, 2), (8, 1), (8, 3), (11, 2), (16, 7), (64, 
 HONEST = ("iid", "two clusters")
 COLUMNS = 16
 ROUNDING = 1 + 1e-4
-"""Bounds are of exact numbers, outputs are float32."""
+"""A tolerance: the bounds assume exact arithmetic, but the outputs are float32."""
 
 ARGUMENTS = {"centered_clipping": "centered_clipping(tau=2)"}
 COMBINED = (
     "nnm+trimmed_mean", "nnm+krum", "nnm+geometric_median", "arc+mda", "clip(tau=2)+median",
     "bucketing(s=2)+trimmed_mean",
 )  # fmt: skip
-"""Those of docs/guide/choosing.md, and the geometric median behind nnm."""
+"""The combinations in docs/guide/choosing.md, and the geometric median after nnm."""
 
 
 def rules() -> tuple[str, ...]:
@@ -50,7 +50,7 @@ class Cell:
     honest: str
     attack: str
     distance: float
-    """Of the output from the honest mean, in spreads; inf if it is not finite."""
+    """The output's distance from the honest mean, in spreads; inf if it is not finite."""
     bound: float
 
     @property
@@ -80,7 +80,7 @@ def spread(x: torch.Tensor) -> float:
 
 
 def distances(outputs: list[torch.Tensor], honest: torch.Tensor) -> list[float]:
-    """From each output to the mean of the honest vectors, in spreads; inf if it is not finite."""
+    """Each output's distance from the honest mean, in spreads; inf if it is not finite."""
     honest = honest.double()
     unit = max(spread(honest), 1e-9)  # signs may all be equal
     off = (torch.stack(outputs).double() - honest.mean(0)).norm(dim=1) / unit
@@ -92,7 +92,7 @@ def cells(
 ) -> list[Cell]:
     """Each rule against every adversary, at each size that its definition allows; rule by rule.
 
-    Raises InvalidArgument for a rule that cannot be read.
+    Raises InvalidArgument if a rule cannot be parsed.
     """
     names = list(dict.fromkeys(names))
     found = [cell for n, f in sizes for cell in _cells(names, n, f, seed)]
@@ -118,7 +118,7 @@ def _cells(names: list[str], n: int, f: int, seed: int) -> Iterator[Cell]:
                 if x is None:
                     x = torch.cat([tailored(attack, honest, f, text), honest])
                 outputs.append(byzccl.aggregate(x, text, own=own, step=STEP))
-            # A vote on signs sees nothing else of the vectors.
+            # sign_majority sees only the signs of the vectors.
             seen = honest.sign() if name == "sign_majority" else honest
             most = bound(text, n, f)
             for attack, off in zip(here, distances(outputs, seen), strict=True):
@@ -130,7 +130,7 @@ def with_f(rule: str, n: int, f: int) -> str:
 
 
 def allowed(rule: str, n: int) -> bool:
-    """Whether the rule's own bound on n holds. Raises InvalidArgument if it cannot be read."""
+    """Whether the rule's bound on n holds. Raises InvalidArgument if it cannot be parsed."""
     core = core_rule(rule)
     try:
         core.plan(n)

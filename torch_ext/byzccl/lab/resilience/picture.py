@@ -17,11 +17,11 @@ from byzccl.lab.resilience.tables import number, worst
 COLOURS = ("#f3f7fb", "#a9cbe6", "#3f7fb8", "#173a63")
 BEYOND, INK = "#a4243b", "#1b2733"
 MOST = 2.0
-"""Distances above it have one colour."""
+"""All distances above this value share one colour."""
 
 
 def draw(cells: list[Cell], path: Path) -> None:
-    """Writes the picture of cells that share n and f: the rule that holds out best comes first."""
+    """Writes the heat map of cells that share n and f, with the most resilient rule first."""
     found = worst(cells, lambda c: (c.rule, c.kind))
     kinds = [kind for kind in KINDS if any(c.kind == kind for c in cells)]
     rows = {

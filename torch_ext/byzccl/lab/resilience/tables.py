@@ -17,7 +17,7 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 def worst(cells: Iterable[Cell], key: Callable[[Cell], Key]) -> dict[Key, Cell]:
-    """Of the cells with the same key, the one whose output lies farthest out."""
+    """For each key, the cell whose output is farthest from the honest mean."""
     found: dict[Key, Cell] = {}
     for cell in cells:
         one = key(cell)
@@ -27,7 +27,7 @@ def worst(cells: Iterable[Cell], key: Callable[[Cell], Key]) -> dict[Key, Cell]:
 
 
 def number(value: float) -> str:
-    """Two decimals, and less of large numbers."""
+    """Formats a number with two decimals, or with less precision if it is large."""
     if math.isinf(value):
         return "∞"
     if value < 10:
@@ -57,7 +57,7 @@ def of_bound(cell: Cell) -> str:
 
 
 def by_kind(cells: list[Cell]) -> Table:
-    """Of one size, as in the picture."""
+    """The worst distance by rule and kind of attack, for cells of one size."""
     found = worst(cells, lambda c: (c.rule, c.kind))
     kinds = [kind for kind in KINDS if any(c.kind == kind for c in cells)]
     rows = [

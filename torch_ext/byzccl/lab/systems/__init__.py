@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The systems of the field, each as what its nodes do: a new one is a file and a line here."""
+"""Distributed training systems, each defined by its nodes' behaviour and listed in _ALL."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from byzccl.lab.systems.requests import Role
 
 
 class System(Protocol):
-    """A system, as far as an engine needs to know it."""
+    """The interface of a system that the engines use."""
 
     @property
     def name(self) -> str: ...
@@ -26,7 +26,7 @@ class System(Protocol):
 
     def nodes(self, e: Experiment) -> Nodes: ...
     def observed(self, e: Experiment) -> tuple[int, ...]:
-        """The honest nodes whose models count."""
+        """The honest nodes whose models are evaluated."""
 
     def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:
         """The behaviour of node `number`. All nodes start from the same model, `start` [d]."""
@@ -44,5 +44,5 @@ _ALL: tuple[System, ...] = (
 
 
 def system_of(e: Experiment) -> System:
-    """Raises KeyError for a name that is none: checks.checked() has looked."""
+    """The experiment's system. checks.checked() has already rejected unknown names."""
     return {system.name: system for system in _ALL}[e.system]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A rule over the vectors that a node has heard, with the memory that some rules need."""
+"""Applies a rule to the vectors that a node received, keeping the state that some rules need."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Aggregator:
     ) -> tuple[torch.Tensor | None, tuple[int, ...]]:
         """The aggregate [d], or None where the rule fails closed, and the nodes without weight.
 
-        Raises QuorumLost if the rule cannot do with so few rows.
+        Raises QuorumLost if there are too few rows for the rule.
         """
         rows = heard.rows
         previous = self.previous

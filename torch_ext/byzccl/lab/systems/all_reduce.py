@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ring, sharded and sketched all-reduce: every node holds the model, and no one serves.
+"""Ring, sharded and sketched all-reduce: every node holds the model, and there is no server.
 
 every node   gradient of step t -> robust all-reduce -> the same update everywhere
 """
@@ -71,7 +71,7 @@ def reduce(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     for step in range(e.steps):
         if liar is None:
             sent = yield from nodes.gradient(momentum, model, step)
-            if not adversary.on_messages(e.attack):  # else nobody crafts from what it sees
+            if not adversary.on_messages(e.attack):  # attacks on messages need no honest vectors
                 yield from nodes.tell(number, Kind.GRADIENT, step, sent, ())
         else:
             sent = yield from liar.crafted(step)

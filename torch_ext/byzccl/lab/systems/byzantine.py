@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Byzantine nodes: each step they see what honest nodes send, and send what the attack makes of it.
+"""Byzantine nodes: in each step they see the honest vectors and compute an attack from them.
 
-Real attackers know less: this is the strongest form of each attack. One that sees q honest vectors
-does not wait for more, or it would come last and be left out of every quorum.
+Real attackers know less: this is the strongest form of each attack. A Byzantine node waits for only
+q honest vectors; otherwise it would be last and miss every quorum.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from byzccl.lab.systems.requests import (
 
 
 class Liar:
-    """One Byzantine node's lies of one kind, to `to`."""
+    """Crafts one Byzantine node's vectors of one kind and sends them to the nodes `to`."""
 
     def __init__(self, nodes: Nodes, node: int, kind: Kind, to: tuple[int, ...], q: int) -> None:
         e = nodes.experiment
@@ -36,10 +36,10 @@ class Liar:
         self.node, self.kind, self.to, self.q = node, kind, to, q
         self.f = len(self.peers) - len(self.honest)
         text = e.attack if worker else e.attack_of_servers
-        # The rule of its receivers: some attacks try their vectors on it.
+        # The receivers' rule, which some attacks test their vectors against.
         self.rule = nodes.rule if worker else f"median(f={e.declared_f_servers})"
-        # An attack that tells receivers different things (equivocate) is no function of honest
-        # vectors.
+        # An attack on messages (equivocate) sends different vectors to different receivers, so it
+        # is not a function of the honest vectors.
         self.splits = adversary.on_messages(text)
         self.attack = adversaries.Adversary("none" if self.splits else text)
 
@@ -52,7 +52,7 @@ class Liar:
         )  # fmt: skip
 
     def lie(self, step: int) -> Part:
-        """Crafts and sends. Raises Overtaken."""
+        """Crafts the step's vector and sends it. Raises Overtaken."""
         vector = yield from self.crafted(step)
         if self.splits:
             yield Publish(self.kind, step, vector, self.to[0::2])
@@ -62,7 +62,7 @@ class Liar:
 
 
 class LiarAmongNeighbours(Liar):
-    """In gossip; `dissensus` tells each neighbour what undoes that neighbour's own step."""
+    """An attacker in gossip. `dissensus` sends each neighbour a vector that undoes its mixing."""
 
     def __init__(self, nodes: Nodes, node: int, kind: Kind, found: Graph) -> None:
         super().__init__(nodes, node, kind, found.neighbours[node], len(nodes.honest_workers))
@@ -76,9 +76,9 @@ class LiarAmongNeighbours(Liar):
         heard: Heard = yield Collect(self.kind.seen, step, self.honest, self.q, 1)
         for receiver in self.to:
             if receiver in heard.nodes:
-                yield Publish(self.kind, step, self.told(receiver, heard, step), (receiver,))
+                yield Publish(self.kind, step, self.crafted_for(receiver, heard, step), (receiver,))
 
-    def told(self, receiver: int, heard: Heard, step: int) -> torch.Tensor:
+    def crafted_for(self, receiver: int, heard: Heard, step: int) -> torch.Tensor:
         liars = [node for node in self.found.neighbours[receiver] if node not in self.honest]
         weights = self.weights[receiver, [*heard.nodes, *liars]]
         h, f = len(heard.nodes), len(liars)
@@ -89,7 +89,7 @@ class LiarAmongNeighbours(Liar):
 
 
 def lying_worker(nodes: Nodes, node: int, to: tuple[int, ...], q: int) -> Role:
-    """Sees q honest gradients a step and sends its lie to the nodes `to`."""
+    """In each step, observes q honest gradients and sends a crafted one to the nodes `to`."""
     e = nodes.experiment
     liar = Liar(nodes, node, Kind.GRADIENT, to, q)
     step = 0
@@ -100,11 +100,11 @@ def lying_worker(nodes: Nodes, node: int, to: tuple[int, ...], q: int) -> Role:
         except Overtaken as gone:
             step = gone.step
         except QuorumLost:
-            return  # the honest ones have ended
+            return  # the honest nodes have finished
 
 
 def lying_server(nodes: Nodes, node: int, q: int) -> Role:
-    """Lies about its model to the workers, and to the other servers where they contract."""
+    """Sends crafted models to the workers, and to the other servers in contraction steps."""
     e = nodes.experiment
     others = tuple(server for server in nodes.servers if server != node)
     scatter = Liar(nodes, node, Kind.MODEL, nodes.workers, q)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""ByzSGD: replicated servers, some of them Byzantine, beside Byzantine workers.
+"""ByzSGD: replicated servers and workers, some of each Byzantine.
 
     server   model of step t                    -> every worker
     worker   gradient at the median of models   -> every server
@@ -7,7 +7,8 @@
     server   every T steps: model -> every server; the median of the first q models
 
 El-Mhamdi, Guerraoui, Guirguis, Hoang, Rouault, "Genuinely Distributed Byzantine Machine Learning",
-PODC 2020. The last two steps keep the honest servers together: without them each goes its own way.
+PODC 2020. The exchange of models and their median (the contraction) keep the honest servers
+together; without them the servers drift apart.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from byzccl.lab.systems.requests import (
 
 
 class ByzSgd:
-    """n_ps >= 3 f_ps + 2 servers, n_w >= 3 f_w + 1 workers."""
+    """Needs n_ps >= 3 f_ps + 2 servers and n_w >= 3 f_w + 1 workers."""
 
     name = "byzsgd"
 
@@ -85,8 +86,11 @@ class ByzSgd:
 
 
 def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
-    """Scatter every step, gather every T. A server that falls behind jumps to where the others are
-    and comes back to their models with the next contraction."""
+    """An honest server: scatters its model every step, and gathers models every T steps.
+
+    A server that falls behind skips to the others' step. The next contraction brings its model back
+    to theirs.
+    """
     e = nodes.experiment
     aggregator, model = Aggregator(e.rule_text), start.clone()
     q = e.quorum or e.workers
@@ -109,7 +113,7 @@ def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
 
 
 def contract(nodes: Nodes, number: int, step: int, model: torch.Tensor) -> Part:
-    """The coordinate-wise median of the first models of servers, the own one among them."""
+    """The coordinate-wise median of the first server models to arrive, including this server's."""
     e = nodes.experiment
     yield from nodes.tell(number, Kind.CONTRACTION, step, model, nodes.servers)
     q = e.server_quorum or e.servers
@@ -118,12 +122,12 @@ def contract(nodes: Nodes, number: int, step: int, model: torch.Tensor) -> Part:
             Kind.CONTRACTION, step, nodes.servers, q, fewest_servers(e, q), own=model
         )
     except Overtaken:
-        return model  # the others are further: the next contraction brings this one back
+        return model  # the others are ahead; this server catches up at the next contraction
     return byzccl.aggregate(heard.rows, median(e))
 
 
 def work(nodes: Nodes, number: int) -> Role:
-    """The gradient at the coordinate-wise median of the first models."""
+    """An honest worker: sends the gradient at the coordinate-wise median of the first models."""
     e = nodes.experiment
     momentum = Momentum(e.momentum)
     q = e.server_quorum or e.servers
@@ -143,10 +147,10 @@ def work(nodes: Nodes, number: int) -> Role:
 
 
 def work_with_filters(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
-    """Reads one server a step, and the next one if the model does not pass the filters.
+    """A worker that reads one server per step, and the next server if the model fails a filter.
 
-    After a gather it takes the median of all, as the servers do. If every server that was to send
-    to it is turned down, it goes on from its own speculative model.
+    After a gather it takes the median of all models, as the servers do. If it rejects every server
+    assigned to it, it continues from its own speculative model.
     """
     e = nodes.experiment
     momentum, filters = Momentum(e.momentum), Filters(e, start)
@@ -167,7 +171,7 @@ def first_that_passes(nodes: Nodes, number: int, step: int, filters: Filters) ->
         try:
             heard: Heard = yield Collect(Kind.MODEL, step, (server,), 1, 1, patience=1)
         except (Overtaken, QuorumLost):
-            continue  # it is silent, which an honest server is not
+            continue  # an honest server would have answered
         model = heard.rows[0]
         if not filters.is_near(model, step):
             continue
@@ -185,8 +189,10 @@ def is_gather(e: Experiment, step: int) -> bool:
 
 
 def servers_of(nodes: Nodes, worker: int, step: int) -> tuple[int, ...]:
-    """Whom a worker reads, in order: f_ps + 1 servers, so that one of them is honest. They move on
-    by one each step, from a start of the worker's own."""
+    """The f_ps + 1 servers that a worker reads, in order, so that at least one is honest.
+
+    Each worker has its own starting server, which advances by one each step.
+    """
     e = nodes.experiment
     start = (e.seed + 7919 * nodes.worker_number(worker)) % e.servers
     count = e.declared_f_servers + 1
@@ -202,7 +208,7 @@ def readers(nodes: Nodes, server: int, step: int) -> tuple[int, ...]:
 
 
 def fewest_servers(e: Experiment, q: int) -> int:
-    """Models without which a step cannot be."""
+    """The minimum number of models that a step needs."""
     return max(1, min(q, e.servers - e.declared_f_servers))
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A node that does what an honest one does, and fails at it."""
+"""Wraps an honest node's role in a fault: silence, delay or a crash."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from byzccl.lab.systems.requests import AllReduce, Crash, Pause, Publish, Role
 
 
 def faulty(role: Role, text: str) -> Role:
-    """`role` under the fault `text`: nothing it publishes leaves, or leaves late, or it crashes."""
+    """Runs `role` under the fault `text`: its messages are dropped or delayed, or it crashes."""
     name, number = fault.parse(text)
     answer: Any = None
     while True:
@@ -28,5 +28,5 @@ def faulty(role: Role, text: str) -> Role:
             yield Pause(number)
         try:
             answer = yield request
-        except Exception as error:  # the engine's: Overtaken, QuorumLost
+        except Exception as error:  # from the engine: Overtaken or QuorumLost
             answer = error

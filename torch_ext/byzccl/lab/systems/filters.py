@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How a worker of synchronous ByzSGD judges a model that it reads from one server alone.
+"""The filters with which a worker of synchronous ByzSGD checks a model from a single server.
 
 The formulas are those of the authors' programs (LPD-EPFL/Garfield, byzWorker.py), which compute
 both filters and enforce neither; here a model that fails one is not used.
@@ -15,11 +15,11 @@ import torch
 from byzccl.lab.experiment import Experiment
 
 KEPT = 50
-"""Quotients that the Lipschitz filter remembers."""
+"""The number of recent quotients that the Lipschitz filter keeps."""
 
 
 class Filters:
-    """One worker's, over the steps of a run."""
+    """One worker's filters and their state during a run."""
 
     def __init__(self, e: Experiment, start: torch.Tensor) -> None:
         self.e = e
@@ -32,7 +32,8 @@ class Filters:
     def is_near(self, model: torch.Tensor, step: int) -> bool:
         """Outliers: ||speculative - model|| <= lr ||g|| ((3T+2)(n_w-f_w) / (4 f_w) + 2 (t mod T)).
 
-        g is the last gradient. Without Byzantine workers, or without a gradient, all are near.
+        g is the last gradient. If the declared f is 0 or there is no gradient yet, every finite
+        model passes.
         """
         e = self.e
         if e.declared_f == 0 or self.gradient is None:
@@ -43,8 +44,11 @@ class Filters:
         return float((self.speculative - model).norm()) <= bound
 
     def is_smooth(self, model: torch.Tensor, gradient: torch.Tensor) -> bool:
-        """Lipschitz: ||g - g'|| / ||x - x'|| is at most the (n_ps - f_ps) / n_ps quantile of those
-        seen so far; ' are those of the step before."""
+        """The Lipschitz filter, on the quotient ||g - g'|| / ||x - x'||.
+
+        g' and x' are the previous step's gradient and model. The quotient must be at most the (n_ps
+        - f_ps) / n_ps quantile of the recent quotients.
+        """
         quotient = self._quotient(model, gradient)
         if not math.isfinite(quotient):
             return False
@@ -56,7 +60,7 @@ class Filters:
         return quotient <= float(torch.quantile(seen, share))
 
     def accept(self, model: torch.Tensor, gradient: torch.Tensor, step: int) -> None:
-        """The worker goes on from `model`, with `gradient` there."""
+        """Records that the worker continues from `model`, where its gradient is `gradient`."""
         quotient = self._quotient(model, gradient)
         if self.model is not None and math.isfinite(quotient):
             self.quotients.append(quotient)

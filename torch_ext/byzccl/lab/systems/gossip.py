@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Gossip: every node has a model of its own and talks to its neighbours in a graph alone.
+"""Gossip: every node has its own model and communicates only with its neighbours in a graph.
 
     every node   half = model - lr * its own gradient
     every node   half -> every neighbour
@@ -113,7 +113,7 @@ class Peer:
             step += 1
 
     def exchange(self, kind: Kind, number: int, vector: torch.Tensor) -> Part:
-        """Tells the neighbours and hears them. Fewer than a quorum may be gone: the f, at most."""
+        """Exchanges vectors with the neighbours. Up to f vectors of the quorum may be missing."""
         yield from self.nodes.tell(self.number, kind, number, vector, self.neighbours)
         q = 1 + min(len(self.neighbours), self.e.quorum or len(self.neighbours))
         sources = tuple(sorted((*self.neighbours, self.number)))
@@ -137,7 +137,7 @@ class Peer:
 
 @contextmanager
 def in_steps() -> Iterator[None]:
-    """A node that is overtaken in a round of agreement goes on with a step."""
+    """Converts the round number of an Overtaken exception to a training step."""
     try:
         yield
     except Overtaken as gone:
@@ -150,7 +150,7 @@ def rounds_of(step: int) -> int:
 
 
 def lie(nodes: Nodes, found: graph.Graph, number: int) -> Role:
-    """A Byzantine node: it sees all honest ones, and lies to its neighbours."""
+    """A Byzantine node: it sees all honest vectors and sends crafted ones to its neighbours."""
     e = nodes.experiment
     models, gradients, agreements = (
         LiarAmongNeighbours(nodes, number, kind, found)
@@ -169,4 +169,4 @@ def lie(nodes: Nodes, found: graph.Graph, number: int) -> Role:
         except Overtaken as gone:
             step = max(step + 1, gone.step)
         except QuorumLost:
-            return  # the honest ones have ended
+            return  # the honest nodes have finished

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How a node of gossip combines its neighbours' models with its own."""
+"""How a gossip node combines its neighbours' models with its own."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ CLIP = "self_clip"
 
 
 class Mixer:
-    """Of one node: plain Metropolis weights, self-centred clipping, or a rule of byzccl over the
-    node's own vector and those of its neighbours (`monna` knows which one is the own)."""
+    """Combines one node's vector with those of its neighbours.
+
+    It uses plain Metropolis weights, self-centred clipping, or a byzccl rule. `monna` is given the
+    index of the node's own vector.
+    """
 
     def __init__(self, e: Experiment, graph: Graph, node: int) -> None:
         self.e, self.node = e, node
@@ -29,7 +32,7 @@ class Mixer:
         self.tau = tau_of(e.rule)
 
     def mix(self, heard: Heard, step: int) -> tuple[torch.Tensor, tuple[int, ...]]:
-        """The new vector, and the neighbours without weight. `heard` has the node's own."""
+        """The new vector, and the nodes given no weight. `heard` includes this node's vector."""
         place = heard.nodes.index(self.node)
         own = heard.rows[place]
         if self.aggregator is not None:
@@ -39,18 +42,18 @@ class Mixer:
         differences = heard.rows - own
         if self.e.rule.startswith(CLIP):
             differences = self._clipped(differences, weights, place)
-        # A neighbour that was not heard leaves its weight with this node: a difference of zero.
+        # The weight of a missing neighbour stays with this node, as if its difference were zero.
         mixed = own.clone()
         for weight, difference in zip(weights, differences, strict=True):
             mixed += weight * difference
         return mixed, ()
 
     def _clipped(self, differences: torch.Tensor, weights: list[float], place: int) -> torch.Tensor:
-        """Each difference shortened to tau; what is not finite becomes zero.
+        """Clips each difference to norm tau. A non-finite difference becomes zero.
 
-        Without a tau it is found as in He, Karimireddy, Jaggi, "Byzantine-Robust Decentralized
-        Learning via ClippedGossip", 2022: tau^2 = sum of w d^2 over the neighbours but the f
-        farthest, divided by the weight of those f.
+        If tau is not given, it is computed as in He, Karimireddy, Jaggi, "Byzantine-Robust
+        Decentralized Learning via ClippedGossip", 2022: tau^2 is the sum of w d^2 over all
+        neighbours except the f farthest, divided by the weight of those f.
         """
         norms = differences.double().norm(dim=1)
         tau = self.tau
@@ -67,12 +70,12 @@ class Mixer:
 
 
 def is_of_gossip(rule: str) -> bool:
-    """Whether the rule is one of gossip's own, not of byzccl's table."""
+    """Whether the rule is specific to gossip, rather than one of byzccl's rules."""
     return rule in (PLAIN, CLIP) or rule.startswith(CLIP + "(")
 
 
 def tau_of(rule: str) -> float | None:
-    """tau of self_clip(tau=...), None where it is to be found. Raises ValueError."""
+    """The tau of self_clip(tau=...), or None if it is not given. Raises ValueError."""
     if not rule.startswith(CLIP + "("):
         return None
     tau = form(rule, "rule of gossip", {CLIP: ("tau",)})[1]["tau"]
@@ -82,7 +85,7 @@ def tau_of(rule: str) -> float | None:
 
 
 def check_mixing(e: Experiment, graph: Graph) -> None:
-    """Raises ValueError if a node has too few neighbours for the rule, and names it."""
+    """Raises ValueError, naming the node, if a node has too few neighbours for the rule."""
     if is_of_gossip(e.rule):
         tau_of(e.rule)
         return

@@ -15,10 +15,10 @@ from byzccl.lab.systems.requests import Gradient, Kind, Part, Publish, Role
 
 
 class Nodes:
-    """Servers come first; the Byzantine ones are the last of a kind."""
+    """Node numbering: servers come first. The last servers and the last workers are Byzantine."""
 
     def __init__(self, experiment: Experiment, servers: int) -> None:
-        """`servers`: 0 where every node is a worker."""
+        """`servers` is 0 if every node is a worker."""
         self.experiment = experiment
         e = experiment
         self.servers = tuple(range(servers))
@@ -31,7 +31,7 @@ class Nodes:
 
     @property
     def rule(self) -> str | None:
-        """The rule of byzccl that workers' vectors meet; None where gossip has one of its own."""
+        """The byzccl rule that aggregates the workers' vectors; None for a gossip-specific rule."""
         e = self.experiment
         return None if is_of_gossip(e.rule) else e.rule_text
 
@@ -43,7 +43,7 @@ class Nodes:
         return node in self.honest_servers or node in self.honest_workers
 
     def worker_number(self, node: int) -> int:
-        """Which part of the data is the node's."""
+        """The node's index among the workers, which selects its part of the data."""
         return node - len(self.servers)
 
     def attack_of(self, node: int) -> str:
@@ -54,13 +54,12 @@ class Nodes:
         return e.attack if node in self.workers else e.attack_of_servers
 
     def lies(self, node: int) -> bool:
-        """Whether the node sends what it makes of honest vectors, or parts of messages, in place
-        of its own vectors."""
+        """Whether the node sends crafted vectors or altered messages instead of its own vectors."""
         text = self.attack_of(node)
         return adversary.on_messages(text) or (adversary.on_gradient(text) and not is_fault(text))
 
     def with_fault(self, node: int, role: Role) -> Role:
-        """An honest role as this node carries it out: a faulty one is late, silent or gone."""
+        """Wraps an honest role in this node's fault, if it has one: slow, silent or crash."""
         text = self.attack_of(node)
         return faulty(role, text) if is_fault(text) else role
 
@@ -68,7 +67,7 @@ class Nodes:
         return self.attack_of(node) == adversary.LABEL_FLIP
 
     def sees(self, kind: Kind) -> tuple[int, ...]:
-        """The adversaries to whom honest nodes show what they send of this kind."""
+        """The Byzantine nodes that get a copy of every honest vector of this kind."""
         if kind in (Kind.GRADIENT, Kind.AGREEMENT) or not self.servers:
             seeing = self.byzantine_workers
         else:
@@ -78,12 +77,12 @@ class Nodes:
     def tell(
         self, node: int, kind: Kind, step: int, vector: torch.Tensor, to: tuple[int, ...]
     ) -> Part:
-        """An honest node's vector goes to `to`, and under the adversaries' eyes."""
+        """Sends an honest node's vector to the nodes `to`, and a copy to the adversaries."""
         yield Publish(kind, step, vector, tuple(other for other in to if other != node))
         if seeing := self.sees(kind):
             yield Publish(kind.seen, step, vector, seeing)
 
     def gradient(self, momentum: Momentum, model: torch.Tensor, step: int) -> Part:
-        """An honest worker's vector: its gradient, or its momentum of them."""
+        """The vector that an honest worker sends: its gradient, with momentum if that is set."""
         found = yield Gradient(model, step)
         return momentum.add(found)

@@ -76,7 +76,7 @@ def serve(nodes: Nodes, start: torch.Tensor) -> Role:
 
 
 def work(nodes: Nodes, number: int) -> Role:
-    """Answers each model that comes; of those it was too slow for, only the newest."""
+    """Answers each model with a gradient. A worker that falls behind skips to the newest model."""
     e = nodes.experiment
     momentum = Momentum(e.momentum)
     step = 0
@@ -94,7 +94,7 @@ def work(nodes: Nodes, number: int) -> Role:
 
 
 def fewest(e: Experiment, q: int) -> int:
-    """Answers without which a step cannot be: a silent node is one of the f at most."""
+    """The minimum number of answers that a step needs. Silent nodes count towards f."""
     return max(1, min(q, e.workers - e.declared_f))
 
 

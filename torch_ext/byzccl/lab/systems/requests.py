@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
 """The requests of a system's node to the engine that runs it.
 
-A node is a generator: it yields requests, and the engine sends the answers. So the same node runs
-among processes and in a simulation, and its schedule can be replayed.
+A node is a generator: it yields requests, and the engine sends back the answers. The same node
+therefore runs as a process and in a simulation, and its schedule can be replayed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 
 
 class Kind(IntEnum):
-    """The contents of a message. A SEEN one tells adversaries what an honest node has sent."""
+    """The type of a message. SEEN kinds are the adversaries' copies of honest nodes' messages."""
 
     MODEL = 0
     GRADIENT = 1
@@ -26,8 +26,8 @@ class Kind(IntEnum):
     SEEN_GRADIENT = 5
     SEEN_CONTRACTION = 6
     SEEN_AGREEMENT = 7
-    ASKED = 8  # the engine's: which step's model is wanted
-    SNAPSHOT = 9  # the engine's: a model
+    ASKED = 8  # engine only: requests the model of a step
+    SNAPSHOT = 9  # engine only: a requested model
 
     @property
     def seen(self) -> Kind:
@@ -50,7 +50,7 @@ class Publish:
 
 
 class Heard(NamedTuple):
-    """The first vectors that came, in the order of the nodes' numbers."""
+    """The first vectors that arrived, sorted by node number."""
 
     nodes: tuple[int, ...]
     rows: torch.Tensor  # [len(nodes), d]
@@ -60,10 +60,10 @@ class Heard(NamedTuple):
 class Collect:
     """Waits for the first `q` vectors from `sources`. Answer: Heard.
 
-    Once `least` have come the others have one timeout more, and whoever is silent by then is not
-    waited for again before something comes from it. If `least` do not come within `patience`
-    timeouts, or cannot come any more, QuorumLost is raised in the node; if the others have moved
-    on, Overtaken.
+    Once `least` vectors have arrived, the other sources get one more timeout. A source that misses
+    it is not waited for again until it sends something. QuorumLost is raised in the node if `least`
+    vectors do not arrive within `patience` timeouts, or can no longer arrive. Overtaken is raised
+    if the other nodes have moved to a later step.
     """
 
     kind: Kind
@@ -71,8 +71,8 @@ class Collect:
     sources: tuple[int, ...]
     q: int
     least: int
-    own: torch.Tensor | None = None  # the node's own vector, one of the q, where it is a source
-    patience: float = 10.0  # long: those who are waited for may wait themselves
+    own: torch.Tensor | None = None  # if the node is a source, its own vector: one of the q
+    patience: float = 10.0  # long, because the sources may themselves be waiting
 
 
 class Overtaken(Exception):
@@ -121,14 +121,14 @@ class Excluded:
 
 @dataclass(frozen=True)
 class Pause:
-    """The node does nothing for so many seconds. Answer: None."""
+    """The node sleeps for `seconds`. Answer: None."""
 
     seconds: float
 
 
 @dataclass(frozen=True)
 class Crash:
-    """The node is gone from here on, without a word. No answer."""
+    """The node stops permanently, without notifying the others. No answer."""
 
 
 Request = Publish | Collect | Gradient | AllReduce | Record | Excluded | Pause | Crash

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// As much of tensors as declarations need.
+// A stub of at::Tensor that is just enough for declarations.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// cub::BlockReduce on the CPU. As with CUB, the block must meet before it uses the storage again.
+// cub::BlockReduce on the CPU. As with CUB, the block must synchronize before reusing the storage.
 
 #pragma once
 

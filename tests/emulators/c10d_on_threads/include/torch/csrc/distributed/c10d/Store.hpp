@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// As much of torch's store as code needs that asks it by a TimedStore.
+// The part of torch's store interface that code using a TimedStore needs.
 
 #pragma once
 
