@@ -3,8 +3,8 @@
 
     python torch_ext/write_rules.py
 
-after a build with the extension. The files that it writes are checked in; a test says if they are
-out of date.
+Run it after building the extension. The generated files are checked in, and a test fails if they
+are out of date.
 """
 
 import textwrap
@@ -74,13 +74,13 @@ __all__ = [
 
 
 def by_columns(row: tuple) -> bool:
-    """Whether the rule sorts columns and takes no distances."""
+    """Returns whether the rule is coordinate-wise: it sorts columns and measures no distances."""
     required = ",".join(f"{p[0]}=1" for p in row[-1] if not p[3])
     return _C.Rule(f"{row[0]}({required})").plan(7) == (False, True)
 
 
 def modules() -> dict[str, str]:
-    """The text of each file, by its name."""
+    """Returns the text of each generated file, by file name."""
     rules = _C.rule_table()
     return {
         "distance_rules.py": module(BY_DISTANCES, [r for r in rules if not by_columns(r)], "Rule"),

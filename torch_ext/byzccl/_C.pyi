@@ -19,8 +19,8 @@ _Parameter = tuple[str, str, str, str, bool]
 # Name, bound, advice, summary, details, parameters.
 _Row = tuple[str, str, str, str, str, list[_Parameter]]
 
-# The backend, the rank that hosts the store or -1, the machine of each rank in words, and the ranks
-# per voter.
+# The result of a rendezvous: the backend, the rank that hosts the store or -1, the machine of each
+# rank as text, and the number of ranks per voter.
 _Met = tuple[Backend, int, list[str], int]
 
 class Rule:

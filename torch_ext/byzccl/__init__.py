@@ -5,14 +5,14 @@
     byzccl.all_reduce(tensor, "nnm+krum(f=2)")           # among ranks, in place
     byzccl.robustify(model, byzccl.GuardedMean(f=1))     # under DistributedDataParallel or FSDP2
 
-`byzccl.rules()` lists the rules, `python -m byzccl doctor` says whether all is well here.
+`byzccl.rules()` lists the rules, and `python -m byzccl doctor` checks the installation.
 """
 
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-import torch  # its libraries must be there before ours
+import torch  # torch's shared libraries must be loaded before the extension
 
 try:
     from byzccl import _C  # noqa: F401

@@ -36,7 +36,7 @@ def print_rules_as_json() -> int:
 
 
 def list_rules(width: int) -> int:
-    """Every rule and pre-aggregation with its parameters, its bound on n and when to use it."""
+    """Prints every rule and pre-aggregation with its parameters, bound on n and use."""
 
     def entry(text: str, bound: str, cost: str, advice: str) -> None:
         print(f"{text:35} {bound:14} {cost}".rstrip())
@@ -62,7 +62,7 @@ def list_rules(width: int) -> int:
 
 
 class Parser(argparse.ArgumentParser):
-    """Tells a mistake in one line; so do the parsers of the commands, which are of its kind."""
+    """Reports a usage error in one line. The parsers of the subcommands are of this class too."""
 
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"{self.prog}: {printable(message)} (--help lists what there is)\n")
@@ -76,7 +76,7 @@ def main(prog: str = "python -m byzccl") -> int:
         help="train with Byzantine workers, with and without robust rules",
         formatter_class=argparse.ArgumentDefaultsHelpFormatter,
     )
-    # The lab needs matplotlib and rich; the rest of the command line must work without.
+    # The lab needs matplotlib and rich; the rest of the command line must work without them.
     if "demo" in sys.argv[1:2]:
         from byzccl.lab.demo.options import add_arguments
 
@@ -126,7 +126,7 @@ def main(prog: str = "python -m byzccl") -> int:
 
 
 def add_log_commands(commands: Any) -> None:
-    """Those that read the file which byzccl.watch(log=) writes."""
+    """Adds the commands that read the file that byzccl.watch(log=) writes."""
     top = commands.add_parser("top", help="show live which ranks of a run are bad or late")
     report = commands.add_parser("report", help="make a page about which ranks were bad, and when")
     for command in (top, report):
@@ -157,7 +157,7 @@ def show_log(args: argparse.Namespace) -> int:
 
 
 def missing(command: str, error: ModuleNotFoundError) -> int:
-    """Says which package a command needs; the rest of the command line works without."""
+    """Prints which missing package a command needs, and returns the exit status."""
     package = (error.name or "a package").partition(".")[0]
     print(f'{command}: {package} is missing: pip install "byzccl[demo]"', file=sys.stderr)
     return 2
@@ -168,7 +168,7 @@ def run(prog: str = "byzccl") -> NoReturn:
     try:
         code = main(prog)
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader, such as head, has seen enough
+    except BrokenPipeError:  # the reader, such as head, has closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for Python's own flush
         code = 1
     sys.exit(code)

@@ -99,7 +99,7 @@ MOVED_MODULES = {
     "watching": "_watch.watching",
     "wrappers": "ddp._wrappers",
 }
-"""The present place of each module that a release had elsewhere. Pickles name modules, too."""
+"""Maps the old name of each moved module to its current one. Pickles refer to old names, too."""
 
 
 class MovedModules(MetaPathFinder, Loader):

@@ -12,10 +12,10 @@ from torch._compile import _disable_dynamo
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 outside_compiler = _disable_dynamo
-"""As torch.compiler.disable. The import happens when the function is first called."""
+"""Like torch.compiler.disable. The import happens when the function is first called."""
 
 
 def constant_in_compiler(function: _Function) -> _Function:
-    """As torch.compiler.assume_constant_result, which sets the same attribute."""
+    """Like torch.compiler.assume_constant_result, which sets the same attribute."""
     vars(function)["_dynamo_marked_constant"] = True
     return function

@@ -33,7 +33,7 @@ class ParameterInfo:
 
     name: str
     default: str
-    """As it is written; in angle brackets where it is found, such as "<drawn>"."""
+    """The default as text. A computed default is in angle brackets, such as "<drawn>"."""
 
 
 @dataclass(frozen=True)
@@ -43,9 +43,9 @@ class AttackInfo:
     name: str
     description: str
     on_messages: bool
-    """It alters messages, by `inject(deceit=...)`; craft() refuses it."""
+    """Whether the attack alters messages. Use it with `inject(deceit=...)`; craft() rejects it."""
     asks_rule: bool
-    """It tries its vectors on the receivers' rule, which craft() takes as `rule=`."""
+    """Whether the attack tests its vectors against the receivers' rule (`rule=` of craft())."""
     parameters: tuple[ParameterInfo, ...]
 
     @property
@@ -78,21 +78,22 @@ def craft(
     """Returns what the adversary at `rank` sends, given the honest vectors [h, ...].
 
     `honest` is a tensor or an array, or a list of h vectors, as aggregate() takes them. `attack` is
-    text such as "alie(z=1.5)". The same arguments give the same bits.
+    text such as "alie(z=1.5)". The same arguments give a bitwise identical result.
 
     Raises InvalidArgument for an unknown attack or a bad parameter.
 
     Args:
-        n: all ranks, or in gossip the receiver's neighbourhood, h + f.
-        f: the Byzantine ranks among them.
-        rank: with `step`, seeds random values.
-        rule: the receivers' rule, for optimal_alie and optimal_ipm. They try 24 vectors on it, f
-            copies of each behind the honest ones, and send the one that takes its output farthest
-            from the honest mean. So h + f vectors must keep its bound. None means guarded_mean(f).
-        receiver: dissensus only: the number of the honest vector that is the receiver's own.
-        weights: dissensus only: the receiver's mixing weights [h + f], first of the honest vectors
-            in their order, its own among them, then of its f Byzantine neighbours. None means equal
-            weights, as in a complete graph.
+        n: the number of ranks, or in gossip the size of the receiver's neighbourhood, h + f.
+        f: the number of Byzantine ranks among them.
+        rank: seeds the random values, together with `step`.
+        rule: the receivers' rule, for optimal_alie and optimal_ipm. These attacks try 24
+            candidates, each as f copies after the honest vectors, and send the one that moves the
+            rule's output farthest from the honest mean. So n = h + f must satisfy the rule's bound.
+            None means guarded_mean(f).
+        receiver: dissensus only: the index of the honest vector that is the receiver's own.
+        weights: dissensus only: the receiver's mixing weights [h + f]. Those of the honest vectors,
+            including its own, come first and in order; those of its f Byzantine neighbours follow.
+            None means equal weights, as in a complete graph.
     """
     vectors = stacked(honest, "honest", dicts=False).stack
     text = text_of(attack, "attack")
@@ -108,7 +109,7 @@ def _numbers(n: int, f: int, rank: int, step: int) -> tuple[int, int, int, int]:
 def _receiver(
     rule: object, receiver: object, weights: object
 ) -> tuple[str | None, int, list[float]]:
-    """Facts about the vector's receiver, as the core takes them."""
+    """Validates the arguments that describe the receiver, and converts them for the core."""
     text = None if rule is None else rule_text(rule)
     given = weights.tolist() if hasattr(weights, "tolist") else weights
     given = [] if given is None else given
@@ -116,15 +117,15 @@ def _receiver(
         raise InvalidArgument(f"weights must be numbers [h + f], got {type_name(weights)}")
     try:
         return text, integer_of(receiver, "receiver", 32), [float(x) for x in given]
-    except OverflowError:  # an integer that no float holds
+    except OverflowError:  # an integer that is too large for a float
         raise InvalidArgument("weights must be numbers [h + f], got one out of range") from None
 
 
 class Adversary:
-    """One rank's adversary during a training: craft(), with the memory that `stale` needs."""
+    """One rank's adversary in a training run: craft(), plus the history that `stale` needs."""
 
     def __init__(self, attack: str) -> None:
-        """Raises InvalidArgument for an unknown attack, a bad parameter or one on messages."""
+        """Raises InvalidArgument for an unknown attack, a message attack or a bad parameter."""
         self._core = _C.Adversary(text_of(attack, "attack"))
 
     def craft(
@@ -139,7 +140,10 @@ class Adversary:
         receiver: int = 0,
         weights: torch.Tensor | Sequence[float] | None = None,
     ) -> torch.Tensor:
-        """Like the function craft(), once a step. Another shape or dtype clears the memory."""
+        """Works like the function craft(). Call it once per step.
+
+        A change of shape or dtype clears the history.
+        """
         vectors = stacked(honest, "honest", dicts=False).stack.detach()
         known = (*_numbers(n, f, rank, step), *_receiver(rule, receiver, weights))
         return self._core.craft(vectors, *known)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The rules and pre-aggregations that there are, from the tables that the C++ core checks with."""
+"""Lists the available rules and pre-aggregations, from the tables of the C++ core."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class ParameterInfo:
     type: type[int] | type[float]
     required: bool
     bound: str
-    """Its range, such as "1 <= m <= n - f"."""
+    """The valid range, such as "1 <= m <= n - f"."""
     default: str
-    """Its value if left out, such as "n - f - 2"; empty if required."""
+    """The default value, such as "n - f - 2"; empty if the parameter is required."""
 
 
 @dataclass(frozen=True)
@@ -29,9 +29,9 @@ class RuleInfo:
 
     name: str
     rule: type[Rule]
-    """Its dataclass."""
+    """The rule's dataclass."""
     bound: str
-    """On n, such as "n >= 2 f + 3"."""
+    """The condition on n, such as "n >= 2 f + 3"."""
     cost: str
     """The passes over the n vectors of d columns:
 
@@ -49,7 +49,7 @@ class StepInfo:
 
     name: str
     step: type[Step]
-    """Its dataclass."""
+    """The pre-aggregation's dataclass."""
     bound: str
     advice: str
     """Its effect, and when to use it."""
@@ -64,7 +64,7 @@ def _parameters(rows: list[tuple[str, str, str, str, bool]]) -> tuple[ParameterI
 
 
 def _cost(rule: type[Any], parameters: tuple[ParameterInfo, ...]) -> str:
-    enough = 7  # vectors for f = 1, whatever the rule
+    enough = 7  # this many vectors satisfy every rule's bound for f = 1
     example = rule(**{p.name: 1 for p in parameters if p.required})
     distances, columns = _C.Rule(str(example)).plan(enough)
     kinds = [kind for kind, used in (("distances", distances), ("columns", columns)) if used]
@@ -72,7 +72,7 @@ def _cost(rule: type[Any], parameters: tuple[ParameterInfo, ...]) -> str:
 
 
 def rules() -> tuple[RuleInfo, ...]:
-    """Every rule that the library knows."""
+    """Returns every rule of the library."""
     found = []
     for name, bound, advice, _, _, rows in _C.rule_table():
         rule, parameters = subclasses(Rule)[name], _parameters(rows)
@@ -82,7 +82,7 @@ def rules() -> tuple[RuleInfo, ...]:
 
 
 def steps() -> tuple[StepInfo, ...]:
-    """Every pre-aggregation, in the order in which they come before a rule."""
+    """Returns every pre-aggregation, in the order in which they are applied before a rule."""
     return tuple(
         StepInfo(name, subclasses(Step)[name], bound, advice, _parameters(rows))
         for name, bound, advice, _, _, rows in _C.pre_aggregation_table()

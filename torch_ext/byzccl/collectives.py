@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Robust collectives with the manners of torch.distributed."""
+"""Robust collectives in the style of torch.distributed."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from byzccl.options import CommunicatorOptions, RanksPerVoter, StepOptions, coll
 from byzccl.pending import Pending
 from byzccl.rule import RuleLike, core_rule
 
-# A communicator per group, options, device, and whether it outlives lost ranks. It holds no
-# reference to its group, and goes with it.
+# There is one communicator for each combination of group, options, device and `survive`. A
+# communicator holds no reference to its group, so it is destroyed with the group.
 _Key = tuple[CommunicatorOptions, torch.device, bool]
 _cache: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[_Key, Communicator]] = (
     weakref.WeakKeyDictionary()
@@ -34,11 +34,11 @@ def communicator_of(
     options: CommunicatorOptions | None = None,
     survive: bool = False,
 ) -> Communicator:
-    """The communicator that all_reduce uses for `group`, tensors on `device` and these options.
+    """Returns the communicator that all_reduce uses for `group`, `device` and these options.
 
-    The first call with each of them meets the other ranks.
+    The first call with each combination creates the communicator, which is a collective operation.
     """
-    if device.type != "cuda":  # the CPU's communicator says what is wrong with others, to all ranks
+    if device.type != "cuda":  # the CPU communicator reports an unsupported device to all ranks
         device = torch.device("cpu")
     options = (options or CommunicatorOptions())._for_group(group)
     key = (options, device, survive)
@@ -61,20 +61,21 @@ def communicator_of(
 
 
 def forget(group: dist.ProcessGroup | None = None) -> None:
-    """Ends what all_reduce keeps for `group` (None: the default one); its next call begins afresh.
+    """Closes the communicators that all_reduce caches for `group` (None: the default group).
 
-    Use it after a TransportError whose cause is gone, such as a rank that was only late: every rank
-    of the group calls it, and then all_reduce again. Calls still under way fail. It does nothing
-    for a group that all_reduce was not called on.
+    Use it after a TransportError whose cause is gone, such as a straggler: every rank of the group
+    calls it, and the next all_reduce creates a new communicator. Calls that are still in flight
+    fail. It does nothing for a group on which all_reduce was never called.
     """
     for communicator in _cache.pop(group_of(group), {}).values():
         communicator.close()
 
 
 def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
-    """The device of the communicator for `tensor`.
+    """Returns the device of the communicator to use for `tensor`.
 
-    Of what is no tensor: that of the last call, as the other ranks wait there to hear of it.
+    If `tensor` is not a tensor, this is the device of the group's newest communicator, because the
+    other ranks wait there and must receive the error.
     """
     if isinstance(tensor, torch.Tensor):
         return tensor.device
@@ -101,26 +102,27 @@ def all_reduce(
     enforce: bool = StepOptions.enforce,
     survive: bool = StepOptions.survive,
 ) -> Pending | None:
-    """Replaces `tensor` by the aggregate of all ranks' tensors, with the same bits on every rank.
+    """Replaces `tensor` by the aggregate of all ranks' tensors, bitwise identical on every rank.
 
     It works like torch.distributed.all_reduce: in place, returning None, or with `async_op` a
     handle with wait() and is_completed(). A rank outside the group gets a warning and None.
 
     byzccl.options describes the keywords. Calls with the same CommunicatorOptions share a
-    communicator, and the first of them meets the other ranks. `survive` excludes `async_op` and
-    `previous`. With `enforce=False`, pass `async_op` and read the handle's report().
+    communicator. The first such call creates it, which is a collective operation. `survive` cannot
+    be combined with `async_op` or `previous`. With `enforce=False`, pass `async_op` and read the
+    handle's report().
 
-    A CUDA tensor is taken in the order of the current stream and travels over NCCL, whatever the
-    group's backend is. The call, or wait(), returns once all ranks have agreed and the work is
-    enqueued; the current stream is ordered after it. A CUDA graph cannot capture it.
+    A CUDA tensor is read in the order of the current stream and is sent over NCCL, whatever the
+    group's backend is. The call, or wait(), returns once all ranks have agreed on the call and the
+    work is enqueued; the current stream is ordered after it. A CUDA graph cannot capture it.
 
     Raises InvalidArgument or MismatchError (ValueErrors) and TransportError (a RuntimeError that
-    names the ranks held responsible in `suspects`). docs/reference/errors.md says which of them
-    leave the group usable.
+    lists the blamed ranks in `suspects`). docs/reference/errors.md says which of them leave the
+    group usable.
 
     Args:
-        previous: centered_clipping only: its output of the step before, the same on all ranks and
-            in memory of its own.
+        previous: centered_clipping only: the rule's output of the previous step. It must be the
+            same on all ranks and must not overlap `tensor`.
     """
     arguments = locals()
     if is_no_member(group):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A rank's end of a group that reduces by robust rules."""
+"""The communicator: one rank's handle for robust collectives over a process group."""
 
 from __future__ import annotations
 
@@ -42,20 +42,22 @@ from byzccl.options import (
 from byzccl.pending import Exchange, Pending, check_process
 from byzccl.rule import RuleLike, core_rule
 
-# One count per group: its ranks create their communicators in the same order, so equal counts meet
-# in the store. Not per name: a rank that was replaced has not seen the earlier groups of that name.
+# Counts the communicators of each group. All ranks create them in the same order, so the count
+# gives matching communicators the same store prefix. It is kept per group object, not per name,
+# because a restarted rank has not seen the earlier groups of that name.
 _count: weakref.WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = weakref.WeakKeyDictionary()
 
 
 class Communicator:
-    """Robust collectives over a group of torch.distributed, whatever its backend is.
+    """Robust collectives over a process group of torch.distributed, with any backend.
 
-    It has a Gloo backend of its own, so it never disturbs the group's; on a CUDA device tensors
-    travel over an NCCL communicator of its own. All ranks of the group must create their
-    communicators in the same order. After a TransportError it cannot be used again; make a new one.
+    A communicator has its own Gloo backend, so it never interferes with the group's collectives. On
+    a CUDA device it sends tensors over its own NCCL communicator. All ranks of the group must
+    create their communicators in the same order. After a TransportError a communicator is unusable;
+    create a new one.
 
-    Tensors are dense, on `device`, in float32, float16, bfloat16 or float64. On a CUDA device a
-    call takes its tensors in the order of torch's current stream. wait() orders the current stream
+    Tensors must be dense, on `device`, in float32, float16, bfloat16 or float64. On a CUDA device a
+    call reads its tensors in the order of torch's current stream. wait() orders the current stream
     after the result, and does not wait for the device, except with `integrity`.
 
     Threads may share a communicator, but must keep the calls in the same order on all ranks.
@@ -78,12 +80,14 @@ class Communicator:
         delay_ms: int = 0,
         deceit: str = "none",
     ) -> None:
-        """Meets the other ranks. byzccl.options.CommunicatorOptions describes the other arguments.
+        """Connects to the other ranks of the group. This is a collective operation.
+
+        byzccl.options.CommunicatorOptions describes the arguments that are not listed here.
 
         Args:
-            group: None for the default one; the caller must be a member.
-            device: where the tensors are: on the CPU for all ranks, or on a CUDA device for each
-                rank.
+            group: None for the default group; the caller must be a member.
+            device: the device of the tensors: either the CPU on all ranks, or a CUDA device on
+                every rank.
             delay_ms: deprecated; use byzccl.attack.inject.
             deceit: deprecated; use byzccl.attack.inject.
         """
@@ -115,12 +119,12 @@ class Communicator:
         self.size = size
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
-        """How many consecutive ranks vote as one. For "node" it is the number that was found."""
+        """How many consecutive ranks vote as one. For "node" this is the detected number."""
         self._options = replace(options, timeout=timeout, ranks_per_voter=self.ranks_per_voter)
         self.machines = tuple(map(Machine.parse, met[2]))
-        """Where each rank runs."""
+        """The machine on which each rank runs."""
         self.store = store
-        """Shared by these ranks alone."""
+        """A store whose keys only the ranks of this communicator share."""
         self._core: _C.Communicator | None = _C.Communicator(
             met,
             store,
@@ -131,12 +135,12 @@ class Communicator:
         self._left = tuple(range(size))
         self.survives = False
         self.failure: TransportError | None = None
-        """The TransportError that ended it, once a wait() has raised it."""
+        """The TransportError that made the communicator unusable, once a wait() has raised it."""
         self._maker = os.getpid()
         _alive.add(self)
 
     def _renumber(self, rank: int) -> int:
-        """The rank here of a rank of the group. HSDP numbers ranks by their place in the mesh."""
+        """Maps a group rank to a communicator rank. HSDP overrides this to use mesh order."""
         return rank
 
     def all_reduce(
@@ -150,11 +154,11 @@ class Communicator:
         weight_cap: float = StepOptions.weight_cap,
         enforce: bool = StepOptions.enforce,
     ) -> Pending:
-        """Replaces `tensor` by all ranks' aggregate, with the same bits on every rank.
+        """Replaces `tensor` by the aggregate over all ranks, bitwise identical on every rank.
 
-        `previous` is for centered_clipping only: its output of the step before, the same on all
-        ranks, in memory of its own. Do not change it until the reduction is done.
-        byzccl.options.StepOptions describes the keywords.
+        `previous` is for centered_clipping only: the rule's output of the previous step. It must be
+        the same on all ranks and must not overlap `tensor`. Do not change it until the reduction is
+        done. byzccl.options.StepOptions describes the keywords.
         """
         with self._given():
             ballot = collect(StepOptions, locals())._ballot()
@@ -173,7 +177,7 @@ class Communicator:
         return Pending(self._open().all_reduce(flat, core, before, ballot), self, target, flat)
 
     def reduce(self, tensor: torch.Tensor, rule: RuleLike, dst: int) -> Pending:
-        """Replaces `tensor` by the aggregate on rank `dst` of the group; others keep theirs."""
+        """Replaces `tensor` by the aggregate on group rank `dst`. Other ranks keep theirs."""
         with self._given():
             core, root = core_rule(rule), integer_of(dst, "dst", 32)
             target = tensor_of(tensor, "tensor").detach()
@@ -220,10 +224,10 @@ class Communicator:
         weight_cap: float = StepOptions.weight_cap,
         enforce: bool = StepOptions.enforce,
     ) -> Exchange:
-        """Opens a reduction in pieces: add() each contiguous tensor, then finish().
+        """Begins an exchange: add() each bucket, a contiguous tensor, then call finish().
 
         The rule selects once, over everything that was added. Finish one exchange before you begin
-        the next. The keywords are those of all_reduce(), and hold for all tensors.
+        the next. The keywords are those of all_reduce(), and apply to all buckets.
         """
         with self._given():
             ballot = collect(StepOptions, locals())._ballot()
@@ -235,11 +239,11 @@ class Communicator:
         return Exchange(self._open().begin(core, ballot), self)
 
     def empty_like(self, tensor: torch.Tensor) -> torch.Tensor:
-        """An uninitialised tensor of the same shape and dtype, on the communicator's device.
+        """Returns an uninitialised tensor of this shape and dtype on the communicator's device.
 
-        Where all_reduce is a kernel on each GPU, it reduces such tensors in place, if those of all
-        ranks are; others are copied before and after. Make them once, alike on all ranks. After a
-        TransportError do not use them again: a late rank may still write there.
+        The fused all_reduce works in place if every rank passes such a tensor; other tensors are
+        copied in and out. Allocate these tensors once, in the same way on all ranks. Do not use
+        them after a TransportError, because a straggler may still write to them.
         """
         return self._open().empty_like(tensor_of(tensor, "tensor"))
 
@@ -255,18 +259,18 @@ class Communicator:
 
     @property
     def left(self) -> tuple[int, ...]:
-        """The ranks that are left, ascending: all, unless robustify(survive=True) has lost some."""
+        """The surviving ranks, ascending. Only with `survive=True` can ranks be missing."""
         if self._core is not None:
             self._left = tuple(self._core.left)
         return self._left
 
     def survive(self, job: _C.Job | None = None) -> None:
-        """Lets a model's hooks go on without ranks that are lost. Before the first reduction."""
+        """Lets a model's hooks continue without lost ranks. Call it before the first reduction."""
         self._open().survive(self.store, job)
         self.survives = True
 
     def abort(self, reason: str) -> None:
-        """Gives up: everything under way fails with a TransportError that carries `reason`.
+        """Makes every operation in flight fail with a TransportError that carries `reason`.
 
         `reason` is any text: unprintable characters become "?", and the other ranks get its first
         4096 bytes. On the rank that hosts the store, close() then waits for up to 5 s until they
@@ -278,16 +282,16 @@ class Communicator:
         raise Error("a communicator cannot be copied or pickled: make one in each process")
 
     def close(self) -> None:
-        """Ends the communicator. Further calls do nothing."""
+        """Closes the communicator. Closing it again does nothing."""
         self._core = None
 
     def refuse(self, mistake: str) -> None:
-        """Stands for a call that a mistake on this rank prevents: the others hear of it now."""
+        """Reports an error to the other ranks in place of a call that this rank cannot make."""
         self._open().refuse(mistake)
 
     @contextlib.contextmanager
     def _given(self) -> Iterator[None]:
-        """The caller's arguments are checked inside. The other ranks hear of a mistake in them."""
+        """Wraps argument checks, and reports an InvalidArgument from them to the other ranks."""
         core = self._open()
         try:
             yield
@@ -297,9 +301,10 @@ class Communicator:
 
     @contextlib.contextmanager
     def _preparing(self) -> Iterator[None]:
-        """The other ranks hear of an error that keeps a call from the core.
+        """Wraps the preparation of a call, and reports any exception to the other ranks.
 
-        Not around the call itself: the exception of a signal's handler comes once it was made.
+        It must not wrap the call into the core: an exception from a signal handler is raised only
+        after that call has been made.
         """
         core = self._open()
         try:
@@ -320,6 +325,6 @@ _alive: weakref.WeakSet[Communicator] = weakref.WeakSet()
 
 @atexit.register
 def _close_all() -> None:
-    """Threads end while the interpreter still stands."""
+    """Stops the communicators' threads before the interpreter shuts down."""
     for communicator in list(_alive):
         communicator.close()

@@ -10,17 +10,17 @@ import torch
 
 
 class Error(Exception):
-    """Base of everything that the library raises."""
+    """The base class of all exceptions that the library raises."""
 
 
 class InvalidArgument(Error, ValueError):
-    """The caller made a mistake, found before any data moved."""
+    """An argument is invalid. The error was detected before any data was sent."""
 
 
 def called(operator: Callable[..., torch.Tensor], *arguments: object) -> torch.Tensor:
     """Calls an operator of torch.ops; its ValueError becomes an InvalidArgument.
 
-    Through PyTorch's dispatcher a C++ exception keeps its text, but not a type of ours.
+    A C++ exception that passes through PyTorch's dispatcher keeps its text but loses its type.
     """
     try:
         return operator(*arguments)
@@ -34,13 +34,13 @@ class MismatchError(Error, ValueError):
 
 @dataclass(frozen=True)
 class Drift:
-    """A rank whose replica differed from what most ranks hold."""
+    """A rank whose replica differed from the majority's."""
 
     rank: int
     first: str
     """The first parameter, buffer or part of the optimizer's state that differed."""
     tensors: int
-    """How many differed."""
+    """The number of tensors that differed."""
 
     def __str__(self) -> str:
         more = f" and {self.tensors - 1} more" if self.tensors > 1 else ""
@@ -50,8 +50,8 @@ class Drift:
 class DriftError(Error, RuntimeError):
     """The replicas of a model differ and were not healed. Every rank raises it.
 
-    `drifts` has the replicas that differ from what most ranks hold. If no majority agrees it is
-    empty, and `camps` has the ranks that hold the same, the largest camp first.
+    `drifts` lists the replicas that differ from the majority's. If there is no majority, it is
+    empty, and `camps` groups the ranks whose replicas are equal, largest group first.
     """
 
     def __init__(
@@ -66,23 +66,24 @@ class DriftError(Error, RuntimeError):
 
 
 class CudaError(Error, RuntimeError):
-    """The CUDA runtime refused a call, or this build has no CUDA; the message says which."""
+    """A CUDA runtime call failed, or this build has no CUDA; the message says which."""
 
 
 class NcclError(Error, RuntimeError):
-    """NCCL refused a call; the message has NCCL's own text."""
+    """An NCCL call failed; the message includes NCCL's own text."""
 
 
 class QuorumError(Error, RuntimeError):
-    """A node did not get enough vectors of a step; the node itself goes on.
+    """A node did not receive enough vectors for a step. The node remains usable.
 
-    Three ascending lists have the sources whose vector has not come: `missing` may still send it;
-    `passed` cannot any more, because a later step has come from them, or the step was collected;
-    `gone` have closed the connection or were cut off.
+    Three ascending tuples list the sources whose vector has not arrived. Those in `missing` may
+    still send it. Those in `passed` no longer can, because they have sent a later step, or the step
+    was already collected. Those in `gone` have closed the connection or were disconnected.
 
-    `next_step` says where to go on: the highest step that a quorum of sources has reached, and at
-    least the next one. `timed_out` is True if the deadline has passed. Otherwise the step can no
-    longer complete, or a quorum has gone on to later ones, and that was raised at once.
+    `next_step` is the step to continue with: the highest step that a quorum of sources has reached,
+    and at least the next one. `timed_out` is True if the deadline has passed. Otherwise the error
+    was raised early, because the step can no longer complete or a quorum has moved on to later
+    steps.
     """
 
     def __init__(
@@ -103,9 +104,10 @@ class QuorumError(Error, RuntimeError):
 
 
 class SuspectError(Error, RuntimeError):
-    """More ranks are suspects than the rule tolerates, or byzccl.watch() was told to stop at one.
+    """More ranks are suspects than the rule tolerates, or the watch's policy is "raise".
 
-    `suspects` are the ranks of the group, ascending. Every rank raises it, out of the forward pass.
+    `suspects` lists them as group ranks, ascending. Every rank raises the error from the forward
+    pass.
     """
 
     def __init__(self, message: str, suspects: Sequence[int] = ()) -> None:
@@ -114,11 +116,12 @@ class SuspectError(Error, RuntimeError):
 
 
 class TransportError(Error, RuntimeError):
-    """Ranks died, fell silent or broke the protocol.
+    """Ranks died, stopped responding or violated the protocol.
 
-    `suspects` are the ranks of the group held responsible, ascending, the same on all ranks that
-    can still communicate; empty if nobody can be named. If `contested` is True, the verdict of
-    the other ranks contradicts what this rank saw, and `suspects` are the ranks that it blames.
+    `suspects` lists the blamed group ranks, ascending. It is the same on all ranks that can still
+    communicate, and empty if no rank can be identified. If `contested` is True, the other ranks'
+    decision contradicts what this rank observed, and `suspects` lists the ranks that this rank
+    blames.
     """
 
     def __init__(self, message: str, suspects: Sequence[int] = (), contested: bool = False) -> None:
@@ -128,9 +131,9 @@ class TransportError(Error, RuntimeError):
 
 
 class QuorumLostError(TransportError):
-    """With `survive=True`: too few ranks are left to go on without those that are lost.
+    """With `survive=True`: too few ranks survive to continue without the lost ones.
 
-    All ranks that are left raise it, and `suspects` are all that are lost. If they are too few for
-    the rule alone, they may go on with one that needs fewer. Out of a DDP's backward() it comes as
-    a RuntimeError; `robust.error` has the original.
+    All surviving ranks raise it, and `suspects` lists all lost ranks. If the survivors are too few
+    only for the rule, they may continue with a rule that needs fewer ranks. Under DDP, backward()
+    raises a RuntimeError instead, and `robust.error` holds the original.
     """

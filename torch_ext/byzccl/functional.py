@@ -44,17 +44,17 @@ def all_reduce(
     weight_cap: float = StepOptions.weight_cap,
     survive: bool = StepOptions.survive,
 ) -> torch.Tensor:
-    """Returns the aggregate of all ranks' tensors by `rule`, with the same bits on every rank.
+    """Returns the aggregate of all ranks' tensors by `rule`, bitwise identical on every rank.
 
     It uses the communicator of byzccl.all_reduce, but does not change `tensor`. The result is new,
     contiguous, and ready when the call returns (for a CUDA tensor: in the order of the current
-    stream). `group` may be given by name. `previous` may be what the call of the step before
-    returned. The other keywords are those of byzccl.all_reduce, and `algorithm=None` is its
-    default. They are constants of a compiled graph, so make a timedelta outside it.
+    stream). `group` may be given by name. `previous` may be what the previous step's call returned.
+    The other keywords are those of byzccl.all_reduce, and `algorithm=None` selects its default.
+    They are constants of a compiled graph, so create a timedelta outside the graph.
 
-    It works inside torch.compile(fullgraph=True). A compiled graph makes its calls in the order of
-    the program, and neither drops nor merges any, because each is an exchange of its own. All ranks
-    must compile the same calls. It has no gradient: a backward pass through it raises RuntimeError.
+    It works inside torch.compile(fullgraph=True). A compiled graph makes its calls in program
+    order, and neither drops nor merges any, because each is a separate exchange. All ranks must
+    compile the same calls. It has no gradient: a backward pass through it raises RuntimeError.
 
     Raises InvalidArgument or MismatchError (ValueErrors) and TransportError, like
     byzccl.all_reduce. A rule that cannot be parsed is a ValueError while the graph is compiled.
@@ -124,5 +124,5 @@ def _all_reduce(
     return result
 
 
-# Exchanges are numbered, so ranks must make them in one order, and all of them.
+# Exchanges are numbered, so every rank must make all of them, in the same order.
 torch.library._register_effectful_op("byzccl::all_reduce", EffectType.ORDERED)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Rules over n vectors that one process holds."""
+"""Applies rules to n vectors within one process."""
 
 from __future__ import annotations
 
@@ -74,15 +74,16 @@ def aggregate(
     The result has the form of one vector. `stack` is one of
 
     - a tensor [n, ...]; the result is a tensor [...]
-    - a list or tuple of n tensors of one shape, dtype and device; the result is one more
+    - a list or tuple of n tensors of one shape, dtype and device; the result is a tensor like them
     - an array [n, ...] or a list of n arrays, from numpy or any library with DLPack; the result is
       a tensor
     - a list of n dicts with the same keys, shapes and dtypes, such as state dicts, or one dict of
-      stacks [n, ...], as torch.func.stack_module_state makes; the result is a dict
+      stacks [n, ...], as torch.func.stack_module_state returns; the result is a dict
 
     All entries of a dict together are one vector, so there is one selection. If their dtypes
     differ, the rule runs in the widest (torch.promote_types), and each entry is rounded to its own
-    at the end. Integer entries, such as BatchNorm's num_batches_tracked, are refused by name.
+    dtype at the end. Integer entries, such as BatchNorm's num_batches_tracked, raise an error that
+    names them.
 
     Tensors and arrays are read in place; lists and dicts are copied into one stack. They are
     float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are data and
@@ -92,29 +93,29 @@ def aggregate(
     It works inside torch.compile. It has no gradient: a backward pass through it raises
     RuntimeError.
 
-    Raises InvalidArgument (a ValueError) for an unknown rule, an n that breaks its bound, a wrong
+    Raises InvalidArgument (a ValueError) for an unknown rule, an n that violates its bound, a wrong
     type, shape, layout or dtype, or a mix of devices; RuntimeError for a CUDA tensor in a build
     without CUDA.
 
     Args:
-        own: monna only: the number of the caller's own vector, in [0, n).
-        step: bucketing only: each step draws other buckets.
-        previous: centered_clipping only: its output of the step before, in the form of the result,
-            with the stack's dtype and device. None, or one that is not finite, counts as zeros.
-            Keep the older one if a step fails closed.
-        weights: [n], how many samples or tokens each vector is the mean of. The rule selects
+        own: monna only: the index of the caller's own vector, in [0, n).
+        step: bucketing only: the step number. Each step draws different buckets.
+        previous: centered_clipping only: the rule's output of the previous step, in the form of the
+            result, with the stack's dtype and device. None or a non-finite value counts as zeros.
+            If a step fails closed, keep the older output.
+        weights: [n], the number of samples or tokens that each vector averages. The rule selects
             without them; the result is the weighted mean of the selected vectors. A vector of
-            weight 0 does not participate. Column rules and some others take none (docs/rules.md,
-            section 6).
-        participating: [n], False for a vector that the rule is not to see, whatever it holds. The
-            rule's bound is on the number of the others.
-        weight_cap: a weight counts as at most this many times the lower median of all, so that
-            nobody gains much by a false one.
+            weight 0 does not participate. Coordinate-wise rules and some others take no weights
+            (docs/rules.md, section 6).
+        participating: [n], False for a vector that the rule must ignore, whatever it contains. The
+            rule's bound applies to the number of participating vectors.
+        weight_cap: caps each weight at this many times the lower median of all weights, so that a
+            false weight gains little.
     """
     vectors = stacked(stack)
     text = rule_text(rule)
     caller = _caller(vectors, own, step, previous)
-    counted: tuple[object, ...] = ()  # torch takes a microsecond for each argument
+    counted: tuple[object, ...] = ()  # each extra argument costs a microsecond in torch
     if weights is not None or participating is not None or weight_cap != WEIGHT_CAP:
         counted = _votes(vectors, weights, participating, weight_cap)
     aggregate_op = torch.ops.byzccl.aggregate
@@ -141,21 +142,20 @@ def pre_aggregate(
     give a tensor [m, ...]; dicts give one dict of stacks [m, ...]. aggregate() takes either.
 
     `steps` is text, a pre-aggregation such as Nnm(f=2), or several, such as Arc() + Nnm(f=2):
-    bucketing, clip or arc, nnm, in this order, each at most once. If f is not given, it is
-    floor((n - 1) / 2) of the n rows that come in. `step` is for bucketing: each draws other
-    buckets.
+    bucketing, clip or arc, nnm, in this order, each at most once. If f is not given, it is floor((n
+    - 1) / 2) of the n input rows. `step` is for bucketing: each step draws different buckets.
 
     `aggregate(pre_aggregate(stack, steps), rule)` equals `aggregate(stack, f"{steps}+{rule}")` bit
-    for bit for column rules in float32 and float64, and up to rounding for others. A row that
-    they find absent, such as one of infinite norm behind clip, is NaN. Rules then treat it as
-    broken, but mean, which leaves absent rows out behind them, does not. If nnm fails closed,
-    every row is NaN.
+    for bit for coordinate-wise rules in float32 and float64, and up to rounding otherwise. A row
+    that the pre-aggregations drop, such as one of infinite norm under clip, is returned as NaN.
+    Rules then treat it as broken. The exception is mean: it leaves such a row out only in the
+    combined form. If nnm fails closed, every row is NaN.
 
     It works inside torch.compile. It has no gradient: a backward pass through it raises
     RuntimeError.
 
-    Raises InvalidArgument (a ValueError) for an unknown name, a rule, an n that breaks a bound, a
-    CUDA tensor, and whatever aggregate() refuses in `stack`.
+    Raises InvalidArgument (a ValueError) for an unknown name, a rule, an n that violates a bound, a
+    CUDA tensor, and whatever aggregate() rejects in `stack`.
     """
     vectors = stacked(stack)
     text = steps_text(steps)

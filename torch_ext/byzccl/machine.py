@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Where a rank runs, as an operator finds it."""
+"""Identifies the host and the GPU on which a rank runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SHORT = len("GPU-") + 8
 
 
 class Machine(NamedTuple):
-    """As the rank itself has said. str() shortens the UUID: "node-17 GPU-ab12cd34"."""
+    """A rank's self-reported host and GPU. str() shortens the UUID: "node-17 GPU-ab12cd34"."""
 
     host: str
     gpu: str = ""
@@ -33,18 +33,18 @@ class Machine(NamedTuple):
 
 
 def this_machine(device: torch.device) -> Machine:
-    """Of the calling rank, whose tensors are on `device`."""
+    """Returns the machine of the calling rank, whose tensors are on `device`."""
     host = socket.gethostname()
     if device.type != "cuda":
         return Machine(host)
     try:
         return Machine(host, f"GPU-{torch.cuda.get_device_properties(device).uuid}")
-    except (RuntimeError, AssertionError):  # no such GPU: the meeting of the ranks says it better
+    except (RuntimeError, AssertionError):  # no such GPU: the rendezvous gives a better error
         return Machine(host)
 
 
 def with_index(device: torch.device) -> torch.device:
-    """A CUDA device without a number is the current one."""
+    """Returns `device`, with the current device's index if it is a CUDA device without one."""
     if device.type == "cuda" and device.index is None:
         return torch.device("cuda", torch.cuda.current_device())
     return device

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Robust gradients for a model, whichever way torch spreads it over ranks."""
+"""Robust gradients for a model under DDP, FSDP2 or HSDP."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _is_sharded(model: object) -> bool:
-    """Whether fully_shard was applied to any of it. Importing FSDP only to ask would take long."""
+    """Returns whether fully_shard was applied to any submodule, without FSDP's slow import."""
     loaded = sys.modules.get("torch.distributed.fsdp")
     if loaded is None or not isinstance(model, torch.nn.Module):
         return False
@@ -52,11 +52,11 @@ def robustify(
         robust = byzccl.robustify(DistributedDataParallel(model), "krum(f=2)")
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
 
-    That is byzccl.ddp.robustify for a DistributedDataParallel or what holds one, and
+    This calls byzccl.ddp.robustify for a DistributedDataParallel or an object that holds one, and
     byzccl.fsdp.robustify for a module under fully_shard. Call it once, on every rank, before the
     first step. byzccl.options describes the keywords, and byzccl.fsdp.robustify describes `mesh`.
 
-    Raises InvalidArgument as these do, also for an option that cannot apply to the model.
+    Raises InvalidArgument as those functions do, and for an option that cannot apply to the model.
     """
     arguments = dict(locals())
     if not _is_sharded(model):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A rank's end of a group that sends vectors when it likes, and collects the first q of a step."""
+"""Asynchronous messaging: ranks publish vectors at any time, and collect the first q of a step."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
 from byzccl.errors import Error, InvalidArgument
 from byzccl.pending import check_process
 
-# As that of communicators: the ranks of a group create their nodes in the same order.
+# Counts the nodes of each group. As with communicators, all ranks create them in the same order.
 _count: weakref.WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = weakref.WeakKeyDictionary()
 
 
@@ -36,7 +36,7 @@ class Collected:
 
     ranks: tuple[int, ...]
     vectors: tuple[torch.Tensor, ...]
-    """[count] each, not copied; the own one is the tensor that was given."""
+    """[count] each, not copied. This rank's vector is the tensor that was passed as `own`."""
 
     @cached_property
     def rows(self) -> torch.Tensor:
@@ -53,13 +53,13 @@ def _ranks_of(value: Sequence[int], name: str) -> list[int]:
 
 
 class Node:
-    """Asynchronous messages over a group of torch.distributed, whatever its backend is.
+    """Asynchronous messages over a process group of torch.distributed, with any backend.
 
     Ranks send each other vectors of `count` elements of one dtype, tagged with a kind and a step.
     publish() never waits for a receiver; collect() waits for the first q vectors of a step. A rank
-    that is dead, stopped, slow or hostile costs the others only its vote (docs/guide/node.md).
+    that is dead, stopped, slow or malicious costs the others only its vote (docs/guide/node.md).
 
-    It has a Gloo backend of its own, and sends from host memory. All ranks of the group must create
+    A node has its own Gloo backend, and sends from host memory. All ranks of the group must create
     their nodes in the same order and with the same arguments. Threads may share a node.
     """
 
@@ -74,19 +74,21 @@ class Node:
         kept: int = 4,
         unsent: int = 2,
     ) -> None:
-        """Meets the other ranks. Raises InvalidArgument; TransportError if they do not all come.
+        """Connects to the other ranks of the group. This is a collective operation.
+
+        Raises InvalidArgument for a bad argument, and TransportError if a rank does not connect.
 
         Args:
-            group: None for the default one; the caller must be a member.
-            count: elements of every vector, at least 0.
+            group: None for the default group; the caller must be a member.
+            count: the number of elements in every vector, at least 0.
             dtype: float32, float16, bfloat16 or float64.
-            timeout: how long a rank may keep the others waiting while they meet, and the default
-                for collect() and flush(): a timedelta or seconds, at least 1 ms and at most 24.8
-                days (more counts as that); None is the group's own.
-            kinds: number of kinds, 1 to 64; they are 0 to kinds - 1.
-            kept: how many vectors of each kind and sender may wait here to be collected, 1 to 1024.
-            unsent: how many vectors of each kind may wait here for each receiver, 1 to 1024. After
-                that a new one replaces the oldest.
+            timeout: the timeout of the rendezvous, and the default for collect() and flush(): a
+                timedelta or seconds, at least 1 ms. Longer values are capped at 24.8 days. None
+                means the group's timeout.
+            kinds: the number of message kinds, 1 to 64; they are numbered 0 to kinds - 1.
+            kept: how many received vectors are buffered for each kind and sender, 1 to 1024.
+            unsent: how many outgoing vectors are queued for each kind and receiver, 1 to 1024. When
+                the queue is full, a new vector replaces the oldest.
         """
         group = group_of(group)
         count = integer_of(count, "count")
@@ -130,17 +132,17 @@ class Node:
         *,
         copy: bool = True,
     ) -> None:
-        """Copies `tensor` once and returns; each rank of `to` gets it as soon as it has room.
+        """Copies `tensor` and returns. Each rank in `to` receives it once it has buffer space.
 
         `tensor` is on the CPU, dense, of the node's dtype, with `count` elements in any shape. For
-        each kind and receiver, steps must rise from call to call. If `unsent` vectors still wait,
-        this one replaces the oldest. Ranks that are gone are skipped.
+        each kind and receiver, steps must increase from call to call. If `unsent` vectors are still
+        queued, this one replaces the oldest. Ranks that are gone are skipped.
 
-        With copy=False the node keeps the tensor itself until it has left, which saves the time and
-        the memory of a copy. Then write to it, or resize it, only after a flush() that returned
-        True: what is written before may be sent. A tensor that is not contiguous is copied anyway.
+        With copy=False the node keeps the tensor itself until it has been sent, which saves the
+        time and the memory of a copy. Then write to it or resize it only after a flush() that
+        returned True, because earlier writes may be sent. A non-contiguous tensor is copied anyway.
 
-        Raises InvalidArgument, and then nothing is sent.
+        Raises InvalidArgument for a bad argument; nothing is sent then.
         """
         core = self._open()
         source = tensor_of(tensor, "tensor").detach()
@@ -163,15 +165,15 @@ class Node:
     ) -> Collected:
         """Returns the first q vectors of a kind and step, from distinct `sources`, in rank order.
 
-        Collect the steps of each source and kind in rising order: vectors of earlier steps are
+        Collect the steps of each source and kind in increasing order: vectors of earlier steps are
         dropped and counted as late, and so are further vectors of a step whose quorum is complete.
 
-        Raises QuorumError when the time is over, as soon as q vectors can no longer come, or once a
-        quorum has reached a later step and so gone on without this rank. A signal handler runs
-        within a moment; if it raises, the call ends and nothing is lost.
+        Raises QuorumError when the timeout expires, as soon as q vectors can no longer arrive, or
+        once a quorum has reached a later step without this rank. Signal handlers run promptly
+        during the wait; if one raises, the call ends and no vector is lost.
 
         Args:
-            timeout: seconds or a timedelta, from 0 on; None is the node's.
+            timeout: seconds or a timedelta, at least 0. None means the node's timeout.
             sources: None for all other ranks. This rank may be among them if `own` is given.
             own: this rank's vector, which is then one of the q. It is not copied.
         """
@@ -192,21 +194,21 @@ class Node:
     def flush(self, timeout: Timeout = None) -> bool:
         """Waits until everything published has arrived at all ranks that are not gone.
 
-        Returns whether it has, within `timeout`; None is the node's. close() drops what has not
-        left.
+        Returns whether that happened within `timeout`; None means the node's timeout. close() drops
+        unsent vectors.
         """
         return self._open().flush(self._milliseconds(timeout))
 
     def late(self) -> tuple[int, ...]:
-        """For each rank, how many vectors were dropped because collect() was past their step."""
+        """Returns for each rank how many vectors were dropped as older than collect()'s step."""
         return tuple(late for _, _, late, _ in self._open().accounts())
 
     def replayed(self) -> tuple[int, ...]:
-        """For each rank, how many vectors were dropped because their step did not rise."""
+        """Returns for each rank how many vectors were dropped as their step did not increase."""
         return tuple(replayed for _, _, _, replayed in self._open().accounts())
 
     def gone(self) -> dict[int, str]:
-        """The ranks that closed the connection or were cut off, and why."""
+        """Returns the ranks that closed the connection or were disconnected, with the reasons."""
         accounts = enumerate(self._open().accounts())
         return {rank: why for rank, (gone, why, _, _) in accounts if gone}
 
@@ -221,9 +223,9 @@ class Node:
         return self._open().bytes_received
 
     def close(self) -> None:
-        """Ends the node at once; waiting calls raise Error. Further calls do nothing.
+        """Closes the node at once; waiting calls raise Error. Closing it again does nothing.
 
-        Vectors that have not left are dropped: call flush() first.
+        Unsent vectors are dropped, so call flush() first.
         """
         core, self._core = self._core, None
         if core is not None and os.getpid() == self._maker:
@@ -257,6 +259,6 @@ _alive: weakref.WeakSet[Node] = weakref.WeakSet()
 
 @atexit.register
 def _close_all() -> None:
-    """Threads end while the interpreter still stands."""
+    """Stops the nodes' threads before the interpreter shuts down."""
     for node in list(_alive):
         node.close()

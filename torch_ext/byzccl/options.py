@@ -38,7 +38,10 @@ _COMPRESSED = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 def compressed_dtype(compress: str | None) -> torch.dtype | None:
-    """The dtype of gradients on their way; None: their own. Raises InvalidArgument."""
+    """Returns the dtype in which gradients are sent, or None for their own dtype.
+
+    Raises InvalidArgument for an unknown name.
+    """
     if compress is None:
         return None
     if not isinstance(compress, str) or compress not in _COMPRESSED:
@@ -47,8 +50,10 @@ def compressed_dtype(compress: str | None) -> torch.dtype | None:
 
 
 class _Default(str):
-    """The default of `algorithm`. Only this, and not an explicit "sharded", yields to the
-    environment."""
+    """Marks the default of `algorithm`.
+
+    BYZCCL_ALGORITHM overrides this default, but not an explicit "sharded".
+    """
 
 
 def default_algorithm() -> str:
@@ -71,25 +76,26 @@ def core_ranks_per_voter(value: object) -> int:
 
 @dataclass(frozen=True)
 class CommunicatorOptions:
-    """How the vectors of the ranks travel. Give the same values on all ranks.
+    """How vectors are sent between the ranks. Pass the same values on all ranks.
 
     A value of the wrong type raises InvalidArgument, as does one that cannot apply.
     """
 
     algorithm: str = _Default("sharded")
     """"sharded", "ring" or "sketched". If it is not given, the environment variable
-    BYZCCL_ALGORITHM chooses, and without that it is "sharded". The first two give the same bits.
-    "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is one
-    weighted sum, and it trusts every rank to run unaltered code."""
+    BYZCCL_ALGORITHM chooses, and without that it is "sharded". The first two give bitwise identical
+    results. "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is
+    one weighted sum, and it trusts every rank to run unaltered code."""
 
     timeout: Timeout = None
-    """How long a rank may keep the others waiting before they name it: a timedelta or seconds, at
-    least 1 ms. More than 24.8 days counts as that. None is the timeout of the process group."""
+    """How long a rank may keep the others waiting before they blame it: a timedelta or seconds, at
+    least 1 ms. Longer values are capped at 24.8 days. None means the timeout of the process
+    group."""
 
     integrity: str = "none"
-    """"checked" finds messages that are altered on their way, and ranks that give others different
-    results. "audited" also finds, sooner or later, a rank that gives all the same wrong result
-    (docs/guide/integrity.md). No result depends on it."""
+    """"checked" detects messages that are altered in transit, and ranks that send different results
+    to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
+    to all (docs/guide/integrity.md). Results do not depend on this option."""
 
     audit_rate: float | None = None
     """For integrity="audited": the share of reductions in which each rank audits another one, from
@@ -97,26 +103,30 @@ class CommunicatorOptions:
 
     sketch_seed: int | None = None
     """For algorithm="sketched": the seed of the sketches, from 0 to 2^63 - 1, which makes a run
-    repeatable. With None the ranks draw one, so that no input can be fitted to the sketches."""
+    repeatable. With None the ranks draw a random seed, so that no input can be fitted to the
+    sketches."""
 
     ranks_per_voter: RanksPerVoter = 1
     """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
-    count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else by host name.
-    It is for all-reduces, and excludes `integrity`, `survive` and `parts`."""
+    count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else the number with
+    the same host name. It applies only to all-reduces, and cannot be combined with `integrity`,
+    `survive` or `parts`."""
 
     chunk_bytes: int | None = None
-    """The largest message in bytes; None chooses. No result depends on it."""
+    """The maximum message size in bytes; None selects it automatically. Results do not depend on
+    this option."""
 
     fused: str = "auto"
-    """Whether an all_reduce among the GPUs of one machine is one kernel on each, rather than
-    messages. With "require", a call that cannot be raises InvalidArgument on all ranks. "auto"
-    follows the environment variable BYZCCL_FUSED and is otherwise "never", because no GPU has run
-    these kernels yet. No result depends on it."""
+    """Whether an all_reduce among the GPUs of one machine runs as one fused kernel on each GPU
+    instead of sending messages. With "require", a call that cannot be fused raises InvalidArgument
+    on all ranks. "auto" follows the environment variable BYZCCL_FUSED and is otherwise "never",
+    because no GPU has run these kernels yet. Results do not depend on this option."""
 
     parts: int = 1
-    """In how many parts each vector lies, on as many consecutive ranks: rank k has part k % parts
+    """The number of consecutive ranks over which each vector is split: rank k holds part k % parts
     of vector k // parts, and n is the number of ranks / parts. The rule measures whole vectors, and
-    selects once for all parts. It is for all-reduces of as many elements on every rank."""
+    selects once for all parts. It applies only to all-reduces with the same number of elements on
+    every rank."""
 
     def __post_init__(self) -> None:
         algorithm = default_algorithm() if isinstance(self.algorithm, _Default) else self.algorithm
@@ -144,7 +154,7 @@ class CommunicatorOptions:
                 raise InvalidArgument(f"sketch_seed must not be negative, got {self.sketch_seed}")
 
     def _for_group(self, group: dist.ProcessGroup) -> CommunicatorOptions:
-        """Returns these options with the timeout that counts in `group`, as a timedelta."""
+        """Returns these options with the effective timeout in `group`, as a timedelta."""
         return replace(self, timeout=resolve(self.timeout, group))
 
     def _core(self) -> _C.CommunicatorOptions:
@@ -167,24 +177,24 @@ class CommunicatorOptions:
 class StepOptions:
     """What a rank sends in a reduction, and what the result is.
 
-    `weights` and `participating` are each rank's own; give the others alike on all ranks. A value
-    of the wrong type raises InvalidArgument.
+    `weights` and `participating` may differ between ranks; the other options must be the same on
+    all ranks. A value of the wrong type raises InvalidArgument.
     """
 
     weights: float | None = None
-    """How many samples or tokens this rank's vector is the mean of. The rule selects without
+    """The number of samples or tokens that this rank's vector averages. The rule selects without
     weights, and the result is the weighted mean of the selected vectors. With 0 the vector does not
-    participate. Either all ranks give a weight, or none does. Column rules and some others take
-    none (docs/rules.md, section 6)."""
+    participate. Either all ranks give a weight, or none does. Coordinate-wise rules and some others
+    take no weights (docs/rules.md, section 6)."""
 
     participating: bool = True
-    """False if the rule is not to see this rank's vector, whatever it holds. The rank still makes
+    """False if the rule must ignore this rank's vector, whatever it contains. The rank still makes
     the call, and gets the result. If too few participate for the rule, every rank gets
     InvalidArgument."""
 
     weight_cap: float = WEIGHT_CAP
-    """A weight counts as at most this many times the lower median of all, so that no rank gains
-    much by a false one."""
+    """Caps each weight at this many times the lower median of all weights, so that no rank gains
+    much from a false weight."""
 
     enforce: bool = True
     """With False the result is the plain (weighted) mean, outliers and NaN included, and the
@@ -192,8 +202,8 @@ class StepOptions:
 
     survive: bool = False
     """If ranks are lost, the others reconnect and repeat the reduction from the same vectors, and
-    make all later ones without them (docs/guide/recovering.md). The rule must have an f. On a CUDA
-    device each reduction then waits for the device."""
+    run all later reductions without them (docs/guide/recovering.md). The rule must have an f. On a
+    CUDA device each reduction then waits for the device."""
 
     momentum: float = 0.0
     """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
@@ -201,9 +211,9 @@ class StepOptions:
     its own (docs/guide/ddp.md)."""
 
     compress: str | None = None
-    """Under DDP, "bf16" or "fp16": gradients of more bits travel and are compared in that type, as
-    under torch's bf16_compress_hook and fp16_compress_hook. The aggregate comes back in the
-    gradient's own type."""
+    """Under DDP, "bf16" or "fp16": wider gradients are sent and compared in that dtype, as under
+    torch's bf16_compress_hook and fp16_compress_hook. The aggregate is converted back to the
+    gradient's dtype."""
 
     robust_buffers: bool = False
     """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
@@ -234,7 +244,7 @@ def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
 
 
 def refuse(function: str, given: Mapping[str, object], reasons: Mapping[str, str]) -> None:
-    """Refuses the keywords that `function` got beside its own, unless they have their defaults.
+    """Rejects the extra keywords that `function` received, unless they have their defaults.
 
     Raises InvalidArgument with the reason for an option in `reasons`, and TypeError for all others.
     """

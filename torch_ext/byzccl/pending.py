@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Reductions under way: handles that a communicator gives out."""
+"""Handles for reductions in flight."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def check_process(maker: int) -> None:
-    """A fork copies no thread and shares every connection: a call there would never end."""
+    """Raises Error unless this is the process `maker`, which created the object.
+
+    A forked child lacks the parent's threads and shares its connections, so a call would hang.
+    """
     if os.getpid() != maker:
         raise Error(
             f"made in process {maker} and used in {os.getpid()}, which was forked from it: "
@@ -28,7 +31,7 @@ def check_process(maker: int) -> None:
 
 
 class Pending:
-    """A reduction that may still be under way.
+    """A reduction that may still be in flight.
 
     A tensor that is not contiguous gets its result when you call wait(), is_completed() or
     report().
@@ -42,24 +45,27 @@ class Pending:
         flat: torch.Tensor | None = None,
     ) -> None:
         self._core = core
-        self._owner: Communicator | None = owner  # else a temporary one would end under way
+        self._owner: Communicator | None = owner  # keeps a temporary communicator alive
         self._target = target
         self._flat = flat
         self._maker = os.getpid()
-        self._landing = threading.Lock()
+        self._copy_lock = threading.Lock()
 
     def wait(self) -> bool:
-        """Returns True when the tensor has the result. Raises what the reduction raised."""
+        """Waits until the tensor holds the result, and returns True.
+
+        Raises the reduction's error if it failed.
+        """
         check_process(self._maker)
         try:
             self._core.wait()
         except TransportError as error:
             owner = self._owner
             if owner is not None:
-                # Without its traceback, which would keep alive what the caller had.
+                # Store a copy without the traceback, which would keep the caller's locals alive.
                 owner.failure = TransportError(str(error), error.suspects, error.contested)
             raise
-        with self._landing:  # another thread may wait, too
+        with self._copy_lock:  # another thread may wait, too
             target, flat = self._target, self._flat
             if target is not None and flat is not None and flat is not target:
                 target.copy_(flat.view(target.shape))
@@ -77,13 +83,13 @@ class Pending:
         return True
 
     def report(self) -> report.Report:
-        """Describes this reduction. Waits for it first."""
+        """Waits for the reduction, and returns its report."""
         self.wait()
         return report.read(self._core.report())
 
 
 class Exchange:
-    """One reduction in pieces, from Communicator.begin().
+    """One reduction over several buckets, from Communicator.begin().
 
     If you drop it before finish(), the other ranks get a MismatchError.
     """
@@ -94,11 +100,11 @@ class Exchange:
         self._maker = os.getpid()
 
     def add(self, tensor: torch.Tensor, previous: torch.Tensor | None = None) -> None:
-        """Starts to exchange `tensor` and returns. Do not touch the tensor until the end.
+        """Starts to exchange the bucket `tensor`. Do not use it until the reduction is done.
 
-        It must be contiguous; finish() writes the result over it. Adds may differ in dtype.
-        `previous` is for centered_clipping only: its last output for these elements, with the
-        layout of `tensor` and in memory of its own. Raises InvalidArgument.
+        It must be contiguous; finish() writes the result over it. Buckets may differ in dtype.
+        `previous` is for centered_clipping only: the rule's previous output for these elements,
+        with the layout of `tensor` and not overlapping it. Raises InvalidArgument.
         """
         check_process(self._maker)
         try:
@@ -110,6 +116,6 @@ class Exchange:
         self._core.add(tensor, previous)
 
     def finish(self) -> Pending:
-        """Ends the adds. Call it once; the results are ready when the handle's wait() returns."""
+        """Ends the exchange. Call it once. The results are ready when the handle's wait() ends."""
         check_process(self._maker)
         return Pending(self._core.finish(), self._owner)

@@ -17,84 +17,89 @@ _NO_NORMS = torch.empty(0, dtype=torch.float64, device="cpu")
 
 
 class Span(NamedTuple):
-    """One stretch of a phase, in seconds of `time.monotonic`.
+    """One time interval of a phase, in seconds of `time.monotonic`.
 
-    Comparable among the processes of one machine. Distances are added up beside the exchange.
+    Times are comparable among the processes of one machine. Spans may overlap, because distances
+    are accumulated during the exchange.
     """
 
     phase: str
     add: int
-    """Which add it was for, from 0; -1: all of them."""
+    """The index of the bucket, from 0; -1 for all buckets."""
     begin: float
     end: float
 
 
 class Healed(NamedTuple):
-    """Ranks that had another result than most, and got the right one (`integrity`)."""
+    """Ranks whose result differed from the majority's and was corrected (`integrity`)."""
 
     owner: int
-    """It was the shard that this rank combines; -1: the whole result (`ring`)."""
+    """The rank that reduces the affected shard; -1 for the whole result (`ring`)."""
     ranks: tuple[int, ...]
-    """Ascending."""
+    """The corrected ranks, ascending."""
 
 
 @dataclass(frozen=True, eq=False)
 class Report:
-    """One reduction. Tensors are float64; an empty one means that the rule has no such thing."""
+    """Describes one reduction. Tensors are float64, and empty if they do not apply to the rule."""
 
     rule: str
-    """Canonical text."""
+    """The rule's canonical text."""
     algorithm: str
     """"local", "sharded", "ring" or "sketched"."""
     fused: bool
-    """As one kernel on each GPU, without messages."""
+    """Whether the reduction ran as one fused kernel on each GPU, without messages."""
     n: int
     """The number of vectors that vote: ranks, or groups of `ranks_per_voter` ranks."""
     participating: tuple[int, ...]
-    """Vectors that the rule was given, ascending.
+    """The indices of the vectors that the rule was given, ascending.
 
-    The others have weight 0, NaN for any other number, and are in none of the lists below.
+    The other vectors have weight 0 and NaN for every other value, and appear in none of the lists
+    below.
     """
     d: int
-    """Columns over all tensors of the reduction."""
+    """The total number of elements in all buckets of the reduction."""
     step: int
-    """Reductions that this communicator had finished before."""
+    """The number of reductions that this communicator had finished before this one."""
     failed: bool
-    """Failed closed: the output is NaN in every coordinate."""
+    """Whether the reduction failed closed: the output is NaN in every coordinate."""
     failure: str
-    """Why, in words; empty if not failed."""
+    """The reason for failing closed; empty otherwise."""
     typical_reach: float
-    """M; 0 for rules without distances."""
+    """The typical reach M (docs/rules.md, section 1); 0 for rules without distances."""
     weights: torch.Tensor
-    """[n] net share of each vector; empty for column rules without pre-aggregation."""
+    """[n] each vector's net share of the result; empty for coordinate-wise rules without
+    pre-aggregation."""
     previous_weight: float
-    """Share of the previous output; 0 for rules without one."""
+    """The previous output's share of the result; 0 for rules that use none."""
     scores: torch.Tensor
-    """[n]; empty for rules without distances."""
+    """[n] the rule's score for each vector; empty for rules without distances."""
     reach: torch.Tensor
-    """[n]; empty for rules without distances."""
+    """[n] the squared distance from each vector to its (n - f - 1)-th nearest neighbour; empty for
+    rules without distances."""
     distances: torch.Tensor
-    """D [n, n], squared; [0, 0] for rules without distances."""
+    """[n, n] the squared distances D; [0, 0] for rules without distances."""
     broken: tuple[int, ...]
-    """Broken rows, ascending."""
+    """The indices of the broken vectors, ascending."""
     flagged: tuple[int, ...]
     """The outliers that guarded_mean or clipped_mean found, broken rows included."""
     nan_columns: int
-    """Columns that are NaN though nothing failed: more than f values bad, or no row there."""
+    """The number of coordinates that are NaN although the reduction did not fail closed, because
+    more than f of their values were not finite or no vector was left."""
     healed: tuple[Healed, ...]
-    """Where ranks had different results; empty if all had the same, as they should."""
+    """The corrections of ranks whose results differed; empty in the normal case that all agree."""
     bytes_sent: int
-    """By this rank, headers included."""
+    """The bytes that this rank sent, headers included."""
     waits: torch.Tensor
     """Seconds that this rank waited for each rank; empty for a report of `explain`.
 
-    Where several ranks are late, it counts for the one that this rank happened to wait for. On a
-    CUDA device only headers are waited for.
+    If several ranks are late, the time counts for the one that this rank happened to wait for. On a
+    CUDA device only the wait for headers counts.
     """
     phases: dict[str, float]
     """Seconds that this rank spent in each phase."""
     spans: tuple[Span, ...]
-    """When that was, by phase and then by time; empty for a report of `explain`."""
+    """The phases' time intervals, sorted by phase and then by time; empty for `explain`."""
     # A report that was pickled without the following fields reads them from the class, so their
     # defaults must not come from a default_factory.
     enforced: bool = True
@@ -113,19 +118,19 @@ class Report:
     def excluded(self) -> tuple[int, ...]:
         """Rows that participated and got no weight, ascending.
 
-        Empty for column rules without pre-aggregation.
+        Empty for coordinate-wise rules without pre-aggregation.
         """
         left_out = set(torch.nonzero(self.weights == 0).flatten().tolist())
         return tuple(row for row in self.participating if row in left_out)
 
 
 def read(raw: _C.Report) -> Report:
-    """The report that the library returned, as Python data."""
+    """Converts a report of the C++ core to a Report."""
 
     def vector(values: list[float]) -> torch.Tensor:
         return torch.tensor(values, dtype=torch.float64, device="cpu")
 
-    rows = math.isqrt(len(raw.distances))  # of buckets, behind bucketing
+    rows = math.isqrt(len(raw.distances))  # after bucketing, the rows are buckets
     return Report(
         rule=raw.rule,
         algorithm=raw.algorithm,
@@ -158,7 +163,7 @@ def read(raw: _C.Report) -> Report:
 
 
 class _Unread(Report):
-    """A report that still lies on its device. It becomes a Report once a field is asked for."""
+    """A report that is still on its device. It becomes a Report when a field is first read."""
 
     # __getattr__ would not be called for a field with a default, which the class itself holds.
     def __getattribute__(self, name: str) -> Any:
@@ -174,7 +179,7 @@ class _Unread(Report):
         self.__getattribute__("rule")
         return Report.__repr__(self)
 
-    def __reduce_ex__(self, protocol: Any) -> Any:  # a copy has the values
+    def __reduce_ex__(self, protocol: Any) -> Any:  # read the values before copying or pickling
         self.__getattribute__("rule")
         return object.__reduce_ex__(self, protocol)
 
@@ -183,7 +188,7 @@ _FIELDS = {field.name for field in dataclasses.fields(Report)}
 
 
 def later(source: Callable[[], _C.Report]) -> Report:
-    """The report that `source` reads from a device, once one of its fields is asked for."""
+    """Returns a report that calls `source` to read the device when a field is first accessed."""
     report: Report = object.__new__(_Unread)
     report.__dict__["_source"] = source
     return report

@@ -20,14 +20,14 @@ from byzccl.errors import InvalidArgument
 R = TypeVar("R", bound="Rule")
 
 
-# A rule may be made inside torch.compile, which takes the text as a constant.
+# A rule may be created inside torch.compile, which treats the text as a constant.
 @constant_in_compiler
 def _canonical(
     steps: tuple[str, ...], name: str, arguments: tuple[tuple[str, Any], ...], rule: str = ""
 ) -> str:
-    """The library's text; it makes all checks but one: that a parameter is a number at all.
+    """Returns the canonical text. The core makes every check except that parameters are numbers.
 
-    `rule` is what stands behind a pre-aggregation to be checked with it.
+    `rule` is a placeholder rule, appended so that a pre-aggregation can be checked on its own.
     """
     given = [(key, value) for key, value in arguments if value is not None]
     for key, value in given:
@@ -35,7 +35,7 @@ def _canonical(
             raise WrongType(f"{name}: {key} must be a number, got {type_name(value)}")
     try:
         term = f"{name}({','.join(f'{key}={value!s}' for key, value in given)})"
-    except ValueError:  # an integer of more digits than Python writes
+    except ValueError:  # an integer with more digits than Python converts to text
         raise InvalidArgument(f"{name}: a parameter is out of range") from None
     text = _C.Rule("+".join([*steps, term, *([rule] if rule else [])])).text
     return text.removesuffix(f"+{rule}")
@@ -43,14 +43,14 @@ def _canonical(
 
 @dataclass(frozen=True, repr=False)
 class Term:
-    """A rule or a pre-aggregation: its parameters by name, `None` for one that is left out.
+    """A rule or a pre-aggregation. Its parameters are fields, `None` if they are omitted.
 
-    Parameters are checked when the object is made, by the code that reads the text; what depends
-    on n is checked where n is known. Raises InvalidArgument.
+    The core's parser checks the parameters when the object is created, and raises InvalidArgument.
+    Bounds that depend on n are checked when n is known.
     """
 
     name: ClassVar[str]
-    """As it is written in text."""
+    """The name in the text form, such as "guarded_mean"."""
     text: str = field(init=False, compare=False, kw_only=True)
     """The canonical text, as str() gives it."""
 
@@ -74,9 +74,10 @@ class Term:
 
 @dataclass(frozen=True, repr=False)
 class Step(Term):
-    """A pre-aggregation, done to the vectors before a rule: `Bucketing(s=2) + Nnm() + Krum(f=1)`.
+    """A pre-aggregation, applied before a rule: `Bucketing(s=2) + Nnm() + Krum(f=1)`.
 
-    The order is bucketing, clip or arc, nnm, each at most once; another is an InvalidArgument.
+    The order is bucketing, clip or arc, nnm, each at most once; any other order raises
+    InvalidArgument.
     """
 
     def __post_init__(self) -> None:
@@ -92,13 +93,13 @@ class Step(Term):
 
 @dataclass(frozen=True)
 class Steps:
-    """Several pre-aggregations that wait for their rule, or are what pre_aggregate() takes."""
+    """A sequence of pre-aggregations. Add a rule to it with `+`, or pass it to pre_aggregate()."""
 
     steps: tuple[Step, ...]
 
     @property
     def text(self) -> str:
-        """The text, which is checked where it is read."""
+        """The text form. It is validated only when it is parsed."""
         return "+".join(step.text for step in self.steps)
 
     def __str__(self) -> str:
@@ -120,15 +121,15 @@ class Steps:
 
 @dataclass(frozen=True, repr=False)
 class Rule(Term):
-    """How n vectors become one. Wherever the library takes a rule, its text does as well.
+    """Combines n vectors into one. Every function that takes a rule also takes its text.
 
-    Equal rules have equal text: `Rule.parse(str(rule)) == rule`. Pre-aggregations go in front by
-    `+`: `Nnm() + Krum(f=2)` is a Krum whose text is "nnm+krum(f=2)".
+    Equal rules have equal text: `Rule.parse(str(rule)) == rule`. Pre-aggregations are prepended
+    with `+`: `Nnm() + Krum(f=2)` is a Krum whose text is "nnm+krum(f=2)".
 
-    Of every rule, unless it says otherwise: among equals the vector of lower rank is preferred; a
-    vector with a value that is not finite, or 10,000 times farther out than n - f vectors are from
-    each other, is broken and has no say; with more than f broken vectors the result is NaN in every
-    coordinate, on every rank. docs/rules.md defines each rule exactly.
+    Unless a rule says otherwise, ties go to the vector of lower rank. A vector is broken, and is
+    left out, if it has a non-finite value or is 10,000 times farther away than n - f vectors are
+    from each other. With more than f broken vectors the result is NaN in every coordinate, on every
+    rank. docs/rules.md defines each rule exactly.
     """
 
     steps: tuple[Step, ...] = field(default=(), kw_only=True)
@@ -144,9 +145,9 @@ class Rule(Term):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The rule of that text. On a subclass the text must be of that rule.
+        """Returns the rule that `text` describes. On a subclass, the text must name that rule.
 
-        Raises InvalidArgument, and says what is known or what was meant.
+        Raises InvalidArgument for invalid text; the message lists the known names or suggests one.
         """
         *steps, (name, given) = _C.Rule(text_of(text, "text")).terms
         before = tuple(subclasses(Step)[step](**numbers) for step, numbers in steps)
@@ -165,9 +166,9 @@ StepsLike: TypeAlias = str | Step | Steps
 
 
 def steps_text(steps: object) -> str:
-    """The text of `steps`, as it was given; the core says whether it can be read.
+    """Returns the text of `steps` without parsing it.
 
-    Raises InvalidArgument for what is neither text nor pre-aggregations.
+    Raises InvalidArgument if `steps` is neither text nor pre-aggregations.
     """
     if isinstance(steps, (Step, Steps)):
         return steps.text
@@ -180,9 +181,9 @@ def steps_text(steps: object) -> str:
 
 
 def rule_text(rule: object) -> str:
-    """The text of `rule`, as it was given; the core says whether it can be read.
+    """Returns the text of `rule` without parsing it.
 
-    Raises InvalidArgument for what is neither text nor a rule.
+    Raises InvalidArgument if `rule` is neither text nor a Rule.
     """
     if isinstance(rule, Rule):
         return rule.text
@@ -202,13 +203,13 @@ def _read(text: str) -> _C.Rule:
 
 
 def core_rule(rule: object) -> _C.Rule:
-    """`rule` as the core takes it, which reads each text once.
+    """Converts `rule` to the core's type. Parsed texts are cached.
 
-    Raises InvalidArgument for what is neither text nor a rule, and for text that cannot be read.
+    Raises InvalidArgument if `rule` is neither text nor a Rule, or cannot be parsed.
     """
     return _read(rule_text(rule))
 
 
 def subclasses(base: type[Any]) -> dict[str, type[Any]]:
-    """Every rule or pre-aggregation that Python knows, by its name in text."""
+    """Returns the rule or pre-aggregation classes derived from `base`, by their names in text."""
     return {cls.name: cls for cls in base.__subclasses__()}

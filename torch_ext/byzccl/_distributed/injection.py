@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Faults that a program asks for, to see what the other ranks make of them."""
+"""Fault injection, to test how the other ranks handle a faulty one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Watcher = Callable[[int], None]
 
 @dataclass(frozen=True)
 class Injection:
-    """The faults of this rank."""
+    """The faults that are injected on this rank."""
 
     tamper: Tamper | None = None
     deceit: str = "none"
@@ -32,7 +32,7 @@ _current: ContextVar[Injection] = ContextVar("byzccl_injection", default=_NOTHIN
 
 
 def current() -> Injection:
-    """The faults of a communicator or a robustified model that is made now."""
+    """Returns the faults that apply to a communicator or robustified model that is created now."""
     return _current.get()
 
 
@@ -44,26 +44,27 @@ def inject(
     delay_ms: int = 0,
     before_message: Watcher | None = None,
 ) -> Iterator[None]:
-    """Makes this rank misbehave, in every communicator and robustified model that is made inside.
+    """Makes this rank misbehave in the communicators and robustified models created in the block.
 
         with byzccl.attack.inject(tamper=lambda gradient: gradient.neg_()):
             robust = byzccl.ddp.robustify(ddp, "krum(f=1)")
 
-    They go on misbehaving after the block. Other threads, and whatever is made outside, do not.
-    byzccl.all_reduce keeps its communicators: if the group has used it before, call
-    byzccl.forget(group) on every rank first. Of nested blocks only the innermost counts.
+    These objects keep misbehaving after the block. Objects that are created outside it, or by other
+    threads, are not affected. byzccl.all_reduce caches its communicators: if the group has used it
+    before, call byzccl.forget(group) on every rank first. If blocks are nested, only the innermost
+    applies.
 
     Args:
         tamper: called with each gradient bucket of DDP before it is sent; it may change the bucket.
         deceit: an attack on messages, "equivocate" or "tamper", that this rank carries out. On the
             CPU only.
-        delay_ms: holds every message back, to try a slow network. On the CPU only.
-        before_message: called before each message leaves, with the number of those that this rank
-            has sent over the communicator. There it may end the process, to see what a crash at
-            that moment does. On a thread of the communicator's own, and on the CPU only.
+        delay_ms: delays every message, to simulate a slow network. On the CPU only.
+        before_message: called before each message is sent, with the number of messages that this
+            rank has sent over the communicator. It may end the process, to test a crash at that
+            moment. It runs on a thread of the communicator. On the CPU only.
 
-    Raises InvalidArgument where `tamper` or `before_message` cannot be called or a value has the
-    wrong type. An unknown attack is an error of the communicator that is made inside.
+    Raises InvalidArgument if `tamper` or `before_message` is not callable or a value has the wrong
+    type. An unknown attack raises an error when a communicator is created in the block.
     """
     for function, name in ((tamper, "tamper"), (before_message, "before_message")):
         if function is not None and not callable(function):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The training job that a group of ranks is part of, and communicators that outlive lost ranks."""
+"""Links process groups to their elastic job, for communicators that survive lost ranks."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ _of_group: weakref.WeakKeyDictionary[dist.ProcessGroup, _Job] = weakref.WeakKeyD
 def form(
     group: dist.ProcessGroup, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
 ) -> None:
-    """The group is part of a job. Communicators of it that survive() gets are added to these."""
+    """Records that `group` is part of `job`. survive() will add to `communicators`."""
     _of_group[group] = _Job(job, rank, communicators)
 
 
 def own_rank() -> int:
-    """Returns this process's global rank, or its rank in the job, which no loss renumbers."""
+    """Returns this process's rank in the job, which is stable, or else its global rank."""
     job = _of_group.get(group_of(None))
     return dist.get_rank() if job is None else job.rank
 
 
 def survive(communicator: Communicator, group: dist.ProcessGroup) -> None:
-    """Lets a communicator go on without ranks that are lost, and see those that come back."""
+    """Lets a communicator continue without lost ranks, and detect those that want to rejoin."""
     job = _of_group.get(group)
     communicator.survive(None if job is None else job.core)
     if job is not None:

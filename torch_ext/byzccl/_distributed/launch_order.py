@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Settings that make a GPU keep to the order in which several communicators enqueue on it."""
+"""Detects settings that make a GPU run the work of several communicators in launch order."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import os
 import warnings
 
 SETTINGS = ("CUDA_DEVICE_MAX_CONNECTIONS", "NCCL_LAUNCH_ORDER_IMPLICIT")
-"""Either, at 1. The first gives all streams one queue (Megatron-LM asks for it), the second makes
-NCCL order its communicators by the time of their launches."""
+"""Each takes effect when set to 1. The first gives all streams one queue (Megatron-LM requires it).
+The second makes NCCL order its communicators by the time of their launches."""
 
 REMEDY = (
     "wait() for each byzccl call before the next collective of another NCCL group "
@@ -17,12 +17,12 @@ REMEDY = (
 
 
 def serial() -> list[str]:
-    """Those of SETTINGS that are in force, as NAME=1."""
+    """Returns the SETTINGS that are in effect, as NAME=1."""
     return [f"{name}=1" for name in SETTINGS if os.environ.get(name, "").strip() == "1"]
 
 
 def problem() -> str:
-    """The risk that they bring to reductions that nobody waits for; empty if none is in force."""
+    """Describes the risk of these settings for asynchronous reductions; empty if none is set."""
     found = serial()
     if not found:
         return ""
@@ -34,6 +34,6 @@ def problem() -> str:
 
 
 def warn() -> None:
-    """For the caller of the function that calls this."""
+    """Issues a RuntimeWarning, at the caller's call site, if one of the settings is in effect."""
     if found := problem():
         warnings.warn(f"{found}; {REMEDY}", RuntimeWarning, stacklevel=3)

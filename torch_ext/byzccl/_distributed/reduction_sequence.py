@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Reductions in a row that a signal's handler may interrupt at any line."""
+"""Sequences of reductions that a signal handler may interrupt at any line."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _Landed = TypeVar("_Landed")
 def _run(exchange: _C.BlockingReduction, communicator: Communicator) -> None:
     try:
         exchange.run()
-    except QuorumLostError:  # another rule may do with fewer ranks
+    except QuorumLostError:  # the communicator stays usable with a rule that needs fewer ranks
         raise
     except TransportError as error:
         communicator.failure = TransportError(str(error), error.suspects, error.contested)
@@ -30,7 +30,7 @@ def _run(exchange: _C.BlockingReduction, communicator: Communicator) -> None:
 def reduce_without_lost(
     communicator: Communicator, tensor: torch.Tensor, rule: RuleLike, ballot: _C.Ballot
 ) -> None:
-    """Replaces `tensor` by the aggregate of all ranks, or of those that are left at the end."""
+    """Replaces `tensor` by the aggregate over the ranks that survive the reduction."""
     with communicator._given():
         core, target = core_rule(rule), tensor_of(tensor, "tensor").detach()
     with communicator._preparing():
@@ -41,16 +41,16 @@ def reduce_without_lost(
 
 
 class ReductionSequence:
-    """Reductions that the ranks make one after the other, each once.
+    """A sequence of reductions in which each one runs exactly once, even if it is interrupted.
 
-    After an interruption, rewind() and make the same calls again: they give what was agreed on by
-    then, and go on from there. The other ranks notice nothing.
+    After an interruption, call rewind() and repeat the same calls. Completed reductions return
+    their stored results, and the sequence continues from there. The other ranks notice nothing.
 
-    C++ builds flags, tables and votes from them (see reduction_sequence.hpp).
+    The C++ code builds flags, tables and votes from these reductions (see reduction_sequence.hpp).
     """
 
     def __init__(self, communicator: Communicator, votes: bool = True) -> None:
-        """Without `votes` this rank abstains from majority(), and only gets its result."""
+        """If `votes` is False, this rank abstains from majority(), and only gets its result."""
         self.communicator = communicator
         self._votes = votes
         self._made: list[tuple[_C.BlockingReduction | None, Any]] = []
@@ -60,7 +60,7 @@ class ReductionSequence:
         self._next = 0
 
     def reduce(self, tensor: torch.Tensor, rule: str, land: Callable[[torch.Tensor], Any]) -> Any:
-        """Returns what `land` makes of the aggregate. It may be called twice with the same one."""
+        """Returns `land(aggregate)`. After an interruption, `land` may be called again."""
         if self._next == len(self._made):
             core = self.communicator._open()
             # Flags are reduced by the mean, and those of every rank count.
@@ -76,14 +76,14 @@ class ReductionSequence:
         return value
 
     def forget_last_but_one(self) -> None:
-        """Frees what the last reduction but one gave: after a rewind it gives a zero."""
+        """Frees the result of the second-to-last reduction, which returns 0 after a rewind."""
         _, value = self._made[self._next - 2]
         self._made[self._next - 2] = (None, value.new_zeros(()))
 
     def gather(self, own: torch.Tensor) -> tuple[torch.Tensor, tuple[int, ...]]:
-        """Returns the vectors `own` [k] of all ranks, as [n, k], int64 on the CPU, and the ranks.
+        """Gathers `own` [k] from all ranks, and returns an int64 CPU table [n, k] and some ranks.
 
-        Those are the ranks whose rows are whole; the others have zeros.
+        The returned ranks are those whose rows are complete. The other rows are zeros.
         """
         table, ranks = _C.gather(self, own)
         return table, tuple(ranks)
@@ -93,7 +93,8 @@ class ReductionSequence:
     ) -> _Landed:
         """Finds the rows of `own` [k, m] int64 that most ranks hold. Each rank has one vote.
 
-        Returns what `land` makes of the rows, and of whether more than half of the ranks hold each.
+        Returns `land(rows, held)`, where `held` says for each row whether more than half of the
+        ranks hold it.
         """
         rows, held = _C.majority(self, own)
         return land(rows, held.tolist())

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which rank hosts the store of torch.distributed, so that the store ends with its process."""
+"""Finds the rank that hosts the store of torch.distributed. The store ends with that process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch.distributed import distributed_c10d as c10d
 
 
 def store_host_of(group: dist.ProcessGroup) -> int:
-    """The rank of `group` that hosts its store; -1 if none does, or if that is not known.
+    """Returns the rank of `group` that hosts its store; -1 if none does or if it is unknown.
 
     init_process_group lets rank 0 host the store, unless torchrun's agent hosts it or the caller
     gave a store or a file.

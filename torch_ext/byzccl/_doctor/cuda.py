@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The doctor's part on GPUs: whether this build, this torch and this machine fit together."""
+"""The doctor's GPU checks: whether this build, this torch and this machine are compatible."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class Gpu(NamedTuple):
 
     name: str
     capability: int
-    """90 for sm_90."""
+    """The compute capability, such as 90 for sm_90."""
     gib: float
 
 
 def gpus() -> list[Gpu]:
-    """In torch's order; empty where there is no driver, or torch has no CUDA."""
+    """Returns the GPUs in torch's order; empty if there is no driver or torch has no CUDA."""
     found = []
     for index in range(torch.cuda.device_count()):
         seen = torch.cuda.get_device_properties(index)
@@ -71,7 +71,7 @@ def _nccl_text(version: int) -> str:
 
 
 def nccl_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
-    """The NCCL that byzccl was built with, and the one that is loaded: torch's own copy."""
+    """Compares the NCCL that byzccl was built with to the loaded one, which is torch's copy."""
     if info["cuda_unloadable"]:
         return Finding("versions", "NCCL", "not looked for, as byzccl's CUDA cannot be loaded")
     built, loaded = info["nccl"], info["nccl_runtime"]
@@ -96,7 +96,7 @@ def nccl_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
 
 
 def versions(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
-    """Of CUDA and NCCL: what byzccl was built with, what runs here."""
+    """Compares the CUDA and NCCL versions that byzccl was built with to those that run here."""
     yield _cuda_version(info, devices)
     yield nccl_version(info, devices)
 
@@ -104,7 +104,7 @@ def versions(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
 def _cuda_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
     torchs = f"torch has CUDA {torch.version.cuda}" if torch.version.cuda else "torch has none"
     if info["cuda_unloadable"]:
-        # Fine beside a torch for the CPU alone, on purpose.
+        # Without a GPU this is not a problem, because a CPU-only torch may be intended.
         problem = f"there is a GPU, and {info['cuda_unloadable']}" if devices else ""
         value = f"byzccl was built with it, and it cannot be loaded; {torchs}"
         return Finding("versions", "CUDA", value, problem, BUILD_AGAIN, broken=bool(problem))
@@ -156,7 +156,7 @@ def _rule(index: int) -> str:
 
 
 def _exchange(index: int) -> str:
-    """Of one rank with itself: NCCL refuses a second one on the same GPU."""
+    """Runs an all-reduce with a single rank, because NCCL rejects two ranks on the same GPU."""
     store, limit = PrefixStore("doctor", HashStore()), timedelta(seconds=30)
     gloo = ProcessGroupGloo(store, 0, 1, limit)
     device = torch.device("cuda", index)
@@ -172,13 +172,13 @@ def _exchange(index: int) -> str:
 
 
 def fused() -> Finding:
-    """Whether an all_reduce among GPUs is one kernel on each, and by which table."""
+    """Reports whether all_reduce among GPUs is fused, and which tuning table decides that."""
     remedy = "set BYZCCL_FUSED to 0, 1 or a file that byzccl_all_reduce_perf --tune wrote"
     return tried("work", "fused all_reduce", _C.automatic_fused, remedy)
 
 
 def work(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
-    """How CUDA tensors travel, and why; tries it, and a rule on each GPU."""
+    """Reports how CUDA tensors are sent, and tests an all-reduce and a rule on each GPU."""
     why = ""
     if info["cuda_unloadable"]:
         why = "refused: byzccl's CUDA cannot be loaded"
@@ -205,6 +205,6 @@ def work(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
 
 
 def findings(section: str) -> Iterator[Finding]:
-    """The findings about GPUs in one section of the doctor's page."""
+    """The findings about GPUs in one section of the doctor's output."""
     parts = {"versions": versions, "devices": machine, "work": work}
     return parts[section](_C.build_info(), gpus())

@@ -39,7 +39,7 @@ ENVIRONMENT = {
 
 MANY_RANKS = 64
 SLOW = 1.0  # seconds
-PATIENCE = 6.0  # seconds: more than one question to a name server that does not answer takes
+PATIENCE = 6.0  # seconds; longer than one query to an unresponsive name server
 
 
 def _descriptors() -> Iterator[Finding]:
@@ -63,7 +63,7 @@ def _descriptors() -> Iterator[Finding]:
 
 
 def _look_up() -> str:
-    """The name of the address of this machine's name; what ranks log when they connect."""
+    """Resolves this host's name to an address and back, as happens when ranks connect."""
     address = socket.gethostbyname(socket.gethostname())
     return socket.getnameinfo((address, 0), socket.NI_NUMERICSERV)[0]
 
@@ -139,7 +139,7 @@ def _devices() -> Iterator[Finding]:
 
 
 def exchange_between_two(algorithm: str) -> float:
-    """Seconds of an all-reduce between two ranks, threads of this process, over Gloo."""
+    """Returns the seconds that a Gloo all-reduce takes between two threads of this process."""
     store, seconds = HashStore(), [0.0, 0.0]
     failures: list[Exception] = []
 
@@ -210,9 +210,10 @@ def examine() -> list[Finding]:
 
 
 def main(as_json: bool = False, selftest: bool = False) -> int:
-    """Prints what was found; 1 if something keeps the library from working.
+    """Prints the findings. Returns 1 if something keeps the library from working, and else 0.
 
-    With `selftest` that is what all ranks of a job found, and ranks but the first print nothing.
+    With `selftest`, rank 0 prints the findings of all ranks of the job, and the others print
+    nothing.
     """
     if selftest:
         from byzccl._doctor.selftest import examine as examine_ranks

@@ -15,14 +15,14 @@ class Finding:
     name: str
     value: str
     problem: str = ""
-    """A fault, or something that could be better; empty if nothing."""
+    """A fault or a possible improvement; empty if there is none."""
     remedy: str = ""
     broken: bool = False
     """Whether the problem keeps the library from working."""
 
 
 def tried(section: str, name: str, trial: Callable[[], str], remedy: str) -> Finding:
-    """The result of `trial`, or the error that it raises."""
+    """Runs `trial`, and returns a finding with its result or with the error that it raises."""
     try:
         return Finding(section, name, trial())
     except Exception as error:

@@ -26,7 +26,7 @@ from byzccl.options import ALGORITHMS, CommunicatorOptions
 
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 SIZES = (1, 1000, 65_537, 1_048_579)
-RULES = ("mean", "median", "medoid")  # a sum, sorted columns, distances
+RULES = ("mean", "median", "medoid")  # a sum, a coordinate-wise rule and a distance-based rule
 LOCAL_RANKS = 4
 TIMEOUT = timedelta(seconds=30)
 """How long a rank may keep the others waiting."""
@@ -35,8 +35,9 @@ REMEDY = (
     "network (docs/guide/troubleshooting.md)"
 )
 
-# Rank, number of ranks, rank on its machine: torchrun, srun, Open MPI, MPICH and Intel MPI. Slurm
-# sets the variables of a step in its ranks alone, those of a job in the batch script, too.
+# The variables for the rank, the world size and the local rank under torchrun, srun, Open MPI, and
+# MPICH or Intel MPI. For Slurm these are the step's variables, which are set only in the ranks; the
+# job's variables are also set in the batch script.
 _LAUNCHERS = (
     ("RANK", "WORLD_SIZE", "LOCAL_RANK"),
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
@@ -50,28 +51,28 @@ class Job(NamedTuple):
     size: int
     local_rank: int
     address: str
-    """Where the store of all ranks is."""
+    """The address of the store that all ranks share."""
     port: int
     has_store: bool
     """Whether the launcher hosts the store; else rank 0 does."""
 
     def store(self, timeout: timedelta) -> TCPStore:
-        """Connects to the store. Raises an error of torch's if it does not answer in time."""
+        """Connects to the store. Raises torch's error if the store does not answer in time."""
         hosts = self.rank == 0 and not self.has_store
         return TCPStore(self.address, self.port, None, hosts, timeout, wait_for_workers=False)
 
 
 def first_host(nodes: str) -> str:
-    """The first of Slurm's list of nodes: gpu07-ib of "gpu[07-09,12]-ib,login"."""
+    """Returns the first host of a Slurm node list: gpu07-ib for "gpu[07-09,12]-ib,login"."""
     found = re.match(r"([^,\[]*)(?:\[(\d+)[^\]]*\]([^,\[]*))?", nodes)
     return "".join(part or "" for part in found.groups()) if found else ""
 
 
 def job_of(environment: Mapping[str, str]) -> Job | None:
-    """The job that this process belongs to; None if it was started by itself.
+    """Returns the job that this process belongs to, or None if no launcher started it.
 
-    The ranks meet at MASTER_ADDR and MASTER_PORT. Without these they take the first node of Slurm's
-    step, or else this machine, and a port that follows from the number of Slurm's job.
+    The ranks rendezvous at MASTER_ADDR and MASTER_PORT. Without these they use the first node of
+    the Slurm step, or else this machine, and a port that is derived from the Slurm job ID.
     """
     known = [names for names in _LAUNCHERS if set(names[:2]) <= set(environment)]
     if not known:
@@ -90,20 +91,20 @@ def job_of(environment: Mapping[str, str]) -> Job | None:
 
 
 def answer(d: int) -> torch.Tensor:
-    """[d] The right result of each reduction: integers from -99 to 99."""
+    """Returns the expected result [d] of each reduction: integers from -99 to 99."""
     at = torch.arange(d)
     return (37 * at + at // 251) % 199 - 99
 
 
-def payload(rule: str, rank: int, n: int, d: int, liar: int) -> torch.Tensor:
-    """A rank's vector, of integers that every dtype holds exactly.
+def payload(rule: str, rank: int, n: int, d: int, outlier: int) -> torch.Tensor:
+    """Returns a rank's vector, which consists of integers that every dtype holds exactly.
 
-    For `mean` and `median` each two ranks are as far above the answer as below it. For `medoid` all
-    ranks have the answer, except the liar where there are more than two.
+    For `mean` and `median`, the ranks form pairs that are symmetric around the answer. For
+    `medoid`, all ranks send the answer, except the rank `outlier` if there are more than two ranks.
     """
     right = answer(d)
     if rule == "medoid":
-        return right + 100 if rank == liar and n > 2 else right
+        return right + 100 if rank == outlier and n > 2 else right
     if n % 2 == 1 and rank == n - 1:
         return right
     apart = (torch.arange(d) + rank // 2) % 29
@@ -111,7 +112,7 @@ def payload(rule: str, rank: int, n: int, d: int, liar: int) -> torch.Tensor:
 
 
 def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[tuple[str, bool]]:
-    """Makes them all on one device. Of each: what is wrong, or "", and whether it was fused."""
+    """Runs all reductions on one device. Yields for each its problem or "", and if it was fused."""
     milliseconds = TIMEOUT // timedelta(milliseconds=1)
     for algorithm in ALGORITHMS:
         own = PrefixStore(f"{device.type}/{algorithm}", store)
@@ -137,7 +138,7 @@ def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[tuple[
 
 
 def _own_gpu(store: Store, job: Job) -> torch.device | None:
-    """This rank's GPU, if each rank has one of its own, and NCCL to reach the others."""
+    """Returns this rank's GPU if NCCL is available and each rank has its own GPU; else None."""
     count = torch.cuda.device_count() if _C.build_info()["nccl"] else 0
     device = torch.device("cuda", job.local_rank % count) if count else None
     mine = str(torch.cuda.get_device_properties(device).uuid) if device else ""
@@ -178,7 +179,7 @@ def _own_finding(store: Store, job: Job) -> Finding:
 
 
 def _of_all_ranks(store: Store, job: Job) -> list[Finding]:
-    """On rank 0: what each rank has found, or that it does not answer."""
+    """Collects each rank's finding on rank 0. A rank that does not answer counts as broken."""
     findings, end = [], time.monotonic() + TIMEOUT.total_seconds()
     heard = []
     for rank in range(job.size):
@@ -189,7 +190,7 @@ def _of_all_ranks(store: Store, job: Job) -> list[Finding]:
             heard.append(f"left/{rank}")
         except Exception as error:
             findings.append(_finding(rank, "no answer", str(error).partition("\n")[0]))
-    # The store may end with this process: the others leave first.
+    # The store may end with this process, so wait until the other ranks have left.
     store.set("heard", "")
     store.set("left/0", "")
     with suppress(Exception):
@@ -209,7 +210,7 @@ def _take_part(job: Job) -> tuple[list[Finding], bool]:
         store.wait(["heard"], 2 * TIMEOUT)
         store.set(f"left/{job.rank}", "")
         return [], mine.broken
-    except Exception as error:  # rank 0 is lost: then each rank speaks for itself
+    except Exception as error:  # if rank 0 is lost, each rank prints its own finding
         if mine is None or not mine.broken:
             mine = _finding(job.rank, socket.gethostname(), f"{type(error).__name__}: {error}")
         return [mine], True
@@ -217,7 +218,7 @@ def _take_part(job: Job) -> tuple[list[Finding], bool]:
 
 @contextmanager
 def _local_job() -> Iterator[Job]:
-    """A few processes of this machine, and this one as their rank 0."""
+    """Starts a job of a few processes on this machine, with this process as rank 0."""
     store = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False)
     gpus = torch.cuda.device_count() if _C.build_info()["nccl"] else 0
     size = gpus if gpus > 1 else LOCAL_RANKS
@@ -246,7 +247,7 @@ def _local_job() -> Iterator[Job]:
 def examine() -> tuple[list[Finding], bool]:
     """Returns the findings that this process prints, and whether something is broken.
 
-    Rank 0 speaks for all ranks. Should it be lost, each other one speaks for itself.
+    Rank 0 prints the findings of all ranks. If it is lost, each other rank prints its own.
     """
     if job := job_of(os.environ):
         return _take_part(job)

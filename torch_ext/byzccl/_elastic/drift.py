@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Replicas compared bit for bit, and the majority's values for those that differ (drift.hpp)."""
+"""Compares replicas bit for bit, and repairs those that differ from the majority (drift.hpp)."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _PIECE = _C.healed_piece
 
 
 def _outvote(exchanges: ReductionSequence, part: Part) -> None:
-    """`part` gets the bits that most ranks have."""
+    """Overwrites `part` with the bits that most ranks hold."""
     _C.outvote(exchanges, part, _PIECE)
 
 
 def check(exchanges: ReductionSequence, parts: Sequence[Part], heal: bool) -> tuple[Drift, ...]:
-    """Compares the parts of all ranks, as byzccl.check_replicas says."""
+    """Compares the parts of all ranks, as byzccl.check_replicas describes."""
     exchanges.rewind()
     found = _C.compare_replicas(exchanges, parts, heal)
     for place in found.places:

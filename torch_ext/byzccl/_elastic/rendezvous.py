@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The processes of a training job: where they meet, and how a lost one comes back."""
+"""Elastic training: the rendezvous of a job's processes, and how a lost process rejoins."""
 
 from __future__ import annotations
 
@@ -85,12 +85,12 @@ def _keeps_statistics(module: torch.nn.Module) -> bool:
 
 
 class Rendezvous:
-    """Where the processes of a training job meet: at first, and whenever a lost one is back.
+    """Forms the process group of a training job, at the start and whenever a process rejoins.
 
         rendezvous = byzccl.Rendezvous(store, rank, size)
         rendezvous.train(model, optimizer, take_step, steps, "guarded_mean(f=1)")
 
-    A restarted process runs the same program. A program with a loop of its own calls join()
+    A restarted process runs the same program. A program with its own training loop calls join()
     instead. docs/guide/recovering.md has a complete example, and the limits.
     """
 
@@ -103,17 +103,17 @@ class Rendezvous:
         *,
         least: int = 1,
     ) -> None:
-        """Waits for nobody yet.
+        """Does not wait for the other processes; train() and join() do.
 
         Args:
             store: shared by all processes of the job. It must outlive each of them.
-            rank: the number of this process in the job. It keeps it when it is started anew.
+            rank: this process's rank in the job. A restarted process keeps its rank.
             size: how many processes the job has, lost ones included.
-            timeout: how long one process may keep the others waiting. One that comes back waits
+            timeout: how long one process may keep the others waiting. A rejoining process waits
                 twice as long for the end of a step.
-            least: no group is formed of fewer processes, and never one of half of them or fewer.
-                Give the number that the rule needs, and the others wait for lost ones when they
-                are too few.
+            least: the minimum size of a group. A group also always needs more than half of the
+                job's processes. Pass the number that the rule needs, so that too few survivors wait
+                for the lost processes.
         """
         if not isinstance(store, Store):
             raise InvalidArgument(f"store must be one of torch.distributed, got {type_name(store)}")
@@ -130,13 +130,13 @@ class Rendezvous:
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """The processes in the present group: `ranks[k]` is rank k of torch.distributed."""
+        """The processes in the current group: `ranks[k]` is rank k of torch.distributed."""
         return tuple(self._assembly.ranks)
 
     @property
     def waiting(self) -> tuple[int, ...]:
-        """The processes that are back and want to join. The same on all ranks after each step."""
-        cores = [communicator._core for communicator in self._communicators]  # None: closed
+        """The processes that are waiting to rejoin. The same on all ranks after each step."""
+        cores = [communicator._core for communicator in self._communicators]  # None if closed
         return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
 
     def train(
@@ -156,7 +156,7 @@ class Rendezvous:
         """Calls `take_step(ddp, optimizer, step)` for each step from `step` to `steps` - 1.
 
         It joins the other processes, wraps `module` in DDP and robustifies it. It does so again
-        when a process fails or returns. `take_step` calls `optimizer.step()` at most once, and may
+        when a process fails or rejoins. `take_step` calls `optimizer.step()` at most once, and may
         use the collectives of torch.distributed. If a failure interrupts it before the optimizer's
         step, it is called again for the same step. Otherwise the step counts, and the rest of
         `take_step` is skipped.
@@ -210,8 +210,9 @@ class Rendezvous:
         """Forms a group with the other processes, and takes over the state of the survivors.
 
         Call it at the start, when `waiting` is not empty after a step, and after a communication
-        failure. It makes a new default group of torch.distributed, over Gloo, and ends what used
-        the old one: build the model's DDP again. `step` counts the optimizer's steps so far.
+        failure. It creates a new default group of torch.distributed, over Gloo, and closes the
+        communicators of the old one, so build the model's DDP again. `step` counts the optimizer's
+        steps so far.
 
         The survivors at the latest step vote on the parameters, the buffers and the optimizer's
         state, bit for bit, and every process gets the majority's values, as in check_replicas.
@@ -219,13 +220,13 @@ class Rendezvous:
 
         The first group has all processes. Later ones may lack some, but have more than half.
 
-        Returns the step to go on with.
+        Returns the step to continue with.
 
         Raises
 
-        - TransportError if no such group can be formed: nobody came for twice the timeout
-        - DriftError if no majority holds the same or too few processes hold the latest step, and
-          the other errors of check_replicas
+        - TransportError if no such group can be formed: no process arrived for twice the timeout
+        - DriftError if no majority holds the same state or too few processes hold the latest step,
+          and the other errors of check_replicas
         """
         step = integer_of(step, "step")
         left = [rank for each in self._communicators for rank in each.left]
@@ -239,17 +240,20 @@ class Rendezvous:
         left: Sequence[int],
         expected: Sequence[int],
     ) -> int:
-        """Waits for the ranks `left` and the processes `expected`; for all if none is expected."""
+        """Waits for the surviving ranks `left` and the processes `expected`.
+
+        If `expected` is empty, it waits for all processes.
+        """
 
         def enter(store: Store, rank: int, size: int, job: _C.Job, votes: bool) -> int:
-            self._excepthook = sys.excepthook  # torch wraps it each time
+            self._excepthook = sys.excepthook  # init_process_group wraps this hook on every call
             dist.init_process_group(
                 "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
             )
             jobs.form(group_of(None), job, self.rank, self._communicators)
             # A store that hangs must not make this rank late for the others.
             self._newcomers = _C.Newcomers(job, self._timeout / 4 // timedelta(milliseconds=1))
-            # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+            # A shard's owner or an unchecked relay could forge the majority's values.
             communicator = Communicator(
                 algorithm="ring", timeout=self._timeout, integrity="checked"
             )
@@ -270,7 +274,7 @@ class Rendezvous:
         return agreed
 
     def _returned(self) -> list[int]:
-        """The processes that want to join. A collective, unless the group has all processes."""
+        """Returns the processes that want to join. It is a collective, unless the group is full."""
         if len(self.ranks) == self.size:
             return []
         seen = self._newcomers.look(range(len(self.ranks)))
@@ -278,7 +282,7 @@ class Rendezvous:
         return [rank for rank, calls in enumerate(seen.tolist()) if calls]
 
     def _leave(self) -> None:
-        """Ends what this process has in the old group."""
+        """Closes this process's communicators and connections, and destroys the old group."""
         for communicator in list(self._communicators):
             communicator.close()
         self._communicators.clear()

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""When replicas are compared: on a call, or every so many steps of a robustified model."""
+"""Compares replicas, either on request or every few steps of a robustified model."""
 
 from __future__ import annotations
 
@@ -34,27 +34,28 @@ def check_replicas(
 ) -> tuple[Drift, ...]:
     """Compares the replicas of `module` on all ranks of `group`, bit for bit, and heals them.
 
-    Compared are its parameters and buffers, and the tensors and numbers in the state and the
-    parameter groups of `optimizer`, such as the learning rate. The ranks compare one digest of all
-    of them, and one of each tensor if they differ. docs/guide/drift.md says what that can miss, and
-    what a lying rank can do.
+    The check covers the module's parameters and buffers, and the tensors and numbers in the state
+    and the parameter groups of `optimizer`, such as the learning rate. The ranks compare one
+    checksum over all of them, and one per tensor if those differ. docs/guide/drift.md says what
+    that can miss, and what a malicious rank can do.
 
-    Returns the replicas that differed from what most ranks hold; they have that now. Only buffers
-    on which no majority agrees are left as they are: each rank has its own running statistics.
+    Returns the replicas that differed from the majority; they now hold the majority's values.
+    Buffers on which no majority agrees are left unchanged, because each rank may have its own
+    running statistics.
 
-    Call it on every rank, between steps. The first call with a group and a timeout meets the other
-    ranks, as with all_reduce. A rank outside the group gets a warning and ().
+    Call it on every rank, between steps. The first call with a group and a timeout creates a
+    communicator, as with all_reduce. A rank outside the group gets a warning and ().
 
     Raises on every rank
 
     - DriftError if no majority agrees, or there is something to heal and `heal` is False
-    - MismatchError if the ranks hold tensors of other names, shapes or dtypes
-    - TransportError if a rank is lost: it is named once `timeout` has passed
+    - MismatchError if the ranks' tensors differ in name, shape or dtype
+    - TransportError if a rank is lost: it is blamed once `timeout` has passed
     - InvalidArgument if a tensor is not dense (other ranks get a MismatchError)
 
     Args:
-        group: the ranks whose replicas should be equal; None for the default group. Of a DTensor
-            each rank compares the part that it holds, so take the group that replicates it.
+        group: the ranks whose replicas should be equal; None for the default group. For a DTensor
+            each rank compares its local shard, so pass the group that replicates it.
         timeout: as in all_reduce.
     """
     if is_no_member(group):
@@ -68,7 +69,7 @@ def check_replicas(
         ignored = module.parameters_to_ignore
         module = module.module
     first = next(module.parameters(), torch.empty(0, device="cpu"))
-    # The owner of a shard, or a relay that nobody checks, could forge what most ranks hold.
+    # A shard's owner or an unchecked relay could forge the majority's values.
     options = CommunicatorOptions(algorithm="ring", timeout=timeout, integrity="checked")
     communicator = communicator_of(member, first.device, options)
     return _check(
@@ -88,9 +89,9 @@ def _check(
 class _EveryFewSteps:
     """Checks the replicas of one DDP when enough reductions have begun.
 
-    All ranks find it due before the same forward pass: the next one that leads to a reduction. A
-    signal's handler may end it between any two lines; the forward pass is then made again, and the
-    check goes on.
+    The check is due on all ranks before the same forward pass: the next one that leads to a
+    reduction. A signal handler may interrupt it between any two lines. The check then resumes when
+    the forward pass is repeated.
     """
 
     def __init__(
@@ -104,14 +105,15 @@ class _EveryFewSteps:
     def __call__(self, replicas: Replicas, model: DistributedDataParallel) -> None:
         begun = replicas.begun()
         reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
-        # Ranks that have joined take no steps. Nothing tells when the context ends.
+        # Under Join, ranks that have joined take no steps, and the end of the context cannot be
+        # detected.
         if begun < self._due or not reduces or model._join_config.enable:
             return
         if self._last is None or self._last[0] != begun:
             self._last = (begun, ReductionSequence(replicas.communicator))
         try:
             self._run(self._last[1])
-        except Error:  # all ranks have it, and none goes on with this check
+        except Error:  # all ranks raise it, so none resumes this check
             self._due = begun + self._every
             raise
         self._due = begun + self._every
@@ -143,7 +145,7 @@ def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communi
 class Replicas:
     """The replicas of one robustified DDP, compared over the communicator of its gradients.
 
-    Where ranks vote together, a second communicator compares them.
+    With several ranks per voter, a second communicator compares them.
     """
 
     def __init__(
@@ -155,13 +157,13 @@ class Replicas:
         self._checks: _EveryFewSteps | None = None
 
     def begun(self) -> int:
-        """Reductions of gradients so far, the same on all ranks between two steps."""
+        """Returns the number of gradient reductions so far, equal on all ranks between steps."""
         return self._hook.begun
 
     def check(
         self, optimizer: torch.optim.Optimizer | None, every: int | None, heal: bool
     ) -> tuple[Drift, ...]:
-        """Does the work of Robust.check_replicas."""
+        """Implements Robust.check_replicas."""
         model = self.model()
         if model is None:
             raise Error("the model whose replicas were to be checked is gone")
@@ -181,6 +183,6 @@ class Replicas:
         return drifts
 
     def check_if_due(self, model: DistributedDataParallel) -> None:
-        """Before each forward pass."""
+        """Runs the periodic check if it is due. Called before each forward pass."""
         if self._checks is not None:
             self._checks(self, model)

@@ -13,16 +13,16 @@ from byzccl.errors import InvalidArgument
 
 
 class Part(NamedTuple):
-    """One tensor of a replica; or numbers that its optimizer keeps, as a tensor."""
+    """One tensor of a replica, or plain numbers from its optimizer packed into a tensor."""
 
     name: str
     tensor: torch.Tensor
     put: Callable[[torch.Tensor], None] | None = None
-    """Where they are numbers: writes them back."""
+    """Writes the values back if the part consists of plain numbers."""
     is_buffer: bool = False
 
     def take(self, flat: torch.Tensor) -> None:
-        """The replica gets the values of `flat`: the tensor itself, or a contiguous copy of it."""
+        """Writes `flat`, the part's tensor or a contiguous copy of it, into the replica."""
         if flat.data_ptr() != self.tensor.data_ptr():
             self.tensor.copy_(flat)
         if self.put is not None:
@@ -30,7 +30,7 @@ class Part(NamedTuple):
 
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's part of a DTensor. The replicas of a shard are the ranks of one group."""
+    """Returns this rank's shard of a DTensor, and any other tensor unchanged."""
     shard = getattr(tensor, "to_local", None)
     return tensor if shard is None else shard()
 
@@ -45,13 +45,13 @@ def _of_module(module: torch.nn.Module, ignored: Collection[str]) -> Iterator[Pa
 
 
 def _split(number: float) -> tuple[float, float]:
-    """Two floats whose sum is exactly `number`: one alone would round integers above 2^53."""
+    """Returns two floats whose sum is exactly `number`; one would round integers above 2^53."""
     rounded = float(number)
     return rounded, float(number - int(rounded)) if isinstance(number, int) else 0.0
 
 
 def _joined(old: float, rounded: float, rest: float) -> float:
-    """The number that _split() was given, in the type of `old` if that type can hold it."""
+    """Inverts _split(). The result has the type of `old` if that type can hold it."""
     if not rounded.is_integer():
         return rounded
     if isinstance(old, float) and not rest:
@@ -61,7 +61,7 @@ def _joined(old: float, rounded: float, rest: float) -> float:
 
 
 def _numbers(name: str, holder: MutableMapping[Any, Any], key: object) -> Part | None:
-    """A number, or a tuple or list of them. None for anything else, such as None."""
+    """Returns a part for a number, or a tuple or list of numbers; None for any other value."""
     value = holder[key]
     numbers = value if isinstance(value, (tuple, list)) else (value,)
     if not numbers or not all(isinstance(number, (int, float)) for number in numbers):
@@ -80,7 +80,7 @@ def _numbers(name: str, holder: MutableMapping[Any, Any], key: object) -> Part |
 
 
 def _of_mapping(holder: MutableMapping[Any, Any], whose: str) -> Iterator[Part]:
-    """Its tensors and numbers."""
+    """Yields the tensors and numbers in `holder`, sorted by key."""
     for key in sorted(holder, key=str):
         name = f"{key} of {whose}"
         if isinstance(holder[key], torch.Tensor):
@@ -94,16 +94,16 @@ def _of_optimizer(optimizer: torch.optim.Optimizer, names: dict[int, str]) -> It
         yield from _of_mapping(group, f"parameter group {number}")
         for at, parameter in enumerate(group["params"]):
             whose = names.get(id(parameter), f"parameter {at} of group {number}")
-            # Not by [], which would make an entry.
+            # Use get(), because indexing this defaultdict would create an entry.
             yield from _of_mapping(optimizer.state.get(parameter, {}), whose)
 
 
 def parts_of(
     module: torch.nn.Module, optimizer: object = None, ignored: Collection[str] = ()
 ) -> list[Part]:
-    """Parameters, buffers, and tensors and numbers of the optimizer, alike in order on all ranks.
+    """Returns the parameters, buffers and optimizer state, in the same order on all ranks.
 
-    Raises InvalidArgument for a tensor that is not dense, and for what is no optimizer.
+    Raises InvalidArgument if a tensor is not dense or `optimizer` is not an optimizer.
     """
     parts = list(_of_module(module, ignored))
     if optimizer is None:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("byzccl")
 
 _MOST_FAILURES = 10
-"""In a row, without a completed step. A failure that returns in every group must end the job."""
+"""The limit on consecutive failures without a completed step. A failure that recurs in every group
+must end the job."""
 
 
 class Progress:
@@ -71,7 +72,7 @@ class Progress:
 
 
 class _GroupFailed(Exception):
-    """A communication failure, which is the cause. `suspects` are ranks of the group."""
+    """Wraps the communication failure `error`. `suspects` are ranks of the group."""
 
     def __init__(self, error: RuntimeError, suspects: Sequence[int]) -> None:
         self.error, self.suspects = error, suspects
@@ -79,9 +80,12 @@ class _GroupFailed(Exception):
 
 @dataclass
 class Loop:
-    """A failure ends the whole group: every rank closes its connections, which makes all ranks that
+    """Trains in one group after another.
+
+    A failure ends the whole group: every rank closes its connections, which makes all ranks that
     wait for it fail too. With `survive=True` some ranks could instead be reconnecting while others
-    wait for them in a collective of the program, until the timeout."""
+    wait for them in a collective of the program, until the timeout.
+    """
 
     rendezvous: Rendezvous
     optimizer: torch.optim.Optimizer
@@ -131,7 +135,7 @@ class Loop:
             dist.barrier()  # a rank whose last step has failed still needs the others
             return []
         except RuntimeError as error:
-            # Out of backward() a TransportError comes as a plain RuntimeError.
+            # backward() raises a TransportError as a plain RuntimeError.
             cause = error if robust is None or isinstance(error, TransportError) else robust.error
             if not isinstance(cause, TransportError) and not is_connection_error(error):
                 raise

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""Arguments of the wrong type, refused before torch or the core sees them.
+"""Rejects arguments of the wrong type before torch or the core sees them.
 
-Their own errors print the values that they were given, which may be a whole model.
+The errors of torch and the bindings print the arguments' values, which may be a whole model.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MOST_LETTERS = 80
 
 
 def type_name(value: object) -> str:
-    """The type of `value` for a message, such as "numpy.ndarray"."""
+    """Returns the name of `value`'s type for a message, such as "numpy.ndarray"."""
     if value is None:
         return "None"
     kind = type(value)
@@ -31,26 +31,26 @@ def type_name(value: object) -> str:
 
 
 def shortened(text: str) -> str:
-    """`text`, or its beginning if it is long."""
+    """Returns `text`, truncated if it is long."""
     return text if len(text) <= _MOST_LETTERS else f"{text[:_MOST_LETTERS]}..."
 
 
 def tensor_of(value: object, name: str) -> torch.Tensor:
-    """`value`, which must be a tensor. Raises InvalidArgument."""
+    """Returns `value` if it is a tensor, and raises InvalidArgument otherwise."""
     if not isinstance(value, torch.Tensor):
         raise WrongType(f"{name} must be a torch.Tensor, got {type_name(value)}")
     return value
 
 
 def optional_tensor_of(value: object, name: str) -> torch.Tensor | None:
-    """`value`, which must be a tensor or None. Raises InvalidArgument."""
+    """Returns `value` if it is a tensor or None, and raises InvalidArgument otherwise."""
     return None if value is None else tensor_of(value, name)
 
 
 def dense_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
-    """`tensor`, which an operator must be able to read. Raises InvalidArgument.
+    """Returns `tensor` if it is dense, and raises InvalidArgument otherwise.
 
-    Torch's own refusal has 5,000 letters.
+    The error message from torch's dispatcher would have 5,000 characters.
     """
     if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         kind = "nested" if tensor.is_nested else "quantized" if tensor.is_quantized else None
@@ -59,14 +59,14 @@ def dense_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
 
 def contiguous(tensor: torch.Tensor) -> torch.Tensor:
-    """A tensor without strides goes on as it is: the core refuses it, and tells the other ranks."""
+    """Makes a strided tensor contiguous. Others are left for the core to reject on all ranks."""
     if tensor.layout != torch.strided or tensor.is_contiguous():
         return tensor
     return tensor.contiguous()
 
 
 def text_of(value: object, name: str) -> str:
-    """`value`, which must be printable ASCII text. Raises InvalidArgument."""
+    """Returns `value` if it is printable ASCII text, and raises InvalidArgument otherwise."""
     if not isinstance(value, str):
         raise WrongType(f"{name} must be text, got {type_name(value)}")
     if not value.isascii() or not value.isprintable():
@@ -75,14 +75,14 @@ def text_of(value: object, name: str) -> str:
 
 
 def words_of(value: object, name: str) -> str:
-    """`value`, which must be text, in any language. Raises InvalidArgument."""
+    """Returns the text `value` with unencodable characters replaced. Raises InvalidArgument."""
     if not isinstance(value, str):
         raise WrongType(f"{name} must be text, got {type_name(value)}")
     return value.encode(errors="replace").decode()
 
 
 def integer_of(value: object, name: str, bits: int = 64) -> int:
-    """`value`, which must be an integer of that many bits. Raises InvalidArgument."""
+    """Returns `value` as a signed integer of at most `bits` bits. Raises InvalidArgument."""
     if not isinstance(value, (int, torch.SymInt)):
         try:
             value = operator.index(value)  # type: ignore[arg-type]
@@ -95,12 +95,12 @@ def integer_of(value: object, name: str, bits: int = 64) -> int:
 
 
 def is_no_member(group: object) -> bool:
-    """Whether it is what torch.distributed gives to a rank outside a group."""
+    """Returns whether `group` is the placeholder that torch gives to ranks outside a group."""
     return group is dist.GroupMember.NON_GROUP_MEMBER
 
 
 def group_of(value: object) -> dist.ProcessGroup:
-    """`value`, or the default group for None. Raises InvalidArgument."""
+    """Returns the process group `value`, or the default group for None. Raises InvalidArgument."""
     if is_no_member(value):
         raise InvalidArgument("no usable process group: this rank is not a member of it")
     group = dist.group.WORLD if value is None else value

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How long ranks wait for each other: what a caller says, or else the group's own timeout."""
+"""Validates and converts timeouts. The default is the timeout of the process group."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ Timeout: TypeAlias = timedelta | float | None
 """Seconds, or a timedelta; None stands for the timeout of the process group."""
 
 LONGEST = timedelta(milliseconds=2**31 - 1)
-"""24.8 days. Longer ones count as this: clocks and sockets below take no more."""
+"""24.8 days. Longer timeouts are capped at this, the limit of the underlying clocks and sockets."""
 
 _MILLISECOND = timedelta(milliseconds=1)
 
 
 def of_group(group: dist.ProcessGroup) -> timedelta:
-    """The timeout that the group was made with, or got since; torch's default without options.
+    """Returns the group's current timeout, or torch's default if no backend has options.
 
-    With backends of several devices the CPU's counts.
+    If the group has backends for several devices, the CPU backend's timeout is used.
     """
     devices = sorted(group._device_types, key=lambda device: device.type != "cpu")
     for device in devices:
         try:
             options = getattr(group._get_backend(device), "options", None)
-        except RuntimeError:  # a backend that does not implement them
+        except RuntimeError:  # this backend does not implement `options`
             continue
         if options is not None:
             timeout: timedelta = options._timeout
@@ -40,18 +40,18 @@ def of_group(group: dist.ProcessGroup) -> timedelta:
 
 
 def in_seconds(timeout: Timeout) -> float | None:
-    """For operators, whose arguments are plain numbers. Raises InvalidArgument for other types."""
+    """Converts a timeout to seconds, for operators. Raises InvalidArgument for a wrong type."""
     if timeout is None:
         return None
     if isinstance(timeout, timedelta):
-        # As total_seconds(), which torch.compile cannot trace.
+        # This equals total_seconds(), which torch.compile cannot trace.
         return (
             (timeout.days * 86400 + timeout.seconds) * 1_000_000 + timeout.microseconds
         ) / 1_000_000
     if isinstance(timeout, Real) and not isinstance(timeout, bool):
         try:
             return float(timeout)
-        except OverflowError:  # an int that no float holds
+        except OverflowError:  # an int that is too large for a float
             return math.inf if timeout > 0 else -math.inf
     raise InvalidArgument(
         f"timeout must be a timedelta or seconds as an int or float, got {type(timeout).__name__}"
@@ -59,21 +59,21 @@ def in_seconds(timeout: Timeout) -> float | None:
 
 
 def resolve(timeout: Timeout, group: dist.ProcessGroup) -> timedelta:
-    """`timeout` in whole milliseconds, at most LONGEST; None is the group's own.
+    """Returns `timeout` in whole milliseconds, at most LONGEST. None means the group's timeout.
 
-    Raises InvalidArgument unless it is at least 1 ms, and for other types.
+    Raises InvalidArgument if it is below 1 ms or has the wrong type.
     """
     return in_milliseconds(of_group(group) if timeout is None else timeout)
 
 
 def in_milliseconds(timeout: timedelta | float) -> timedelta:
-    """`timeout` as resolve() gives it."""
+    """Works like resolve(), for a timeout that is not None."""
     seconds = in_seconds(timeout)
     assert seconds is not None
     if math.isnan(seconds) or seconds < 0.001:
         raise InvalidArgument(f"timeout must be at least 1 ms, got {seconds:g} s")
     if seconds >= LONGEST.total_seconds():
         return LONGEST
-    # Of a timedelta itself: total_seconds() may round a millisecond down.
+    # Use a timedelta directly, because total_seconds() may round a millisecond down.
     exact = timeout if isinstance(timeout, timedelta) else timedelta(seconds=seconds)
     return exact // _MILLISECOND * _MILLISECOND

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Paths, files and text as users bring them."""
+"""Reads paths, files and text that users supply."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def user_path(text: str | os.PathLike[str]) -> Path:
-    """The path with its leading ~ expanded, which no shell does in --out=~/x or in a file."""
+    """Expands a leading ~, which the shell does not do in --out=~/x or inside a file."""
     return Path(os.path.expanduser(text))
 
 
 def printable(text: str) -> str:
-    """The text with escapes such as \\x1b for what a terminal would obey or hide."""
+    """Escapes the characters that a terminal would interpret or hide, such as \\x1b."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def error_line(error: BaseException) -> str:
-    """The message as one short, printable line, although it may quote any input."""
+    """Returns the message as one short, printable line, even if it quotes arbitrary input."""
     text = " ".join(line.strip() for line in str(error).strip().split("\n"))
     if len(text) > _MOST_MESSAGE:  # the cause is at its start or its end
         text = f"{text[: _MOST_MESSAGE // 2]} ... {text[-_MOST_MESSAGE // 2 :]}"
@@ -40,7 +40,7 @@ def error_line(error: BaseException) -> str:
 
 @contextmanager
 def open_bytes(path: Path) -> Iterator[BinaryIO]:
-    """The content of a file or a pipe, unpacked while it is read if it is gzip.
+    """Opens a file or a pipe for reading, and decompresses it on the fly if it is gzip.
 
     Raises OSError, and ValueError for a damaged gzip file.
     """
@@ -57,7 +57,7 @@ def open_bytes(path: Path) -> Iterator[BinaryIO]:
 
 @contextmanager
 def open_lines(path: Path) -> Iterator[BinaryIO]:
-    """Like open_bytes(), for text of any length: UTF-16 arrives as UTF-8."""
+    """Works like open_bytes(), for text of any length. UTF-16 is converted to UTF-8."""
     with open_bytes(path) as file:
         if cast(io.BufferedReader, file).peek(2).startswith(_UTF16):
             yield io.BytesIO(_text(file, path, MOST_TEXT_BYTES).encode())
@@ -66,7 +66,7 @@ def open_lines(path: Path) -> Iterator[BinaryIO]:
 
 
 def read_text(path: Path, most: int = MOST_TEXT_BYTES) -> str:
-    """A whole text file, without a byte order mark and with "\\n" for every line end.
+    """Reads a whole text file, without a byte order mark and with "\\n" for every line end.
 
     Raises OSError, and ValueError if it has more than `most` bytes or is neither UTF-8 nor UTF-16.
     """
@@ -75,7 +75,7 @@ def read_text(path: Path, most: int = MOST_TEXT_BYTES) -> str:
 
 
 def read_at_most(file: BinaryIO, count: int) -> bytearray:
-    """Takes memory only for the bytes that the file really has, which file.read(count) does not."""
+    """Reads up to `count` bytes. Unlike file.read(count), it allocates only what it reads."""
     content = bytearray()
     while piece := file.read(min(MIB, count - len(content))):
         content += piece

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The n vectors that a caller holds, in each form that they may have, as one stack [n, ...]."""
+"""Converts the caller's n vectors, in any supported form, to one stack [n, ...]."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Array(Protocol):
 
 Vector: TypeAlias = torch.Tensor | Array
 Entries: TypeAlias = Mapping[str, Vector]
-"""Named parts of one vector, as a state dict has them; or of all n, each stacked [n, ...]."""
+"""The named parts of one vector, as in a state dict, or of all n, each stacked as [n, ...]."""
 
 _DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -40,12 +40,12 @@ class Stacked(NamedTuple):
     """The vectors as one tensor, and the form of their aggregate."""
 
     stack: torch.Tensor
-    """[n, ...]"""
+    """The vectors, as [n, ...]."""
     entries: tuple[Entry, ...] | None
-    """Where the vectors were dicts: the parts of a row, in their order."""
+    """The parts of a row, in order, if the vectors were dicts; otherwise None."""
 
     def previous(self, given: object) -> torch.Tensor | None:
-        """The previous output in the form of the aggregate, as one vector."""
+        """Converts the previous output, which has the form of the aggregate, to one tensor."""
         if given is None:
             return None
         if self.entries is None:
@@ -58,30 +58,30 @@ class Stacked(NamedTuple):
         return torch.cat([value.reshape(-1).to(self.stack.dtype) for value in values])
 
     def result(self, aggregate: torch.Tensor) -> torch.Tensor | dict[str, torch.Tensor]:
-        """The aggregate in the form of one of the vectors."""
+        """Converts the aggregate to the form of the input vectors."""
         if self.entries is None:
             return aggregate
         parts = aggregate.split([entry.shape.numel() for entry in self.entries])
-        return {  # each in memory of its own
+        return {  # each entry gets its own storage
             entry.key: part.reshape(entry.shape).to(entry.dtype, copy=True)
             for entry, part in zip(self.entries, parts, strict=True)
         }
 
     def rows(self, made: torch.Tensor) -> torch.Tensor | dict[str, torch.Tensor]:
-        """Rows [m, ...] made of the vectors: as they are, or as one dict of stacks [m, ...]."""
+        """Converts rows [m, ...] to one dict of stacks [m, ...] if the vectors were dicts."""
         if self.entries is None:
             return made
         parts = made.split([entry.shape.numel() for entry in self.entries], 1)
-        return {  # each in memory of its own
+        return {  # each entry gets its own storage
             entry.key: part.reshape(len(made), *entry.shape).to(entry.dtype, copy=True)
             for entry, part in zip(self.entries, parts, strict=True)
         }
 
 
 def stacked(given: object, name: str = "stack", *, dicts: bool = True) -> Stacked:
-    """The caller's vectors as one stack. A tensor is taken as it is, everything else is copied.
+    """Returns the caller's vectors as one stack. Lists and dicts are copied, and a tensor is not.
 
-    Raises InvalidArgument, which names the vector and the entry that is wrong, and no values.
+    Raises InvalidArgument. The message names the wrong vector and entry, but prints no values.
     """
     if isinstance(given, Mapping) and dicts:
         return _of_stacks(given, name)
@@ -105,7 +105,7 @@ _FORMS = f"{_FORMS_WITHOUT_DICTS} or of n dicts of them"
 
 
 def _tensor(given: object, name: str, wanted: str = _VECTOR) -> torch.Tensor:
-    """A tensor as it is; an array of another library without a copy, where that is possible."""
+    """Returns a tensor unchanged, and converts a foreign array, if possible without a copy."""
     if isinstance(given, torch.Tensor):
         return dense_of(given, name)
     numpy = sys.modules.get("numpy")
@@ -153,7 +153,7 @@ def _entry_name(name: str, key: object) -> str:
 
 
 def _entry(value: object, name: str) -> torch.Tensor:
-    """One entry of a dict: dense, and of a dtype that the library reduces."""
+    """Returns one entry of a dict as a tensor. It must be dense and have a supported dtype."""
     tensor = _tensor(value, name)
     if tensor.dtype not in _DTYPES:
         raise InvalidArgument(
@@ -164,7 +164,7 @@ def _entry(value: object, name: str) -> torch.Tensor:
 
 
 def _values(given: Mapping[Any, object], entries: Sequence[Entry], name: str) -> list[torch.Tensor]:
-    """The entries of one dict, in the order of `entries`, which says what they must be."""
+    """Returns the values of one dict in the order of `entries`, checked against `entries`."""
     for entry in entries:
         if entry.key not in given:
             raise InvalidArgument(f"{_entry_name(name, entry.key)} is missing")
@@ -190,7 +190,7 @@ def _values(given: Mapping[Any, object], entries: Sequence[Entry], name: str) ->
 
 
 def _widest(tensors: Sequence[torch.Tensor], names: Sequence[str]) -> torch.dtype:
-    """The dtype that holds all of theirs; they must be on one device."""
+    """Returns the promoted dtype of the tensors. Raises InvalidArgument if their devices differ."""
     widest = tensors[0].dtype
     for tensor, name in zip(tensors, names, strict=True):
         if tensor.device != tensors[0].device:
@@ -203,7 +203,7 @@ def _widest(tensors: Sequence[torch.Tensor], names: Sequence[str]) -> torch.dtyp
 
 
 def _of_dicts(given: Sequence[object], name: str) -> Stacked:
-    """Vectors as n dicts of alike entries, such as state dicts."""
+    """Stacks n dicts with matching entries, such as state dicts."""
     first = given[0]
     assert isinstance(first, Mapping)
     if not first:
@@ -227,7 +227,7 @@ def _of_dicts(given: Sequence[object], name: str) -> Stacked:
 
 
 def _of_stacks(given: Mapping[Any, object], name: str) -> Stacked:
-    """Vectors as one dict of stacks [n, ...], such as torch.func.stack_module_state makes."""
+    """Joins one dict of stacks [n, ...], as from torch.func.stack_module_state, into one stack."""
     if not given:
         raise InvalidArgument(f"{name} must have at least one entry, got an empty dict")
     names = [_entry_name(name, key) for key in given]

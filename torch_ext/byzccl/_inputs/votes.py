@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How much a vector counts, and whether it takes part, as a caller says it."""
+"""Validates the arguments `weights`, `participating` and `weight_cap`."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from byzccl._inputs.arguments import type_name
 from byzccl.errors import InvalidArgument
 
 WEIGHT_CAP = 2.0
-"""A weight counts as at most this many times the lower median of all."""
+"""By default each weight is capped at this many times the lower median of all weights."""
 
 Weights: TypeAlias = Sequence[float] | torch.Tensor | None
 Participating: TypeAlias = Sequence[bool] | torch.Tensor | None
 
 
 def _plain(value: Any) -> object:
-    """A tensor, an array or a scalar of either as Python's own type."""
+    """Converts a tensor, an array or one of their scalars to a plain Python value."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
 def number_of(value: object, name: str) -> float:
-    """`value`, which must be a number. Raises InvalidArgument."""
+    """Returns `value` as a float. Raises InvalidArgument if it is not a number."""
     plain = _plain(value)
     if not isinstance(plain, Real) or isinstance(plain, bool):
         raise InvalidArgument(f"{name} must be a number, got {type_name(value)}")
@@ -36,7 +36,7 @@ def number_of(value: object, name: str) -> float:
 
 
 def flag_of(value: object, name: str) -> bool:
-    """`value`, which must be True or False. Raises InvalidArgument."""
+    """Returns `value` as a bool. Raises InvalidArgument unless it is True or False."""
     plain = _plain(value)
     if not isinstance(plain, bool):
         raise InvalidArgument(f"{name} must be True or False, got {type_name(value)}")
@@ -55,9 +55,9 @@ def _list_of(values: object, name: str, n: int) -> list[object]:
 def of_vectors(
     n: int, weights: Weights, participating: Participating, weight_cap: float
 ) -> tuple[list[float] | None, list[int] | None, float]:
-    """For operators: the weights, and which of the n vectors participate; None: not said.
+    """Returns the weights, the indices of the participating vectors and the cap, for operators.
 
-    Raises InvalidArgument for a wrong type or length.
+    An argument that is None stays None. Raises InvalidArgument for a wrong type or length.
     """
     some, there = None, None
     if weights is not None:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Finds trainable parameters whose gradients no rule guards, also if they appear later."""
+"""Finds trainable parameters whose gradients no rule guards, including those that appear later."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def guard_by_name(module: torch.nn.Module, name: str) -> None:
 
 
 def _trainable(roots: Iterable[torch.nn.Module]) -> set[int]:
-    """Their ids. This runs in every step, and Module.parameters() is several times slower."""
+    """Returns the ids of all trainable parameters.
+
+    This runs in every step, and Module.parameters() is several times slower.
+    """
     found = set()
     modules = list(roots)
     seen = set(map(id, modules))
@@ -71,7 +74,7 @@ class Coverage:
             )
 
     def _unguarded(self, roots: list[torch.nn.Module], ids: set[int]) -> list[str]:
-        """The names of those among `ids` that are unguarded and that no warning has named."""
+        """Returns the names of the unguarded parameters in `ids` that no warning has named."""
         names = []
         for path, module in (pair for root in roots for pair in root.named_modules()):
             for name, parameter in module._parameters.items():

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""The state of a Robust in a checkpoint. It may come from anywhere: it is checked before use.
+"""The checkpoint state of a Robust. It is untrusted input, so it is validated before use.
 
-Momentum belongs to one rank, and the rest is equal on all. torch.distributed.checkpoint (DCP) keeps
-one copy of each key, and loads only the keys that the loading job's state_dict() already has. So
-the momentum that counts is stored under the rank's own key, as one tuple, which DCP does not split.
-The entry "momentum" shows the same tensors, and counts only in states that have no such key.
+Momentum belongs to one rank, and the rest is equal on all ranks. torch.distributed.checkpoint (DCP)
+keeps one copy of each key, and loads only the keys that the loading job's state_dict() already has.
+So the authoritative momentum is stored under the rank's own key, as one tuple, which DCP does not
+split. The entry "momentum" shows the same tensors, and is loaded only from states that have no such
+key.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class State(NamedTuple):
 
 
 def write(rule: str, state: State) -> dict[str, Any]:
-    """Plain types and tensors, which torch.load(weights_only=True) reads."""
+    """Returns the state as plain types and tensors, which torch.load(weights_only=True) reads."""
     steps, excluded, broken = state.counts
     return {
         "version": _VERSION,
@@ -51,7 +52,7 @@ def write(rule: str, state: State) -> dict[str, Any]:
 def read(state: object, size: int) -> State:
     """Reads a state of `size` voters.
 
-    Raises InvalidArgument if it is of another version or number of ranks, or none at all.
+    Raises InvalidArgument if the state is malformed, or has another version or number of voters.
     """
     entries = _mapping(state, "state")
     version = entries.get("version")
@@ -67,17 +68,17 @@ def read(state: object, size: int) -> State:
     for name, kept in _by_name(_entry(entries, "parameters"), "parameters"):
         previous = _entry(_mapping(kept, "parameters"), "previous")
         outputs.append((name, tensor_of(previous, "previous")))
-    # States from before there was momentum have none.
+    # States that predate the momentum option have no such entry.
     return State(counts, outputs, _momentum(entries.get("momentum", {})))
 
 
 def owned_by(rank: int, momentum: Outputs) -> dict[str, Any]:
-    """The entry of a state that says that `momentum` belongs to this global rank."""
+    """Returns the state entry that stores `momentum` under this global rank."""
     return {_BY_RANK: {str(rank): tuple(momentum)}}
 
 
 def momentum_of(rank: int, state: Mapping[str, Any]) -> Outputs:
-    """The momentum of this global rank in a state. Logs a warning and returns none if it has none.
+    """Returns this global rank's momentum from a state. If it has none, warns and returns [].
 
     Raises InvalidArgument if the entry is malformed.
     """
@@ -105,12 +106,12 @@ def momentum_of(rank: int, state: Mapping[str, Any]) -> Outputs:
 
 
 def has_momentum(state: Mapping[str, Any]) -> bool:
-    """Whether each rank has a part of its own in this state."""
+    """Returns whether the state holds per-rank momentum."""
     return _BY_RANK in state
 
 
 def own_part(state: Mapping[str, Any]) -> dict[str, Any]:
-    """What a rank has to save itself where a framework saves only the state of rank 0."""
+    """Returns the part that a rank must save itself if a framework saves only rank 0's state."""
     return {"steps": state["steps"], _BY_RANK: state[_BY_RANK]}
 
 
@@ -126,7 +127,7 @@ def with_own_part(first: object, own: Mapping[str, Any] | None) -> Mapping[str, 
 
 
 def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgument | None:
-    """The error for the first tensor that has no parameter of its name and shape, if any."""
+    """Returns the error for the first tensor without a parameter of its name and shape, if any."""
     for name, tensor in tensors:
         if shapes.get(name) != tensor.shape:
             shape = list(tensor.shape)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Those whose gradients a rule compares: ranks, or groups of several ranks."""
+"""Describes the voters whose gradients a rule compares: ranks, or groups of several ranks."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from byzccl.machine import Machine
 
 
 class Voters(NamedTuple):
-    """One for each row of a report."""
+    """The voters of a model. Each has one row in a report."""
 
     own: int
-    """This process's."""
+    """This process's row."""
     first: bool
     """Whether this process is the first one of its row."""
     left: Callable[[], Collection[int]]
-    """The rows that still get a vector: training may go on without lost ranks."""
+    """Returns the rows that still contribute a vector; training may continue without lost ranks."""
     machines: tuple[Machine, ...]
     store: Store
-    """Shared by them alone."""
+    """A store whose keys only these voters share."""
     kind: str
     """ "rank", "replica" or "voter"."""
     members: tuple[Machine, ...] = ()
@@ -36,14 +36,14 @@ class Voters(NamedTuple):
     """Whether ranks may have run out of data under Join, and so send zeros."""
 
     def speaks(self) -> bool:
-        """Whether this process logs for all of them."""
+        """Returns whether this process is the one that logs for all voters."""
         return self.first and self.own == min(self.left())
 
 
 def ranks(
     communicator: Communicator, model: weakref.ref[DistributedDataParallel] | None = None
 ) -> Voters:
-    """The ranks of a communicator, or its voters if it has several ranks per voter.
+    """Returns the voters of a communicator: its ranks, or groups of `ranks_per_voter` ranks.
 
     `model` is the DDP module that they train.
     """
@@ -51,7 +51,7 @@ def ranks(
     def may_join() -> bool:
         if model is None:
             return False
-        # Join sets this flag on all ranks, and nothing tells when the context ends.
+        # Join sets this flag on all ranks, and the end of the context cannot be detected.
         ddp = model()
         return ddp is None or ddp._join_config.enable
 
@@ -71,7 +71,10 @@ def _numbers(ranks: list[int]) -> str:
 
 
 def replicas(communicator: Communicator, shards: int, names: Sequence[int] = ()) -> Voters:
-    """Each on so many neighbouring ranks. `names` are the ranks' numbers in messages, if others."""
+    """Returns voters of `shards` consecutive ranks each.
+
+    `names` are the rank numbers to show in messages, if they differ from the communicator's.
+    """
     names = names or range(communicator.size)
     machines = []
     for first in range(0, communicator.size, shards):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Looks at every step before the next one begins, and says which rank is bad."""
+"""The watch: it reads each step's reports before the next step, and identifies bad ranks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from byzccl._training.voters import Voters
 from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.rule_traits import blindness, protects, tolerated
 from byzccl._watch.run_log import RunLog
-from byzccl._watch.self_report import SelfReport, Testimonies
+from byzccl._watch.self_report import SelfReport, SelfReports
 from byzccl._watch.suspicion import (
     Cause,
     Limits,
@@ -36,16 +36,16 @@ from byzccl._watch.suspicion import (
 from byzccl.errors import InvalidArgument, SuspectError
 
 _PATIENCE = 1.0
-"""Seconds to wait for a rank's word about its own gradient. It gives it before the same step."""
+"""The seconds to wait for a rank's self-report, which that rank sends before the same step."""
 
 _NOT_FINITE = "testimony"
-"""The topic of the testimonies about a gradient that is not finite."""
+"""The topic of the self-reports about a gradient that is not finite."""
 
 _logger = logging.getLogger("byzccl")
 
 
 def reason(record: RankRecord, m: int) -> str:
-    """Why it has become a suspect, as the rest of a sentence."""
+    """Explains why a rank is a suspect, as the rest of a sentence about the rank."""
     times = record.times_farther
     if math.isfinite(times):
         said = f"is {_farther(times)}"
@@ -67,7 +67,7 @@ def reason(record: RankRecord, m: int) -> str:
 
 
 def reason_for(cause: Cause, record: RankRecord, limits: Limits) -> str:
-    """Why it has become a suspect by that criterion, and where, as the rest of a sentence."""
+    """Explains why `cause` makes a rank a suspect, and in which parameter, like reason()."""
     if cause == "zeros":
         count = f"{_ordinal(record.zeros)} time in {limits.m} steps"
         return f"sent a gradient that is exactly zero, {count}"
@@ -82,13 +82,13 @@ def reason_for(cause: Cause, record: RankRecord, limits: Limits) -> str:
 
 
 def not_enforced(rule: str, sight: Sight) -> str:
-    """What the rule would have done to a suspect's gradient in a step, as a clause."""
+    """Says what the rule would have done to a suspect's gradient in a step, as a clause."""
     done = "left out" if sight.excluded else "limited" if sight.flagged else "accepted"
     return f"{rule} would have {done} its gradient, but is not enforced"
 
 
 def lasting_reason(spell: Spell) -> str:
-    """Why it is no suspect by chance, as the rest of a sentence."""
+    """Explains why a rank is not an outlier by mere chance, like reason()."""
     return (
         f"was far out in {spell.steps} steps in a row, and in step {spell.last} "
         f"{_farther(spell.times_farther)}"
@@ -122,25 +122,27 @@ class Reduction(Protocol):
 
 
 class Source(Protocol):
-    """Gives the reports of each step, as DDP's hook does."""
+    """Provides the reports of each step, as DDP's hook does."""
 
     def watch(self, on: bool) -> None:
-        """Whether steps() has them from now on."""
+        """Turns the recording of reports for steps() on or off."""
 
     def steps(self, first: int, all: bool = False) -> Sequence[Reduction]:
-        """Those from step `first` on, in order: the same on all ranks between the same two steps.
+        """Returns the reductions from step `first` on, in order.
 
-        With `all` also those that have to be waited for.
+        The result is the same on all ranks between the same two steps. With `all` it includes the
+        reductions whose reports require a wait for the device.
         """
 
     def measure(self, every: int, rule: _C.Rule) -> None:
-        """Every so many steps it measures distances by `rule`, beside what it does anyway.
+        """Also measures distances with `rule`, once in `every` steps.
 
-        In every step, the threshold of `rule` says when this rank's own gradient is an outlier.
+        In every step, the threshold of `rule` decides whether this rank's own gradient is an
+        outlier.
         """
 
     def ignore(self, ranks: Sequence[int]) -> None:
-        """From the next step on these ranks' gradients do not count."""
+        """Leaves out these ranks' gradients from the next step on."""
 
 
 class Watch:
@@ -158,7 +160,7 @@ class Watch:
         log: str | os.PathLike[str] | None = None,
         on_suspect: Callable[[RankRecord], object] | None = None,
     ) -> None:
-        """Ends with `owner`, which it does not keep alive. The rest is as in byzccl.watch()."""
+        """Closes when `owner`, held weakly, is destroyed. byzccl.watch() describes the options."""
         self.source = source
         self.voters = voters
         self.policy = policy
@@ -166,7 +168,7 @@ class Watch:
         self._suspicion = self._no_suspicion()
         self._equal_gradients = EqualGradients(limits.k)
         witness = voters.own if voters.member is None else voters.member
-        self._testimonies = Testimonies(voters.store, witness)
+        self._self_reports = SelfReports(voters.store, witness)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
         self._spare_log = None if log is None or self._log else user_path(log).absolute()
         """The file that this rank continues if all lower ranks are lost."""
@@ -174,12 +176,13 @@ class Watch:
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
-        self._told: dict[int, RankRecord] = {}
+        self._reported: dict[int, RankRecord] = {}
         """The record of each suspect at the step at which it became one."""
         self._warned: set[int] = set()
-        """The suspects that a warning has called too many, while they are."""
+        """The suspects named by the warning that there are too many, while that holds."""
         self._excess: tuple[str, list[int]] | None = None
-        """Of the SuspectError, once there were more suspects than the rule tolerates."""
+        """The arguments of the SuspectError, once there were more suspects than the rule
+        tolerates."""
         self._raised: set[int] = set()
         self._ignored: set[int] = set()
         self._closed = False
@@ -189,11 +192,11 @@ class Watch:
 
     @outside_compiler
     def look(self) -> None:
-        """Takes in the steps since the last call. For between steps, on every rank.
+        """Processes the steps since the last call. Call it between steps, on every rank.
 
-        `robustify` calls it before each step. It waits for nothing, but for up to a second
-        when a rank has become a suspect and has yet to name the parameter. Raises SuspectError, on
-        all ranks alike, if the policy or `on_exceed` says so.
+        `robustify` calls it before each step. It blocks only when a new suspect has yet to report
+        its parameter, and then for up to a second. Raises SuspectError on all ranks if the policy
+        or `on_exceed` requires it.
         """
         if self._closed:
             return
@@ -204,10 +207,10 @@ class Watch:
             raise SuspectError(*self._excess)
 
     def suspects(self) -> tuple[RankRecord, ...]:
-        """The ranks that are suspects now, ascending. On a CUDA device reports are read 64 at a
-        time: the newest steps may be missing.
+        """Returns the records of the current suspects, in rank order.
 
-        A UserWarning says so if no outlier can be named, because no distances are measured.
+        On a CUDA device reports are read 64 at a time, so the newest steps may be missing. Issues a
+        UserWarning if no outlier can be identified because no distances are measured.
         """
         self._take_in()
         if self._suspicion.is_blind():
@@ -215,12 +218,12 @@ class Watch:
         return tuple(self._record(rank) for rank in self._suspicion.suspects())
 
     def ranks(self) -> tuple[RankRecord, ...]:
-        """All ranks, suspects or not."""
+        """Returns the records of all ranks, whether they are suspects or not."""
         self._take_in()
         return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
 
     def release(self, rank: int) -> None:
-        """Forgets what the rank did. If it was ignored, it counts again from the next step on.
+        """Clears the rank's record. If it was ignored, it counts again from the next step on.
 
         Call it on every rank, between the same two steps.
         """
@@ -229,7 +232,7 @@ class Watch:
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
         self._take_in()
         self._suspicion.forgive(rank)
-        self._told.pop(rank, None)
+        self._reported.pop(rank, None)
         self._raised.discard(rank)
         self._ignored.discard(rank)
         if self._excess and rank in self._excess[1]:
@@ -242,13 +245,13 @@ class Watch:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
         self._suspicion = self._no_suspicion()
         self._equal_gradients = EqualGradients(self.limits.k)
-        self._told.clear()
+        self._reported.clear()
         self._warned.clear()
         self._raised.clear()
         self._excess = None
 
     def close(self) -> None:
-        """Takes in the last steps, and looks no more. Waits for a CUDA device.
+        """Processes the last steps, and stops watching. Waits for a CUDA device.
 
         Ignored ranks stay ignored until they are released.
         """
@@ -267,7 +270,7 @@ class Watch:
     def _take_in(self, all: bool = False) -> None:
         if self._closed:
             return
-        self._count_lasting()  # a signal's handler may have cut the last call short
+        self._count_lasting()  # a signal handler may have interrupted the last call
         steps = self.source.steps(self._suspicion.next_step, all)
         for step, several in groupby(steps, key=lambda reduction: reduction.step):
             reductions = list(several)
@@ -275,7 +278,7 @@ class Watch:
             if self._spare_log and self.voters.speaks():
                 self._take_over_log(step, reports[0])
             sights = self._suspicion.observe(step, reports, self._ignored, self.voters.may_join())
-            self._testify(step, sights[self.voters.own], reductions)
+            self._publish_own(step, sights[self.voters.own], reductions)
             if self._log:
                 if not self._rule:
                     self._start(self._log, reports[0])
@@ -286,7 +289,7 @@ class Watch:
             self._tell(step)
             self._count_lasting()
             for ranks in self._equal_gradients.observe(reports):
-                self._tell_equal(step, ranks)
+                self._report_equal(step, ranks)
 
     def _start(self, log: RunLog, report: Reported) -> None:
         voters = self.voters
@@ -301,40 +304,40 @@ class Watch:
         try:
             is_shared = path.exists() and path.stat().st_size and path.stat().st_mtime > self._began
             self._log = RunLog(path)
-        except OSError as error:  # it must not end the training
+        except OSError as error:  # a log error must not end the training
             _logger.warning("%s is not written any further: %s", path, error)
             return
         if self._rule and not is_shared:
             self._start(self._log, report)
-        for record in self._told.values():
+        for record in self._reported.values():
             # The lost rank has not logged its last step.
             if not is_shared or record.suspect_since == step - 1:
                 said = f"{record} {record.reason}"
                 self._log.write("suspect", step=record.suspect_since, said=said, **asdict(record))
 
-    def _testify(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
-        """Tells the others what only this rank knows, before it waits for any of them."""
+    def _publish_own(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
+        """Publishes what only this rank knows, before this rank waits for any other's report."""
         if not own.finite:
             said = (reduction.own for reduction in reductions)
-            self._testimonies.give(_NOT_FINITE, next((found for found in said if found), None))
+            self._self_reports.give(_NOT_FINITE, next((found for found in said if found), None))
         if self._suspicion.since(self.voters.own) == step:
             worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
             parameter = "" if own.zero else worst.deviating_parameter
-            self._testimonies.give(f"deviation/{step}", SelfReport(parameter))
+            self._self_reports.give(f"deviation/{step}", SelfReport(parameter))
 
     def _tell(self, step: int) -> None:
-        """Once of each rank that has become a suspect."""
+        """Reports each new suspect once, and logs the ranks that are no longer suspects."""
         suspects = self._suspicion.suspects()
-        for rank in sorted(self._told.keys() - suspects):
-            del self._told[rank]
+        for rank in sorted(self._reported.keys() - suspects):
+            del self._reported[rank]
             if self._log:
                 self._log.write("well", step=step, rank=rank)
         for rank in suspects:
-            if rank in self._told:
+            if rank in self._reported:
                 continue
             record = self._record(rank, _PATIENCE)
             why = reason_for(self._suspicion.cause(rank), record, self.limits)
-            self._told[rank] = record = replace(record, reason=why)
+            self._reported[rank] = record = replace(record, reason=why)
             said = f"{record} {why}{self._consequence(suspects)}"
             if not record.enforced:
                 said += f"; {not_enforced(self._rule, self._suspicion.sight(rank))}"
@@ -345,8 +348,8 @@ class Watch:
             if self._on_suspect:
                 self._on_suspect(record)
 
-    def _tell_equal(self, step: int, ranks: Sequence[int]) -> None:
-        """It is no sign of a bad rank: as a rule their programs read the same data."""
+    def _report_equal(self, step: int, ranks: Sequence[int]) -> None:
+        """Reports ranks with equal gradients, which usually indicate equal data, not a fault."""
         said = f"{self._names(ranks)} have sent the same gradient {self.limits.k} times in a row"
         if self.voters.speaks():
             _logger.warning("step %d: %s: do they read the same data?", step, said)
@@ -354,7 +357,11 @@ class Watch:
             self._log.write("equal", step=step, said=said, ranks=ranks)
 
     def _count_lasting(self) -> None:
-        """For each step: of 64 that are read at once, the last may show nothing any more."""
+        """Checks whether more ranks are lasting outliers than the rule tolerates.
+
+        It runs for each step: when 64 steps are read at once, the last may no longer show the
+        excess.
+        """
         if self.policy != "warn" or self._excess:
             return
         bad = {rank: lasting_reason(spell) for rank, spell in self._suspicion.lasting().items()}
@@ -382,13 +389,15 @@ class Watch:
             self._log.write("exceeded", step=step, said=said, ranks=ranks, evidence=evidence)
 
     def _act(self) -> None:
-        """By the policy. All ranks have seen the same steps."""
+        """Applies the policy. All ranks have seen the same steps, so they act alike."""
         suspects = set(self._suspicion.suspects())
         if not suspects:
             return
         bad = (suspects | self._ignored) & set(self.voters.left())
         if len(bad) > self._tolerated():
-            told = {rank: f"{r.reason} (step {r.suspect_since})" for rank, r in self._told.items()}
+            told = {
+                rank: f"{r.reason} (step {r.suspect_since})" for rank, r in self._reported.items()
+            }
             why = {rank: told.get(rank, "is ignored from earlier on") for rank in bad}
             self._exceed(self._suspicion.next_step - 1, why)
             return
@@ -414,8 +423,8 @@ class Watch:
 
     def _record(self, rank: int, seconds: float = 0.0) -> RankRecord:
         record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
-        if rank in self._told:
-            record = replace(record, reason=self._told[rank].reason)
+        if rank in self._reported:
+            record = replace(record, reason=self._reported[rank].reason)
         witness = rank
         if self.voters.members:
             if record.member is None:
@@ -423,12 +432,12 @@ class Watch:
             witness = record.member
             record = replace(record, **self.voters.members[witness]._asdict())
         if record.suspect_since is not None:
-            deviation = self._testimonies.of(f"deviation/{record.suspect_since}", witness, seconds)
+            deviation = self._self_reports.of(f"deviation/{record.suspect_since}", witness, seconds)
             record = replace(record, deviating_parameter=deviation.parameter)
         if record.not_finite == 0:
             return record
-        # The rank gave this testimony before the other one, so there is no second wait.
-        said = self._testimonies.of(_NOT_FINITE, witness)
+        # The rank published this report before the other one, so there is no second wait.
+        said = self._self_reports.of(_NOT_FINITE, witness)
         return replace(
             record,
             bad_parameter=said.parameter,

@@ -10,7 +10,7 @@ from byzccl import _C
 
 @lru_cache(maxsize=64)
 def tolerated(rule: str, n: int) -> int:
-    """How many bad ranks of n it is meant to survive."""
+    """Returns how many bad ranks out of n the rule is meant to tolerate."""
     *_, (_, given) = _C.Rule(rule).terms
     f = given.get("f")
     return (n - 1) // 2 if f is None else int(f)
@@ -18,20 +18,20 @@ def tolerated(rule: str, n: int) -> int:
 
 @lru_cache(maxsize=64)
 def measures_ranks(rule: str, n: int) -> bool:
-    """Whether it measures distances between ranks. Those between buckets of ranks name nobody."""
+    """Returns whether the rule measures distances between ranks. Those of buckets do not count."""
     core = _C.Rule(rule)
     return core.plan(n)[0] and all(name != "bucketing" for name, _ in core.terms)
 
 
 def can_ignore(rule: str) -> bool:
-    """Whether a broken gradient has no say. A plain mean takes it in."""
+    """Returns whether the rule leaves out a broken gradient. A plain mean does not."""
     *before, (name, _) = _C.Rule(rule).terms
     return name != "mean" or any(step in ("nnm", "clip", "arc") for step, _ in before)
 
 
 @lru_cache(maxsize=64)
 def protects(rule: str, n: int) -> bool:
-    """Whether it promises anything against a bad rank. A plain mean does not, nor does f = 0."""
+    """Returns whether the rule tolerates any bad rank. A plain mean does not, nor does f = 0."""
     return can_ignore(rule) and tolerated(rule, n) > 0
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The file that a watch writes: one JSON object a line, by which anybody can follow a run."""
+"""Writes and reads the run log of a watch, which has one JSON object per line."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ _DECODER = json.JSONDecoder()
 _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
 
 Entry = dict[str, Any]
-"""`event` says what it is: "start", "step", "suspect", "well" (a suspect no more), "released",
-"exceeded" (too many suspects), "equal" (ranks that send the same gradient) or "healed".
-`time` is seconds of the Unix clock. Numbers that JSON lacks (NaN, infinity) are null."""
+"""One line of the log. `event` is its type: "start", "step", "suspect", "well" (no longer a
+suspect), "released", "exceeded" (too many suspects), "equal" (ranks that send the same gradient) or
+"healed". `time` is Unix time in seconds. NaN and infinity, which JSON lacks, are written as
+null."""
 
 
 def _plain(value: Any) -> Any:
@@ -50,12 +51,12 @@ def _ends_in_mid_line(path: Path) -> bool:
 
 
 class RunLog:
-    """Appends to a file. Each line is there for readers at once."""
+    """Appends entries to a file, and flushes each line so that readers see it at once."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         path = user_path(path)
         self._file: TextIO | None = open(path, "a", encoding="utf-8")  # noqa: SIM115
-        if _ends_in_mid_line(path):  # the last job was cut off
+        if _ends_in_mid_line(path):  # the previous job was interrupted
             self._file.write("\n")
 
     def start(
@@ -67,7 +68,7 @@ class RunLog:
         kind: str = "rank",
         enforced: bool = True,
     ) -> None:
-        """Before the first step. `kind` is as in RankRecord."""
+        """Writes the entry that precedes the first step. `kind` is as in RankRecord."""
         ranks = [machine._asdict() for machine in machines]
         self.write(
             "start", rule=rule, enforced=enforced, policy=policy, **limits._asdict(), kind=kind,
@@ -94,7 +95,7 @@ class RunLog:
         if self._file is None:
             return
         try:
-            # In one piece: readers may look at any moment.
+            # Write the line in one call, because a reader may read the file at any moment.
             self._file.write(json.dumps(_plain(entry), separators=(",", ":")) + "\n")
             self._file.flush()
         except OSError as error:  # a full disk must not end the training
@@ -107,7 +108,7 @@ class RunLog:
 
 
 def entries(file: BinaryIO) -> Iterator[Entry]:
-    """The entries from the file's position on. Raises ValueError for a line beyond the limit.
+    """Yields the entries from the file's position on. Raises ValueError for an overlong line.
 
     An entry that is still being written is left for the next call. One that a crash cut off is
     skipped, but not the entry that earlier versions appended to the same line.

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl report run.jsonl`: a page about who was bad, and when."""
+"""`python -m byzccl report run.jsonl`: an HTML page that shows which ranks were bad, and when."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from byzccl.lab.report.pictures import Picture, literal, picture
 from byzccl.lab.tables import Cell, Table
 
 COLUMNS = 400
-"""Most of the heat map's; in a longer run several steps share one."""
+"""The maximum number of columns in the heat map. In a longer run several steps share one."""
 FARTHEST = 100
-"""Where its colours end."""
+"""The upper end of the heat map's colour scale."""
 
 
 def distances(entry: Entry) -> list[float]:
-    """Of a step, by rank: infinite if not finite, NaN if not measured."""
+    """Returns each rank's `times_farther` in a step: infinite if not finite, NaN if unmeasured."""
     return [
         math.inf if rank in entry["not_finite"] else math.nan if times is None else float(times)
         for rank, times in enumerate(entry["times_farther"])
@@ -37,7 +37,7 @@ def distances(entry: Entry) -> list[float]:
 
 
 def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Picture:
-    """Rank by step; of steps that share a column the worst."""
+    """Draws ranks against steps. A column that covers several steps shows their worst value."""
     columns = min(len(steps), COLUMNS)
     worst = np.array([
         np.fmax.reduce(rows[len(rows) * k // columns : len(rows) * (k + 1) // columns])
@@ -87,7 +87,7 @@ def rank_table(view: RunView) -> Table:
 
 
 def write(log: Path, out: Path) -> dict[str, object]:
-    """Writes the page of the newest run in the log. Returns what is on it.
+    """Writes the page of the newest run in the log. Returns a summary of it.
 
     Raises ValueError if that run has no step, or if `out` is the log itself.
     """

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl top run.jsonl`: who is bad and who is late, live in a terminal."""
+"""`python -m byzccl top run.jsonl`: a live terminal view of bad ranks and stragglers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from byzccl._watch.run_log import entries
 from byzccl._watch.run_view import RunView, follow
 
 REFRESH = 0.5
-"""Seconds."""
+"""The refresh interval in seconds."""
 LINES = 8
 
 
@@ -59,7 +59,7 @@ def screen(view: RunView | None, path: Path) -> Group:
 
 
 def content(view: RunView) -> dict[str, Any]:
-    """The same for programs."""
+    """Returns the view as data, for --json."""
     ranks = [
         {"rank": k, **vars(rank), "machine": rank.machine._asdict()}
         for k, rank in enumerate(view.ranks)
@@ -71,7 +71,7 @@ def content(view: RunView) -> dict[str, Any]:
 
 
 def show(path: Path, once: bool, as_json: bool) -> int:
-    """Goes on until the user ends it, unless `once` or `as_json` or in a pipe."""
+    """Shows the log live until interrupted; only once with `once`, `as_json` or no terminal."""
     with open_lines(path) as file:
         view = follow(entries(file))
         if view is None and file.seekable() and file.tell() > 0:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The log of a watch, summed up by rank."""
+"""Summarises the log of a watch by rank."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ class RankView:
 
     machine: Machine
     times_farther: float | None = None
-    """Than most, in the last step; None if it was not finite or not measured."""
+    """How many times farther away than most ranks it was in the last step; None if its gradient was
+    not finite or not measured."""
     farthest: float = 0.0
-    """The largest of them."""
+    """The maximum of `times_farther` over the run."""
     not_finite: int = 0
-    """Steps."""
+    """Steps in which its gradient was not finite."""
     excluded: int = 0
     """Steps in which it got no weight while others did."""
     waited: float = 0.0
     """Seconds that rank 0 waited for it."""
     state: str = ""
-    """Such as "suspect since step 7"; empty while all is well."""
+    """A status such as "suspect since step 7"; empty for a healthy rank."""
     flagged: int = 0
     """Steps in which the rule treated it as an outlier."""
 
@@ -40,15 +41,15 @@ class RunView:
     policy: str
     ranks: list[RankView]
     steps: int = 0
-    """How many."""
+    """The number of logged steps."""
     step: int = 0
-    """The newest."""
+    """The newest step."""
     said: list[str] = field(default_factory=list)
     """A line for each time that a rank became a suspect."""
     exceeded: str = ""
     """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
-    """When the newest steps were seen."""
+    """The timestamps of the newest steps."""
     kind: str = "rank"
     """What the entries of `ranks` are: "rank", "replica" or "voter"."""
     enforced: bool = True
@@ -60,7 +61,7 @@ class RunView:
 
     @property
     def pace(self) -> float:
-        """Steps a second, lately."""
+        """The recent rate in steps per second."""
         span = self.times[-1] - self.times[0] if self.times else 0.0
         return (len(self.times) - 1) / span if span > 0 else 0.0
 
@@ -96,10 +97,10 @@ class RunView:
 
 
 def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | None:
-    """`view` with these entries, or the view of the run that begins among them; None before any.
+    """Adds the entries to `view` and returns it; None if no run has started yet.
 
-    A file may have several runs, one after the other: the newest counts. Raises ValueError for
-    entries that no watch has written, and for steps without any start.
+    A file may hold several runs in sequence, and each start entry begins a new view. Raises
+    ValueError for entries that no watch has written, and for steps without any start.
     """
     has_steps = False
     for entry in entries:

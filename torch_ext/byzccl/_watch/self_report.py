@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""Where a rank's gradient was not finite, or deviated most. Only the rank itself has seen it, so it
-tells the others over the store."""
+"""Self-reports: where a rank's gradient was not finite, or deviated most.
+
+Only the rank itself has seen its whole gradient, so it reports this to the others through the
+store.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _MOST_LETTERS = 300
 
 
 class SelfReport(NamedTuple):
-    """The first parameter with such a gradient; empty if the rank cannot tell."""
+    """The parameter that a rank reports about its own gradient; empty if the rank does not know."""
 
     parameter: str = ""
     bucket: int | None = None
@@ -27,7 +30,7 @@ class SelfReport(NamedTuple):
 
 
 def _read(text: bytes) -> SelfReport:
-    """Anybody may have written it."""
+    """Parses a self-report. The text is untrusted, so a malformed one gives an empty report."""
     try:
         parameter, bucket, parameters = json.loads(text[:4096])
         numbers = type(parameters) is int and (bucket is None or type(bucket) is int)
@@ -39,8 +42,8 @@ def _read(text: bytes) -> SelfReport:
     return SelfReport(shown, bucket, parameters)
 
 
-class Testimonies:
-    """Those of all ranks. A rank's first testimony on a topic is the one that counts."""
+class SelfReports:
+    """The self-reports of all ranks. Only a rank's first report on a topic counts."""
 
     def __init__(self, store: Store, rank: int) -> None:
         self._store = _C.TimedStore(store, _LIMIT_MS)
@@ -48,17 +51,17 @@ class Testimonies:
         self._known: dict[str, SelfReport] = {}
 
     def give(self, topic: str, own: _C.NotFinite | SelfReport | None) -> None:
-        """This rank's. Further calls on the same topic do nothing."""
+        """Publishes this rank's report. Further calls on the same topic do nothing."""
         key = f"{topic}/{self._rank}"
         if key in self._known:
             return
         mine = SelfReport(own.parameter, own.bucket, own.parameters) if own else SelfReport()
         self._known[key] = mine
-        with contextlib.suppress(Error):  # the store is gone: the others go on without
+        with contextlib.suppress(Error):  # if the store is gone, the others do without the report
             self._store.put(key, json.dumps(mine))
 
     def of(self, topic: str, rank: int, seconds: float = 0.0) -> SelfReport:
-        """Empty if the rank has not given one after so many seconds."""
+        """Returns a rank's report, or an empty one if none has arrived after `seconds`."""
         key = f"{topic}/{rank}"
         deadline = time.monotonic() + seconds
         while key not in self._known:

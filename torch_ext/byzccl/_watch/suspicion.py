@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Finds bad ranks by the reports of steps. Ranks that see the same reports decide alike."""
+"""Finds bad ranks from the reports of steps. Ranks that see the same reports decide the same."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Cause = Literal["frequent", "rare", "zeros"]
 
 
 class Reported(Protocol):
-    """The fields that are read of a byzccl.Report, or of the library's own."""
+    """The fields that a watch reads from a byzccl.Report or from a report of the C++ core."""
 
     @property
     def rule(self) -> str: ...
@@ -55,18 +55,22 @@ class Reported(Protocol):
 
 
 class Limits(NamedTuple):
-    """From when on a rank is a suspect."""
+    """The thresholds at which a rank becomes a suspect."""
 
     threshold: float = 9.0
-    """It is far out if its reach exceeds this many times M: 9 is three times as far as most."""
+    """A rank is an outlier if its reach exceeds this many times the typical reach M. 9 means three
+    times as far away as most ranks."""
     k: int = 3
-    """In so many ..."""
+    """A rank becomes a suspect if it is an outlier in k of the last m steps."""
     m: int = 20
-    """... of the last so many steps that measured distances."""
+    """The length of that window, in steps that measured distances."""
 
     @property
     def lasting(self) -> int:
-        """So many steps in a row far out are no chance. Good ranks with small batches reach k."""
+        """The number of consecutive outlier steps that rules out chance.
+
+        k is not enough, because healthy ranks with small batches reach it.
+        """
         return max(self.k, self.m // 2)
 
     @property
@@ -85,47 +89,50 @@ class RankRecord:
     """The record of one rank."""
 
     rank: int
-    """In the group."""
+    """The rank in the process group."""
     host: str
     gpu: str
     """The GPU's UUID, as `nvidia-smi -L` lists it; empty on the CPU."""
     suspect_since: int | None
-    """The step at which it became a suspect; None if it is none now."""
+    """The step at which the rank became a suspect; None if it is not a suspect now."""
     ignored: bool
-    """Its gradient counts no more."""
+    """Whether the rank's gradient is left out, under the policy "ignore"."""
     exclusion_rate: float
-    """Part of the steps in which it got no weight while others did. No sign of a fault by itself:
-    krum leaves out all ranks but one."""
+    """The share of steps in which the rank got no weight while others did. By itself this does not
+    indicate a fault: krum leaves out all ranks but one."""
     streak: int
-    """Steps in a row, up to the last one, in which it was far out or not finite."""
+    """The number of consecutive steps, up to the last, in which it was an outlier or not finite."""
     score: float
-    """The rule's, in the last step that measured distances; NaN before."""
+    """The rule's score for the rank in the last step that measured distances; NaN before that."""
     reach: float
-    """The squared distance at which it saw n - f - 1 others, in that step; NaN before."""
+    """The squared distance to its (n - f - 1)-th nearest neighbour in that step; NaN before
+    that."""
     times_farther: float
-    """How many times farther out than most ranks it was then; NaN before."""
+    """How many times farther away than most ranks it was in that step; NaN before that."""
     not_finite: int
     """Steps in which its gradient had a NaN or an infinity, or overflowed a distance."""
     first_bad_step: int | None
-    """The first in which it was far out or not finite."""
+    """The first step in which it was an outlier, not finite or exactly zero; None if there is
+    none."""
     recently: int
-    """In how many of the last m steps that was so."""
+    """In how many of the last m steps it was an outlier or not finite."""
     bad_parameter: str = ""
-    """The first parameter whose gradient was not finite, at the first such step, as the rank itself
-    has said; empty if it has not. Under FSDP a module that fully_shard was applied to."""
+    """The first parameter whose gradient was not finite, at the first such step, as reported by the
+    rank itself; empty without a report. Under FSDP it is a module that fully_shard was applied
+    to."""
     bad_bucket: int | None = None
     """DDP's bucket with that parameter; None under FSDP."""
     bad_parameters: int = 0
-    """How many parameters were not finite in that step; 0 if nobody has counted them."""
+    """How many parameters were not finite in that step; 0 if they were not counted."""
     kind: str = "rank"
     """It is "replica" under HSDP and "voter" with `ranks_per_voter`; `rank` then numbers those."""
     member: int | None = None
     """The rank inside a suspect voter whose norm stood out; `host` and `gpu` are then its own."""
     reason: str = ""
-    """Why it became a suspect, in the words of the log; empty if it is none."""
+    """Why it became a suspect, as written in the log; empty if it is not a suspect."""
     deviating_parameter: str = ""
-    """The parameter in which a suspect's gradient deviated most, as the rank itself has said; empty
-    if it has not. Under FSDP it is a module that fully_shard was applied to."""
+    """The parameter in which a suspect's gradient deviated most, as reported by the rank itself;
+    empty without a report. Under FSDP it is a module that fully_shard was applied to."""
     zeros: int = 0
     """In how many of the last m steps its gradient was exactly zero while the others' were not."""
     huge_outliers: int = 0
@@ -143,7 +150,7 @@ class RankRecord:
 
 
 class Sight(NamedTuple):
-    """One rank in one step."""
+    """The observation of one rank in one step."""
 
     excluded: bool
     finite: bool
@@ -152,7 +159,7 @@ class Sight(NamedTuple):
     reach: float = math.nan
     score: float = math.nan
     failed: bool = False
-    """The whole step was given up: more than f ranks were broken."""
+    """Whether the step failed closed, because more than f ranks were broken."""
     flagged: bool = False
     """The rule treated it as an outlier. Its weight may be small rather than 0."""
     zero: bool | None = False
@@ -168,12 +175,12 @@ UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan, zero=None)
 
 
 class Spell(NamedTuple):
-    """Steps in a row in which a rank was far out."""
+    """A run of consecutive steps in which a rank was an outlier."""
 
     steps: int
     last: int
     times_farther: float
-    """In the last one."""
+    """The value in the last step of the run."""
 
 
 class _Evidence(NamedTuple):
@@ -182,7 +189,7 @@ class _Evidence(NamedTuple):
     history: int = 0
     """One bit for each step, with the newest in the lowest place."""
     holds: bool = False
-    """It is set once enough bits are, and stays set until the window is empty."""
+    """Set once enough bits of `history` are set, and cleared when the window is empty."""
 
     def after(self, bad: bool, needed: int, window: int) -> _Evidence:
         if not (bad or self.history):
@@ -193,7 +200,7 @@ class _Evidence(NamedTuple):
 
 
 class _State(NamedTuple):
-    """One rank over the steps."""
+    """The accumulated state of one rank."""
 
     excluded: int = 0
     streak: int = 0
@@ -202,12 +209,13 @@ class _State(NamedTuple):
     since: int | None = None
     last: Sight = UNSEEN
     far: int = 0
-    """Steps in a row in which it was far out, by a finite ratio."""
+    """The number of consecutive steps in which it was an outlier with a finite ratio."""
     lasted: Spell | None = None
-    """The newest of `Limits.lasting` steps or more; None again once it is well."""
+    """The newest Spell of at least `Limits.lasting` steps; reset when `frequent` no longer
+    holds."""
     flagged: int = 0
     member: int | None = None
-    """As in the newest Sight that named one."""
+    """The `member` of the newest Sight that had one."""
     frequent: _Evidence = _Evidence()
     """It is an outlier in k of m steps, or not finite once."""
     rare: _Evidence = _Evidence()
@@ -222,11 +230,11 @@ class _State(NamedTuple):
         frequent, rare, zeros = self.frequent, self.rare, self.zeros
         if bad or not math.isnan(sight.ratio):  # The step measured distances.
             streak, last = streak + 1 if bad else 0, sight
-            # While a GradScaler looks for its scale, good ranks overflow until steps fail.
+            # While a GradScaler searches for its scale, healthy ranks overflow until steps fail.
             at_once = not sight.finite and not sight.failed
             frequent = frequent.after(bad, 1 if at_once else limits.k, limits.m)
-            # Good ranks have infinite ratios: they overflow under a GradScaler, and under Join they
-            # differ from the zeros of those that have run out of data.
+            # Healthy ranks can have infinite ratios: they overflow under a GradScaler, and under
+            # Join they differ from the zeros of those that have run out of data.
             finite_outlier = bad and math.isfinite(sight.ratio)
             far = far + 1 if finite_outlier else 0
             if not frequent.holds:
@@ -256,23 +264,24 @@ class _Books(NamedTuple):
     steps: int
     ranks: list[_State]
     sights: Sequence[Sight] = ()
-    """Of the last step."""
+    """The observations of the last step."""
     enforced: bool = True
 
 
 class Suspicion:
-    """Keeps the books of n ranks."""
+    """Tracks the evidence against each of n ranks."""
 
     def __init__(self, n: int, limits: Limits, kind: str = "rank") -> None:
         """`kind` is as in RankRecord."""
         self.limits = limits
         self._kind = kind
-        # Replaced as a whole: what a signal's handler raises leaves the old one or the new one.
+        # This is replaced as a whole, so an exception from a signal handler leaves a consistent
+        # state.
         self._books = _Books(0, 0, [_State()] * n)
 
     @property
     def next_step(self) -> int:
-        """The first that has not been observed."""
+        """The first step that has not been observed."""
         return self._books.next_step
 
     def observe(
@@ -282,15 +291,17 @@ class Suspicion:
         ignored: Collection[int] = (),
         expects_zeros: bool = False,
     ) -> list[Sight]:
-        """Takes in one step, with a report for each of its reductions. Of several, a rank's worst
-        one counts. Ranks that are `ignored` stay as they were. With `expects_zeros`, as under Join,
-        a gradient of zeros is no fault."""
+        """Processes one step, given a report for each of its reductions.
+
+        If there are several reductions, a rank's worst one counts. The state of `ignored` ranks
+        does not change. With `expects_zeros`, as under Join, a gradient of zeros is not a fault.
+        """
         books = self._books
         sights = [max(several, key=badness) for several in zip(*map(see, reports), strict=True)]
         participating = set(reports[0].participating)
         zeros = participating.intersection(*(report.zeros for report in reports))
         for rank in zeros:
-            if expects_zeros:  # Its distance from the others is no fault either.
+            if expects_zeros:  # Its distance from the others is not a fault either.
                 sights[rank] = UNSEEN._replace(excluded=sights[rank].excluded)
             elif 2 * len(zeros) <= len(participating):
                 sights[rank] = sights[rank]._replace(zero=True)
@@ -309,33 +320,34 @@ class Suspicion:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
 
     def lasting(self) -> dict[int, Spell]:
-        """The suspects that were far out for too long to be so by chance, and when that was.
+        """Returns the suspects that were outliers for too long to be chance, with their spells.
 
-        Only those that the last step has seen: ranks may learn of a loss one step apart.
+        It includes only ranks that were measured in the last step, because ranks may learn of a
+        loss one step apart.
         """
         pairs = enumerate(zip(self._books.ranks, self._books.sights, strict=False))
         return {r: s.lasted for r, (s, sight) in pairs if s.lasted and not math.isnan(sight.reach)}
 
     def since(self, rank: int) -> int | None:
-        """The step at which it became a suspect; None if it is none."""
+        """Returns the step at which the rank became a suspect, or None if it is not one."""
         return self._books.ranks[rank].since
 
     def sight(self, rank: int) -> Sight:
-        """The rank in the last step."""
+        """Returns the observation of the rank in the last step."""
         return self._books.sights[rank]
 
     def cause(self, rank: int) -> Cause:
-        """The criterion by which a suspect is one."""
+        """Returns the criterion that makes the rank a suspect."""
         state = self._books.ranks[rank]
         return "zeros" if state.zeros.holds else "frequent" if state.frequent.holds else "rare"
 
     def is_blind(self) -> bool:
-        """No step so far has measured distances between ranks."""
+        """Returns whether steps were observed, but none has measured distances between ranks."""
         books = self._books
         return books.steps > 0 and all(math.isnan(state.last.ratio) for state in books.ranks)
 
     def forgive(self, rank: int) -> None:
-        """It begins anew, as if nothing had been."""
+        """Clears the rank's state."""
         ranks = [_State() if r == rank else s for r, s in enumerate(self._books.ranks)]
         self._books = self._books._replace(ranks=ranks)
 
@@ -366,13 +378,13 @@ class Suspicion:
 
 
 def see(report: Reported) -> list[Sight]:
-    """Each rank of one reduction."""
+    """Returns the observation of each rank in one reduction."""
     n, M = report.n, report.typical_reach
     weights, reach, scores = (listed(x) for x in (report.weights, report.reach, report.scores))
     if report.failed:
         return _see_failure(n, listed(report.distances))
     excluded = [weight == 0 for weight in weights] if len(weights) == n else [False] * n
-    if len(reach) != n:  # a rule without distances, or with those between buckets
+    if len(reach) != n:  # the rule measures no distances, or only those between buckets
         return [Sight(out, True, math.nan) for out in excluded]
     flagged = set(report.flagged)
     return [
@@ -382,7 +394,7 @@ def see(report: Reported) -> list[Sight]:
 
 
 def _member(report: Reported, voter: int, sight: Sight) -> int | None:
-    """The rank of a voter whose norm is 0, or differs most from the median of the other voters'."""
+    """Returns the voter's rank whose norm is 0, or is farthest from the other voters' median."""
     size, norms = report.ranks_per_voter, listed(report.norms)
     members = range(voter * size, (voter + 1) * size)
     if sight.zero:
@@ -393,7 +405,8 @@ def _member(report: Reported, voter: int, sight: Sight) -> int | None:
     if not others:
         return None
     usual = median_low(others)
-    measured = (rank for rank in members if not math.isnan(norms[rank]))  # They participate.
+    # NaN marks non-participants.
+    measured = (rank for rank in members if not math.isnan(norms[rank]))
     return max(measured, key=lambda rank: abs(norms[rank] - usual), default=None)
 
 
@@ -404,8 +417,11 @@ def _ratio(reach: float, M: float) -> float:
 
 
 def _see_failure(n: int, distances: list[float]) -> list[Sight]:
-    """More than f ranks are broken, and so all count as broken. Those are to blame that are
-    infinitely far from everybody; if that is true of all, nobody can tell."""
+    """Returns the observations of a step that failed closed, in which all ranks count as broken.
+
+    It blames the ranks that are infinitely far from all others. If that is true of every rank, it
+    blames none.
+    """
     rows = [distances[n * i : n * i + n] for i in range(n)] if len(distances) == n * n else []
     finite = [any(d < math.inf for j, d in enumerate(row) if j != i) for i, row in enumerate(rows)]
     if not any(finite):
@@ -414,12 +430,12 @@ def _see_failure(n: int, distances: list[float]) -> list[Sight]:
 
 
 def badness(sight: Sight) -> tuple[bool, float]:
-    """Orders the sights of one rank in the reductions of a step."""
+    """Returns a sort key for one rank's observations in a step; the worst is the largest."""
     return not sight.finite, -1.0 if math.isnan(sight.ratio) else sight.ratio
 
 
 def listed(values: Floats) -> list[float]:
-    """As plain numbers."""
+    """Returns the values as a flat list of floats."""
     if isinstance(values, torch.Tensor):
         found: list[float] = values.flatten().tolist()
         return found

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.watch(): how the ranks of a robust model are watched."""
+"""byzccl.watch(), which configures the monitoring of a robustified model's ranks."""
 
 from __future__ import annotations
 
@@ -40,17 +40,18 @@ def watch(
     measure_every: int = 0,
     on_suspect: Callable[[RankRecord], object] | None = None,
 ) -> Watch:
-    """Says which ranks are bad, in words, in a file and by calls, and what is done about them.
+    """Configures how bad ranks are detected, how they are reported, and what is done about them.
 
     `robust` is what robustify returned. It is watched from the start with the defaults, except that
     `on_exceed` is "warn". This call replaces that watch; use the same settings on every rank.
 
     A rank becomes a suspect if its gradient is not finite, or if its reach exceeds `threshold` M in
-    `k` of the last `m` steps (docs/rules.md, section 1: how far it is from most others, squared, so
-    9 means three times as far as is usual). It stays one until it has been well for m steps. Weight
-    0 makes no suspect: krum leaves out all ranks but one. A rank also becomes a suspect if its
-    gradient is exactly zero in `k` of `m` steps while the others' are not, or if its reach exceeds
-    100 `threshold` M in `k` of 50 `m` steps. Rank 0 then logs a warning of the logger "byzccl":
+    `k` of the last `m` steps. The reach is a rank's squared distance from most others, and M is the
+    typical reach (docs/rules.md, section 1), so 9 means three times the usual distance. The rank
+    stays a suspect until it has been healthy for m steps. A weight of 0 does not make a suspect:
+    krum leaves out all ranks but one. A rank also becomes a suspect if its gradient is exactly zero
+    in `k` of `m` steps while the others' are not, or if its reach exceeds 100 `threshold` M in `k`
+    of 50 `m` steps. Rank 0 logs a warning for each new suspect to the logger "byzccl":
 
         step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
         steps, and deviates most in blocks.7.mlp.weight
@@ -59,19 +60,20 @@ def watch(
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
             `python -m byzccl top FILE` and `python -m byzccl report FILE` show it. If rank 0 is
             lost, the lowest surviving rank continues the file.
-        policy: "warn" only says so. "ignore" leaves the suspect's gradient out from the next step
-            on, until `Watch.release(rank)`. "raise" raises SuspectError.
-        on_exceed: for more suspects than the rule tolerates. With "raise" every forward pass from
-            then on raises SuspectError, on every rank. Under the policy "warn" a suspect counts
-            only once it was far out in m / 2 steps in a row (at least `k`), with finite gradients.
-            "warn" logs a warning instead; it needs the policy "warn".
-        measure_every: for rules that measure no distances between ranks, such as median: every so
-            many steps copies of the gradients are exchanged to measure them. Such a step takes one
-            more all-reduce, and memory for one more gradient. 0: never, and no outlier can be
-            named; a UserWarning says so. `k` and `m` count the steps that were measured.
+        policy: "warn" only logs the suspect. "ignore" leaves the suspect's gradient out from the
+            next step on, until `Watch.release(rank)`. "raise" raises SuspectError.
+        on_exceed: what happens if there are more suspects than the rule tolerates. With "raise",
+            every later forward pass raises SuspectError on every rank. Under the policy "warn" a
+            suspect counts only after m / 2 consecutive outlier steps (at least `k`) with finite
+            gradients. "warn" logs a warning instead; it needs the policy "warn".
+        measure_every: for rules that measure no distances between ranks, such as median: the
+            interval in steps at which copies of the gradients are exchanged to measure them. Such a
+            step takes one more all-reduce, and memory for one more gradient. With 0 they are never
+            measured, so no outlier can be identified, and a UserWarning says so. `k` and `m` count
+            the measured steps.
         on_suspect: called on every rank with each new suspect.
 
-    Raises InvalidArgument for values that make no sense, and for "ignore" with a plain mean or with
+    Raises InvalidArgument for invalid values, and for "ignore" with a plain mean or with
     `enforce=False`.
     """
     limits = _limits(threshold, k, m)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The backend "byzccl" of torch.distributed: another backend with robust sums."""
+"""The backend "byzccl" of torch.distributed: it wraps another backend and makes its sums robust."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class Options(_C.BackendOptions):
         dist.new_group(backend="byzccl", pg_options=byzccl.Options("krum(f=2)"))
 
     In such a group SUM gives n times the aggregate of all ranks' tensors, and AVG the aggregate, if
-    the tensors are float16, bfloat16, float32 or float64. Each call selects by itself. Everything
-    else works as without byzccl.
+    the tensors are float16, bfloat16, float32 or float64. The rule selects separately in each call.
+    Everything else works as without byzccl.
 
     Sums of torch that are not gradients, such as the norms in clip_grad_norm_, are exact. Other
     sums of Partial DTensors are exact too, and a sum that is not recognized gets the rule; in both
@@ -52,9 +52,9 @@ class Options(_C.BackendOptions):
         rule: computes the sums. With None all sums are plain.
         inner: the backends that do everything else, in the notation of torch.distributed. The
             default is "cpu:gloo,cuda:nccl", or "cpu:gloo" without a GPU.
-        min_numel: a sum of fewer elements is plain. By default that is a single number, such as a
-            loss.
-        collectives: those with robust sums. The other sums are plain.
+        min_numel: a sum of fewer elements is plain. By default this applies only to scalars, such
+            as a loss.
+        collectives: the collectives whose sums are robust. The other sums are plain.
         assume_gradients: declares that those Partial DTensors and unrecognized sums are gradients.
             They get the rule without a warning.
 
@@ -102,7 +102,7 @@ class Options(_C.BackendOptions):
 
 
 def register() -> None:
-    """Makes the backend known to torch.distributed. `import byzccl` does it."""
+    """Registers the backend with torch.distributed. `import byzccl` calls this."""
     Backend.register_backend(NAME, _make, extended_api=True, devices=["cpu", "cuda"])
 
 
@@ -119,7 +119,7 @@ def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
     backends = _inner(getattr(chosen, "inner", None))
     if rule is not None and "cuda" in backends:
         launch_order.warn()
-    if not opts.global_ranks_in_group:  # of the default group; Gloo needs them for a split
+    if not opts.global_ranks_in_group:  # empty for the default group; Gloo needs them for a split
         opts.global_ranks_in_group = list(range(opts.group_size))
     options = _C.BackendOptions(
         rule, chosen.min_numel, chosen.collectives, chosen.communicator, chosen.assume_gradients
@@ -166,7 +166,7 @@ def _inner(text: str | None) -> dict[str, str]:
 
 
 def _make_inner(name: str, opts: core._DistributedBackendOptions) -> core.Backend:
-    plugin = Backend._plugins.get(name.upper())  # since 2.14 also torch's own backends
+    plugin = Backend._plugins.get(name.upper())  # since torch 2.14 this includes built-in backends
     store, rank, size, timeout = opts.store, opts.group_rank, opts.group_size, opts.timeout
     if plugin is not None:
         arguments = (opts, None) if plugin.extended_api else (store, rank, size, timeout)

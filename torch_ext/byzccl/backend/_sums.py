@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""Tells gradients from other sums for the backend "byzccl", and warns where it cannot.
+"""Distinguishes gradients from other sums for the backend "byzccl", and warns if it cannot.
 
-All ranks must decide alike whether a sum gets the rule. So the decision depends only on the
-functions of torch that ask for the sum, never on values or on the program's own functions. If torch
-renames one of them, its sums are no longer recognized, and they cause a warning.
+All ranks must agree on whether a sum gets the rule. So the decision depends only on the functions
+of torch that request the sum, never on values or on the program's own functions. If torch renames
+one of them, its sums are no longer recognized, and they cause a warning.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class _Stack(NamedTuple):
     names: set[str]
     """The modules and functions of torch on the stack."""
     nearest: set[str]
-    """Those of them that have called no code of the program."""
+    """The subset that is inside the program's innermost frame, and so called no program code."""
     sites: tuple[_Site, ...]
     """The program's own frames, the innermost first."""
 
@@ -91,7 +91,7 @@ def review(
 
     Args:
         caller: the innermost Python frame of the calling thread, if it has one.
-        shape, address: of the sum's first tensor.
+        shape, address: the shape and the data address of the sum's first tensor.
         obstacle: a key of _OBSTACLES if the sum is plain in any case, and otherwise empty.
         assume_gradients: as in byzccl.Options.
     """
@@ -153,7 +153,7 @@ def _is_like_a_gradient(stack: _Stack, shape: list[int], address: int) -> bool:
     """Returns whether some parameter has this shape, or has its gradient at this address.
 
     A gradient does not know its parameter, so this searches all objects, once for each call path.
-    The answer may differ between ranks, and must decide nothing but a warning.
+    The answer may differ between ranks, so it may only control a warning.
     """
     key = (stack.sites, tuple(shape))
     if key in _searched:

@@ -43,21 +43,21 @@ _UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
 
 
 class Robust:
-    """The communication hook of one DDP module: one selection a step, over the whole gradient.
+    """The communication hook of one DDP module: one selection per step, over the whole gradient.
 
-    Each bucket is exchanged as soon as DDP hands it over, while the backward pass goes on. The rule
-    selects when every parameter that DDP manages has been seen; then all buckets become the
+    Each bucket is exchanged as soon as DDP hands it over, while the backward pass continues. The
+    rule selects when every parameter that DDP manages has been seen; then all buckets become the
     aggregate. With `mean` a step equals DDP's own up to rounding.
 
-    The hook runs no Python, except an injected `tamper`. So what a signal handler raises
-    (KeyboardInterrupt, a timer, a preemption) comes when `backward()` is complete, as with plain
-    DDP.
+    The hook runs no Python, except an injected `tamper`. So an exception from a signal handler
+    (KeyboardInterrupt, a timer, a preemption) is raised when `backward()` is complete, as with
+    plain DDP.
 
-    A failed reduction raises RuntimeError out of `backward()`; the original is in `error`. The
-    gradients of that step are unspecified: skip the optimizer's step. The next step begins cleanly,
-    unless it was a TransportError other than QuorumLostError: then build the model's DDP anew. The
-    exception of a tamper comes when the step is complete: an Exception as RuntimeError, others as
-    they are.
+    A failed reduction raises RuntimeError from `backward()`; the original is in `error`. The
+    gradients of that step are unspecified, so skip the optimizer's step. The next step begins
+    cleanly, unless the error was a TransportError other than QuorumLostError: then rebuild the
+    model's DDP. An exception from `tamper` is raised when the step is complete: an Exception as
+    RuntimeError, and any other unchanged.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Robust:
         momentum: float = StepOptions.momentum,
         enforce: bool = StepOptions.enforce,
     ) -> None:
-        step = collect(StepOptions, locals() | {"compress": None})  # that one is a dtype here
+        step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
         self.communicator = communicator
         self._rule = core_rule(rule)
         self._enforce = step.enforce
@@ -117,7 +117,10 @@ class Robust:
 
     @property
     def rule(self) -> str:
-        """Canonical text. A new rule counts from the next step on; set it on all ranks at once."""
+        """The rule's canonical text. A new rule applies from the next step on.
+
+        Set it on all ranks between the same two steps.
+        """
         return self._rule.text
 
     @rule.setter
@@ -133,10 +136,10 @@ class Robust:
 
     @property
     def weights(self) -> float | None:
-        """How many samples or tokens this rank's gradient is the mean of; None: ranks count alike.
+        """The number of samples or tokens that this rank's gradient averages, or None.
 
-        A new value counts from the next step on, so set it before each backward pass. 0: this rank
-        does not participate.
+        With None all ranks count equally, and with 0 this rank does not participate. A new value
+        applies from the next step on, so set it before each backward pass.
         """
         return self._weights
 
@@ -157,9 +160,9 @@ class Robust:
 
     @property
     def error(self) -> BaseException | None:
-        """The exception of the last step; None if it went well.
+        """The exception of the last step; None if it succeeded.
 
-        A value that is assigned holds until the next step begins.
+        An assigned value lasts until the next step begins.
         """
         error = self._hook.error()
         if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
@@ -179,15 +182,16 @@ class Robust:
 
     @property
     def lost(self) -> tuple[int, ...]:
-        """The ranks that training has gone on without."""
+        """The lost ranks, without which training has continued."""
         left = self.communicator.left
         return tuple(rank for rank in range(self.communicator.size) if rank not in left)
 
     @property
     def excluded(self) -> tuple[int, ...]:
-        """In how many steps each rank, or voter, got no weight while others did.
+        """For each rank or voter, the number of steps in which it got no weight but others did.
 
-        Stays 0 for column rules. On a CUDA device this waits for the steps so far.
+        The counts stay 0 for coordinate-wise rules. On a CUDA device, reading them waits for all
+        steps so far.
         """
         _, excluded, _ = self._hook.counts()
         return tuple(excluded)
@@ -199,27 +203,29 @@ class Robust:
         every: int | None = None,
         heal: bool = True,
     ) -> tuple[Drift, ...]:
-        """Compares the model on all ranks bit for bit and heals it, as byzccl.check_replicas.
+        """Compares the model on all ranks bit for bit and heals it, like byzccl.check_replicas.
 
-        It uses the communicator of the gradients, and trusts owners and relays as far as they do.
-        With `ranks_per_voter` the first call makes a second communicator, among all ranks.
+        It uses the communicator of the gradients, and trusts owners and relays as much as gradient
+        reductions do. With `ranks_per_voter` the first call creates a second communicator, among
+        all ranks.
 
-        With `every` it does so again after that many reductions of gradients, always before a
-        forward pass, which then raises what this call would. Steps in between cost nothing. Another
-        call with `every` replaces the former; 0 ends it.
+        With `every`, the check repeats after every that many gradient reductions. It runs before a
+        forward pass, which then raises the errors that this call would raise. Steps in between cost
+        nothing. Another call with `every` replaces the schedule, and 0 ends it.
 
         Parameters and buffers that DDP ignores are left out. A model that was in a Join context is
-        checked only on a call: ranks that have joined hold older values until the context ends.
+        checked only by explicit calls: ranks that have joined hold older values until the context
+        ends.
         """
         return self._replicas.check(optimizer, every, heal)
 
     def suspects(self) -> tuple[RankRecord, ...]:
-        """The ranks that seem to be bad now, as `watch.suspects()`."""
+        """Returns the ranks that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
 
     def _before_forward(self) -> None:
         model = self._replicas.model()
-        assert model is not None  # it is the caller
+        assert model is not None  # the model is the caller, so it is alive
         if model.reducer is not self._reducer():
             raise Error(
                 "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
@@ -236,7 +242,7 @@ class Robust:
         return Copied, ()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the counts, the memory of the rule and this rank's momentum, for a checkpoint.
+        """Returns the counts, the rule's last output and this rank's momentum, for a checkpoint.
 
         Only the momentum differs between ranks. The keys are complete before the first step, so
         torch.distributed.checkpoint can load into a new job.
@@ -261,10 +267,11 @@ class Robust:
         return list(known.items())
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes a state_dict(). Raises InvalidArgument if its version, size or model differ.
+        """Loads a state_dict(). Raises InvalidArgument if its version, size or model differs.
 
         The momentum of another rank is never loaded: this rank then logs a warning, and restarts
-        its momentum from its next gradient. Memory that the rule does not use may be of any model.
+        its momentum from its next gradient. A previous output that the rule does not use may come
+        from any model.
         """
         counts, outputs, shown = robust_state.read(state, self._voters)
         if error := robust_state.misfit(outputs, self._shapes):
@@ -323,11 +330,11 @@ def robustify(
     `tamper`, `delay_ms` and `deceit` are deprecated forms of it.
 
     byzccl.options describes the keywords. If `weights` or `participating` change, set the
-    attributes of the result before each backward pass.
+    attributes of the returned object before each backward pass.
 
-    Parameters may differ in dtype: each bucket is measured and combined in its own, and the rule
-    selects once over all of them. On a CUDA device gradients travel over an NCCL communicator of
-    byzccl's own, whatever the backend of the model's group is. No step waits for the device, except
+    Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
+    rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
+    communicator, whatever the backend of the model's group is. No step waits for the device, except
     with `survive`, with `integrity` and with a rule that keeps its previous output
     (centered_clipping).
 
@@ -338,10 +345,10 @@ def robustify(
     - a gradient is sparse, complex or on another device
     - the model has another hook
     - tensor parallelism splits a parameter, unless `enforce` is False
-    - `robust_buffers` are wanted and a buffer is sparse or quantized
-    - `survive` is wanted and the rule has no f, or DDP needs all ranks in every step: it broadcasts
+    - `robust_buffers` is set and a buffer is sparse or quantized
+    - `survive` is set and the rule has no f, or DDP needs all ranks in every step: it broadcasts
       buffers, or looks for unused parameters
-    - the rule is unknown, needs more voters, or cannot run by the algorithm
+    - the rule is unknown, needs more voters, or cannot run with the algorithm
     - an option cannot apply, such as `mesh`
     """
     options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())

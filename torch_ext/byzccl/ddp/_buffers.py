@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""A DDP's buffers by the median of all ranks, where DDP takes those of rank 0.
+"""Synchronises a DDP's buffers by the median over all ranks instead of a broadcast from rank 0.
 
-DDP broadcasts rank 0's buffers before a forward pass, past any rule: one NaN in a batch there makes
-the running statistics of every replica NaN for good.
+DDP broadcasts rank 0's buffers before a forward pass, which bypasses the rule: one NaN in a batch
+on rank 0 permanently makes the running statistics of every replica NaN.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from byzccl.rule import core_rule
 
 
 class _Medians:
-    """One exchange of a model's buffers: sent, agreed on, and copied back.
+    """One exchange of a model's buffers: it sends them, takes the medians and copies them back.
 
-    A signal's handler may raise between any two lines here. An exchange that was not sent by then
-    was never begun; one that was is complete, and copied back by the next call.
+    A signal handler may raise between any two lines here. If the exchange has not run by then, the
+    other ranks have seen nothing of it. If it has, it is complete, and the next call copies it
+    back.
     """
 
     def __init__(
@@ -53,11 +54,14 @@ class _Medians:
         return self._exchange.is_done()
 
     def run(self) -> None:
-        """No signal's handler runs meanwhile. A no-op once it is done."""
+        """Runs the exchange, unless it is done. No signal handler runs meanwhile."""
         self._exchange.run()
 
     def land(self, buffers: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """`buffers` get the agreed values, once: then the forward pass may change them."""
+        """Returns the agreed values, and copies them into `buffers` the first time.
+
+        They are copied only once, because the forward pass may change the buffers afterwards.
+        """
         if self._values is None:
             self._values = self._agreed(buffers)
         if not self._landed:
@@ -67,7 +71,7 @@ class _Medians:
         return self._values
 
     def _agreed(self, buffers: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """The new value of each buffer, given that all are still as they were sent."""
+        """Returns the new value of each buffer. The buffers must be unchanged since sending."""
         values = {}
         for flat, names in zip(self._flats, self._alike.values(), strict=True):
             medians = flat.split([self._sent[name].numel() for name in names])
@@ -83,9 +87,10 @@ _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torc
 
 
 def exchanged_dtype(dtype: torch.dtype) -> torch.dtype | None:
-    """In which values of `dtype` travel: integers and booleans as float64, exact up to 2^53.
+    """Returns the dtype in which values of `dtype` are sent, or None if they cannot be sent.
 
-    None if they cannot: torch computes nothing with quantized ones and wide unsigned integers.
+    Integers and booleans are sent as float64, which is exact up to 2^53. Quantized dtypes and wide
+    unsigned integers give None, because torch has no arithmetic for them.
     """
     if dtype in _AS_THEY_ARE:
         return dtype
@@ -97,15 +102,16 @@ def exchanged_dtype(dtype: torch.dtype) -> torch.dtype | None:
 
 
 def _largest(dtype: torch.dtype) -> tuple[float, float]:
-    """The largest finite value of a dtype, which stands for infinity, and the one before it."""
+    """Returns a dtype's largest finite value, which encodes infinity, and the value below it."""
     info = torch.finfo(dtype)
     return info.max, info.max - info.eps / (2 - info.eps) * info.max
 
 
 def to_exchange(buffer: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """`buffer` [...] as a vector of `dtype`, a complex number as two; finite but for NaN.
+    """Flattens `buffer` to a vector of `dtype` without infinities. Complex numbers become pairs.
 
-    To a rule an infinity is as broken as a NaN, but a mask of -inf is what all ranks agree on.
+    Infinities are encoded as finite values, because a rule treats them as broken like NaN, although
+    all ranks may hold the same mask of -inf.
     """
     values = buffer.detach()
     if values.is_complex():
@@ -116,7 +122,7 @@ def to_exchange(buffer: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 def _integers(flat: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Rounded down; the largest one where float64 has only the next."""
+    """Rounds down to `dtype`, saturating at its maximum, which float64 may have rounded up."""
     whole = flat.floor().to(dtype)
     if dtype == torch.bool:
         return whole
@@ -125,7 +131,7 @@ def _integers(flat: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 def _back(flat: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
-    """Of the buffer's shape and dtype; integers rounded down."""
+    """Converts `flat` back to the buffer's shape and dtype. Integers are rounded down."""
     if buffer.dtype in _INTEGERS:
         return _integers(flat, buffer.dtype).view(buffer.shape)
     infinity, _ = _largest(flat.dtype)
@@ -137,14 +143,15 @@ def _back(flat: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
 
 
 def from_median(median: torch.Tensor, sent: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
-    """The new value of `buffer`, given the median of all ranks' vectors, and the one that it sent.
+    """Returns the new value of `buffer`, from the median and the vector that this rank sent.
 
-    What was agreed on stays as it is, where the way there and back would change it: the largest
-    finite values, and integers beyond 2^53. So do integers without a median.
+    An element that equals the median is kept if the round trip would change it, as it does for the
+    largest finite values and for integers beyond 2^53. Integers whose median is not finite are also
+    kept.
     """
     values = _back(median, buffer)
     agreed = median == sent
-    if buffer.is_complex():  # the way there and back changes no complex number but the largest
+    if buffer.is_complex():  # the round trip changes only the largest complex numbers
         return values
     agreed = agreed.view(buffer.shape)
     changed = _back(sent, buffer) != buffer
@@ -155,7 +162,7 @@ def from_median(median: torch.Tensor, sent: torch.Tensor, buffer: torch.Tensor) 
 
 
 class RobustBuffers:
-    """The buffer hook of one DDP. In a copy of it there is no communicator, and nothing happens."""
+    """The buffer hook of one DDP. A copy of the hook has no communicator, and does nothing."""
 
     def __init__(
         self, communicator: Communicator | None = None, hook: _C.ReducerHook | None = None
@@ -170,10 +177,11 @@ class RobustBuffers:
 
     @outside_compiler
     def exchange(self, state: object, buffers: dict[str, torch.Tensor]) -> None:
-        """DDP calls this where it would broadcast, on every rank: `buffers` become the medians.
+        """Replaces `buffers` by their medians. DDP calls this where it would broadcast them.
 
-        Once for each reduction of gradients, though DDP may ask more often: a forward pass that a
-        signal's handler has ended is made again, and the other ranks have exchanged but once.
+        The exchange happens once per gradient reduction, even if DDP calls more often: this rank
+        may repeat a forward pass that a signal handler interrupted, while the other ranks exchange
+        only once.
         """
         communicator, hook = self._communicator, self._hook
         if communicator is None or hook is None:
@@ -191,21 +199,22 @@ class RobustBuffers:
 
     @outside_compiler
     def keep_finite(self, model: DistributedDataParallel, inputs: object, output: object) -> None:
-        """A forward hook: what this rank's own batch made NaN or infinite is as agreed before.
+        """A forward hook that resets non-finite buffer elements to their last agreed values.
 
-        So the buffers may be saved or evaluated at any time. Agreed values stay, as the -inf of a
-        mask.
+        This rank's own batch may have caused them, and the reset lets the buffers be saved or
+        evaluated at any time. Non-finite values that were agreed on, such as the -inf of a mask,
+        stay.
         """
         for name, buffer in model.module.named_buffers():
             agreed = self._agreed.get(name)
             if agreed is not None and agreed.shape == buffer.shape:
-                # By .data: autograd may have saved the buffer, and would refuse a changed one.
+                # Use .data, because autograd may have saved the buffer and would reject a change.
                 data = buffer.data
                 data.copy_(torch.where(data.isfinite(), data, agreed))
 
 
 def named(model: DistributedDataParallel) -> dict[str, torch.Tensor]:
-    """The buffers that DDP synchronises."""
+    """Returns the buffers that DDP synchronises, by name."""
     model._assign_modules_buffers()
     named: dict[str, torch.Tensor] = model.named_module_buffers
     return named
@@ -216,7 +225,7 @@ def _is_ours(hook: object) -> bool:
 
 
 def check_buffers(model: DistributedDataParallel) -> None:
-    """Raises InvalidArgument where they could not be exchanged."""
+    """Raises InvalidArgument if the model's buffers cannot be exchanged."""
     hook = getattr(model, "buffer_hook", None)
     if hook is not None and not _is_ours(hook.buffer_comm_hook):
         raise InvalidArgument("the model has a buffer hook already; DDP takes one")
@@ -231,19 +240,19 @@ def check_buffers(model: DistributedDataParallel) -> None:
 def attach(
     model: DistributedDataParallel, communicator: Communicator, hook: _C.ReducerHook
 ) -> None:
-    """From now on the model's buffers are exchanged, whatever broadcast_buffers said."""
+    """Registers the hooks that exchange the model's buffers, regardless of broadcast_buffers."""
     ours = RobustBuffers(communicator, hook)
     model._register_buffer_comm_hook(None, ours.exchange, _BufferCommHookLocation.PRE_FORWARD)
     model.register_forward_hook(ours.keep_finite)
-    model.broadcast_buffers = True  # what DDP asks before it calls a buffer hook, too
+    model.broadcast_buffers = True  # DDP also checks this flag before it calls a buffer hook
 
 
 def detach(model: DistributedDataParallel) -> None:
-    """Makes a copy's buffers those of a DDP like any other."""
+    """Removes the buffer hooks that a copied DDP has inherited from its original."""
     hook = getattr(model, "buffer_hook", None)
     if hook is not None and _is_ours(hook.buffer_comm_hook):
         del model.buffer_hook
-        # A new one: a shallow copy shares it with the original.
+        # Build a new dict, because a shallow copy shares the old one with the original.
         model._forward_hooks = OrderedDict(
             (key, hook) for key, hook in model._forward_hooks.items() if not _is_ours(hook)
         )
@@ -262,7 +271,7 @@ def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Mod
 
 
 def warn_of_broadcasts(model: DistributedDataParallel) -> None:
-    """UserWarning if DDP broadcasts floating buffers. For the caller of the caller."""
+    """Warns, at the caller's call site, if DDP broadcasts floating-point buffers."""
     floating = [name for name, b in named(model).items() if b.is_floating_point()]
     if model.broadcast_buffers and floating and not hasattr(model, "buffer_hook"):
         more = f" and {len(floating) - 1} more" if len(floating) > 1 else ""

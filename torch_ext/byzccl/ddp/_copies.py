@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Copies of a robustified DDP, by copy or pickle: they are not connected, and training one raises.
+"""Makes training raise an error on a copied or unpickled robustified DDP, which is not connected.
 
-A copy of a DDP has a Reducer of its own, without the communication hook of the original. Left
-alone, it would go on with DDP's mean and no word.
+A copy of a DDP has its own Reducer, without the communication hook of the original. Without this
+guard it would silently train with DDP's plain mean.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from torch.nn.parallel import DistributedDataParallel
 from byzccl._compiler import outside_compiler
 from byzccl.errors import Error
 
-_SAID = (
+_NOT_CONNECTED = (
     "this DistributedDataParallel is a copy of one that was robustified, and is not connected to "
     "the other ranks: call byzccl.ddp.robustify on it, on every rank, before it is trained"
 )
 
 
 class Copied:
-    """Stands in a copy where the original has its Robust. Every use of it raises Error."""
+    """The placeholder for a Robust in a copied model. Every use of it raises Error."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("__"):  # what copy and pickle look for
+        if name.startswith("__"):  # copy and pickle probe for special methods
             raise AttributeError(name)
-        raise Error(_SAID)
+        raise Error(_NOT_CONNECTED)
 
 
 def _refuse(state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     def refuse(done: torch.futures.Future[torch.Tensor]) -> torch.Tensor:
-        raise Error(_SAID)
+        raise Error(_NOT_CONNECTED)
 
     # An exception that is raised in a callback keeps its message on the way through the Reducer.
     done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
@@ -58,7 +58,7 @@ def _pre_forward_of_copy(
 class _PreForward:
     """Replaces the method by which a DDP prepares each forward pass and its reduction.
 
-    A forward pre-hook would not do: replicate() and a direct call of forward() skip those.
+    A forward pre-hook is not enough: replicate() and a direct call of forward() skip those hooks.
     """
 
     def __init__(self, model: DistributedDataParallel, before: Callable[[], None]) -> None:
@@ -76,9 +76,9 @@ class _PreForward:
 
 
 class Connection:
-    """A forward pre-hook that knows the DDP that was robustified.
+    """A forward pre-hook that remembers which DDP was robustified.
 
-    Called by another one, which is a copy, it makes each reduction of that one raise.
+    If any other DDP calls the hook, that DDP is a copy, and the hook makes its reductions raise.
     """
 
     def __init__(self, model: DistributedDataParallel | None = None) -> None:
@@ -95,16 +95,17 @@ class Connection:
         return model.reducer in self._refusing
 
     def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
-        # Only now: while a copy is made, it has no Reducer yet.
+        # This cannot happen at copy time, when the copy has no Reducer yet.
         if not self.is_of(model) and not self.refuses(model):
-            _begin_anew(model)
+            _reset_copy(model)
             self._refusing.add(model.reducer)
             _register_comm_hook(model.reducer, None, _refuse)
 
 
-def _begin_anew(model: DistributedDataParallel) -> None:
-    vars(model).pop("_pre_forward", None)  # a shallow copy has that of the original
-    # Else a copy with static_graph takes its first step for a later one, and reduces nothing.
+def _reset_copy(model: DistributedDataParallel) -> None:
+    vars(model).pop("_pre_forward", None)  # a shallow copy has the original's
+    # Otherwise a copy with static_graph mistakes its first step for a later one, and reduces
+    # nothing.
     model._static_graph_delay_allreduce_enqueued = False
 
 
@@ -115,7 +116,7 @@ def connect(model: DistributedDataParallel, before_forward: Callable[[], None]) 
     """
     vars(model)["_pre_forward"] = _PreForward(model, before_forward)
     model.register_forward_pre_hook(Connection(model))
-    # Copies take this hook along, and DDP would register it with another Reducer.
+    # Copies inherit this hook, and DDP registers it with their new Reducer.
     model._comm_hooks = [(_refuse, None)]
 
 
@@ -125,27 +126,27 @@ def _connection(model: DistributedDataParallel) -> Connection | None:
 
 
 def is_copy(model: DistributedDataParallel) -> bool:
-    """Of a robustified DDP, and not robustified itself."""
+    """Returns whether `model` is a copy of a robustified DDP and was not robustified itself."""
     connection = _connection(model)
     return connection is not None and not connection.is_of(model)
 
 
 def is_robust(model: DistributedDataParallel) -> bool:
-    """Robustified itself, and no copy."""
+    """Returns whether `model` itself was robustified, rather than copied from one that was."""
     connection = _connection(model)
     return connection is not None and connection.is_of(model)
 
 
 def release(model: DistributedDataParallel) -> None:
-    """Makes a copy a DDP like any other. Does nothing to a model that is no copy."""
+    """Turns a copy into an ordinary DDP. Does nothing if the model is not a copy."""
     connection = _connection(model)
     if connection is None or connection.is_of(model):
         return
-    # New ones: a shallow copy shares them with the original.
+    # Build new containers, because a shallow copy shares the old ones with the original.
     model._comm_hooks = []
     model._forward_pre_hooks = OrderedDict(
         (key, hook) for key, hook in model._forward_pre_hooks.items() if hook is not connection
     )
-    if connection.refuses(model):  # a Reducer takes one hook, and never another
+    if connection.refuses(model):  # a Reducer's hook cannot be replaced, so rebuild the Reducer
         model.__setstate__(model.__getstate__())
-    _begin_anew(model)
+    _reset_copy(model)

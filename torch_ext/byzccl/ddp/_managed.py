@@ -11,7 +11,7 @@ from byzccl.errors import InvalidArgument
 
 _DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
-_ADVICE = {  # by a part of the hook's name
+_ADVICE = {  # keyed by a substring of the hook's name
     "bf16_compress": 'leave it out, and call robustify with compress="bf16"',
     "fp16_compress": 'leave it out, and call robustify with compress="fp16"',
     "powerSGD": "leave it out, as it needs sums over all ranks, which no rule can guard",
@@ -19,7 +19,7 @@ _ADVICE = {  # by a part of the hook's name
 
 
 def check_alone(model: DistributedDataParallel) -> None:
-    """Raises InvalidArgument if the model has a communication hook, with what to do instead."""
+    """Raises InvalidArgument, with advice, if the model already has a communication hook."""
     if not model._comm_hooks:
         return
     name = getattr(model._comm_hooks[0][0], "__name__", "an object")
@@ -31,14 +31,14 @@ def check_alone(model: DistributedDataParallel) -> None:
 
 
 def _sparse_names(model: DistributedDataParallel) -> list[str]:
-    """Of the parameters whose gradients DDP expects to be sparse."""
+    """Returns the names of the parameters whose gradients DDP expects to be sparse."""
     parameters, are_sparse = model._build_params_for_reducer()
     sparse = {id(p) for p, is_sparse in zip(parameters, are_sparse, strict=True) if is_sparse}
     return [name for name, p in model.module.named_parameters() if id(p) in sparse]
 
 
 def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
-    """Those that DDP's Reducer reduces: neither ignored nor frozen when DDP was built.
+    """Returns the parameters that DDP reduces: those neither ignored nor frozen when it was built.
 
     Raises InvalidArgument if one of them has sparse gradients.
     """
@@ -48,9 +48,9 @@ def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
             f"gradients must be dense, got an embedding with sparse=True: {', '.join(sparse)}"
         )
     try:
-        # The Reducer's own, as ddp.parameters() has more.
+        # Ask the Reducer, because ddp.parameters() also has parameters that it does not reduce.
         buckets = model.reducer._get_zeros_like_grad_buckets()
-    except RuntimeError as error:  # it has no zeros of sparse gradients
+    except RuntimeError as error:  # the Reducer cannot create zeros for sparse gradients
         raise InvalidArgument(
             "gradients must be dense: an embedding with sparse=True was frozen after DDP had been "
             "built; build DDP anew"
@@ -73,9 +73,10 @@ def check_not_split(model: DistributedDataParallel) -> None:
 
 
 def managed_device(model: DistributedDataParallel) -> torch.device:
-    """Where the gradients that DDP manages lie.
+    """Returns the device of the gradients that DDP manages.
 
-    Raises InvalidArgument where the hook would not see every gradient, or the library reduce none.
+    Raises InvalidArgument if the hook would not see every gradient, or the library cannot reduce
+    them.
     """
     if model._use_python_reducer:
         raise InvalidArgument("optimize_ddp='python_reducer' ignores what a hook returns")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which models can train on without ranks that are lost."""
+"""Checks whether a DDP model can continue training after ranks are lost."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from byzccl.errors import InvalidArgument, TransportError
 def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | None) -> None:
     """Raises TransportError if ranks were lost before DDP has agreed with them on its buckets.
 
-    It does so before its second step, or the third with a static graph, and would wait for them.
+    DDP does that before its second step, or the third with a static graph, and would wait for the
+    lost ranks.
     """
     if not lost or ddp is None or begun > 1 + ddp.static_graph or not torch.is_grad_enabled():
         return

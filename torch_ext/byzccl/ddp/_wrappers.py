@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The one DistributedDataParallel inside of what compilers and trainers put around it."""
+"""Finds the DistributedDataParallel inside the wrappers of compilers and trainers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzccl.errors import InvalidArgument
 
-# Where objects that are no modules keep the module that they train: Trainers, strategies, engines.
+# The attributes in which trainers, strategies and engines keep the module that they train.
 _PLACES = ("model_wrapped", "model", "module", "_forward_module", "_orig_mod")
 
 _Found = dict[str, DistributedDataParallel]
@@ -25,17 +25,17 @@ def _part(holder: object, place: str) -> object:
 
 
 def _ddp_behind(part: torch.nn.Module) -> DistributedDataParallel | None:
-    """`part`, or what torch's replicate() keeps for it."""
+    """Returns `part` if it is a DDP, the DDP that replicate() keeps for it, or else None."""
     if isinstance(part, Replicated):
         state = replicate.state(part)
-        if not state.has_initialized:  # else it does so in the first forward pass
+        if not state.has_initialized:  # replicate() would wait for the first forward pass
             state.lazy_init()
         part = state._ddp
     return part if isinstance(part, DistributedDataParallel) else None
 
 
 def _in_module(module: torch.nn.Module) -> _Found:
-    """By name; without those that are inside another one."""
+    """Returns the outermost DDPs in `module`, by name."""
     found: _Found = {}
     for name, part in module.named_modules():
         inside = any(outer == "" or name.startswith(f"{outer}.") for outer in found)
@@ -46,7 +46,7 @@ def _in_module(module: torch.nn.Module) -> _Found:
 
 
 def _in_object(holder: object) -> _Found:
-    """By place; each one once, as trainers keep a module in several places."""
+    """Returns the DDPs in `holder`, by attribute path. One with several paths is listed once."""
     found: _Found = {}
     for place in _PLACES:
         part = _part(holder, place)
@@ -58,7 +58,7 @@ def _in_object(holder: object) -> _Found:
 
 
 def modules_of(model: object) -> list[torch.nn.Module]:
-    """`model` if it is a module, or else the modules that it keeps where trainers do."""
+    """Returns [`model`] if it is a module, or else the modules in its trainer attributes."""
     if isinstance(model, torch.nn.Module):
         return [model]
     holders = (model, _part(model, "strategy"))
@@ -67,16 +67,16 @@ def modules_of(model: object) -> list[torch.nn.Module]:
 
 
 def ddp_of(model: object) -> DistributedDataParallel:
-    """`model`, or the one DistributedDataParallel that it holds.
+    """Returns `model` if it is a DistributedDataParallel, or else the single one that it holds.
 
-    That is a module with it inside, such as torch.compile's and Fabric's, or behind it, as that of
-    torch's replicate(), or an object that keeps such a module where trainers do. Raises
-    InvalidArgument if it holds none or several.
+    `model` may be a module that wraps a DDP, as from torch.compile or Fabric, a module under
+    torch's replicate(), or a trainer that keeps such a module in one of the usual attributes.
+    Raises InvalidArgument if it holds no DDP or several.
     """
     if isinstance(model, torch.nn.Module):
         found = _in_module(model)
     else:
-        found = _in_object(model) or _in_object(_part(model, "strategy"))  # of a Trainer
+        found = _in_object(model) or _in_object(_part(model, "strategy"))  # as in a Trainer
     if len(found) == 1:
         return next(iter(found.values()))
     kind = f"{type(model).__module__}.{type(model).__qualname__}"

@@ -42,7 +42,7 @@ _UNSUPPORTED = {
 
 
 def _factor(op: _ReduceOp, n: int) -> float:
-    """Times the aggregate, that stands for what torch computes by `op`."""
+    """Returns the factor that scales the aggregate to what torch would compute with `op`."""
     if op == ReduceOp.AVG:
         return 1
     if op == ReduceOp.SUM:
@@ -74,7 +74,7 @@ class RobustReduceScatter(ReduceScatter):
         op: _ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """Returns when the current stream has the result, or on the CPU when it is there."""
+        """Returns when the result is ready, on a GPU in the order of the current stream."""
         selections = self._selections
         selections.begin(input_tensor)
 
@@ -93,15 +93,16 @@ class RobustReduceScatter(ReduceScatter):
 
 
 class Robust:
-    """Takes the place of the mean in one model.
+    """The robust gradient reduction of one FSDP2 or HSDP model.
 
     Under FSDP the rule selects in each reduce-scatter: once for every parameter group, over the
-    gradients of all ranks. Under HSDP it selects once a backward pass, over those of all replicas
-    (docs/guide/fsdp.md has the exceptions). With `mean` a step equals FSDP's own up to rounding.
+    gradients of all ranks. Under HSDP it selects once per backward pass, over the gradients of all
+    replicas (docs/guide/fsdp.md has the exceptions). With `mean` a step equals FSDP's own up to
+    rounding.
 
-    A failed reduction raises its error out of `backward()`; `error` has it, too. The gradients of
-    that step are unspecified: skip the optimizer's step. The next step begins cleanly, unless it
-    was a TransportError: then build the model anew.
+    A failed reduction raises its error from `backward()`, and stores it in `error`. The gradients
+    of that step are unspecified, so skip the optimizer's step. The next step begins cleanly, unless
+    the error was a TransportError: then rebuild the model.
     """
 
     def __init__(
@@ -110,9 +111,9 @@ class Robust:
         communicators: Sequence[Communicator],
         voters: Voters | None,
     ) -> None:
-        """`voters`: None if those of one selection are not those of another."""
+        """`voters` is None if the voters differ between selections."""
         self.communicators = tuple(communicators)
-        """One for each mesh whose ranks share parameters."""
+        """One communicator for each mesh whose ranks share parameters."""
         self._selections = selections
         self._watch = (
             None if voters is None else Watch(self, selections.watched, voters, on_exceed="warn")
@@ -120,7 +121,10 @@ class Robust:
 
     @property
     def rule(self) -> str:
-        """Canonical text. A new rule counts from the next step on; set it on all ranks at once."""
+        """The rule's canonical text. A new rule applies from the next step on.
+
+        Set it on all ranks between the same two steps.
+        """
         return self._selections.rule
 
     @rule.setter
@@ -134,9 +138,9 @@ class Robust:
 
     @property
     def weights(self) -> float | None:
-        """How many samples or tokens this rank's gradient is the mean of; None: ranks count alike.
+        """The number of samples or tokens that this rank's gradient averages, or None.
 
-        Set it before each backward pass. HSDP refuses weights.
+        With None all ranks count equally. Set it before each backward pass. HSDP rejects weights.
         """
         return self._selections.step.weights
 
@@ -146,7 +150,7 @@ class Robust:
 
     @property
     def participating(self) -> bool:
-        """Whether the rule sees this rank's gradient, from the next step on. HSDP refuses False."""
+        """Whether the rule sees this rank's gradient, from the next step on. HSDP rejects False."""
         return self._selections.step.participating
 
     @participating.setter
@@ -155,7 +159,7 @@ class Robust:
 
     @property
     def error(self) -> Exception | None:
-        """The exception of the last backward pass; None if it went well."""
+        """The exception of the last backward pass; None if it succeeded."""
         return self._selections.error
 
     def report(self) -> Report | None:
@@ -166,15 +170,16 @@ class Robust:
     def reports(self) -> dict[str, Report]:
         """Returns each parameter group's last report, by the name of its module.
 
-        A selection over the whole model has the name "", as the model itself.
+        A selection over the whole model has the name "", like the root module.
         """
         return self._selections.reports()
 
     @property
     def excluded(self) -> tuple[int, ...]:
-        """In how many selections each rank, or replica, got no weight while others did.
+        """For each rank or replica, how many selections gave weight to others but not to it.
 
-        Stays 0 for column rules. On a CUDA device this waits for the selections so far.
+        The counts stay 0 for coordinate-wise rules. On a CUDA device, reading them waits for all
+        selections so far.
         """
         _, excluded, _ = self._selections.tally.counts()
         return tuple(excluded)
@@ -196,7 +201,7 @@ class Robust:
         self._watch = watch
 
     def suspects(self) -> tuple[RankRecord, ...]:
-        """The ranks, or replicas, that seem to be bad now, as `watch.suspects()`."""
+        """Returns the ranks or replicas that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
 
     def _look(self) -> None:
@@ -204,19 +209,19 @@ class Robust:
             self._watch.look()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what a checkpoint needs to go on with the counts. The same on every rank."""
+        """Returns the counts, for a checkpoint. They are the same on every rank."""
         counts = self._selections.tally.counts()
         return robust_state.write(self.rule, robust_state.State(counts, [], []))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes a state_dict(). Raises InvalidArgument if its version or size differ."""
+        """Loads a state_dict(). Raises InvalidArgument if its version or size differs."""
         self._selections.tally.load(robust_state.read(state, self._selections.n).counts)
         if self._watch is not None:
             self._watch.begin_anew()
 
 
 class _Steps:
-    """What happens between the steps of one model. The model keeps it, and `robust`, alive.
+    """Runs the checks between a model's steps. The model keeps this object and `robust` alive.
 
     The reductions drive it, so it does not depend on which forward method the program calls.
     """
@@ -236,7 +241,7 @@ class _Steps:
             group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
         self._selections.before_step = self._before_step
         for module in {model, *outermost(model)}:
-            # Before FSDP's own hook, which an error would interrupt.
+            # Prepend the hook, so that an error from it cannot interrupt FSDP's own hook.
             hook: Callable[..., None] = torch.compiler.disable(self._before_forward)
             module.register_forward_pre_hook(hook, prepend=True)
 
@@ -262,8 +267,8 @@ class _Steps:
             )
 
     def _before_forward(self, *_: object) -> None:
-        """Lets the watch raise before the work of a step is done."""
-        if not is_in_backward():  # where activations are recomputed
+        """Lets the watch raise its error before any work of the step is done."""
+        if not is_in_backward():  # activation checkpointing calls forward during backward
             self._selections.abandon_step()
             self._robust._look()
 
@@ -277,7 +282,7 @@ class _Steps:
 def _over_shards(
     groups: list[ParameterGroup], rule: RuleLike, options: CommunicatorOptions, step: StepOptions
 ) -> Robust:
-    """Each rank's gradient is a vote, and each gets its shard of the aggregate."""
+    """Sets up FSDP: each rank's gradient is a vote, and each rank gets its shard of the result."""
     sizes = {g.shard_group.size() for g in groups if g.shard_group is not None}
     if len(sizes) != 1:
         raise InvalidArgument(
@@ -307,7 +312,7 @@ def _over_replicas(
     step: StepOptions,
     mesh: DeviceMesh | None,
 ) -> tuple[Robust, Replicas]:
-    """Each replica's gradient is a vote, and each rank gets its shard of the aggregate."""
+    """Sets up HSDP: each replica's gradient is a vote, and each rank gets a shard of the result."""
     meshes = [ranks_of(group.mesh if mesh is None else mesh) for group in groups]
     if not all(torch.equal(each, meshes[0]) for each in meshes):
         raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
@@ -343,31 +348,31 @@ def robustify(
 ) -> Robust:
     """Replaces the mean of gradients by the robust aggregate of `rule`, in all of `model`.
 
-    `model` is what fully_shard was applied to, wholly or in parts, or a module that holds it, such
-    as torch.compile(model). Call this once, on every rank, after the last fully_shard and before
-    the first forward pass. If `model` has trainable parameters that no rule guards, now or later,
-    the next backward pass logs a warning that names them.
+    `model` is a module to which fully_shard was applied, as a whole or in parts, or a module that
+    holds one, such as torch.compile(model). Call this once, on every rank, after the last
+    fully_shard and before the first forward pass. If `model` has trainable parameters that no rule
+    guards, now or later, the next backward pass logs a warning that names them.
 
     If the parameters are sharded over all ranks (FSDP), each rank is one vote, and n is the number
-    of ranks. If there are several replicas (HSDP), each replica is one, and n is their number: one
-    bad rank makes its replica bad.
+    of ranks. If there are several replicas (HSDP), each replica is one vote, and n is their number:
+    one bad rank makes its replica bad.
 
     byzccl.options describes the keywords.
 
     Raises InvalidArgument if
 
     - fully_shard was applied to nothing in the model
-    - somebody else has changed how its gradients are reduced
-    - its parameters have different meshes: under FSDP, of different sizes
+    - other code has already changed how its gradients are reduced
+    - its parameters have different meshes (under FSDP: meshes of different sizes)
     - tensor or expert parallelism splits them, too
-    - the rule is unknown, needs more votes, cannot run by the algorithm, or needs its previous
+    - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
     - `weights` or `participating` is given under HSDP
 
     Args:
-        mesh: for HSDP where fully_shard got only the dimension of the shards: the mesh with two
-            dimensions, (replicate, shard).
+        mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
+            only the shard dimension.
     """
     options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
     refuse("robustify", unsupported, _UNSUPPORTED)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""The parameter groups that fully_shard has made of a model, and the ranks that share them.
+"""The parameter groups that fully_shard has created in a model, and the ranks that share them.
 
-torch has no public way to ask for them: all that is private in FSDP2 is read here.
+torch has no public API for them, so this module reads FSDP2's private state.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ class ParameterGroup:
     """Parameters that FSDP gathers together and whose gradients it reduces together."""
 
     name: str
-    """Of its module in the model; "" for the root."""
+    """The name of the group's module in the model; "" for the root."""
     module: FSDPModule
     _inner: Any
 
     @property
     def device(self) -> torch.device:
-        """Where gradients are computed."""
+        """The device on which gradients are computed."""
         device: torch.device = self._inner.device
         return device
 
     @property
     def parameters(self) -> list[Any]:
-        """DTensors, of which this rank has its shards."""
+        """The parameters, as DTensors that hold this rank's shards."""
         return [parameter.sharded_param for parameter in self._inner.fsdp_params]
 
     def places(self) -> Iterator[tuple[torch.nn.Module, str]]:
-        """Each module and name under which one of its parameters is registered."""
+        """Yields each module and name under which a parameter of the group is registered."""
         for parameter in self._inner.fsdp_params:
             info = parameter._module_info
             yield info.module, info.param_name
             yield from zip(info.shared_modules, info.shared_param_names, strict=True)
 
     def before_reduction(self, call: Callable[[], None]) -> None:
-        """Lets FSDP call this in each backward pass, whatever then reduces the gradients."""
+        """Makes FSDP run `call` before each reduction of this group, whatever performs it."""
         reduce = self._inner.post_backward
 
         def post_backward(*unused: object) -> None:
@@ -57,32 +57,32 @@ class ParameterGroup:
 
     @property
     def reduce_scatter(self) -> object:
-        """As set_custom_reduce_scatter() sets it."""
+        """The reduce-scatter implementation, which set_custom_reduce_scatter() replaces."""
         return self._inner._reduce_scatter_comm
 
     @property
     def all_reduce_hook(self) -> object:
-        """As set_all_reduce_hook() sets it."""
+        """The hook that set_all_reduce_hook() has set, or None."""
         return self._inner._all_reduce_hook
 
     @property
     def mesh(self) -> Any:
-        """The groups of ranks, as FSDP keeps them."""
+        """FSDP's mesh info, which holds the process groups."""
         return self._inner.mesh_info
 
     @property
     def shard_group(self) -> dist.ProcessGroup | None:
-        """The ranks that hold one replica; None where each holds a whole one."""
+        """The ranks that hold one replica; None if each rank holds a whole replica."""
         return None if self.mesh.shard_mesh_dim is None else self.mesh.shard_process_group
 
     @property
     def replicate_group(self) -> dist.ProcessGroup | None:
-        """The ranks that hold this shard of other replicas; None where there is one replica."""
+        """The ranks that hold this shard in all replicas; None if there is only one replica."""
         return None if self.mesh.replicate_mesh_dim is None else self.mesh.replicate_process_group
 
     @property
     def reduces_by_torch(self) -> bool:
-        """Whether nobody has changed how its gradients are reduced."""
+        """Whether the gradients still use torch's own reduce-scatter, with no all-reduce hook."""
         is_torchs = type(self.reduce_scatter).__module__.startswith("torch.")
         return is_torchs and self.all_reduce_hook is None
 
@@ -100,7 +100,7 @@ class ParameterGroup:
 
 
 def groups_of(model: object) -> list[ParameterGroup]:
-    """In the order of the modules; none if fully_shard was not applied to the model."""
+    """Returns the parameter groups in module order; none if fully_shard was not applied."""
     if not isinstance(model, torch.nn.Module):
         return []
     groups: dict[int, ParameterGroup] = {}
@@ -122,7 +122,7 @@ def groups_of(model: object) -> list[ParameterGroup]:
 
 
 def outermost(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """The modules under fully_shard that are inside no other one."""
+    """Yields the modules under fully_shard that are not nested in another such module."""
     if isinstance(module, FSDPModule):
         yield module
     else:
@@ -131,7 +131,7 @@ def outermost(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 
 
 def ranks_of(mesh: Any) -> torch.Tensor:
-    """[replicas, shards] global ranks, of a group's mesh or of a DeviceMesh of two dimensions."""
+    """Returns the global ranks [replicas, shards] of a group's mesh info or a 2-D DeviceMesh."""
     if isinstance(mesh, DeviceMesh):
         ranks, dimensions = mesh.mesh, [0, 1]
     else:

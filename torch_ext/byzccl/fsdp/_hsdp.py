@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""HSDP: the gradient of each replica is one vote, though its shards lie on several ranks.
+"""HSDP: the gradient of each replica is one vote, though its shards are on several ranks.
 
-FSDP takes the mean over the ranks of a replica. Over the replicas it would take the mean as well;
-here the rule stands in its place.
+FSDP averages over the ranks within a replica. The rule replaces its second average, the one across
+replicas.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _logger = logging.getLogger("byzccl")
 
 
 class Unreduced(dist.ProcessGroup):
-    """In place of the group over which FSDP takes the mean of the replicas: each keeps its own."""
+    """Replaces FSDP's process group across replicas, so that each replica keeps its gradient."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
@@ -35,7 +35,7 @@ class Unreduced(dist.ProcessGroup):
     def allreduce(  # type: ignore[override]
         self, tensors: list[torch.Tensor], options: Any = None
     ) -> None:
-        """A sum becomes as large as if all gradients were equal."""
+        """Sends nothing. For SUM it scales the tensors as if all replicas' gradients were equal."""
         if options.reduceOp == ReduceOp.SUM:
             for tensor in tensors:
                 tensor.mul_(self.size())
@@ -46,35 +46,38 @@ class _Reduced:
 
     def __init__(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
         self.buffer = buffer
-        """[d] What FSDP has reduced, and makes the gradients of."""
+        """[d] The output of FSDP's reduction, from which FSDP creates the gradients."""
         self._stream = torch.cuda.current_stream(buffer.device) if buffer.is_cuda else None
         self._parameters = group.parameters
-        # Gradients of earlier backward passes are no part of this one's vote.
+        # Gradients of earlier backward passes must not be part of this pass's vote.
         self._earlier = [parameter.grad for parameter in self._parameters]
         for parameter in self._parameters:
             parameter.grad = None
         self._new: list[Any] = []
 
     def complete(self) -> torch.Tensor:
-        """FSDP has made the gradients, and the current stream goes on behind that."""
+        """Returns the buffer, and orders the current stream after FSDP's work on it.
+
+        Call this after FSDP has created the gradients.
+        """
         if self._stream is not None:
             torch.cuda.current_stream(self.buffer.device).wait_stream(self._stream)
         self._new = [parameter.grad for parameter in self._parameters]
         return self.buffer
 
     def land(self) -> None:
-        """The buffer has the aggregate: so will the gradients, if they are not parts of it."""
+        """Copies the aggregate from the buffer into the gradients that are not views of it."""
         for gradient in self._new:
             if gradient is None:
                 continue
             local = gradient.to_local()
             if local.untyped_storage().data_ptr() != self.buffer.untyped_storage().data_ptr():
-                # FSDP has converted the buffer as a whole.
+                # FSDP has converted the whole buffer, so the same strides and offset apply.
                 where = (local.size(), local.stride(), local.storage_offset())
                 local.copy_(self.buffer.as_strided(*where))
 
     def accumulate(self) -> None:
-        """Adds the gradients to what there was before."""
+        """Adds the new gradients to those of earlier backward passes."""
         for parameter, earlier, new in zip(self._parameters, self._earlier, self._new, strict=True):
             if earlier is not None:
                 if new is not None:
@@ -83,13 +86,13 @@ class _Reduced:
 
 
 def _why_not_wait(group: ParameterGroup) -> str:
-    """Why the gradient is needed before the backward pass is over; empty if it is not."""
+    """Returns why the gradient is needed before the backward pass ends, or "" if it is not."""
     if not is_in_backward():
         return "FSDP reduces it outside of the backward pass"
     if group.is_offloaded:
         return "FSDP offloads its gradients at once"
     if group.device.type == "cuda" and (settings := launch_order.serial()):
-        # FSDP's all-gathers would run beside the exchange, in another order on each rank.
+        # FSDP's all-gathers would overlap the exchange, in a different order on each rank.
         return f"{settings[0]} forbids overlapping collectives"
     if any(p._post_accumulate_grad_hooks for p in group.parameters):
         return "a post-accumulate-grad hook reads its gradients at once"
@@ -99,7 +102,7 @@ def _why_not_wait(group: ParameterGroup) -> str:
 
 
 class Replicas:
-    """FSDP's all-reduce hook."""
+    """The all-reduce hook that applies the rule across replicas."""
 
     def __init__(self, communicator: Communicator, selections: Selections) -> None:
         self._communicator = communicator
@@ -107,15 +110,18 @@ class Replicas:
         self._exchange: Exchange | None = None
         self._reduced: list[_Reduced] = []
         self._copies: list[torch.Tensor] = []
-        """Of the gradients that were sent, in a step whose distances a watch wants."""
+        """Copies of the sent gradients, in steps in which the watch measures distances."""
         self._reasons: set[str] = set()
         """These reasons for selecting by parameter group have been logged."""
 
     def reduce(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
-        """The rule selects once a backward pass; here, if the gradient cannot wait for its end."""
+        """Queues the gradient for the selection at the end of the backward pass.
+
+        If the gradient is needed earlier, the rule selects for it separately, right here.
+        """
         if buffer.is_cuda:
-            # Up to torch 2.14 FSDP may let go of the buffer while this stream still reads it, and
-            # the next reduction would write over it.
+            # Up to torch 2.14 FSDP may free the buffer while this stream still reads it, and the
+            # next reduction would overwrite it.
             buffer.record_stream(torch.cuda.current_stream(buffer.device))
         self._selections.begin(buffer)
         reason = _why_not_wait(group)
@@ -140,7 +146,7 @@ class Replicas:
             )
 
     def _send(self) -> None:
-        """The gradient that was reduced last travels from now on."""
+        """Adds the most recently reduced gradient to the exchange, which starts to send it."""
         if not self._reduced:
             return
         if self._exchange is None:
@@ -158,7 +164,7 @@ class Replicas:
         try:
             return self._selections.select(name, start, self._measure)
         finally:
-            self._copies = []  # also of a selection that failed: the next one has its own
+            self._copies = []  # also after a failure, as each selection needs its own copies
 
     def _measure(self, rule: str) -> Pending:
         exchange = self._communicator.begin(rule)
@@ -168,7 +174,7 @@ class Replicas:
 
     @torch.no_grad()
     def _finish(self) -> None:
-        """A no-op when nothing is under way."""
+        """Completes the exchange in flight, if there is one, and writes back the gradients."""
         if not self._reduced:
             return
         try:
@@ -185,7 +191,7 @@ class Replicas:
             each.accumulate()
 
     def forget(self) -> None:
-        """Before a step: what is still here is of a backward pass that did not end."""
+        """Drops the state that an unfinished backward pass has left. Called before each step."""
         self._exchange, self._reduced, self._copies = None, [], []
 
 
@@ -195,7 +201,7 @@ class MeshCommunicator(Communicator):
     def __init__(
         self, ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
     ) -> None:
-        """Over all `ranks` [replicas, shards], for the gradients of groups such as `like`."""
+        """Connects `ranks` [replicas, shards], with the device and the timeout of `like`."""
         shards = like.shard_group
         own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
         # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.

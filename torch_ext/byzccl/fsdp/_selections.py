@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""What a rule decides for a model whose gradients are reduced in Python, and what goes wrong."""
+"""Runs the rule's selections for FSDP2 and HSDP, and keeps their reports and errors."""
 
 from __future__ import annotations
 
@@ -22,10 +22,12 @@ def is_in_backward() -> bool:
 
 
 def at_end_of_backward(call: Callable[[], None]) -> None:
-    """Calls it after what FSDP does at the end of the user's backward pass. Only in such a pass.
+    """Schedules `call` after FSDP's callbacks at the end of the user's backward pass.
+
+    It may only be called during a backward pass.
 
     Reentrant activation checkpointing runs an inner pass within a node of the outer one. That node
-    is still the current one when the inner pass ends, and hands the call on to its own pass.
+    is still the current one when the inner pass ends, and forwards the call to the outer pass.
     """
 
     def at_end() -> None:
@@ -53,12 +55,12 @@ class Selections:
     def __init__(
         self, rule: RuleLike, n: int, voter: int, options: CommunicatorOptions, step: StepOptions
     ) -> None:
-        """`voter` is this process's of the n."""
+        """`voter` is this process's index among the n voters."""
         self.n = n
         self._options = options
         self.use_step(step)
         self.rule = ""
-        """Canonical text."""
+        """The rule's canonical text."""
         self.use(rule)
         self.tally = _C.StepStatistics(n)
         self.watched = WatchedSelections(voter)
@@ -72,7 +74,7 @@ class Selections:
         self._in_step = False
 
     def use(self, rule: RuleLike) -> None:
-        """From the next selection on. Raises InvalidArgument if n votes cannot be reduced by it."""
+        """Sets the rule for later selections. Raises InvalidArgument if it is unusable here."""
         core = core_rule(rule)
         core.check_ranks(self.n * self._options.parts, self._options._core())
         if core.needs_previous(self.n):
@@ -83,7 +85,7 @@ class Selections:
         self.rule = core.text
 
     def use_step(self, step: StepOptions) -> None:
-        """From the next selection on. Raises InvalidArgument if these votes cannot count so."""
+        """Sets the options for later selections. Raises InvalidArgument if they cannot apply."""
         if self._options.parts > 1 and (step.weights is not None or not step.participating):
             raise InvalidArgument(
                 "weights and participating are for DDP and FSDP: under HSDP the gradient of a "
@@ -96,7 +98,7 @@ class Selections:
         return self.step._ballot(finds_zeros=True)
 
     def enter(self) -> None:
-        """Before FSDP reduces a parameter group. Begins a step if this is a new backward pass."""
+        """Called before FSDP reduces a parameter group. Begins a step in a new backward pass."""
         task = torch._C._current_graph_task_id()
         if task == -1:  # finalize_backward() completes the last pass, and errors are raised at once
             self.error = None
@@ -115,26 +117,26 @@ class Selections:
         self._task, self._in_step = torch._C._current_graph_task_id(), False
 
     def abandon_step(self) -> None:
-        """Outside of a backward pass: the last one is over, even if an exception ended it."""
+        """Ends the step, even if an exception ended its backward pass. Not for use in a pass."""
         self._in_step = False
 
     def begin(self, gradient: torch.Tensor) -> None:
-        """Before `gradient` is sent. An injected fault changes it here."""
+        """Called before `gradient` is sent. An injected fault changes it here."""
         self.enter()
         if self._tamper is not None:
             try:
                 self._tamper(gradient)
-            except Exception as error:  # the other ranks wait for this gradient all the same
+            except Exception as error:  # the other ranks still wait for this gradient
                 self.fail_later(error)
         self.watched.begin(gradient)
 
     def select(
         self, name: str, start: Callable[[str], Pending], measure: Callable[[str], Pending]
     ) -> bool:
-        """Waits for the reduction that `start` begins by a rule, and returns whether it went well.
+        """Runs the reduction `start(rule)`, waits for it, and returns whether it succeeded.
 
-        Its report is read when somebody asks for it. `measure` begins one of copies of the same
-        gradients, if a watch wants their distances.
+        The report is read lazily. If the watch needs distances in this step, `measure(rule)` runs a
+        second reduction on copies of the same gradients.
         """
         measured = None
         try:
@@ -158,10 +160,10 @@ class Selections:
         return {name: report.read(pending.report()) for name, pending in self._pending.items()}
 
     def fail_later(self, error: Exception) -> None:
-        """Raises the first such error when the backward pass is over.
+        """Defers `error` to the end of the backward pass. Only the first error is raised.
 
-        FSDP does not recover from an exception in the middle of one: later passes would leave out
-        what it does at their end.
+        FSDP does not recover from an exception in the middle of a pass: later passes would skip its
+        final callbacks.
         """
         if self.error is None:
             self.error = error

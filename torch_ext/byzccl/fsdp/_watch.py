@@ -15,7 +15,8 @@ from byzccl._watch.self_report import SelfReport
 from byzccl._watch.suspicion import Floats
 
 _LATE = 64
-"""So many steps are read at once on a GPU, where reading waits for the device."""
+"""On a GPU, reports are read in batches of this many steps, because reading waits for the
+device."""
 
 
 @dataclass(frozen=True)
@@ -24,7 +25,7 @@ class SeenReport:
 
     chosen: _C.Report
     measured: _C.Report
-    """The same one, unless the rule measures no distances and another reduction did."""
+    """The report with the distances: `chosen`, unless a second reduction measured them."""
 
     @property
     def rule(self) -> str:
@@ -60,7 +61,7 @@ class SeenReport:
 
     @property
     def waits(self) -> Floats:
-        """Of the ranks of a replica, together."""
+        """The seconds waited for each voter, summed over the ranks of a replica."""
         waits = self.chosen.waits
         shards = len(waits) // self.n
         return [sum(waits[i : i + shards]) for i in range(0, len(waits), shards or 1)]
@@ -95,7 +96,7 @@ class SeenReport:
 
 
 class Selected:
-    """One selection, read when somebody asks."""
+    """One selection, whose report is read on first use."""
 
     def __init__(
         self, step: int, module: str, voter: int, chosen: _C.Pending, measured: _C.Pending | None
@@ -115,14 +116,20 @@ class Selected:
 
     @property
     def own(self) -> SelfReport | None:
-        """The module stands for its parameters: FSDP has packed their gradients together."""
+        """The module's name if this voter's gradient was broken; otherwise None.
+
+        It names no parameter, because FSDP has packed the module's gradients together.
+        """
         if not self._module or self._voter not in self.report.measured.broken:
             return None
         return SelfReport(self._module)
 
 
 class WatchedSelections:
-    """A step is all that is reduced before somebody looks: at the latest the next backward pass."""
+    """Collects the selections of each step for a watch.
+
+    A step ends when the watch next calls steps(), which is at the next backward pass at the latest.
+    """
 
     def __init__(self, voter: int) -> None:
         self._voter = voter
@@ -135,13 +142,13 @@ class WatchedSelections:
         self._ignored: Collection[int] = ()
 
     def begin(self, gradient: torch.Tensor) -> None:
-        """Before `gradient` is sent."""
+        """Called before `gradient` is sent. Fills it with NaN if this voter is ignored."""
         self._late = gradient.is_cuda
         if self._voter in self._ignored:
             gradient.fill_(torch.nan)  # the rule leaves out what is not finite
 
     def measuring(self) -> str | None:
-        """A rule that measures distances in this step, beside the model's own; None: not now."""
+        """Returns the extra rule that measures distances in this step, or None."""
         watched = self._kept is not None  # otherwise no steps are counted
         now = watched and self._every > 0 and (self._step - self._first) % self._every == 0
         return self._measuring if now else None
@@ -150,7 +157,7 @@ class WatchedSelections:
         if self._kept is not None:
             self._kept.append(Selected(self._step, module, self._voter, chosen, measured))
 
-    # As byzccl._watch.rank_watch.Source:
+    # The remaining methods implement byzccl._watch.rank_watch.Source.
 
     def watch(self, on: bool) -> None:
         self._kept = deque() if on else None

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.ddp.robustify for frameworks that build the DDP themselves: a module for each.
+"""byzccl.ddp.robustify for frameworks that build the DDP themselves, with one module for each.
 
-`import byzccl` imports none of them. Importing one without its framework is an ImportError that
+`import byzccl` imports none of them. Importing one without its framework raises an ImportError that
 names the package.
 """
 
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def needs(package: str) -> Iterator[None]:
-    """Around the imports of a framework: if one fails, the error names the package to install."""
+    """Wraps a framework's imports, so that an ImportError names the package to install."""
     try:
         yield
     except ImportError as error:

@@ -23,7 +23,7 @@ _logger = logging.getLogger("byzccl")
 
 
 class _State:
-    """What Accelerate saves of a Robust, on rank 0 only. Other ranks add a file of their own."""
+    """A Robust's checkpoint state. Accelerate saves rank 0's; each other rank adds a file."""
 
     def __init__(self, robust: ddp.Robust, number: int, rank: int) -> None:
         self._robust = robust
@@ -70,7 +70,7 @@ class _Checkpoints:
             for state in self.states:
                 state.load_own(Path(folder))
             return
-        # Accelerate refuses a checkpoint that has fewer objects than are registered.
+        # Accelerate rejects a checkpoint that has fewer objects than are registered.
         _logger.warning("%s holds no state of byzccl, so only the rest is loaded", folder)
         self._withheld = [(i, s) for i, s in enumerate(self._registered) if isinstance(s, _State)]
         self._registered[:] = others
@@ -90,10 +90,10 @@ def robustify(
     rule: RuleLike = "guarded_mean(f=1)",
     **options: Any,
 ) -> ddp.Robust:
-    """byzccl.ddp.robustify for `model`, which `accelerator.prepare()` has returned.
+    """Calls byzccl.ddp.robustify on `model`, which `accelerator.prepare()` has returned.
 
-    `accelerator.save_state()` and `load_state()` then include the state of the result, with each
-    rank's own momentum. A checkpoint that was saved without byzccl loads with a warning.
+    `accelerator.save_state()` and `load_state()` then include the state of the returned object,
+    with each rank's own momentum. A checkpoint that was saved without byzccl loads with a warning.
     """
     robust = ddp.robustify(model, rule, **options)
     if accelerator not in _checkpoints:

@@ -27,9 +27,9 @@ class RobustDDPStrategy(DDPStrategy):
 
         trainer = Trainer(strategy=RobustDDPStrategy("krum(f=1)"), devices=8)
 
-    Lightning itself drops communication hooks on the CPU; this one works there too. Checkpoints of
-    the Trainer hold the state of `robust`. With `momentum`, every rank but the first keeps its own
-    in a folder `byzccl_rank_N` beside the checkpoint.
+    Lightning itself drops communication hooks on the CPU; this strategy works there too.
+    Checkpoints of the Trainer hold the state of `robust`. With `momentum`, every rank but the first
+    keeps its own in a folder `byzccl_rank_N` beside the checkpoint.
     """
 
     robust: Robust | None = None
@@ -41,7 +41,7 @@ class RobustDDPStrategy(DDPStrategy):
         options: Mapping[str, Any] | None = None,
         **strategy: Any,
     ) -> None:
-        """`options` are further ones of robustify; all others are those of DDPStrategy."""
+        """`options` are keywords for robustify; all other keywords go to DDPStrategy."""
         super().__init__(**strategy)
         self._rule = rule
         self._options = dict(options or {})
@@ -55,7 +55,8 @@ class RobustDDPStrategy(DDPStrategy):
         if state is not None:
             try:
                 self.robust.load_state_dict(robust_state.with_own_part(state, own))
-            except InvalidArgument as error:  # Lightning goes on with another number of ranks
+            # Lightning may resume with a different number of ranks.
+            except InvalidArgument as error:
                 warnings.warn(f"byzccl begins anew: {error}", UserWarning, stacklevel=2)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
@@ -87,6 +88,7 @@ class RobustDDPStrategy(DDPStrategy):
         return bool(self._options.get("momentum")) and not self.is_global_zero
 
     def _own_file(self, checkpoint: _Path) -> str:
-        # Not beside the checkpoint: under SLURM, Lightning would take it for a newer one.
+        # Use a subfolder: under SLURM, Lightning would mistake a file next to the checkpoint for a
+        # newer checkpoint.
         folder, name = os.path.split(checkpoint)
         return os.path.join(folder, f"byzccl_rank_{self.global_rank}", name)

@@ -20,9 +20,9 @@ with needs("torchft"):
 class RobustProcessGroup(ProcessGroupWrapper):
     """A Manager's process group whose floating-point sums are n times the robust aggregate.
 
-    Each replica group that participates in the step is one vote; one that heals or is a spare is
-    none. The ranks gather all votes and aggregate them alike, each by itself: what fails on the way
-    is torchft's to handle.
+    Each replica group that participates in the step has one vote. Recovering and spare replica
+    groups do not vote. Every rank gathers all votes and computes the same aggregate locally.
+    Communication failures are left to torchft.
     """
 
     def __init__(self, manager: Manager, rule: RuleLike) -> None:
@@ -36,7 +36,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
             work: Work = super().allreduce(tensors, opts)
             return work
         for tensor in tensors:
-            # The Manager divides by this number, whoever has voted.
+            # The Manager divides by this number, regardless of how many groups voted.
             tensor.copy_(self._aggregate(tensor) * self._manager.num_participants())
         done: Work = _DummyWork(tensors)
         return done
@@ -55,14 +55,14 @@ class RobustProcessGroup(ProcessGroupWrapper):
 
 
 def robustify(manager: Manager, rule: RuleLike = "guarded_mean(f=1)") -> None:
-    """Makes what `manager` reduces the robust aggregate of `rule`. Before its first step.
+    """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
         manager = Manager(pg=ProcessGroupGloo(), min_replica_size=4, use_async_quorum=False, ...)
         robustify(manager, "mda(f=1)")
         model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)
 
-    The rule selects in each bucket by itself. With a bucket that takes the whole model it selects
-    over the whole gradient.
+    The rule selects separately in each bucket. If one bucket holds the whole model, it selects over
+    the whole gradient.
 
     Raises InvalidArgument if the Manager has an asynchronous quorum and copies the model of one
     replica group to the others in the first step: that step would have a single vote.

@@ -17,6 +17,6 @@ def robustify(
 ) -> list[ddp.Robust]:
     """Replaces the mean of gradients by the robust aggregate of `rule` in a Trainer's model parts.
 
-    `options` are further ones of byzccl.ddp.robustify.
+    `options` are keywords for byzccl.ddp.robustify.
     """
     return [ddp.robustify(part, rule, **options) for part in model_parts]

@@ -23,8 +23,8 @@ class RobustCallback(TrainerCallback):
         trainer.add_callback(RobustCallback(trainer, "krum(f=1)"))
         trainer.train()
 
-    The Trainer wraps the model when training begins, and does not show callbacks what it made of
-    it: so this one has to be given the Trainer.
+    The Trainer wraps the model when training begins, and does not pass the wrapper to callbacks.
+    That is why this callback takes the Trainer.
     """
 
     robust: Robust | None = None
@@ -33,7 +33,7 @@ class RobustCallback(TrainerCallback):
     def __init__(
         self, trainer: Trainer, rule: RuleLike = "guarded_mean(f=1)", **options: Any
     ) -> None:
-        """`options` are further ones of robustify."""
+        """`options` are keywords for byzccl.ddp.robustify."""
         self._trainer = trainer
         self._rule = rule
         self._options = options
@@ -41,7 +41,7 @@ class RobustCallback(TrainerCallback):
 
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = ddp_of(self._trainer)
-        if model is not self._model:  # a second train() goes on with the same one
+        if model is not self._model:  # a second train() may reuse the same DDP
             self.robust = robustify(model, self._rule, **self._options)
             self._model = model
             fresh = self.robust.state_dict() if state.global_step > 0 else None
