@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The digest of a vector, twin of csrc/device/cpu/digest.cpp. It adds integers, so that any thread
-// may take any words and the sums are the host's.
+// The checksum (digest) of a vector; the CPU version is csrc/device/cpu/digest.cpp. The sums are
+// integers, so they match the host's however the threads divide the words.
 
 #include <algorithm>
 #include <bit>
@@ -20,10 +20,10 @@ namespace {
 // kernels
 
 constexpr int kThreads = 256;
-/// Blocks that share a long vector: each ends with atomic additions to the same words.
+/// The maximum number of blocks per vector. Each block ends with atomic additions to the same sums.
 constexpr std::int64_t kBlocks = 512;
-/// Pairs of words that a thread has under way: 64 bytes, with kBlocks above what bandwidth times
-/// latency asks for.
+/// Pairs of words that each thread has in flight. With kBlocks blocks, these 64 bytes per thread
+/// exceed the bandwidth-delay product.
 constexpr int kPairs = 4;
 
 struct DigestWords {
@@ -37,14 +37,14 @@ struct Add {
   }
 };
 
-/// Adds to `sums`, which are zeros before; `copy`, if there is one, becomes x.
+/// Adds to `sums`, which must start at zero, and copies x to `copy` unless that is null.
 template <class T>
 __global__ void __launch_bounds__(kThreads)
     digest_kernel(const T* x, std::int64_t columns, rules::DigestSums* sums, T* copy) {
   constexpr int V = kWidest<T>;
   using P = Pack<T, V>;
   static_assert(sizeof(P) == sizeof(DigestWords));
-  constexpr std::int64_t kApart = std::int64_t{kThreads} * V;  // from a pair to a thread's next
+  constexpr std::int64_t kApart = std::int64_t{kThreads} * V;  // stride between a thread's pairs
   const bool aligned = is_aligned<P>(x);
   rules::DigestSums own;
   for (std::int64_t first = blockIdx.x * kPairs * kApart + threadIdx.x * V; first < columns;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The only door to the kernels: raw device pointers, sizes and a stream. Nothing here synchronises,
-// allocates, or asks the host what the device decided. Every call throws CudaError if a launch is
-// refused.
+// The entry points of the kernels, which take raw device pointers, sizes and a stream. No function
+// here synchronises, allocates, or reads a decision back to the host. Every call throws CudaError
+// if a launch fails.
 
 #pragma once
 
@@ -20,15 +20,17 @@
 
 namespace byzccl::kernels {
 
-/// Vectors on the device. An element is aligned to its size; the vectors need no more.
+/// Vectors in device memory. They need only be aligned to the size of an element.
 struct Vectors {
-  std::span<const void* const> x;  ///< on the host: n pointers to device memory, and the previous
-                                   ///< output's where a row of W or of D is made of it
+  /// A host array of n device pointers, followed by the previous output's if a row of W or D uses
+  /// it.
+  std::span<const void* const> x;
   std::int64_t columns = 0;
   DType dtype = DType::kFloat32;
 };
 
-/// Rows that kernels form, of the compute type: float64 for float64 vectors, else float32.
+/// Rows of y = W x that kernels compute, in the compute type: float64 for float64 vectors, else
+/// float32.
 struct Formed {
   void* data = nullptr;  ///< [rows, stride]
   std::int64_t stride = 0;
@@ -41,11 +43,11 @@ struct Formed {
 /// Bytes of scratch that pairwise_distances() needs.
 std::size_t distance_scratch_bytes(int rows, std::int64_t columns, std::int64_t tile);
 
-/// sums [shards, pairs] float64: squared differences between the rows over the columns of each
-/// shard, in the order of docs/rules.md, section 1, pairs as rules::pair_index counts them. The
-/// columns are cut into tiles of `tile`, a multiple of 1024, and these into shards as rules::Grid
-/// does. A null row is the zero vector; there may be one more row than kMaxVectors for it. Values
-/// that are not finite stay as they come.
+/// Writes sums [shards, pairs]: the float64 sums of squared differences between rows over each
+/// shard's columns, added in the order of docs/rules.md, section 1. Pairs are indexed by
+/// rules::pair_index. The columns are split into tiles of `tile` columns, a multiple of 1024, and
+/// the tiles into shards as in rules::Grid. A null row is the zero vector, and may be an extra row
+/// beyond kMaxVectors. Non-finite values propagate.
 void pairwise_distances(const Vectors& rows, std::int64_t tile, int shards, double* sums,
                         void* scratch, cudaStream_t stream);
 
@@ -54,8 +56,8 @@ std::size_t norm_scratch_bytes(int rows, std::int64_t columns, std::int64_t tile
 void norms(const Vectors& rows, std::int64_t tile, int shards, double* sums, void* scratch,
            cudaStream_t stream);
 
-/// sums [grid.n shards, count] from partials [tiles, per_tile, count]: a shard's tiles are added in
-/// ascending order, each the sum of its parts in ascending order.
+/// Computes sums [grid.n, count] from partials [tiles, per_tile, count]: a shard's tiles are added
+/// in ascending order, each the sum of its parts in ascending order.
 void add_tiles(const double* partials, const rules::Grid& grid, int per_tile, std::int64_t count,
                double* sums, cudaStream_t stream);
 
@@ -63,11 +65,12 @@ void add_tiles(const double* partials, const rules::Grid& grid, int per_tile, st
 void add_shards(const double* shards, int shard_count, std::int64_t count, double* total,
                 cudaStream_t stream);
 
-/// decision.scales from the squared norms [n], which become those of the scaled rows.
+/// Computes decision.scales from the squared norms [n], and updates the norms to those of the
+/// scaled rows.
 void scale(const Plan& plan, double* norms, const rules::Decision& decision, cudaStream_t stream);
 
-/// D [lines, n] from pairs [shards, pairs] of `lines` >= n rows, shards added in ascending order; a
-/// number that is no finite sum of squares becomes +inf.
+/// Computes D [lines, n] from pairs [shards, pairs] of `lines` >= n rows, adding the shards in
+/// ascending order. A negative or non-finite sum becomes +inf.
 void spread(const double* pairs, int shards, int lines, int n, double* distances,
             cudaStream_t stream);
 
@@ -89,11 +92,11 @@ void summarize(const rules::SketchedView& vector, void* summary, void* scratch,
 /// @param distances  in device memory; not read unless plan.needs_distances
 /// @param decision   views into device memory of decision_bytes(plan) bytes, 8-byte aligned
 /// @param scratch    rules::select_scratch_bytes(plan) bytes of device memory, 8-byte aligned; in
-///                   use until the stream has passed
+///                   use until the kernel has finished
 void select(const Plan& plan, const rules::Distances& distances, const rules::Decision& decision,
             void* scratch, cudaStream_t stream);
 
-/// The one row of W becomes that of the weighted mean. `weights` [ranks] are on the host, above 0.
+/// Applies `weights` [ranks], which are positive and in host memory, to the single row of W.
 void weigh(std::span<const double> weights, const rules::Decision& decision, cudaStream_t stream);
 
 /// *share = rules::take_share(), on the device.
@@ -103,59 +106,60 @@ void take_share(int ranks, const rules::Decision& decision, const rules::ShareOf
 // -------------------------------------------------------------------------------------------------
 // rows of W
 
-/// Device memory for the lists of `rows` rows, 8-byte aligned.
+/// Bytes of device memory for the vector lists (Mix) of `rows` rows, 8-byte aligned.
 std::size_t mix_bytes(int rows);
 
-/// Lists the vectors that each of plan.rows rows of W gives weight. The previous output, where the
-/// outcome gives it weight, is vector plan.ranks; without one it is zeros, and not listed.
+/// Lists the vectors of non-zero weight in each of the plan.rows rows of W. If the outcome gives
+/// the previous output weight, it is listed as vector plan.ranks. Without `has_previous` it counts
+/// as zeros and is not listed.
 void list_selected(const Plan& plan, const rules::Decision& decision, bool has_previous,
                    void* mixes, cudaStream_t stream);
 
-/// Lists the vectors of each of the plan.n rows that bucketing and scaling make: the rows that D is
-/// taken between; has_previous: and, as row plan.n, vector plan.ranks as it is. `scales` is null
-/// before the norms are known.
+/// Lists the vectors of each of the plan.n rows that bucketing and scaling produce, between which D
+/// is measured. With `has_previous`, row plan.n is a copy of vector plan.ranks. `scales` is null
+/// until the norms are known.
 void list_formed(const Plan& plan, const double* scales, bool has_previous, void* mixes,
                  cudaStream_t stream);
 
-/// y = the listed rows over columns [first_column, first_column + y.columns): those that are no
-/// single vector as it is, or all of them if `every`; an absent one is +inf then.
+/// Computes the listed rows over columns [first_column, first_column + y.columns) into y. It skips
+/// absent rows and copies of a single vector unless `every` is set; absent rows are then +inf.
 void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mixes, int rows,
                bool every, const Formed& y, cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
 // combiners
 
-/// out [columns] = the first listed row; NaN if the outcome failed closed or the row is absent.
-/// `out` may be one of the vectors; otherwise it overlaps none.
+/// Writes the first listed row to out [columns], or NaN if the outcome failed closed or the row is
+/// absent. `out` may be one of the vectors; otherwise it overlaps none.
 void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* outcome,
                   void* out, cudaStream_t stream);
 
-/// out [first_column, first_column + y.columns) by a window of the sorted columns; adds to
-/// outcome->nan_columns.
+/// Applies `window` to each sorted column, writes out [first_column, first_column + y.columns), and
+/// adds to outcome->nan_columns.
 ///
-/// @param mixes  the rows of W, of which form_rows() has filled y; null: the rows are the vectors,
-///               only y.columns is read, and so is nothing of the outcome
+/// @param mixes  the rows of W, from which form_rows() has filled y. If null, the rows are the
+///               vectors, only `columns` is read from y, and the outcome's decision is not read
 void combine_columns(const Vectors& vectors, std::int64_t first_column, const Window& window,
                      const void* mixes, const Formed& y, rules::Outcome* outcome, void* out,
                      cudaStream_t stream);
 
-/// Up to so many rows of up to so many vectors, combine_mixes() forms the rows by itself.
+/// The maximum number of rows, and of vectors, that combine_mixes() supports.
 inline constexpr int kMostMixed = 16;
 
-/// out [vectors.columns] as combine_columns() has it, in one read of the vectors and without
-/// form_rows().
+/// Writes out [vectors.columns] like combine_columns(), but reads the vectors only once and does
+/// not need form_rows().
 void combine_mixes(const Vectors& vectors, const Window& window, const void* mixes,
                    rules::Outcome* outcome, void* out, cudaStream_t stream);
 
 // -------------------------------------------------------------------------------------------------
 // previous outputs
 
-/// *sums += what the digest of x [columns] adds up, on the device; start from zeros. `copy`, if it
-/// is not null, becomes x.
+/// Adds the checksum terms of x [columns] to *sums, which is in device memory and must start at
+/// zero. Also copies x to `copy` unless that is null.
 void digest(const void* x, std::int64_t columns, DType dtype, rules::DigestSums* sums, void* copy,
             cudaStream_t stream);
 
-/// x [columns] = 0 if *sums counts an element that is not finite.
+/// Zeroes x [columns] if *sums counts a non-finite element.
 void clear_odd(void* x, std::int64_t columns, DType dtype, const rules::DigestSums* sums,
                cudaStream_t stream);
 

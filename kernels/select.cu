@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The second step on the device: one block decides, without a trip to the host.
+// The selector on the device: one block decides, without a round trip to the host.
 //
 // The selectors are those of the host (include/byzccl/rules), with the loops over rows shared by
 // the threads of the block. D, the decision and the scratch stay in global memory; at n = 256 D
@@ -23,19 +23,21 @@ namespace {
 constexpr int kSelectThreads = 512;
 using SelectTeam = SortingTeam<kSelectThreads>;
 
-/// A kernel for each rule R: a block runs an instruction about once, so it waits for code as well
-/// as for data, and a kernel of all rules is long and spills.
+/// Each rule R has its own kernel. A block executes most instructions only once, so it stalls on
+/// instruction fetch as well as on data, and a kernel with all rules would be large and spill
+/// registers.
 template <class R>
 __global__ void __launch_bounds__(kSelectThreads, 1)
     select_kernel(Plan plan, rules::Distances distances, rules::Decision decision, void* scratch) {
-  // The plan has this kind anyway; now the compiler knows.
+  // The plan already has this kind; assigning it makes the kind a compile-time constant.
   Plan alone = rules::without_pre_aggregations(plan);
   alone.kind = kind_of<R>;
   rules::select(SelectTeam{}, alone, distances, decision, scratch);
 }
 
-/// One for all rules behind pre-aggregations, which alone take ptxas ten seconds each. It is so
-/// long that with sorts the compiler would no longer keep it in one piece, and registers.
+/// All rules with pre-aggregations share one kernel, because ptxas needs ten seconds for each copy
+/// of the pre-aggregations. The kernel is so large that, with a sorting team, the compiler would no
+/// longer inline everything and keep the state in registers.
 __global__ void __launch_bounds__(kSelectThreads, 1)
     select_pre_aggregated_kernel(Plan plan, rules::Distances distances, rules::Decision decision,
                                  void* scratch) {
@@ -44,7 +46,7 @@ __global__ void __launch_bounds__(kSelectThreads, 1)
 
 using SelectKernel = void (*)(Plan, rules::Distances, rules::Decision, void*);
 
-/// Null for a rule by columns, which selects rows behind pre-aggregations only.
+/// Returns null for a coordinate-wise rule, which selects rows only after pre-aggregations.
 template <class R>
 constexpr SelectKernel kernel_for() {
   if constexpr (R::kBasis == rules::Basis::kColumns) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The summary of a vector (rules/sketch.hpp), twin of csrc/device/cpu/sketch.cpp. Each block
-// sketches a range of rows in shared memory. No atomics are used, so the bits depend only on the
-// vector, and equal vectors have the distance 0.
+// The summary of a vector (rules/sketch.hpp); the CPU version is csrc/device/cpu/sketch.cpp. Each
+// block sketches a range of rows in shared memory. No atomics are used, so the result depends only
+// on the vector, and equal vectors have the distance 0.
 
 #include <algorithm>
 
@@ -21,12 +21,12 @@ using rules::SketchedView;
 // kernels
 
 constexpr int kThreads = 128;
-/// A block writes one sketch, which is read again. With so many rows that adds at most an eighth to
-/// the traffic of float32, and with so many blocks the scratch stays at 4 MiB.
+/// Each block writes one sketch, which is then read back. kLeastRows limits that to an eighth of
+/// the float32 traffic, and kMostSketches limits the scratch to 4 MiB.
 constexpr std::int64_t kLeastRows = 16;
 constexpr std::int64_t kMostSketches = 512;
 
-/// A thread takes so many consecutive columns at a time. More would need more sign words.
+/// Consecutive columns that a thread loads at a time. More would need more sign words.
 template <class T>
 constexpr int kColumns = std::min(4, kWidest<T>);
 template <class T>
@@ -69,15 +69,15 @@ __device__ RowPart<T> load_row(const SketchedView& vector, std::int64_t row) {
   return part;
 }
 
-/// Where a value of the sketch lies in shared memory. The lanes of a warp touch values that are V
-/// apart, and these lie side by side here, in different banks.
+/// The index of a sketch value in shared memory. The lanes of a warp access values that are V
+/// apart, which this layout makes adjacent to avoid bank conflicts.
 template <int V>
 __device__ unsigned place_of(unsigned value) {
   return value % V * (kSketchValues / V) + value / V;
 }
 
 /// Adds a thread's elements of a row to the sketch, and returns the sum of their squares. A
-/// rotation gives every column another value, so the threads of a row never meet.
+/// rotation maps every column to a different value, so threads never conflict within a row.
 template <class T>
 __device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::int64_t row,
                               Compute<T>* sums) {
@@ -108,7 +108,8 @@ struct AddDoubles {
   __device__ double operator()(double a, double b) const { return a + b; }
 };
 
-/// sketches [blocks, kSketchValues] and squares [blocks], each of `rows` rows but the last.
+/// Writes sketches [blocks, kSketchValues] and squares [blocks]. Each block but the last covers
+/// `rows` rows.
 template <class T>
 __global__ void __launch_bounds__(kThreads)
     sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares) {
@@ -121,7 +122,7 @@ __global__ void __launch_bounds__(kThreads)
   RowPart<T> next = load_row<T>(vector, row);
   for (; row < end; ++row) {
     const RowPart<T> part = next;
-    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // It arrives while this row is added.
+    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // prefetch the next row
     __syncthreads();
     own_squares += static_cast<double>(add_row(part, vector.seed, row, sums));
   }
@@ -177,7 +178,7 @@ __global__ void __launch_bounds__(kThreads)
 }
 
 struct Cut {
-  std::int64_t rows;  ///< of a block
+  std::int64_t rows;  ///< rows per block
   std::int64_t blocks;
 };
 

@@ -13,7 +13,7 @@ namespace {
 
 constexpr unsigned kThreads = kMaxVectors;  // one for each vector
 
-/// By value: they are there for as long as the kernel is, in a CUDA graph too.
+/// The weights are passed by value, so that they live as long as the kernel, also in a CUDA graph.
 struct Weights {
   double of[kMaxVectors];
 };

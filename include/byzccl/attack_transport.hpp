@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Adversaries that lie in the messages: what one rank tells one peer and not another.
+// Attacks on messages, in which a malicious rank sends different data to different peers.
 
 #pragma once
 
@@ -9,20 +9,21 @@
 
 namespace byzccl {
 
-/// `inner`, but what this rank sends is altered. Headers, sums of distances and counts go out as
-/// they are: the rank keeps to the protocol, and nothing that the protocol checks can find it.
+/// Wraps `inner` in a transport that alters what this rank sends. Headers, sums of distances and
+/// counts are sent unchanged: the rank follows the protocol, so the protocol's own checks cannot
+/// detect the attack.
 ///
-/// - `equivocate(scale=1)`: its own vector times -scale goes to every second rank, counted from its
-///   right neighbour; the other ranks get the vector as it is.
-/// - `tamper(scale=1)`: in `ring` what it relays goes out times -scale, in `sharded` the columns
-///   that it combined for others do.
+/// - `equivocate(scale=1)`: the rank sends its own vector times -scale to every second rank,
+///   counted from its right neighbour; the other ranks get the vector unchanged.
+/// - `tamper(scale=1)`: the rank multiplies by -scale the vectors that it relays (`ring`) or the
+///   columns that it reduced for the others (`sharded`).
 ///
-/// The rank's own vectors and results stay right. Products are rounded once to the element type.
+/// The rank's own vectors and results stay correct. Products are rounded once to the element type.
 /// docs/reference/attacks.md says which rank ends up with which values. Only Integrity::kChecked
 /// detects any of it (docs/internals/threat_model.md).
 ///
-/// Give it to a Communicator itself: a Node, or a transport over this one, does not say what a
-/// message contains, and its first payload then throws Error.
+/// Pass the transport directly to a Communicator. A Node, or another transport that wraps this one,
+/// does not tag the contents of messages, so its first payload throws Error.
 ///
 /// @throws InvalidArgument if the attack does not act on messages
 std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Everything public that needs neither CUDA nor torch.
+// Includes the main public headers, which need neither CUDA nor torch.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The clock of all deadlines.
+// The clock that all deadlines use.
 
 #pragma once
 
@@ -7,7 +7,8 @@
 
 namespace byzccl {
 
-/// The steady clock. Only a simulation, which runs ranks as threads on virtual time, has another.
+/// std::chrono::steady_clock. Only the simulation, which runs ranks as threads on virtual time,
+/// replaces it.
 struct Clock {
   using duration = std::chrono::steady_clock::duration;
   using rep = duration::rep;

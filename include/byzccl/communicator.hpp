@@ -18,54 +18,59 @@ struct CUstream_st;  // cudaStream_t is a pointer to it
 
 namespace byzccl {
 
-/// A reduction that may still be under way.
+/// A reduction that may still be in flight.
 ///
-/// On a CUDA device, wait() returns once the work is enqueued; the caller's stream is ordered after
-/// it. The host does not wait for the device, but for a result that is checked (Integrity). If the
-/// reduction fails there, later calls throw, and so does the next wait().
+/// On a CUDA device, wait() returns once the work is enqueued, and orders the caller's stream after
+/// it. The host does not wait for the device unless the result is checked (see Integrity). If the
+/// reduction fails on the device, later calls throw, and so does the next wait().
 class Pending {
  public:
   class State;
   explicit Pending(std::shared_ptr<State> state);
-  /// Returns when the result is ready. @throws what the reduction threw, each time
+  /// Blocks until the result is ready.
+  /// @throws the reduction's exception, on every call
   void wait();
   /// On a CUDA device: orders `stream` after the result, instead of the stream of the call.
   void wait(CUstream_st* stream);
-  /// Waits at most `time`, and returns whether the other ranks have done their part: wait() would
-  /// then return or throw without waiting for them.
+  /// Waits for at most `time`, and returns whether the other ranks have done their part: wait()
+  /// would then return or throw without waiting for them.
   bool wait_for(std::chrono::milliseconds time) const;
-  /// Whether the result or an error is there, on a device too: neither wait() nor report() would
-  /// wait. False if the device cannot tell.
+  /// Whether the result or an error is available, also on a device, so that neither wait() nor
+  /// report() would block. False if the device's state cannot be determined.
   bool done() const;
-  /// Whether x and `previous` may still be read or written. That can last beyond an error, if a
-  /// device cannot be stopped. Keep them for as long as this is true.
+  /// Whether the library may still read or write x and `previous`. This can outlast an error if a
+  /// device cannot be stopped. Keep the buffers alive for as long as it is true.
   bool in_use() const;
-  /// Describes this reduction. Waits for it first, on a device too.
+  /// Waits for the reduction, also on a device, and returns its report.
   Report report();
 
  private:
   std::shared_ptr<State> state_;
 };
 
-/// One reduction in pieces: add() each bucket as it becomes ready, then finish(). The rule selects
-/// once, over everything that was added. Only with `Algorithm::kSketched` do guarded_mean and
-/// clipped_mean decide for each add, so that its sum can start at once.
+/// One reduction over several buckets: add() each bucket as it becomes ready, then finish(). The
+/// rule selects once, over everything that was added. The exceptions are guarded_mean and
+/// clipped_mean with `Algorithm::kSketched`, which decide per bucket so that each bucket's sum can
+/// start at once.
 class Exchange {
  public:
   class State;
   explicit Exchange(std::shared_ptr<State> state);
-  /// Starts to exchange x [d] and returns. Do not touch x until finish() is done; then it holds the
-  /// result. Adds may differ in dtype: each is measured and combined in its own.
+  /// Starts to exchange the bucket x [d] and returns. Do not touch x until the Pending from
+  /// finish() is done; x then holds the result. Buckets may differ in dtype: each is measured and
+  /// combined in its own.
   ///
-  /// `previous` [d], for a rule that needs it, is what the last exchange made of these columns. It
-  /// must be the same on all ranks, stay untouched too, and not overlap x. Null counts as zeros,
-  /// and so does the whole of it if an element is not finite.
-  /// @throws InvalidArgument after a mistake. The exchange is then over, on all ranks. Earlier adds
-  ///         may be touched until a later call of the communicator is done, or it is destroyed
+  /// `previous` [d], for a rule that needs it, is the last exchange's result for these columns. It
+  /// must be the same on all ranks, must also stay untouched, and must not overlap x. Null counts
+  /// as zeros, and so does a vector with any non-finite element.
+  /// @throws InvalidArgument on a usage error, which ends the exchange on all ranks. The library
+  ///         may access earlier buckets until a later call on the communicator is done or the
+  ///         communicator is destroyed
   void add(void* x, std::int64_t d, DType dtype, const void* previous = nullptr);
-  /// Ends the adds. Call it once.
+  /// Signals that all buckets were added. Call it once.
   Pending finish();
-  /// Ends the exchange because of a mistake that the caller found. The others are told at once.
+  /// Ends the exchange because of a usage error that the caller found, and notifies the other ranks
+  /// at once.
   void refuse(std::string_view mistake);
 
  private:
@@ -76,12 +81,11 @@ class Exchange {
 /// @throws InvalidArgument with the reason
 void check_algorithm(const Rule& rule, int n, Algorithm algorithm);
 
-/// One rank of a group that reduces by robust rules. A thread of its own does the work, in the
-/// order of the calls.
+/// One rank of a group that reduces by robust rules. A worker thread runs the calls in order.
 ///
 /// All ranks must make the same calls in the same order. If they do not, every rank gets a
 /// MismatchError that lists who sent what. If a rank does not answer in time, the others get a
-/// TransportError that names it; after that the communicator cannot be used again.
+/// TransportError that identifies it; after that the communicator cannot be used again.
 class Communicator {
  public:
   explicit Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options = {});
@@ -93,43 +97,44 @@ class Communicator {
   int size() const;
   Algorithm algorithm() const;
 
-  /// x [d] becomes the aggregate of all ranks' x, with the same bits on every rank. `previous` is
-  /// as in Exchange::add; reduce() and reduce_scatter() take none, so it counts as zeros there.
+  /// Replaces x [d] with the aggregate of all ranks' x, bitwise identical on every rank. `previous`
+  /// is as in Exchange::add; reduce() and reduce_scatter() have no such argument and use zeros.
   ///
-  /// A rank whose vector does not participate gets the result, too. If the others are too few for
-  /// the rule, every rank gets an InvalidArgument, and the communicator stays usable.
+  /// A rank whose vector does not participate also gets the result. If too few vectors participate
+  /// for the rule, every rank gets an InvalidArgument, and the communicator stays usable.
   Pending all_reduce(void* x, std::int64_t d, DType dtype, const Rule& rule,
                      const void* previous = nullptr, const Ballot& ballot = {});
-  /// x [d] becomes the aggregate on rank `root`; on other ranks x does not change.
+  /// Replaces x [d] with the aggregate on rank `root`; on other ranks x does not change.
   Pending reduce(void* x, std::int64_t d, DType dtype, const Rule& rule, int root);
-  /// out [d / n] becomes columns [rank d / n, (rank + 1) d / n) of the aggregate. d must be a
-  /// multiple of n. out lies outside x, or exactly at this rank's columns of x; the rest of x does
-  /// not change.
+  /// Writes columns [rank d / n, (rank + 1) d / n) of the aggregate to out [d / n]. d must be a
+  /// multiple of n. `out` must lie outside x, or exactly at this rank's columns of x; the rest of x
+  /// does not change.
   Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule,
                          const Ballot& ballot = {});
 
-  /// Opens an exchange. Finish it before you begin the next one. The ballot is for all its adds.
+  /// Opens an exchange. Finish it before you begin the next one. The ballot applies to all its
+  /// buckets.
   Exchange begin(const Rule& rule, const Ballot& ballot = {});
 
-  /// Memory for vectors, on the transport's device. Where all_reduce is a kernel on each GPU, it
-  /// reduces vectors in place if those of all ranks lie in such memory; others are copied before
-  /// and after. All ranks should allocate alike, and once, not for each call: the peers keep it
-  /// open until their communicators end. After a TransportError a late peer may still write there:
-  /// do not use it again.
+  /// Allocates memory for vectors on the transport's device. A fused all_reduce works in place if
+  /// the vectors of all ranks lie in such memory; other vectors are copied in and out. All ranks
+  /// should make the same allocations, once rather than for each call, because peers keep the
+  /// memory mapped until their communicators are destroyed. Do not reuse it after a TransportError:
+  /// a straggler may still write to it.
   std::shared_ptr<void> allocate(std::size_t bytes);
 
   /// On a CUDA device: later calls read x in the order of `stream`, and after wait() `stream` sees
-  /// the result. Initially the default stream.
+  /// the result. The initial value is the default stream.
   void use_stream(CUstream_st* stream);
 
   /// Bytes of headers and payload that this rank has received and sent so far, over all exchanges.
   /// You may read them at any time, even during an exchange.
   std::int64_t bytes_received() const;
   std::int64_t bytes_sent() const;
-  /// The number of reductions that this rank has begun so far, refused ones included.
+  /// The number of reductions that this rank has begun so far, rejected ones included.
   std::int64_t calls() const;
 
-  /// Gives up: everything under way fails with a TransportError that carries `reason`.
+  /// Fails all operations in flight with a TransportError that carries `reason`.
   void abort(std::string_view reason) noexcept;
 
  private:

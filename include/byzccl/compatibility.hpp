@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: MIT
-// The names of release 0.1.0 that have a successor. New code uses the successors.
+// Aliases for names of release 0.1.0 that have been replaced. New code should use the new names.
 //
-// C++ cannot add a member from outside, so these stand in their own types: the enumerators of
-// RuleKind, Plan::has_steps(), Plan::infinite_above, Bound as text, and Transport::board().
+// C++ cannot add members from outside a type, so these are declared in their own types: the
+// enumerators of RuleKind, Plan::has_steps(), Plan::infinite_above, Bound's conversion to text, and
+// Transport::board().
 
 #pragma once
 

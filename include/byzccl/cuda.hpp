@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A rule over n vectors on one CUDA device. The functions exist only in builds with CUDA; this
-// header itself needs no CUDA.
+// Applies a robust aggregation rule to n vectors on one CUDA device. The functions exist only in
+// builds with CUDA; this header itself needs no CUDA.
 
 #pragma once
 
@@ -21,8 +21,8 @@ class Explained {
  public:
   class State;
   explicit Explained(std::shared_ptr<const State> state);
-  /// Waits for the stream and for nothing else. The report has no phases, because the stream does
-  /// not stop to be timed. The stream's device must be current.
+  /// Waits only for the stream and returns the report. It has no phases, because timing them would
+  /// stall the stream. The stream's device must be current.
   /// @throws CudaError
   Report read() const;
 
@@ -33,28 +33,29 @@ class Explained {
 /// byzccl::aggregate for vectors x [n, d] and out [d] on the stream's device, which must be
 /// current. All work is enqueued on `stream`; the call returns at once, and nothing synchronises.
 ///
-/// A CUDA graph can capture the call, because scratch is allocated in the order of the stream
-/// (set_memory). Make one call on the device without a capture first: it loads the kernels and
+/// A CUDA graph can capture the call, because scratch is allocated in stream order (see
+/// set_memory). Before capturing, make one ordinary call on the device, which loads the kernels and
 /// creates the memory pool. A previous output (caller.previous, on the device like x) is copied
 /// first, into d more elements of scratch, because the device itself finds out whether it is
 /// finite.
 ///
-/// The same n, d, dtype and values give the same bits. Column rules have the CPU's bits. The other
-/// rules select as on the CPU, wherever the margin is above the rounding of D.
+/// The same n, d, dtype and values give bitwise identical results. Coordinate-wise rules are also
+/// bitwise identical to the CPU. The other rules select the same vectors as on the CPU whenever the
+/// margin exceeds the rounding error of the distances.
 ///
 /// @param x       pointers to device memory, aligned to the size of an element
 /// @param stream  null means the default stream
-/// @throws InvalidArgument as byzccl::aggregate, or if a pointer is not aligned
-/// @throws CudaError if a launch or an allocation is refused
+/// @throws InvalidArgument as byzccl::aggregate does, or if a pointer is not aligned
+/// @throws CudaError if a launch or an allocation fails
 void aggregate(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
                void* out, CUstream_st* stream, const Caller& caller = {});
 
-/// Like aggregate(), and keeps a report. If `out` is null, nothing is combined.
+/// Like aggregate(), but also records a report. If `out` is null, no result is computed.
 Explained explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
                   void* out, CUstream_st* stream, const Caller& caller = {});
 
 /// byzccl::digests for vectors on the stream's device, which must be current. Waits for the stream
-/// once, however many there are. x must be aligned to the size of an element.
+/// once, regardless of the number of vectors. x must be aligned to the size of an element.
 /// @throws CudaError
 std::vector<std::uint64_t> digests(std::span<const VectorView> vectors, CUstream_st* stream);
 

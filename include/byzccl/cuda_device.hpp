@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The CUDA devices that this library works on: where it takes scratch from, and what it was built
-// for. Only in libraries that were built with CUDA; this header needs none.
+// The allocator for device scratch memory, and the CUDA and NCCL versions of the build. The
+// functions exist only in builds with CUDA; this header itself needs no CUDA.
 
 #pragma once
 
@@ -19,15 +19,14 @@ class Memory {
   /// Returns `bytes` >= 1 on the current device, which is the stream's: not null, aligned to 256
   /// bytes, usable by work enqueued on `stream` after this call. Throws if there is no memory left.
   virtual void* take(std::size_t bytes, CUstream_st* stream) = 0;
-  /// Frees memory after all work enqueued on `stream` so far. `stream` is the one that it was taken
-  /// for; any device may be current.
+  /// Frees memory after all work enqueued on `stream` so far. `stream` is the stream that was
+  /// passed to take(); any device may be current.
   virtual void give_back(void* memory, CUstream_st* stream) noexcept = 0;
 };
 
 /// Sets the allocator for scratch memory taken from now on; memory taken earlier returns to its own
-/// allocator. Null, the initial value, means a stream-ordered pool of the library's own, which
-/// keeps up to 1 GiB. Register your framework's caching allocator here, so that two caches do not
-/// compete.
+/// allocator. Null, the initial value, means the library's own stream-ordered pool, which keeps up
+/// to 1 GiB. Register your framework's caching allocator here, so that two caches do not compete.
 void set_memory(std::shared_ptr<Memory> memory);
 
 /// The versions that this library was compiled with, and those that it finds at run time; 0 if
@@ -35,13 +34,13 @@ void set_memory(std::shared_ptr<Memory> memory);
 struct Build {
   int compiled_runtime = 0;   ///< CUDART_VERSION: 1000 major + 10 minor
   int runtime = 0;            ///< the runtime that was loaded, likewise
-  int driver = 0;             ///< the newest CUDA that the driver knows, likewise; 0: no driver
-  std::string architectures;  ///< that the kernels were built for, such as "90" or "80,90"
-  int compiled_nccl = 0;      ///< NCCL_VERSION_CODE, such as 22809 of 2.28.9; 0: built without NCCL
+  int driver = 0;             ///< the newest CUDA that the driver supports; 0: no driver
+  std::string architectures;  ///< the kernels' target architectures, such as "90" or "80,90"
+  int compiled_nccl = 0;      ///< NCCL_VERSION_CODE, such as 22809 for 2.28.9; 0: no NCCL
   int nccl = 0;               ///< the NCCL that was loaded, likewise
 };
-/// Needs no device and does not initialise CUDA, so you may fork afterwards and use CUDA in the
-/// child.
+/// Returns the versions. It needs no device and does not initialise CUDA, so you may fork
+/// afterwards and use CUDA in the child.
 Build build();
 
 }  // namespace byzccl::cuda

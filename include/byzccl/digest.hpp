@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Digests of vectors: replicas that should be equal are compared by 8 bytes each.
+// Checksums (digests) of vectors, for comparing replicas by 8 bytes per vector.
 
 #pragma once
 
@@ -10,18 +10,19 @@
 
 namespace byzccl {
 
-/// One vector x [d]. Only its bits count: a dtype of the same width serves for integers.
+/// One vector x [d]. Only its bits matter, so pass integers as a dtype of the same width.
 struct VectorView {
   const void* x = nullptr;
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;
 };
 
-/// The digest of each vector, on the CPU: 64 bits that depend on every bit, on its place and on d.
+/// Computes the checksum of each vector on the CPU: 64 bits that depend on every bit, its position,
+/// and d.
 ///
-/// Equal vectors have equal digests, for any number of threads and on a CUDA device
-/// (cuda::digests). Two that differ by accident have the same one with a probability of 2^-64.
-/// Whoever wants to can make a vector with a given digest: this is no cryptographic hash.
+/// Equal vectors have equal checksums, for any number of threads and on a CUDA device
+/// (cuda::digests). Vectors that differ by accident collide with probability 2^-64. This is not a
+/// cryptographic hash: an attacker can construct a vector with a given checksum.
 std::vector<std::uint64_t> digests(std::span<const VectorView> vectors);
 
 }  // namespace byzccl

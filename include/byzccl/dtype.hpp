@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The element types of a vector, their conversions, and the one switch over them.
+// The element types of vectors, their conversions, and dispatch over them.
 
 #pragma once
 
@@ -23,7 +23,7 @@ struct BFloat16 {
   std::uint16_t bits;
 };
 
-/// Bytes of one element.
+/// The size of one element in bytes.
 constexpr std::size_t size_of(DType dtype) {
   return dtype == DType::kFloat64 ? 8 : dtype == DType::kFloat32 ? 4 : 2;
 }
@@ -79,9 +79,8 @@ BYZCCL_HD constexpr float widen(Float16 x) {
   return std::bit_cast<float>(sign | std::bit_cast<std::uint32_t>(magnitude));
 }
 
-/// The nearest value of type T, of two equally near the one with an even last bit. A value that
-/// lies beyond the largest one by half a step or more becomes infinite; NaN stays NaN, its payload
-/// may change.
+/// Rounds x to the nearest value of type T, ties to even. A value that exceeds the largest finite
+/// one by half an ulp or more becomes infinite. NaN stays NaN, but its payload may change.
 template <class T>
 BYZCCL_HD constexpr T narrow(Compute<T> x) {
   return x;
@@ -90,7 +89,8 @@ template <>
 BYZCCL_HD constexpr BFloat16 narrow<BFloat16>(float x) {
   const std::uint32_t bits = std::bit_cast<std::uint32_t>(x);
   if ((bits & 0x7fffffffu) > 0x7f800000u) {
-    return {static_cast<std::uint16_t>(bits >> 16 | 0x40u)};  // quiet: the payload may be cut off
+    // Set the quiet bit, as truncation may clear the payload.
+    return {static_cast<std::uint16_t>(bits >> 16 | 0x40u)};
   }
   return {static_cast<std::uint16_t>((bits + 0x7fffu + (bits >> 16 & 1u)) >> 16)};
 }
@@ -107,8 +107,8 @@ BYZCCL_HD constexpr Float16 narrow<Float16>(float x) {
   } else if (magnitude >= 0x38800000u) {  // 2^-14: the smallest normal value
     half = (magnitude - 0x38000000u + 0xfffu + (magnitude >> 13 & 1u)) >> 13;
   } else {
-    // At 0.5 the last bit of a float32 is 2^-24, the step of float16's denormals: the sum rounds
-    // to that step, to even.
+    // The ulp of a float32 at 0.5 is 2^-24, the spacing of float16's denormals, so the addition
+    // rounds to that spacing, ties to even.
     const float rounded = std::bit_cast<float>(magnitude) + 0.5f;
     half = std::bit_cast<std::uint32_t>(rounded) - 0x3f000000u;
   }

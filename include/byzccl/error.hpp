@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Every exception of the library. docs/reference/errors.md says which of them leave a communicator
-// usable. A Byzantine value (NaN, Inf, 1e30) is data and never throws.
+// The library's exceptions (see also recovery_errors.hpp and transport.hpp).
+// docs/reference/errors.md says which of them leave a communicator usable. A Byzantine value (NaN,
+// Inf, 1e30) is data and never throws.
 
 #pragma once
 
@@ -19,8 +20,8 @@ class Error : public std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-/// The caller made a mistake. Found before any data moves; the message has the bound and the
-/// numbers.
+/// A usage error, detected before any data is sent. The message states the violated bound and the
+/// actual values.
 class InvalidArgument : public Error {
  public:
   using Error::Error;
@@ -33,17 +34,17 @@ class MismatchError : public Error {
   using Error::Error;
 };
 
-/// Ranks died, fell silent or broke the protocol. All ranks that can still communicate name the
-/// same suspects, unless the error is contested().
+/// Ranks died, stopped responding or violated the protocol. All ranks that can still communicate
+/// blame the same suspects, unless the error is contested().
 class TransportError : public Error {
  public:
   explicit TransportError(const std::string& message, std::vector<int> suspects = {},
                           bool contested = false)
       : Error(message), suspects_(std::move(suspects)), contested_(contested) {}
-  /// Ranks held responsible, ascending; empty if nobody can be named.
+  /// The ranks blamed for the failure, ascending; empty if none can be identified.
   const std::vector<int>& suspects() const noexcept { return suspects_; }
-  /// Whether the verdict of the other ranks contradicts what this rank saw. The message then shows
-  /// both, and suspects() has the ranks that this rank blames, which never include itself.
+  /// Whether the decision of the other ranks contradicts what this rank observed. The message then
+  /// shows both, and suspects() has the ranks that this rank blames, which never include itself.
   bool contested() const noexcept { return contested_; }
 
  private:
@@ -51,27 +52,28 @@ class TransportError : public Error {
   bool contested_;
 };
 
-/// A node (node.hpp) did not get enough vectors of a step in time, or no longer can. The node
-/// itself goes on. Lists the sources whose vector has not come:
+/// A Node (node.hpp) did not receive enough vectors of a step in time, or no longer can. The node
+/// stays usable. The error lists the sources whose vectors did not arrive.
 class QuorumError : public Error {
  public:
   struct Ranks {
-    std::vector<int> missing = {};  ///< nothing of this step or a later one has come yet
-    std::vector<int> passed = {};   ///< it cannot come any more: a later one came or was collected
-    std::vector<int> gone = {};     ///< closed the connection, or was cut off
+    std::vector<int> missing = {};  ///< nothing has arrived yet for this step or a later one
+    std::vector<int> passed = {};   ///< can no longer arrive: a later step arrived or was collected
+    std::vector<int> gone = {};     ///< closed the connection, or was disconnected
   };
 
   QuorumError(const std::string& message, Ranks ranks, std::int64_t next_step, bool timed_out)
       : Error(message), ranks_(std::move(ranks)), next_step_(next_step), timed_out_(timed_out) {}
-  /// Each ascending.
+  /// Each list is in ascending order.
   const std::vector<int>& missing() const noexcept { return ranks_.missing; }
   const std::vector<int>& passed() const noexcept { return ranks_.passed; }
   const std::vector<int>& gone() const noexcept { return ranks_.gone; }
-  /// Where to go on after falling behind: the highest step that a quorum of sources has reached,
-  /// and at least the next one. Fewer liars than a quorum cannot lead a node astray.
+  /// The step at which to resume after falling behind: the highest step that a quorum of sources
+  /// has reached, and at least the next one. Malicious ranks cannot inflate it unless they form a
+  /// quorum.
   std::int64_t next_step() const noexcept { return next_step_; }
-  /// Whether the deadline has passed. Otherwise the step can no longer complete, which is thrown at
-  /// once.
+  /// Whether the deadline passed. If false, the error was thrown early because the step can no
+  /// longer complete.
   bool timed_out() const noexcept { return timed_out_; }
 
  private:
@@ -80,13 +82,13 @@ class QuorumError : public Error {
   bool timed_out_;
 };
 
-/// The CUDA runtime refused a call. The message has the call and the runtime's own text.
+/// A CUDA runtime call failed. The message contains the call and the runtime's error string.
 class CudaError : public Error {
  public:
   using Error::Error;
 };
 
-/// NCCL refused a call. The message has the call and NCCL's own text.
+/// An NCCL call failed. The message contains the call and NCCL's error string.
 class NcclError : public Error {
  public:
   using Error::Error;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are threads of one process.
+// A transport between ranks that are threads of one process.
 
 #pragma once
 
@@ -9,7 +9,8 @@
 
 namespace byzccl {
 
-/// The n ends of a new group, one for each rank. They keep their shared state alive.
+/// Creates a group and returns one transport for each of its n ranks. The transports keep their
+/// shared state alive.
 /// @throws InvalidArgument if n is not in [1, 65536]
 std::vector<std::shared_ptr<Transport>> local_transports(int n);
 

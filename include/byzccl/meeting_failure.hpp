@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that fail while they meet, before there is a communicator: over the store they agree on
-// whom to name, as the ranks of a communicator do.
+// Failures during rendezvous, before a communicator exists. The ranks agree through the store on
+// whom to blame, as the ranks of a communicator do.
 
 #pragma once
 
@@ -16,25 +16,26 @@ namespace byzccl {
 /// A rank's view of the failure.
 struct MeetingFailure {
   enum class Kind : std::uint8_t {
-    kTimedOut,       ///< not all ranks came in time: `missed`, and who says nothing now
-    kFoundFailing,   ///< another rank gave up first; `missed` kept this one for half of its time
-    kBrokeProtocol,  ///< `peer` wrote what no rank writes: `detail`
-    kGaveUp,         ///< this rank itself cannot come: `detail`
+    kTimedOut,       ///< not all ranks arrived in time; blames `missed` and silent ranks
+    kFoundFailing,   ///< another rank failed first; `missed` delayed this one for half its timeout
+    kBrokeProtocol,  ///< `peer` wrote invalid data; see `detail`
+    kGaveUp,         ///< this rank itself cannot join; see `detail`
   };
 
   Kind kind = Kind::kTimedOut;
   int peer = 0;
   std::string detail = {};
-  std::vector<int> missed = {};  ///< empty: it is not known whom
+  std::vector<int> missed = {};  ///< the ranks that this rank waited for; empty if unknown
 };
 
-/// The error that all ranks of the group throw alike. Writes on the store of `transport` what this
-/// rank saw, reads for a part of `timeout` what the others saw, and takes the first verdict that
-/// stands. No message travels. @param context  begins the text of the verdict
+/// Returns the error that all ranks of the group throw. It writes this rank's observation to the
+/// store of `transport`, reads the other ranks' observations for a fraction of `timeout`, and
+/// adopts the first decision that is stored. It sends no messages.
+/// @param context  the prefix of the decision's text
 TransportError agree_on_failure(Transport& transport, const MeetingFailure& seen,
                                 std::chrono::milliseconds timeout, const std::string& context);
 
-/// Leaves a word for the others before this rank stops.
+/// Writes `reason` to the store for the other ranks before this rank stops.
 void announce_failure(Transport& transport, const std::string& reason) noexcept;
 
 /// The keys that an earlier failure among the ranks of `transport` may have left on its store.

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// NCCL as a transport: each rank has its vectors on a CUDA device of its own. Part of the library
-// byzccl_cuda if that was built with NCCL.
+// A transport over NCCL, in which each rank has its vectors on its own CUDA device. It is part of
+// the library byzccl_cuda if that was built with NCCL.
 //
 // If ranks are threads of one process on several devices, NCCL reads and writes vectors in place.
 // The library gives those devices access to its own memory. If your vectors come from
@@ -19,14 +19,14 @@ struct ncclComm;
 
 namespace byzccl {
 
-/// How long a rank waits for the others while NCCL connects: when the group is made, and when two
-/// ranks exchange their first message.
+/// How long a rank waits for the others while NCCL connects: when the group is created, and when
+/// two ranks exchange their first message.
 inline constexpr std::chrono::milliseconds kNcclTimeout{300'000};
 
-/// Makes a new NCCL communicator for the ranks of `control`, on the calling thread's current
+/// Creates a new NCCL communicator for the ranks of `control`, on the calling thread's current
 /// device. All ranks must call it. `control` carries headers, the store and NCCL's unique id
-/// through host memory, and belongs to the new transport afterwards. The error names a rank that
-/// does not come.
+/// through host memory, and belongs to the new transport afterwards. If a rank does not join, the
+/// error identifies it.
 /// @throws TransportError, NcclError, CudaError; `control` is then aborted
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout);
@@ -34,18 +34,19 @@ std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
 /// Splits the new communicator from `comm`, which has the same ranks in the same order, on its
 /// device. `comm` must be idle until this returns, and is not used afterwards. If `comm` is
 /// blocking (NCCL's default), NCCL itself waits for all ranks here, and `timeout` does not apply.
-/// @throws InvalidArgument too, if the ranks differ
+/// @throws InvalidArgument if the ranks differ, and the errors of the overload above
 std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout);
 
 using UniqueId = std::array<std::byte, 128>;
 
-/// Identifies one group. One rank makes it, and you pass it to the others. @throws NcclError
+/// Creates the id of a new group. Call it on one rank and pass the id to the others.
+/// @throws NcclError
 UniqueId unique_id();
 
-/// Makes a group of `size` ranks from an id alone. Headers travel over NCCL too, and there is no
-/// store. So if a rank falls silent, the others stop after their timeout, but with more than two
-/// ranks they cannot tell which one it was.
+/// Creates a group of `size` ranks from an id alone. Headers are also sent over NCCL, and there is
+/// no store. So if a rank stops responding, the others stop after their timeout, but with more than
+/// two ranks they cannot tell which one it was.
 /// @throws InvalidArgument, TransportError, NcclError, CudaError
 std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size,
                                           std::chrono::milliseconds timeout = kNcclTimeout);

@@ -16,11 +16,11 @@
 namespace byzccl {
 
 struct NodeOptions {
-  /// Number of kinds of vectors, 1 to 64. Each kind has its own sequence of steps. The same on all
-  /// ranks.
+  /// The number of kinds of vectors, 1 to 64. Each kind has its own sequence of steps. It must be
+  /// the same on all ranks.
   int kinds = 8;
   /// How many vectors of each kind and sender may wait here to be collected, 1 to 1024. The sender
-  /// holds back later ones. The same on all ranks.
+  /// holds back later ones. It must be the same on all ranks.
   int kept = 4;
   /// How many vectors of each kind may wait here to be sent to each receiver, 1 to 1024. After that
   /// a new one replaces the oldest. With 2, ranks that need each other in every step never miss
@@ -32,7 +32,8 @@ struct NodeOptions {
 struct Quorum {
   int kind = 0;
   std::int64_t step = 0;
-  /// How many vectors, each from another rank: 1 up to the number of sources, plus one with `own`.
+  /// The number of vectors, each from a different rank: from 1 to the number of sources, plus one
+  /// if `own` is given.
   int q = 1;
   /// The ranks that count, in any order, each once. Empty means all others. This rank may be among
   /// them if `own` is given.
@@ -41,16 +42,17 @@ struct Quorum {
   std::optional<const void*> own = {};
 };
 
-/// The vectors of a quorum, in rank order. They live as long as their owners.
+/// The vectors of a quorum, in rank order. `owners` keeps their memory alive.
 struct Collected {
   std::vector<int> ranks;                           ///< [q], ascending
   std::vector<const void*> rows;                    ///< [q], as aggregate() takes them
-  std::vector<std::shared_ptr<const void>> owners;  ///< of all but the own row, in their order
+  std::vector<std::shared_ptr<const void>> owners;  ///< of every row but `own`, in order
 };
 
 /// A node's record of another rank.
 struct PeerAccount {
-  /// Whether the connection has ended, and `why`. A rank that broke the protocol was cut off.
+  /// Whether the connection has ended; `why` has the reason. A rank that violates the protocol is
+  /// disconnected.
   bool gone = false;
   std::string why = {};
   /// Vectors dropped because collect() had finished their step, or was asked for a later one.
@@ -59,22 +61,23 @@ struct PeerAccount {
   std::int64_t replayed = 0;
 };
 
-/// One rank of a group whose ranks send each other vectors of `count` elements of one dtype, each
-/// whenever it likes. Any thread may call.
+/// One rank of a group whose ranks asynchronously send each other vectors of `count` elements of
+/// one dtype. All methods are thread-safe.
 ///
-/// A rank that is dead, stopped, slow or hostile costs the others only its vote. No call waits for
-/// it, except collect() until its deadline, if the quorum needs that rank. Values are data.
+/// A dead, suspended, slow or malicious rank costs the others only its vote. No call waits for it,
+/// except that collect() waits until its deadline if the quorum needs that rank. The values in a
+/// vector never cause an error.
 ///
-/// Uses two threads for each other rank. Holds at most, in vectors, (size - 1) kinds kept that wait
-/// to be collected, (size - 1) (kinds unsent + 1) that wait to be sent, and one for each other rank
-/// that is on its way here.
+/// A node uses two threads per peer. It holds at most (size - 1) * kinds * kept vectors that wait
+/// to be collected, (size - 1) * (kinds * unsent + 1) that wait to be sent, and one per peer that
+/// is being received.
 class Node {
  public:
-  /// `transport` must move host memory, and serve this node alone.
+  /// `transport` must move host memory, and only this node may use it.
   /// @throws InvalidArgument
   Node(std::shared_ptr<Transport> transport, std::int64_t count, DType dtype,
        NodeOptions options = {});
-  /// Does what close() does.
+  /// Closes the node, as close() does.
   ~Node();
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
@@ -85,46 +88,48 @@ class Node {
   DType dtype() const;
 
   /// Copies x [count] once and returns. The vector is sent to each rank of `to` as soon as that
-  /// rank has room. If `unsent` vectors of the kind still wait for a rank, it replaces the oldest.
+  /// rank has buffer space. If `unsent` vectors of the kind still wait for a rank, the new one
+  /// replaces the oldest.
   ///
-  /// @param step  at least 0; for each kind and receiver it must rise from call to call
-  /// @param to    other ranks, each once; those that are gone are skipped
-  /// @throws InvalidArgument, and then nothing is sent; Error after close()
+  /// @param step  at least 0; for each kind and receiver it must increase from call to call
+  /// @param to    other ranks, each once; disconnected ranks are skipped
+  /// @throws InvalidArgument, in which case nothing is sent; Error after close()
   void publish(int kind, std::int64_t step, const void* x, const std::vector<int>& to);
 
-  /// Does the same without a copy: the node keeps x until it has left for every rank of `to` or was
-  /// replaced. Nobody may write to it before; flush() tells. The last owner may be a thread of the
-  /// node, and x's deleter must not call the node.
+  /// Publishes without a copy: the node keeps x until it has been sent to every rank of `to` or
+  /// replaced. Do not write to x before then; use flush() to find out. A thread of the node may
+  /// release the last reference, so x's deleter must not call the node.
   void publish(int kind, std::int64_t step, const std::shared_ptr<const void>& x,
                const std::vector<int>& to);
 
   /// Returns the first q vectors of that kind and step. Collect the steps of each source and kind
-  /// in rising order: vectors of earlier steps are dropped and counted as late, and so are further
-  /// vectors of a step whose quorum is complete.
+  /// in increasing order: vectors of earlier steps are dropped and counted as late, and so are
+  /// further vectors of a step whose quorum is complete.
   ///
-  /// @throws QuorumError at `deadline`; or as soon as too many sources are gone or have passed the
-  ///         step; or once a quorum of sources has reached a later step, and so gone on without
-  ///         this node. Vectors of the step itself are then kept
+  /// @throws QuorumError at `deadline`; or as soon as too many sources are disconnected or have
+  ///         passed the step; or once a quorum of sources has reached a later step, and so has
+  ///         continued without this node. Vectors of the step itself are then kept
   /// @throws InvalidArgument; Error once the node is closed
   Collected collect(const Quorum& quorum, Deadline deadline);
 
-  /// Waits like collect() but takes nothing of the step. Returns whether collect() would now return
-  /// or throw at once. Vectors of earlier steps are dropped, as by collect().
+  /// Waits like collect() but does not consume the step's vectors. Returns whether collect() would
+  /// now return or throw at once. Vectors of earlier steps are dropped, as by collect().
   bool wait(const Quorum& quorum, Deadline deadline);
 
-  /// Waits until everything published so far has arrived at all ranks that are not gone, at most
-  /// until `deadline`. Returns whether it has. Call it before close(), which drops unsent vectors.
-  /// Arrived does not mean collected; a receiver without room is waited for.
+  /// Waits until everything published so far has arrived at all connected ranks, or until
+  /// `deadline`, and returns whether it has arrived. Call it before close(), which drops unsent
+  /// vectors. It does not wait for vectors to be collected, but it does wait for a receiver whose
+  /// buffers are full.
   bool flush(Deadline deadline);
 
   /// This node's record of each rank; empty for itself.
   std::vector<PeerAccount> accounts() const;
-  /// Headers and vectors so far.
+  /// Bytes of headers and vectors sent and received so far.
   std::int64_t bytes_sent() const;
   std::int64_t bytes_received() const;
 
-  /// Aborts the transport and joins the threads. The others see this rank as gone, and calls that
-  /// wait throw Error. Further calls do nothing.
+  /// Aborts the transport and joins the threads. The others see this rank as disconnected, and
+  /// blocked calls throw Error. Further calls do nothing.
   void close() noexcept;
 
  private:

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Which ranks share a node. They vote as one under ranks_per_voter="node", and `sketched` adds
-// their vectors before it crosses the network.
+// Finds which ranks share a node (a host, not the class Node). They vote as one under
+// ranks_per_voter="node", and `sketched` sums their vectors before it crosses the network.
 
 #pragma once
 
@@ -9,13 +9,13 @@
 
 namespace byzccl {
 
-/// A word that is the same on all ranks of a node and on no others. It follows torchrun's
-/// LOCAL_WORLD_SIZE, and otherwise the name of the host.
-/// @param global_rank  in the whole job, of which a group may be a part
+/// Returns a string that identifies the rank's node. It is derived from torchrun's LOCAL_WORLD_SIZE
+/// if that is set, and otherwise from the host name.
+/// @param global_rank  the rank in the whole job, of which a group may be a part
 /// @throws InvalidArgument if LOCAL_WORLD_SIZE is not a positive number
 std::string node_of(int global_rank);
 
-/// The number of ranks on each node, from the node_of() each rank.
+/// Returns the number of ranks per node, given each rank's result of node_of().
 /// @throws InvalidArgument if the nodes differ in size, or their ranks are not consecutive
 int ranks_of_each_node(const std::vector<std::string>& nodes);
 

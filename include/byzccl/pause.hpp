@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Waiting for time to pass.
+// Sleeping on the library's clock.
 
 #pragma once
 
@@ -7,7 +7,7 @@
 
 namespace byzccl {
 
-/// Returns when so much time has passed on the clock of all deadlines.
+/// Sleeps until `time` has passed on Clock.
 void pause_for(Clock::duration time);
 
 }  // namespace byzccl

@@ -20,24 +20,24 @@ class QuorumLostError : public TransportError {
   using TransportError::TransportError;
 };
 
-/// A rank whose replica differed from what most ranks hold.
+/// A rank whose replica differed from the majority's.
 struct Drift {
   int rank = 0;
-  std::string first;         ///< parameter, buffer or part of the optimizer's state that differed
-  std::int64_t tensors = 0;  ///< how many differed
+  std::string first;         ///< the first parameter, buffer or optimizer state that differed
+  std::int64_t tensors = 0;  ///< the number of tensors that differed
 };
 
 /// The replicas of a model differ and were not healed. Every rank throws it.
 class DriftError : public Error {
  public:
-  /// Ranks that hold the same, the largest camp first.
+  /// Groups of ranks that hold identical values, the largest group first.
   using Camps = std::vector<std::vector<int>>;
 
   explicit DriftError(const std::string& message, std::vector<Drift> drifts = {}, Camps camps = {})
       : Error(message), drifts_(std::move(drifts)), camps_(std::move(camps)) {}
-  /// The replicas that differ from what most ranks hold; empty if no majority agrees.
+  /// The replicas that differ from the majority's; empty if no majority agrees.
   const std::vector<Drift>& drifts() const noexcept { return drifts_; }
-  /// If no majority agrees on a tensor.
+  /// The disagreeing groups, if no majority agrees on a tensor.
   const Camps& camps() const noexcept { return camps_; }
 
  private:

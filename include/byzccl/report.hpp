@@ -15,18 +15,19 @@ struct Phase {
   double seconds = 0;
 };
 
-/// One stretch of a phase, in seconds of std::chrono::steady_clock, so comparable among processes
-/// of one machine. Phases may overlap: distances are added up while vectors travel.
+/// One time interval of a phase, in seconds of std::chrono::steady_clock, which is comparable among
+/// the processes of one machine. Phases may overlap: distances are summed while vectors are in
+/// flight.
 struct Span {
   std::string phase;  ///< as Phase::name
-  int add = -1;       ///< the add that it belongs to, from 0; -1: all of them
+  int add = -1;       ///< index of the bucket, from 0; -1: all buckets
   double begin = 0;
   double end = 0;
 };
 
-/// Ranks that had another result than the rest, and got the right one (`integrity`).
+/// Ranks whose result differed from the others' and was repaired (see `integrity`).
 struct Healed {
-  int owner = -1;          ///< it was the shard that this rank combines; -1: all of it (`ring`)
+  int owner = -1;          ///< owner of the affected shard; -1: the whole result (`ring`)
   std::vector<int> ranks;  ///< ascending
 
   friend bool operator==(const Healed&, const Healed&) = default;
@@ -35,36 +36,38 @@ struct Healed {
 struct Report {
   std::string rule;       ///< canonical text
   std::string algorithm;  ///< "local", "sharded", "ring" or "sketched"
-  bool fused = false;     ///< as one kernel on each rank, without messages
+  bool fused = false;     ///< ran as one fused kernel on each rank
   int n = 0;
-  /// Vectors that the rule was given, ascending. The others have weight 0, NaN for any other
-  /// number, and are in none of the lists below.
+  /// The indices of the vectors that the rule was given, ascending. The other vectors have weight
+  /// 0, have NaN for every other statistic, and appear in none of the lists below.
   std::vector<int> participating;
-  std::int64_t d = 0;             ///< columns over all adds
-  std::int64_t step = 0;          ///< exchanges that this communicator had finished before
-  bool failed = false;            ///< failed closed: the output is NaN in every coordinate
-  std::string failure;            ///< the reason in words; empty if not failed
-  double typical_reach = 0;       ///< M; 0 for rules without distances
-  std::vector<double> weights;    ///< [n] net share of each vector; empty for column rules without
-                                  ///< pre-aggregation
+  std::int64_t d = 0;        ///< total columns of all buckets
+  std::int64_t step = 0;     ///< exchanges that this communicator had finished before
+  bool failed = false;       ///< failed closed: the output is NaN in every coordinate
+  std::string failure;       ///< the reason as text; empty unless failed
+  double typical_reach = 0;  ///< M, the (n-f)-th smallest reach; 0 without distances
+  /// [n] Each vector's share of the result. Empty for coordinate-wise rules without
+  /// pre-aggregation.
+  std::vector<double> weights;
   double previous_weight = 0;     ///< share of the previous output; 0 for rules without one
   std::vector<double> scores;     ///< [n]; empty for rules without distances
   std::vector<double> reach;      ///< [n]; empty for rules without distances
   std::vector<double> distances;  ///< D [n, n] squared; empty for rules without distances
   std::vector<int> broken;        ///< broken rows, ascending
   std::vector<int> flagged;       ///< outliers of guarded_mean and clipped_mean, and broken rows
-  std::int64_t nan_columns = 0;  ///< columns that are NaN although the rule did not fail: more than
-                                 ///< f values are not finite, or no row is left. -1: a rank sent an
-                                 ///< impossible count (on a device only)
-  std::vector<Healed> healed;    ///< by owner; empty if all ranks had the same, as they should
-  std::int64_t bytes_sent = 0;   ///< by this rank, headers included
-  std::vector<double> waits;  ///< [n] seconds that this rank waited for each. Of several that are
-                              ///< late only one counts. Nothing waits for messages between
-                              ///< devices. Empty for a local aggregate
+  /// The number of columns that are NaN although the rule did not fail, because more than f values
+  /// are not finite or no row is left. -1 means that a rank sent an impossible count (only on a
+  /// device).
+  std::int64_t nan_columns = 0;
+  std::vector<Healed> healed;   ///< repairs, by owner; empty if all ranks agreed
+  std::int64_t bytes_sent = 0;  ///< by this rank, headers included
+  /// [n] Seconds that this rank waited for each rank. If several are late at once, only one of them
+  /// is charged. Messages between devices cause no waits. Empty for a local aggregate.
+  std::vector<double> waits;
   std::vector<Phase> phases;
-  std::vector<Span> spans;  ///< of a collective: by phase, then by time
+  std::vector<Span> spans;  ///< collectives only; sorted by phase, then by time
   bool enforced = true;     ///< if false, the result is the plain mean, whatever the weights say
-  /// Above 1, the n vectors are those of voters, and only `waits` and `norms` are by rank.
+  /// If above 1, the n vectors belong to voters, and only `waits` and `norms` are indexed by rank.
   int ranks_per_voter = 1;
   /// [n ranks_per_voter] the Euclidean norm of each rank's vector, +inf if it is not finite. It is
   /// empty unless the algorithm, the rule or `ranks_per_voter` measures norms anyway.

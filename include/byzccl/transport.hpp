@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How bytes travel between ranks. A transport knows no rule.
+// The interface for sending bytes between ranks. Transports are independent of rules.
 
 #pragma once
 
@@ -16,13 +16,13 @@
 
 namespace byzccl {
 
-class Device;  // the library's own: it computes on the memory that vectors lie in
+class Device;  // internal: computes on the memory that holds the vectors
 
 /// A send or receive with one peer failed. Collectives turn it into a TransportError once the ranks
-/// have agreed, over the store, whom to name.
+/// have agreed, through the store, on whom to blame.
 class PeerError : public Error {
  public:
-  /// As a peer: it is not known who, because messages of several peers move together.
+  /// The value of peer() if the peer is unknown, because messages of several peers move together.
   static constexpr int kAny = -1;
 
   PeerError(int peer, bool timed_out, const std::string& message)
@@ -35,14 +35,14 @@ class PeerError : public Error {
   bool timed_out_;
 };
 
-/// A peer sent what no rank that runs this protocol sends.
+/// A peer sent a message that violates the protocol.
 class ProtocolError : public PeerError {
  public:
   ProtocolError(int peer, const std::string& message) : PeerError(peer, false, message) {}
 };
 
-/// Messages of different channels never meet: a receive gets what was sent on its own, so ranks
-/// that are out of step cannot take one kind of message for another. Each is a sequence by itself.
+/// Channels are independent message sequences. A receive matches only sends on its own channel, so
+/// ranks that are out of step cannot mistake one kind of message for another.
 enum class Channel : std::uint8_t { kPayload, kHeaders, kEchoes, kAccounts, kDigests };
 inline constexpr int kChannels = 5;
 
@@ -53,14 +53,14 @@ enum class Content : std::uint8_t {
   kSums,      ///< norms or distances over the sender's shard
   kCombined,  ///< columns of the result
   kCount,     ///< the number of NaN columns
-  kHeld,      ///< digests of what the sender holds
+  kHeld,      ///< checksums of what the sender holds
   kSketch,    ///< the sketch and the norm of a vector
 };
 
-/// A tag that does not travel.
+/// Describes a payload message to the local transport. The tag itself is not sent.
 struct ContentTag {
   Content content = Content::kOwn;
-  DType dtype = DType::kFloat32;  ///< of the elements, where they are columns
+  DType dtype = DType::kFloat32;  ///< element type, if the message holds columns
 };
 
 /// The sum of one vector from every rank.
@@ -69,102 +69,105 @@ struct PlainSum {
   void* out = nullptr;      ///< [count]; it may be x, or this rank's row of x
   std::int64_t count = 0;
   DType dtype = DType::kFloat32;
-  bool scatters = false;  ///< rank k gets the sum of the rows k
+  bool scatters = false;  ///< reduce-scatter: rank k gets the sum of all ranks' row k
 };
 
-/// A send or receive on its way. Destroying it before it is done is allowed only after abort().
+/// A send or receive in flight. Destroying it before it is done is allowed only after abort().
 class Work {
  public:
   virtual ~Work() = default;
-  /// Returns when the buffer may be used again: on a device, by the work that is enqueued from now
-  /// on; then nothing waits here, and poll() says what goes wrong. @throws PeerError when the peer
-  /// is gone, the transport was aborted, or `deadline` has passed.
+  /// Returns when the buffer may be reused. On a device it does not block: the buffer may be reused
+  /// by work that is enqueued from now on, and Transport::poll() reports failures.
+  /// @throws PeerError if the peer is gone, the transport was aborted, or `deadline` has passed
   virtual void wait(Deadline deadline) = 0;
-  /// Whether it can never be done, because the peer is gone. Does not wait; false if not known.
+  /// Whether the work can never complete because the peer is gone. Does not block; false if
+  /// unknown.
   virtual bool is_lost() { return false; }
-  /// Whether it is done. Does not wait; false if not known. Asked only once another Work of the
-  /// transport has failed, and before abort(): the answer may end what is still under way.
+  /// Whether the work is complete. Does not block; false if unknown. It is called only after
+  /// another Work of the transport has failed, and before abort(), so the query may cancel what is
+  /// still in flight.
   virtual bool is_done() { return false; }
 };
 
-/// The control path: a few short strings that all ranks can read, even when the data path is gone.
-/// It belongs to one group for the life of that group: a new group gets an empty store. Calls may
-/// come from any thread, and may throw Error when the store itself cannot be reached.
+/// The control path: a key-value store of short strings that all ranks can read even after the data
+/// path has failed. It belongs to one group for that group's lifetime; a new group gets an empty
+/// store. Any thread may call it, and calls may throw Error if the store is unreachable.
 class Store {
  public:
   virtual ~Store() = default;
   virtual void put(const std::string& key, const std::string& value) = 0;
-  /// Never blocks for a key that is not there.
+  /// Returns nothing if the key does not exist; never waits for it.
   virtual std::optional<std::string> get(const std::string& key) = 0;
-  /// Writes `value` unless the key is there already; returns what stands: the first writer wins.
+  /// Writes `value` unless the key exists, and returns the stored value: the first writer wins.
   virtual std::string put_first(const std::string& key, const std::string& value) = 0;
-  /// The rank with whose process the store ends; -1: with none of them, or it is not known.
+  /// The rank whose process hosts the store; -1 if no rank does or it is unknown.
   virtual int host() const { return -1; }
 };
 
-/// Point-to-point messages among `size` ranks. Between two ranks the messages of a channel arrive
-/// in the order of the sends. The sizes of a send and its recv are to agree; where they do not, the
-/// recv's Work throws a ProtocolError, and nothing of the message counts as received. Calls enqueue
-/// and return. One thread at a time, but abort() may come from any.
+/// Point-to-point messages among `size` ranks. Between two ranks, the messages of a channel arrive
+/// in the order in which they were sent. A send and its recv must have the same size; otherwise the
+/// recv's Work throws a ProtocolError, and no part of the message counts as received. Calls enqueue
+/// and return. Only one thread may use a transport at a time, but any thread may call abort().
 ///
-/// A transport is either of the host, which defines the first part alone, or moves memory that lies
-/// on a device; then `data` is device memory, and the second part says how its messages are ordered
-/// with the work of that device.
+/// A host transport implements only the first group of methods. In a device transport, `data` is
+/// device memory, and the second group of methods orders messages with the device's work.
 class Transport {
  public:
   virtual ~Transport() = default;
   virtual int rank() const = 0;
   virtual int size() const = 0;
-  /// `data` must stay until the Work is done. peer != rank; 0 bytes is allowed and moves nothing.
+  /// `data` must stay valid until the Work is done, and peer != rank. A message of 0 bytes is
+  /// allowed and sends nothing.
   virtual std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                                      Channel channel = Channel::kPayload) = 0;
   virtual std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes,
                                      Channel channel = Channel::kPayload) = 0;
-  /// Sends a message of the payload. Only a transport that alters messages reads the tag
+  /// Sends a payload message. Only a transport that alters messages reads the tag
   /// (attack_transport.hpp).
   virtual std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
                                             const ContentTag& /*tag*/) {
     return send(peer, data, bytes);
   }
-  /// Whether messages can travel between this rank and `peer`. A communicator needs all peers,
+  /// Whether messages can be sent between this rank and `peer`. A communicator needs all peers,
   /// unless it has `ranks_per_voter`.
   virtual bool reaches(int /*peer*/) const { return true; }
   virtual Store& store() = 0;
-  Store& board() { return store(); }  ///< for programs of 0.1.0
-  /// Gives up: every pending and later Work fails, here and, once they notice, at the peers. Waits
-  /// until no buffer is touched any more, where a device is to let go only so long: let_go() says
-  /// whether it has. Never throws; again is a no-op, but for the wait.
+  Store& board() { return store(); }  ///< for compatibility with 0.1.0
+  /// Fails every pending and later Work, on this rank and, once they notice, on the peers. It waits
+  /// until the buffers are no longer accessed; for a device the wait is bounded, and let_go() says
+  /// whether the device has released them. It never throws. Further calls only repeat the wait.
   virtual void abort() noexcept = 0;
-  /// After a failure that all ranks hold `suspects` responsible for, and abort(): this rank has
-  /// read what it needs from the store. If the store ends with its process it stays for a while,
-  /// until the others have, too.
+  /// Called after a failure that all ranks blame on `suspects`, and after abort(), once this rank
+  /// has read what it needs from the store. If this process hosts the store, the call waits for a
+  /// limited time until the other ranks have read it too.
   virtual void stay_for_others(const std::vector<int>& /*suspects*/) noexcept {}
 
-  /// Messages between these two calls may start together, and none moves before the second. There
-  /// is no batch in a batch; a message outside is a batch of its own.
+  /// Messages between these two calls may start together, and none moves before end_batch().
+  /// Batches do not nest. A message outside a batch forms its own batch.
   virtual void start_batch() {}
   virtual void end_batch() {}
-  /// Orders messages from now on after all work that the device has been given so far.
+  /// Orders later messages after all work that has been enqueued on the device so far.
   virtual void await_device() {}
-  /// Whether the transport has a sum of its own, such as ncclAllReduce. All ranks say the same.
+  /// Whether the transport has a native sum, such as ncclAllReduce. All ranks must answer alike.
   virtual bool has_sum() const { return false; }
   /// Enqueues that sum like a batch of messages, and orders the device's later work after it.
   /// @throws PeerError
   virtual void sum(const PlainSum& /*sum*/) { throw Error("this transport has no sum of its own"); }
-  /// Where messages from host memory travel, which are waited for one by one.
+  /// The transport for messages in host memory, which are waited for individually.
   virtual Transport& control() { return *this; }
-  /// @throws PeerError if messages that were waited for have gone wrong
+  /// @throws PeerError if a message failed after its wait() returned
   virtual void poll() {}
-  /// After abort(): false while a device may still touch buffers, because it could not be stopped.
-  /// Those must stay. Any thread.
+  /// After abort(): false while a device that could not be stopped may still access buffers, which
+  /// must then stay valid. Any thread may call it.
   virtual bool let_go() const noexcept { return true; }
-  /// While a call waits for peers it calls `check` often, and what that throws ends the wait.
+  /// Sets a callback that is polled while a call waits for peers. An exception from it ends the
+  /// wait.
   virtual void interrupt_by(std::function<void()> /*check*/) {}
 
  private:
   friend std::shared_ptr<Device> device_of(Transport& transport);
-  /// Makes what computes on the memory that messages lie in; null: the host does. It belongs to one
-  /// communicator, and is made before the first message.
+  /// Creates the Device that computes on the messages' memory; null means the host. The Device
+  /// belongs to one communicator and is created before the first message.
   virtual std::shared_ptr<Device> make_device() { return nullptr; }
 };
 

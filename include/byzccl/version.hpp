@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The version, once: CMake and Python read it from here.
+// The only definition of the version; CMake and Python read it from here.
 
 #pragma once
 

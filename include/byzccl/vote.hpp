@@ -8,23 +8,24 @@
 
 namespace byzccl {
 
-/// How one vector counts.
+/// The participation and weight of one vector.
 struct Vote {
-  /// False: the rule never sees the vector, such as that of a rank without data.
+  /// If false, the rule never sees the vector. Use it for a rank without data, for example.
   bool participates = true;
-  /// How many samples or tokens the vector is the mean of: finite, and not negative. With 0 it does
-  /// not participate. None: all vectors count alike. Either all that participate have one, or none.
+  /// The number of samples or tokens that the vector averages, finite and non-negative. A vector of
+  /// weight 0 does not participate. Without weights all vectors count equally. Either all
+  /// participating vectors have a weight or none does.
   std::optional<double> weight = std::nullopt;
 
   /// Whether the rule sees the vector.
   bool counts() const { return participates && weight != 0; }
 };
 
-/// The default of weight_cap: a weight counts as at most this many times the lower median of those
-/// that participate.
+/// The default of weight_cap: a weight counts as at most this many times the lower median of the
+/// participating weights.
 inline constexpr double kWeightCap = 2;
 
-/// A rank's part in one reduction among ranks, beside its vector.
+/// What a rank passes to one collective reduction in addition to its vector.
 struct Ballot {
   Vote vote = {};                  ///< for its own vector
   double weight_cap = kWeightCap;  ///< at least 1; the same on all ranks
@@ -36,10 +37,10 @@ struct Ballot {
   /// is the same on all ranks.
   bool enforce = true;
   /// If true, a communicator with `Algorithm::kSketched` runs this reduction as `kSharded`, which
-  /// takes every rule and rounds as aggregate() does. It is the same on all ranks.
+  /// supports every rule and rounds as aggregate() does. It is the same on all ranks.
   bool exact = false;
-  /// If true, this rank tells the others when its vector is exactly zero (Report::zeros). The
-  /// search ends at the first other value. Vectors on a CUDA device are not searched.
+  /// If true, this rank reports to the others when its vector is exactly zero (Report::zeros). The
+  /// search ends at the first non-zero value. Vectors on a CUDA device are not searched.
   bool finds_zeros = false;
 };
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How the blocks of a combine by columns share columns, and what they keep in shared memory.
+// The block layout and the shared memory of the coordinate-wise kernels.
 
 #pragma once
 
@@ -9,25 +9,28 @@
 
 namespace byzccl::kernels {
 
-/// How a block shares columns when its network has N places; N = 0: any number, in shared memory.
+/// How a block divides columns among its threads for a sorting network of N inputs. N = 0 means any
+/// number of rows, sorted in shared memory. W is a word type of column_words.cuh.
 template <class W, int N>
 struct ColumnBlock {
-  static constexpr int kPlaces = 32768 / static_cast<int>(sizeof(W));  ///< of sorted words, at most
+  /// Maximum words in shared memory.
+  static constexpr int kPlaces = 32768 / static_cast<int>(sizeof(W));
   static constexpr int kRegisters = 256 / static_cast<int>(sizeof(W));
-  /// Words of a thread: as many as 64 registers allow, of at most 16 bytes; of two columns half as
-  /// many, whose elements take a register each where they are loaded one by one.
+  /// A thread gets as many words per row (kWords) as 64 registers allow, up to 16 bytes. Two-column
+  /// words get half as many, because each element needs a register when elements are loaded
+  /// individually.
   static constexpr int kWide = W::kColumns == 1 ? 16 : 8;
   static constexpr int kWords = N == 0 || N > 2 * kWide ? 1 : kRegisters / (N > kWide ? 32 : 16);
   static constexpr int kThreads = N == 0 ? 32 : N * 128 <= kPlaces ? 128 : 64;
-  /// At least, of a multiprocessor: a thread has up to 128 registers, or 168.
+  /// The minimum number of blocks per SM, which allows 128 registers per thread, or 168 if N > 32.
   static constexpr int kBlocks = (N > 32 ? 384 : 512) / kThreads;
 
-  /// Words of a row; above 64 rows they depend on how many fit.
+  /// Words per row in a block. Above 64 rows, shared memory limits them.
   BYZCCL_HD static constexpr int words(int rows) {
     if (N > 0) return kThreads * kWords;
     return kPlaces / rows < kThreads ? kPlaces / rows : kThreads;
   }
-  /// Columns of the block.
+  /// Columns per block.
   BYZCCL_HD static constexpr int width(int rows) { return words(rows) * W::kColumns; }
 };
 
@@ -38,7 +41,7 @@ struct ColumnShared {
   Found found;
 };
 
-/// One place a row of the words in shared memory.
+/// A strided view of words in shared memory, with one word per row.
 template <class W>
 struct Strided {
   W* first;
@@ -46,11 +49,11 @@ struct Strided {
   __device__ W& operator[](int i) const { return first[i * stride]; }
 };
 
-/// One column of words at hand, or of Strided ones.
+/// One column of an array of words, in registers or Strided.
 template <class Words>
 struct SortedColumn {
   const Words& words;
-  int column;  ///< of a word
+  int column;  ///< index within a word
   __device__ auto operator[](int i) const { return words[i][column]; }
 };
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The rows of a combine by columns, from memory into registers.
+// Loads the rows of a coordinate-wise kernel from memory into registers.
 
 #pragma once
 
@@ -14,40 +14,42 @@
 
 namespace byzccl::kernels {
 
-/// The input of a combine besides the rows as they were sent.
+/// The arguments of a coordinate-wise kernel, apart from the vectors.
 struct ColumnJob {
   Window window;
-  std::int64_t first_column = 0;  ///< of the vectors and of out
+  std::int64_t first_column = 0;  ///< offset into the vectors and the output
   std::int64_t columns = 0;
   const Mix* mixes = nullptr;    ///< null: the rows are the vectors
-  int vectors = 0;               ///< of which the mixes are made, where a kernel forms the rows
+  int vectors = 0;               ///< number of input vectors, if the kernel forms the rows
   const void* formed = nullptr;  ///< [rows, stride] of the compute type, at first_column
   std::int64_t stride = 0;
   rules::Outcome* outcome = nullptr;
-  bool is_aligned = false;  ///< the rows are the vectors, and a thread's words lie at one access
+  bool is_aligned = false;  ///< the rows are the vectors, aligned for one load per thread and row
 };
 
-/// Rows that are not the vectors as they are: a matrix says what each is.
+/// The location of each row, if the rows are defined by a weight matrix.
 struct RowsFound {
   const void* row[kMaxVectors];         ///< null: absent
   std::uint8_t is_formed[kMaxVectors];  ///< the row is of the compute type
-  unsigned long long odd;  ///< rows that are absent, of another type than the first, or unaligned
+  /// Count of rows that are absent, unaligned, or unlike the first in type.
+  unsigned long long odd;
 };
 
-/// The rows of a network of N places; N = 0: of any number.
+/// Loads the rows for a sorting network of N inputs; N = 0 means any number.
 template <class T, class W, int V, int N>
 struct ColumnRows {
   using C = Compute<T>;
   using Found = RowsFound;
   static constexpr int kWords = V;
-  static constexpr int kColumns = V * W::kColumns;  ///< of a thread
+  static constexpr int kColumns = V * W::kColumns;  ///< per thread
 
-  /// The vectors; where they are the rows, and fewer than N, a row again for each place left.
+  /// If the vectors are the rows and there are fewer than N, the table is padded with a repeated
+  /// row.
   const RowTable<kMaxRows>& vectors;
   const ColumnJob& job;
   RowsFound& found;
 
-  /// Fills `found` where there is a matrix. All threads of the block.
+  /// Fills `found` if there is a weight matrix. All threads of the block must call it.
   __device__ void find() const {
     if (job.mixes == nullptr) return;
     if (threadIdx.x == 0) found.odd = 0;
@@ -73,9 +75,9 @@ struct ColumnRows {
     __syncthreads();
   }
 
-  /// The words from `column` on, as they come; those of absent rows are infinite, and those beyond
-  /// the rows anything. Choices that are alike for all rows are made before: else each load waits
-  /// for the last. `places` are N places of the thread's own, `stride` apart.
+  /// Loads the words that start at `column`. Absent rows are infinite, and words beyond the last
+  /// row are unspecified. Branches that apply to all rows are taken first; otherwise each load
+  /// would wait for the previous one. `places` is the thread's scratch of N words, `stride` apart.
   __device__ void load(std::int64_t column, std::int64_t count, W* places, int stride,
                        W (&words)[V][N]) const {
     if (count >= kColumns) {
@@ -83,7 +85,7 @@ struct ColumnRows {
       const std::int64_t first = job.first_column + column;
       if (job.is_aligned) return load_together<T, true>(vector, first, words);
       if (job.mixes == nullptr) return load_together<T, false>(vector, first, words);
-      if constexpr (W::kColumns == 1) {  // others are the vectors
+      if constexpr (W::kColumns == 1) {  // two-column words are used only without a matrix
         const auto row = [&](int i) { return found.row[i < job.window.rows ? i : 0]; };
         if (found.odd == 0 && (std::is_same_v<T, C> || found.is_formed[0])) {
           return load_together<C, true>(row, column, words);
@@ -93,7 +95,7 @@ struct ColumnRows {
     }
 #pragma unroll
     for (int v = 0; v < V; ++v) {
-#pragma unroll 1  // rare, so short
+#pragma unroll 1  // a rare path, so keep the code small
       for (int i = 0; i < N; ++i) {
         places[i * stride] =
             i < job.window.rows ? word(i, column + v * W::kColumns, count - v * W::kColumns) : W{};
@@ -103,7 +105,7 @@ struct ColumnRows {
     }
   }
 
-  /// A word of row i, of any kind; zeros from `count` columns on.
+  /// Loads one word of row i, of any kind. Columns from `count` on are zero.
   __device__ W word(int i, std::int64_t column, std::int64_t count) const {
     W words[1] = {W::infinity()};
     if (job.mixes == nullptr) {
@@ -120,9 +122,9 @@ struct ColumnRows {
     return words[0];
   }
 
-  /// Of elements X: all columns at one access, or one word after the other, element by element. All
-  /// loads are under way before the first is used, so there is one for each place: where rows are
-  /// fewer, `row` gives one of them again.
+  /// Loads elements of type X: all columns in one access if `whole`, else word by word and element
+  /// by element. All N loads are issued before the first is used, so `row` must repeat a row if
+  /// there are fewer than N.
   template <class X, bool whole, class Row>
   __device__ void load_together(const Row& row, std::int64_t column, W (&words)[V][N]) const {
     constexpr int kTogether = whole ? V : 1;  // words
@@ -141,8 +143,8 @@ struct ColumnRows {
         }
       }
 #if defined(__CUDA_ARCH__)
-      // Without it the assembler uses each row before it loads the next, to save registers. Above
-      // 32 rows there are none to spare, nor are there for the addresses of 32 rows' next elements.
+      // Without this barrier, ptxas uses each row before it loads the next, to save registers.
+      // There are no registers to spare above 32 rows, or for the element addresses of 32 rows.
       if constexpr (N <= (whole ? 32 : 16)) __syncwarp(__activemask());
 #endif
 #pragma unroll

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The registers in which columns are sorted: one value each in the type they are computed in, or
-// elements of 16 bits of two neighbouring columns, which one instruction compares.
+// The registers ("words") in which columns are sorted. A word holds either one value in the compute
+// type, or the 16-bit elements of two adjacent columns, which one instruction compares.
 
 #pragma once
 
@@ -14,7 +14,7 @@
 
 namespace byzccl::kernels {
 
-/// A column's value. C: a compute type.
+/// A word with one column's value, in compute type C.
 template <class C>
 struct WideWord {
   static constexpr int kColumns = 1;
@@ -24,7 +24,7 @@ struct WideWord {
     constexpr C kInfinity = std::numeric_limits<C>::infinity();
     return {negative ? -kInfinity : kInfinity};
   }
-  /// Makes a value that is not finite +inf. Returns how many of each column were so, 16 bits a
+  /// Replaces a non-finite value with +inf. Returns the number of replacements, in 16 bits per
   /// column.
   __device__ unsigned replace_bad() {
     using std::fabs;
@@ -35,8 +35,8 @@ struct WideWord {
   __device__ C operator[](int /*column*/) const { return value; }
 };
 
-/// Of two zeros the negative one is the smaller, as instructions have it. So networks of any size
-/// sort to the same bits. No operand is NaN.
+/// Orders -0 before +0, as the hardware instructions do, so that networks of any size give bitwise
+/// identical results. No operand may be NaN.
 template <class C>
 __device__ bool comes_before(C a, C b) {
   using std::signbit;
@@ -52,7 +52,8 @@ __device__ C greater(C a, C b) {
   return comes_before(b, a) ? a : b;
 }
 #if defined(__CUDA_ARCH__)
-// One instruction each. For float64 there is none, and fmin() takes more registers than the above.
+// Each is one instruction. float64 has no such instruction, and fmin() takes more registers than
+// the above.
 __device__ inline float lesser(float a, float b) { return fminf(a, b); }
 __device__ inline float greater(float a, float b) { return fmaxf(a, b); }
 #endif
@@ -65,8 +66,8 @@ __device__ void compare_exchange(WideWord<C>& low, WideWord<C>& high) {
   high.value = greater(a, b);
 }
 
-/// The elements of two columns, the first one in the lower half. None is NaN where they are
-/// compared. T: of 16 bits.
+/// A word with the 16-bit elements of two columns, the first in the lower half. Neither may be NaN
+/// when words are compared.
 template <class T>
 struct PairWord {
   static constexpr int kColumns = 2;
@@ -85,8 +86,8 @@ struct PairWord {
   }
 };
 
-/// Whether all words that it has seen are finite. Zero times anything else is NaN, and the sum of
-/// such products takes the units that minima and maxima leave idle.
+/// Checks that all added words are finite by summing 0 times each word, which is NaN for a
+/// non-finite one. These FMAs run on units that the minima and maxima leave idle.
 template <class W>
 struct FiniteCheck;
 
@@ -112,7 +113,7 @@ __device__ void compare_exchange(PairWord<T>& low, PairWord<T>& high) {
   high.bits = greater_halves<T>(a, b);
 }
 
-/// V words of elements of type C, or of such as are computed in it.
+/// Converts V elements to words of their compute type C.
 template <class T, class C, int V>
 __device__ void make_words(const Pack<T, V>& elements, WideWord<C> (&to)[V]) {
 #pragma unroll

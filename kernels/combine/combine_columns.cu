@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Launches the coordinate-wise kernel with the sorting network that fits the rows.
 #include "kernels/combine/combine_columns.cuh"
 
 #include <algorithm>
@@ -40,7 +41,7 @@ void launch_network(const Vectors& vectors, const ColumnJob& job, T* out, cudaSt
   launch_kernel<W, N, ColumnUse::kWindow>(vectors, job, out, stream);
 }
 
-/// The smallest network of N, Larger.. places that takes all rows.
+/// Launches the smallest network among N, Larger... that holds all rows.
 template <class W, int N, int... Larger, class T>
 void launch_smallest(const Vectors& vectors, const ColumnJob& job, T* out, cudaStream_t stream) {
   if constexpr (sizeof...(Larger) > 0) {
@@ -49,7 +50,8 @@ void launch_smallest(const Vectors& vectors, const ColumnJob& job, T* out, cudaS
   launch_network<W, N>(vectors, job, out, stream);
 }
 
-/// Up to 64 rows. Rows that are formed are wider than elements, and which are is known late.
+/// Handles up to 64 rows. With a weight matrix it uses wide words, because formed rows are in the
+/// compute type and only the device knows which rows are formed.
 template <class T>
 void launch_sorted(const Vectors& vectors, const ColumnJob& job, T* out, cudaStream_t stream) {
   if constexpr (sizeof(T) == 2) {

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: MIT
-// Windows of sorted columns.
+// The kernel of the coordinate-wise rules, which averages a window of each sorted column.
 //
 //   rows  W x [rows, columns]   each element read once
 //   out   [columns]             T
 //
-// A thread takes V words W of a column or two each. Up to 64 rows it sorts them in registers, by a
-// network whose comparators are known at compile time, and takes there what lies at places that are
-// alike for all columns. Other windows find their places in shared memory, where a thread's words
-// lie in a bank of their own. Above 64 rows they are sorted there too. No thread reads another's
-// columns: there are no barriers but the one for the table of rows.
+// A thread takes V words W of one or two columns each. Up to 64 rows it sorts them in registers, by
+// a network whose comparators are known at compile time, and evaluates fixed-position windows
+// there. Data-dependent windows are evaluated in shared memory, where each thread's words have
+// their own bank. Above 64 rows the sort also runs in shared memory. No thread reads another's
+// columns, so the only barriers are those for the table of rows.
 
 #pragma once
 
@@ -34,7 +34,7 @@ __device__ void sort_registers(W (&v)[N], std::index_sequence<Is...>) {
   (compare_exchange(v[rules::kNetwork<N>[Is].low], v[rules::kNetwork<N>[Is].high]), ...);
 }
 
-/// Whether columns of a word have more than f values that were replaced.
+/// Returns one bit for each column of a word in which more than f values were replaced.
 template <class W>
 __device__ unsigned more_than(int f, unsigned replaced) {
   unsigned columns = 0;
@@ -45,8 +45,8 @@ __device__ unsigned more_than(int f, unsigned replaced) {
   return columns;
 }
 
-/// Makes words comparable: the thread's columns that become NaN, a bit each. Rarely more than a
-/// look at each word.
+/// Replaces non-finite values with +inf, and returns one bit for each of the thread's columns that
+/// becomes NaN. In the common case this costs only one check per word.
 template <class W, int V, int N>
 __device__ unsigned replace_bad(const Window& window, W (&words)[V][N]) {
   FiniteCheck<W> check[V];
@@ -72,7 +72,7 @@ __device__ unsigned replace_bad(const Window& window, W (&words)[V][N]) {
   return nan;
 }
 
-/// Fills the places beyond the rows with infinities, the first `below` of them negative.
+/// Pads the network's unused inputs with infinities, the first `below` of them negative.
 template <class W, int V, int N>
 __device__ void fill_up(int rows, int below, W (&words)[V][N]) {
   if (rows == N) return;
@@ -84,19 +84,20 @@ __device__ void fill_up(int rows, int below, W (&words)[V][N]) {
   }
 }
 
-/// The mean of some places, as rules::mean_of, without an index that is not known at compile time.
+/// Like rules::mean_of, but uses only compile-time indices, so that the values stay in registers.
 template <class C, int N, class W>
 __device__ C mean_in_registers(const rules::Places& places, const W (&sorted)[N], int column) {
-  C sum = -C(0);  // adds nothing, to -0 either
+  C sum = -C(0);  // -0 is the additive identity, even for -0
   const std::uint64_t kept = ~std::uint64_t{0} >> (64 - places.count) << places.first;
 #pragma unroll
   for (int i = 0; i < N; ++i) {
-    if ((kept >> i & 1) != 0) sum += sorted[i][column];  // one instruction asks, not two
+    // A bit test is one instruction, a range two.
+    if ((kept >> i & 1) != 0) sum += sorted[i][column];
   }
   return sum / static_cast<C>(places.count);
 }
 
-/// The values of the columns of a sorted word.
+/// Evaluates the window for each column of a sorted array of words.
 template <ColumnUse use, int N, class W, class C>
 __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
                           C (&value)[W::kColumns]) {
@@ -104,7 +105,7 @@ __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
 #pragma unroll
     for (int c = 0; c < W::kColumns; ++c) {
       const SortedColumn column{sorted, c};
-      // The middle of the rows is that of N, or one less.
+      // The padding moves the median to the middle of N values, or of N - 1 for an odd count.
       value[c] = window.rows % 2 == 0
                      ? rules::window_mean(Window{WindowKind::kMedian, N}, column)
                      : rules::window_mean(Window{WindowKind::kMedian, N - 1}, column);
@@ -125,8 +126,8 @@ __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
   }
 }
 
-/// The values of a thread's columns from `column` on, and as bits those that become NaN instead.
-/// shared: the thread's places.
+/// Computes the results of a thread's columns from `column` on, and returns one bit for each column
+/// that becomes NaN instead. `shared` is the thread's scratch.
 template <ColumnUse use, int N, class W, int V, class Rows, class C>
 __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t count, W* shared,
                             C (&value)[V][W::kColumns]) {
@@ -159,8 +160,8 @@ __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t cou
 }
 
 /// Calls store(pack, column, count) for each of the job's columns, which the blocks of the grid
-/// share; adds the columns that become NaN to the outcome. A thread reads its columns of all rows
-/// before it stores them. Rows: where they come from.
+/// share; adds the number of NaN columns to the outcome. A thread reads its columns of all rows
+/// before it stores them. `Rows` loads the rows.
 template <class T, class W, int N, ColumnUse use,
           class Rows = ColumnRows<T, W, ColumnBlock<W, N>::kWords, N>, class Store>
 __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob& job,
@@ -194,7 +195,7 @@ __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob
     }
     store(result, column, count);
   }
-#pragma unroll  // in registers; the sums of block.cuh take shared memory and barriers
+#pragma unroll  // warp shuffles avoid the shared memory and barriers of block.cuh
   for (int half = 16; half > 0; half /= 2) nan_columns += __shfl_xor_sync(~0u, nan_columns, half);
   if (threadIdx.x % 32 == 0 && nan_columns > 0) {
     static_assert(sizeof(unsigned long long) == sizeof(job.outcome->nan_columns));
@@ -203,7 +204,7 @@ __device__ void combine_block(const RowTable<kMaxRows>& vectors, const ColumnJob
   }
 }
 
-/// out [columns] from job.first_column on.
+/// Writes job.columns columns of `out`, starting at job.first_column.
 template <class T, class W, int N, ColumnUse use>
 __global__ void __launch_bounds__(ColumnBlock<W, N>::kThreads, ColumnBlock<W, N>::kBlocks)
     combine_columns_kernel(const __grid_constant__ RowTable<kMaxRows> vectors,

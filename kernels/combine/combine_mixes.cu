@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Windows of sorted columns of rows y = W x, in one read of the vectors.
+// Applies a coordinate-wise rule to the rows y = W x, reading the vectors only once.
 
 #include <algorithm>
 
@@ -11,13 +11,13 @@
 namespace byzccl::kernels {
 namespace {
 
-/// Each block lists W once, which takes as long as hundreds of columns do.
+/// The grid is limited because each block loads W once, which costs as much as hundreds of columns.
 constexpr std::int64_t kMostMixingBlocks = 1024;
 
 template <class T, int N>
 using MixingBlock = ColumnBlock<WideWord<Compute<T>>, N>;
 
-/// Of a multiprocessor, at least: a thread has up to 128 registers, for float64 255.
+/// The minimum number of blocks per SM, which allows 128 registers per thread, or 255 for float64.
 template <class T, int N>
 inline constexpr int kMixingBlocks =
     MixingBlock<T, N>::kBlocks * 4 / static_cast<int>(sizeof(Compute<T>));

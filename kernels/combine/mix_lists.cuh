@@ -10,8 +10,9 @@
 
 namespace byzccl::kernels {
 
-/// Lists the vectors of non-zero weight in ascending order; weight: that of vector threadIdx.x, 0
-/// where there is none. By a block of kThreads threads, in CountShared<kThreads>.
+/// Lists the vectors of non-zero weight in ascending order. `weight` belongs to vector threadIdx.x,
+/// and is 0 if there is no such vector. All kThreads threads of the block must call it, with
+/// CountShared<kThreads> of shared memory.
 template <int kThreads>
 __device__ void list_vectors(double weight, Mix& mix) {
   const int rank = static_cast<int>(threadIdx.x);
@@ -19,13 +20,13 @@ __device__ void list_vectors(double weight, Mix& mix) {
   if (weight != 0) {
     mix.vector[before] = static_cast<std::uint16_t>(rank);
     mix.weight[before] = weight;
-    if (before == 0) mix.copies = weight == 1;  // as far as the first vector can tell
+    if (before == 0) mix.copies = weight == 1;  // provisional; see finish()
   }
   if (rank + 1 == kThreads) mix.count = before + (weight != 0);
   __syncthreads();
 }
 
-/// Adds vector `index` behind those that are listed. One thread's work, as finish().
+/// Appends vector `index` to the list. Only one thread calls it, as with finish().
 __device__ inline void append(int index, double weight, Mix& mix) {
   if (mix.count == 0) mix.copies = weight == 1;
   mix.vector[mix.count] = static_cast<std::uint16_t>(index);
@@ -41,8 +42,8 @@ __device__ inline void finish(double divisor, double scale, bool absent, Mix& mi
   mix.copies = mix.count == 1 && mix.copies && divisor <= 1 && scale == 1;
 }
 
-/// Lists the vectors of row `row` of W, by a block of kThreads >= `ranks` threads. Thread 0 ends
-/// the list after the others have left.
+/// Lists the vectors of row `row` of W, using a block of kThreads >= `ranks` threads. Thread 0
+/// completes the list after the other threads have returned.
 template <int kThreads>
 __device__ void list_row(int ranks, const rules::Decision& decision, int row, bool has_previous,
                          Mix& mix) {
@@ -52,7 +53,7 @@ __device__ void list_row(int ranks, const rules::Decision& decision, int row, bo
   list_vectors<kThreads>(!absent && rank < ranks ? decision.weights[row * ranks + rank] : 0, mix);
   if (rank != 0) return;
   const double divisor = outcome.divisor > 0 ? mix.count : 0;
-  if (!absent && has_previous && outcome.previous_weight != 0) {  // no previous output is zeros
+  if (!absent && has_previous && outcome.previous_weight != 0) {  // a missing one counts as zeros
     append(ranks, outcome.previous_weight, mix);
   }
   finish(divisor, 1, absent, mix);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Rows y = W x of few vectors for a combine by columns. A thread loads its columns of all vectors
-// once, and forms every row from registers, next to the sort.
+// Forms the rows y = W x of a few vectors for a coordinate-wise kernel. A thread loads its columns
+// of all vectors once and forms every row in registers, just before the sort.
 
 #pragma once
 
@@ -8,34 +8,34 @@
 
 namespace byzccl::kernels {
 
-/// W in the shared memory of a block: N rows of N vectors, of which some may not be there.
+/// W in a block's shared memory, for up to N rows and N vectors.
 template <class C, int N>
 struct MixesFound {
   alignas(16) C weight[N][N];  ///< [row, vector]; 0: none
   C divisor[N];
   C scale[N];
-  unsigned used[N];  ///< the vectors of a row, a bit each
+  unsigned used[N];  ///< bit mask of each row's vectors
   bool absent[N];
-  bool are_copies;  ///< each row is a vector as it is
-  bool finishes;    ///< a row is divided, scaled or absent
-  RowsFound rows;   ///< where they are copies
+  bool are_copies;  ///< each row is a copy of one vector
+  bool finishes;    ///< some row is divided, scaled or absent
+  RowsFound rows;   ///< used if are_copies
 };
 
-/// The counterpart of ColumnRows where job.mixes are of job.vectors <= N vectors.
+/// The counterpart of ColumnRows for mixes of job.vectors <= N vectors.
 template <class T, int N>
 struct MixedRows {
   using C = Compute<T>;
   using Word = WideWord<C>;
   using Found = MixesFound<C, N>;
-  /// Words of a thread: the vectors take as many registers as the rows.
+  /// Words per thread and row. The vectors need as many registers as the rows.
   static constexpr int kWords = 128 / (static_cast<int>(sizeof(C)) * N);
   using Sent = ColumnRows<T, Word, kWords, N>;
 
-  const RowTable<kMaxRows>& vectors;  ///< where they are fewer than N, the first again
+  const RowTable<kMaxRows>& vectors;  ///< padded to N by repeating the first
   const ColumnJob& job;
   Found& found;
 
-  /// Fills `found`. All threads of the block.
+  /// Fills `found`. All threads of the block must call it.
   __device__ void find() const {
     const int i = static_cast<int>(threadIdx.x);
     if (i < N) {
@@ -64,7 +64,7 @@ struct MixedRows {
   /// As ColumnRows::load().
   __device__ void load(std::int64_t column, std::int64_t count, Word* places, int stride,
                        Word (&words)[kWords][N]) const {
-    if (found.are_copies) {  // of every bit, also of the sign of a zero
+    if (found.are_copies) {  // copy exactly, including the sign of a zero
       ColumnJob as_rows;
       as_rows.window.rows = job.window.rows;
       as_rows.mixes = job.mixes;
@@ -97,7 +97,7 @@ struct MixedRows {
     for (int v = 0; v < kWords; ++v) {
 #pragma unroll
       for (int i = 0; i < N; ++i) places[i * stride] = words[v][i];
-#pragma unroll 1  // divisions are long
+#pragma unroll 1  // divisions expand to many instructions
       for (int i = 0; i < job.window.rows; ++i) {
         const bool is_bad = found.absent[i] || (found.used[i] & bad[v]) != 0;
         const C y = places[i * stride].value / found.divisor[i] * found.scale[i];
@@ -109,7 +109,7 @@ struct MixedRows {
   }
 
  private:
-  /// Row i of W, by one thread; the rest of it is as if there were no vector.
+  /// Loads row i of W, in one thread. Entries of unused vectors keep their defaults.
   __device__ void list(int i) const {
     const Mix& mix = job.mixes[i];
     const bool plain = mix.divisor > 0 || mix.copies;
@@ -125,8 +125,9 @@ struct MixedRows {
     found.scale[i] = static_cast<C>(mix.scale);
   }
 
-  /// Makes elements that are not finite zeros: no weight of 0 would keep them from a row. Returns
-  /// whether there are any; bad: the vectors that have them, for each word.
+  /// Replaces non-finite elements with zeros, because even a weight of 0 would turn them into NaN.
+  /// Returns whether there were any, and sets in `bad` a mask of the affected vectors for each
+  /// word.
   __device__ static bool take_out_bad(Word (&x)[kWords][N], unsigned (&bad)[kWords]) {
     FiniteCheck<Word> check;
 #pragma unroll

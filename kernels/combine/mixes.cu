@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The rows of W, and those that the steps before a rule make, as lists of vectors. A block a row.
+// Converts the rows of W, and the rows that pre-aggregations produce, to lists of vectors. Each
+// block handles one row.
 
 #include "kernels/combine/mix_lists.cuh"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One row of y = W x as the kernels that form it read it.
+// The representation of one row of y = W x, and the code that computes the row.
 
 #pragma once
 
@@ -12,30 +12,31 @@
 
 namespace byzccl::kernels {
 
-/// y = the sum of the vectors, divided once by `divisor` where that is above 1, else the sum of
-/// each times its weight; then times `scale`. Without vectors y is zero, which is a vote like any
-/// other; a row that is no vote is absent: +inf.
+/// One row y. If `divisor` is positive, y is the sum of the vectors divided once by it; otherwise y
+/// is their weighted sum. y is then multiplied by `scale`. A row without vectors is zero and still
+/// votes; an absent row does not vote and is +inf.
 struct Mix {
   double divisor = 0;
   double scale = 1;
   std::int32_t count = 0;          ///< vectors of non-zero weight
-  std::int32_t copies = 0;         ///< y is vector[0] as it is, bit for bit
-  std::int32_t absent = 0;         ///< then it has no vectors
+  std::int32_t copies = 0;         ///< y is a bitwise copy of vector[0]
+  std::int32_t absent = 0;         ///< an absent row has no vectors
   double weight[kMaxRows];         ///< [count]
   std::uint16_t vector[kMaxRows];  ///< [count] ascending; the previous output comes last
 };
 
-/// V columns of y from element `column` of the vectors on; `rows.x` are the vectors, a null one
-/// zeros. aligned: they are there, and V columns of each lie at one access.
+/// Computes V columns of y, starting at `column`. `rows.x` are the vectors, and a null one counts
+/// as zeros. `aligned` means that none is null and that V columns of each can be loaded in one
+/// access.
 template <class T, int V, class Table>
 __device__ void form(const Table& rows, const Mix& mix, std::int64_t column, std::int64_t count,
                      bool aligned, Compute<T> (&y)[V]) {
   using C = Compute<T>;
-  constexpr int kTogether = 4;  // loads under way; where vectors are fewer, again of the last one
+  constexpr int kTogether = 4;  // loads in flight; the last vector is repeated as padding
   const bool plain = mix.divisor > 0 || mix.copies;
   const bool whole = aligned && count >= V;
   const int vectors = mix.count;
-  // -0 changes no sum, a first -0 either.
+  // Start from -0, which changes no sum, even if the first term is -0.
   const C none = mix.absent ? std::numeric_limits<C>::infinity() : C(0);
 #pragma unroll
   for (int v = 0; v < V; ++v) y[v] = vectors > 0 ? -C(0) : none;
@@ -44,7 +45,7 @@ __device__ void form(const Table& rows, const Mix& mix, std::int64_t column, std
       return static_cast<const T*>(rows.x[mix.vector[k + j < vectors ? k + j : vectors - 1]]);
     };
     Pack<T, V> packs[kTogether];
-    if (whole) {  // asked once: else each load waits for the last
+    if (whole) {  // hoisted, or each load would wait for the previous one
 #pragma unroll
       for (int j = 0; j < kTogether; ++j) packs[j] = load_whole<Pack<T, V>>(vector(j) + column);
     } else {

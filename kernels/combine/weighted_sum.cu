@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Launches the kernels of weighted_sum.cuh.
 #include "kernels/combine/weighted_sum.cuh"
 
 #include <algorithm>

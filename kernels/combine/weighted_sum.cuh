@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// y = W x, from the lists of vectors that W gives weight: only selected rows are read, in rank
-// order.
+// Computes y = W x from the lists of vectors with non-zero weight. Only selected vectors are read,
+// in rank order.
 
 #pragma once
 
@@ -13,7 +13,7 @@ namespace byzccl::kernels {
 
 inline constexpr int kSumThreads = 256;
 
-/// Columns of a thread: as many elements as one access stores.
+/// Columns per thread: as many elements as one access stores.
 template <class Stored>
 inline constexpr int kSumColumns = kWidest<Stored>;
 
@@ -23,8 +23,8 @@ inline constexpr std::int64_t kSumWidth = std::int64_t{kSumThreads} * kSumColumn
 
 /// Calls store(pack, column, count) for the columns of the first row of W, or of NaN if the
 /// decision failed closed or W has no row; the blocks of the grid share them. A thread reads its
-/// columns of all rows before it stores them, so they may go to one of the rows. aligned: as form()
-/// has it, of the rows' first columns.
+/// columns of all rows before it stores them, so the output may be one of the rows. `aligned` is as
+/// in form(), for the rows' first columns.
 template <class T, int kThreads, class Table, class Store>
 __device__ void sum_columns(const Table& rows, std::int64_t columns, bool aligned, const Mix& mix,
                             const rules::Outcome* outcome, Store&& store) {
@@ -54,7 +54,7 @@ __device__ void sum_columns(const Table& rows, std::int64_t columns, bool aligne
   }
 }
 
-/// out [columns] = the first row of W, as sum_columns() has it.
+/// Writes the first row of W x to out [columns]; see sum_columns().
 template <class T>
 __global__ void __launch_bounds__(kSumThreads)
     weighted_sum_kernel(const __grid_constant__ RowTable<kMaxRows> rows, std::int64_t columns,
@@ -65,8 +65,9 @@ __global__ void __launch_bounds__(kSumThreads)
                               });
 }
 
-/// y [row_count, stride] = the rows that are more than one vector as it is, or all of them if
-/// `every`. blocks_per_row blocks share a row. aligned: as form() has it, from first_column on.
+/// Writes the rows of y [row_count, stride], skipping absent rows and copies of one vector unless
+/// `every` is set. blocks_per_row blocks share each row. `aligned` is as in form(), starting at
+/// first_column.
 template <class T>
 __global__ void __launch_bounds__(kSumThreads)
     form_rows_kernel(const __grid_constant__ RowTable<kMaxRows> rows, std::int64_t first_column,

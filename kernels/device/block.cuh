@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Counts, searches, sorts and integer sums that a block shares, built on CUB. The device double has
-// plain versions of the CUB classes in tests/emulators/cuda_on_cpu/include/cub. CUB may add in any order, so
-// float sums are not here.
+// Block-wide counts, searches, sorts and integer sums, built on CUB. The CUDA emulator has plain
+// versions of the CUB classes in tests/emulators/cuda_on_cpu/include/cub. CUB does not specify its
+// order of additions, so sums that must match the host bitwise cannot use it.
 
 #pragma once
 
@@ -23,8 +23,9 @@ namespace byzccl::kernels {
 template <class T, int kThreads>
 using ReduceShared = typename cub::BlockReduce<T, kThreads>::TempStorage;
 
-/// op over the values of all threads, for thread 0 alone. The whole block calls it, as the others
-/// here, and meets before it uses the shared memory again.
+/// Reduces the values of all threads with `op`; only thread 0 gets the result. As with all
+/// functions here, the whole block must call it, and must synchronise before reusing the shared
+/// memory.
 template <int kThreads, class T, class Op>
 __device__ T reduce_block(T value, Op op) {
   auto& shared = shared_memory<ReduceShared<T, kThreads>>();
@@ -34,7 +35,7 @@ __device__ T reduce_block(T value, Op op) {
 template <int kThreads>
 using CountShared = typename cub::BlockScan<int, kThreads>::TempStorage;
 
-/// How many threads before this one have `counts`.
+/// The number of lower-numbered threads for which `counts` is true.
 template <int kThreads>
 __device__ int count_before(bool counts) {
   int before = 0;
@@ -70,8 +71,8 @@ struct SortShared {
   int lowest;
 };
 
-/// As rules::lowest(): a warp searches for all, unless there is so little that each thread is done
-/// sooner by itself.
+/// Like rules::lowest(), but one warp searches for the whole block, unless n is so small that each
+/// thread is faster on its own.
 template <int kThreads>
 __device__ int lowest(SortingTeam<kThreads> team, const double* values,
                       const std::uint8_t* left_out, int n) {
@@ -79,7 +80,7 @@ __device__ int lowest(SortingTeam<kThreads> team, const double* values,
   if (n <= kFewRows) return rules::lowest<BlockTeam>(team, values, left_out, n);
   auto& shared = shared_memory<SortShared<kThreads>>();
   if (threadIdx.x < kWarp) {
-    Candidate best{rules::kInfinity, kMaxVectors};  // behind every row, even at the same value
+    Candidate best{rules::kInfinity, kMaxVectors};  // loses to every row, even on a tie
     for (int i = static_cast<int>(threadIdx.x); i < n; i += kWarp) {
       if (!left_out[i]) best = Lower()(best, {values[i], i});
     }
@@ -90,7 +91,8 @@ __device__ int lowest(SortingTeam<kThreads> team, const double* values,
   return shared.lowest;
 }
 
-/// As rules::sort_neighbors(): a warp sorts a line, where n is so large that counting takes longer.
+/// Like rules::sort_neighbors(), but each warp sorts a line if n is so large that counting is
+/// slower.
 template <int kThreads>
 __device__ void sort_neighbors(SortingTeam<kThreads> team, int n, const double* D,
                                std::uint8_t* neighbors) {
@@ -114,7 +116,7 @@ __device__ void sort_neighbors(SortingTeam<kThreads> team, int n, const double* 
     for (int k = 0; k < kLaneRows; ++k) {
       if (first + k < n - 1) neighbors[line + first + k] = row[k];
     }
-    __syncwarp();  // the next line takes the same memory
+    __syncwarp();  // the next line reuses the memory
   }
   __syncthreads();
 }

@@ -8,8 +8,8 @@
 
 namespace byzccl::kernels {
 
-/// The threads of a block share the items, and meet after each loop. Called by the whole block,
-/// never inside a branch that splits it.
+/// The threads of a block share the items and synchronise after each loop. The whole block must
+/// call the methods, never from a divergent branch.
 struct BlockTeam {
   template <class F>
   __device__ void for_each(int count, F&& f) const {

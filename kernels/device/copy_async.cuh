@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Copies from the device's memory into shared memory that go on while the thread does.
+// Asynchronous copies from global to shared memory.
 
 #pragma once
 
@@ -9,18 +9,18 @@
 
 namespace byzccl::kernels {
 
-/// to = *from, 16 bytes, aligned. The thread has it after await_copies(), others after a barrier
-/// that follows.
+/// Starts to copy 16 aligned bytes. The calling thread sees them after await_copies(), and other
+/// threads after a subsequent barrier.
 template <class P>
 __device__ void copy_async(P& to, const void* from) {
   static_assert(sizeof(P) == 16);
   __pipeline_memcpy_async(&to, from, sizeof(P));
 }
 
-/// Ends a batch, of the copies since the last one; there may be none.
+/// Commits the copies since the last commit as one batch, which may be empty.
 __device__ inline void commit_copies() { __pipeline_commit(); }
 
-/// Returns when all batches but the last `kBehind` have come.
+/// Returns when all batches but the last `kBehind` have completed.
 template <int kBehind>
 __device__ void await_copies() {
   __pipeline_wait_prior(kBehind);

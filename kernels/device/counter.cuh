@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Counts that blocks add to in any order.
+// Atomic counters that blocks add to in any order.
 
 #pragma once
 
@@ -7,7 +7,7 @@
 
 namespace byzccl::kernels {
 
-/// total += sum, modulo 2^64
+/// Atomically adds `sum` to `total`, modulo 2^64.
 __device__ inline void add_to(std::uint64_t& total, std::uint64_t sum) {
   static_assert(sizeof(unsigned long long) == sizeof total);
   if (sum == 0) return;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Elements as they are loaded, computed and stored: V consecutive ones at a time, in one access
-// where their address allows it.
+// Vectorised loads and stores of V consecutive elements, in one access if their address allows it,
+// and conversions to the compute type.
 
 #pragma once
 
@@ -48,7 +48,7 @@ BYZCCL_HD bool is_aligned(const void* at) {
   return reinterpret_cast<std::uintptr_t>(at) % alignof(P) == 0;
 }
 
-/// Whether each row, from byte `offset` on, is there and aligned for a P.
+/// Whether each row is non-null and, at byte `offset`, aligned for a P.
 template <class P>
 bool are_aligned(std::span<const void* const> x, std::int64_t offset = 0) {
   return std::ranges::all_of(x, [&](const void* row) {
@@ -56,13 +56,13 @@ bool are_aligned(std::span<const void* const> x, std::int64_t offset = 0) {
   });
 }
 
-/// As are_aligned(), where the last row may be the zero vector.
+/// Like are_aligned(), but the last row may be null, which means the zero vector.
 template <class P>
 bool are_aligned_but_zero(std::span<const void* const> x) {
   return are_aligned<P>(x.back() == nullptr ? x.first(x.size() - 1) : x);
 }
 
-/// V elements at once, from the device's memory.
+/// Loads a P from global memory in one access.
 template <class P>
 __device__ P load_whole(const void* from) {
 #if defined(__CUDA_ARCH__)
@@ -71,7 +71,7 @@ __device__ P load_whole(const void* from) {
   return *static_cast<const P*>(from);
 }
 
-/// The first `count` of V elements, as they are; zeros after them, and for a null row.
+/// Loads the first `count` of V elements. The rest, and all elements of a null row, are zero.
 template <class T, int V>
 __device__ Pack<T, V> load(const T* from, std::int64_t count) {
   using P = Pack<T, V>;

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The only ways to order memory between threads besides barriers: release and acquire on these.
+// Atomic flags. Apart from barriers, only release and acquire on these order memory between
+// threads.
 
 #pragma once
 
@@ -14,10 +15,10 @@ namespace byzccl::kernels {
 using DeviceFlag = ::cuda::atomic_ref<unsigned, ::cuda::thread_scope_device>;
 /// Seen by all devices and by the host.
 using SystemFlag = ::cuda::atomic_ref<unsigned, ::cuda::thread_scope_system>;
-/// Counts in any order; orders nothing.
+/// A counter for relaxed updates, which order no other accesses.
 using DeviceCounter = ::cuda::atomic_ref<unsigned long long, ::cuda::thread_scope_device>;
 
-/// In every loop that waits for a flag: leaves the processor to who will set it.
+/// Every loop that spins on a flag calls this, to let the thread that will set the flag run.
 __device__ inline void back_off() { __nanosleep(64); }
 
 }  // namespace byzccl::kernels

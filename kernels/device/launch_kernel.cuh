@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The one place that launches.
+// The function through which all kernels are launched.
 
 #pragma once
 
@@ -12,19 +12,19 @@
 
 namespace byzccl::kernels {
 
-/// Most blocks of a grid: what is more than this a kernel takes in turns.
+/// The maximum number of blocks in a grid. Kernels cover larger inputs with grid-stride loops.
 inline constexpr std::int64_t kMostBlocks = 2147483647;
 
 struct LaunchShape {
   std::int64_t blocks = 1;
-  unsigned threads = 1;    ///< of a block
-  std::size_t shared = 0;  ///< bytes of shared memory of a block, at most 48 KiB
-  bool together = false;   ///< all blocks run at a time, so that they may wait for each other
+  unsigned threads = 1;    ///< per block
+  std::size_t shared = 0;  ///< bytes of shared memory per block, at most 48 KiB
+  bool together = false;   ///< cooperative launch: blocks may wait for each other
 };
 
-/// For as long as one lives, launch() loads kernels on this thread, and enqueues none. Else a
-/// kernel is loaded when it is first launched, and that may wait for all that runs on the device:
-/// for ever, if this waits for what the thread is to enqueue next.
+/// While an instance exists, launch() on this thread loads kernels without enqueuing them. CUDA
+/// otherwise loads a kernel at its first launch, which may wait for all running kernels. That
+/// deadlocks if a running kernel waits for work that this thread has yet to enqueue.
 class OnlyLoading {
  public:
   OnlyLoading() { is_on() = true; }
@@ -38,7 +38,8 @@ class OnlyLoading {
   }
 };
 
-/// Enqueues kernel(arguments...). @throws CudaError with `name` if the launch is refused
+/// Enqueues kernel(arguments...).
+/// @throws CudaError with `name` if the launch fails
 template <class... Parameters, class... Arguments>
 void launch(const char* name, void (*kernel)(Parameters...), LaunchShape shape, cudaStream_t stream,
             Arguments&&... arguments) {
@@ -60,7 +61,7 @@ void launch(const char* name, void (*kernel)(Parameters...), LaunchShape shape, 
     error = cudaLaunchKernelEx(&config, kernel, std::forward<Arguments>(arguments)...);
   }
   if (error != cudaSuccess) {
-    cudaGetLastError();  // told here; a later call must not find it again
+    cudaGetLastError();  // clear the error, so that a later call does not report it again
     throw CudaError(concat("cannot launch ", name, ": ", cudaGetErrorString(error)));
   }
 }

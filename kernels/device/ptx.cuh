@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The one place for inline PTX, each function with what it means in C++.
+// All inline PTX. Each function also has a C++ equivalent for the host.
 
 #pragma once
 
@@ -14,9 +14,9 @@
 
 namespace byzccl::kernels {
 
-/// *to = pack, in one access to the device's memory; `to` is aligned for it. Left to itself the
-/// compiler stores element by element: each of a warp's accesses would then touch every sector of
-/// its columns, where a whole one writes each sector once.
+/// Stores `pack` to the aligned global address `to` in one access. The compiler would otherwise
+/// store element by element, and each of a warp's accesses would touch every sector of its columns
+/// instead of writing each sector once.
 template <class P>
 __device__ void store_whole(const P& pack, void* to) {
   static_assert(sizeof(P) <= 16);
@@ -44,7 +44,7 @@ __device__ void store_whole(const P& pack, void* to) {
   *static_cast<P*>(to) = pack;
 }
 
-/// A clock that all multiprocessors of a device share, in steps of a microsecond or less.
+/// A clock that all SMs of a device share, with a resolution of a microsecond or less.
 __device__ inline std::int64_t nanoseconds() {
 #if defined(__CUDA_ARCH__)
   std::int64_t now;
@@ -56,12 +56,12 @@ __device__ inline std::int64_t nanoseconds() {
 }
 
 // -------------------------------------------------------------------------------------------------
-// two elements of 16 bits in a word; T: Float16 or BFloat16
+// two 16-bit elements in one word; T is Float16 or BFloat16
 
 template <class T>
 inline constexpr std::uint32_t kInfinityBits = std::is_same_v<T, Float16> ? 0x7c00 : 0x7f80;
 
-/// Ones in each half whose highest bit is one, else zeros.
+/// Returns a mask of the halves whose highest bit is set.
 __device__ inline std::uint32_t spread_high_bits(std::uint32_t halves) {
 #if defined(__CUDA_ARCH__)
   std::uint32_t spread;
@@ -72,13 +72,14 @@ __device__ inline std::uint32_t spread_high_bits(std::uint32_t halves) {
 #endif
 }
 
-/// Ones in each half that is not finite: a magnitude from infinity on carries into the highest bit.
+/// Returns a mask of the non-finite halves. For infinity and NaN, the addition carries into the
+/// highest bit.
 template <class T>
 __device__ std::uint32_t bad_halves(std::uint32_t x) {
   return spread_high_bits((x & 0x7fff7fffu) + (0x8000u - kInfinityBits<T>)*0x10001u);
 }
 
-/// sum + 0 x: a zero stays, of one sign or the other, unless x is not finite.
+/// Returns sum + 0 x for each half. A zero sum stays zero, of either sign, unless x is not finite.
 template <class T>
 __device__ std::uint32_t add_zero_times(std::uint32_t sum, std::uint32_t x) {
 #if defined(__CUDA_ARCH__)
@@ -94,8 +95,8 @@ __device__ std::uint32_t add_zero_times(std::uint32_t sum, std::uint32_t x) {
 }
 
 #if !defined(__CUDA_ARCH__)
-/// Ones in each half where a is below b, neither NaN: bits as an integer, with all but the sign
-/// inverted below zero. -0 is below +0.
+/// Returns a mask of the halves in which a < b; neither may be NaN. It compares the bits as
+/// integers, after inverting all but the sign bit of negative values, so -0 < +0.
 inline std::uint32_t less_halves(std::uint32_t a, std::uint32_t b) {
   const auto key = [](std::uint32_t bits) {
     return static_cast<std::int16_t>((bits & 0x8000u) != 0 ? bits ^ 0x7fffu : bits);
@@ -105,7 +106,8 @@ inline std::uint32_t less_halves(std::uint32_t a, std::uint32_t b) {
 }
 #endif
 
-/// The smaller of each two halves, neither NaN; one instruction from compute capability 8.0 on.
+/// The minimum of each pair of halves, neither NaN. It is one instruction on compute capability 8.0
+/// and later.
 template <class T>
 __device__ std::uint32_t lesser_halves(std::uint32_t a, std::uint32_t b) {
 #if defined(__CUDA_ARCH__)
@@ -122,7 +124,7 @@ __device__ std::uint32_t lesser_halves(std::uint32_t a, std::uint32_t b) {
 #endif
 }
 
-/// The greater of each two halves.
+/// The maximum of each pair of halves.
 template <class T>
 __device__ std::uint32_t greater_halves(std::uint32_t a, std::uint32_t b) {
 #if defined(__CUDA_ARCH__)

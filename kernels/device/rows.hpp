@@ -8,7 +8,7 @@
 
 namespace byzccl::kernels {
 
-/// Rows of one pass: the vectors and, after them, the zero vector or the previous output.
+/// The maximum rows of one pass: the vectors, followed by the zero vector or the previous output.
 inline constexpr int kMaxRows = kMaxVectors + 1;
 
 template <int N>

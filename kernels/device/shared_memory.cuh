@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The one way to a block's shared memory. A launch of the kernel asks for sizeof(Layout) bytes.
+// The only accessor of a block's shared memory. The kernel's launch must request sizeof(Layout)
+// bytes.
 
 #pragma once
 
@@ -7,7 +8,7 @@
 
 namespace byzccl::kernels {
 
-/// Uninitialised, aligned to 16 bytes.
+/// Returns the shared memory, uninitialised and aligned to 16 bytes.
 template <class Layout>
 __device__ Layout& shared_memory() {
 #if defined(__CUDACC__)

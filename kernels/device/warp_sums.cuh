@@ -10,10 +10,10 @@
 namespace byzccl::kernels {
 
 inline constexpr int kWarp = 32;
-/// Threads of a block that takes a strip of few rows.
+/// Threads per block in the kernels that process a strip of a few rows.
 inline constexpr int kStripThreads = 128;
 
-/// Values whose sums one lane each gets from a warp at a time, in groups of kWarp.
+/// The number of groups of kWarp values. A warp sums one group at a time, one value per lane.
 constexpr int lane_groups(int values) { return (values + kWarp - 1) / kWarp; }
 
 template <class C, int kValues>
@@ -21,8 +21,8 @@ struct StripShared {
   C sums[kStripThreads / kWarp][lane_groups(kValues) * kWarp];
 };
 
-/// The sums over the warp of 2 kHalf values a lane, with kHalf = 16: lane l returns that of value
-/// l. Each step halves the values: a lane sends the half that its partner keeps.
+/// Sums 2 kHalf values per lane over the warp. With kHalf = 16, lane l returns the sum of value l.
+/// Each step halves the number of values: a lane sends the half that its partner keeps.
 template <int kHalf, class C>
 __device__ C sum_over_warp(C (&values)[kWarp]) {
   const bool upper = threadIdx.x & static_cast<unsigned>(kHalf);
@@ -36,7 +36,7 @@ __device__ C sum_over_warp(C (&values)[kWarp]) {
   return values[0];
 }
 
-/// out [kValues] = the sums over the block of kValues values a thread.
+/// Sums each of the threads' kValues values over the block, into out [kValues].
 template <class C, int kValues>
 __device__ void sum_over_block(const C (&values)[kValues], double* out) {
   auto& shared = shared_memory<StripShared<C, kValues>>();

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: MIT
-// How the tiled distance kernel shares the pairs of n rows: host and device compute it alike, and
-// the host tests it for every n.
+// How the tiled distance kernel divides the pairs of n rows among warps. Host and device run the
+// same code, and host tests check it for every n.
 //
 // Rows are taken in groups, and a warp keeps the sums of one cell: the pairs within a group, or
 // those of a group with eight rows of another. A block has the rows of two panels, of one or two
-// groups each, and takes pairs within them, across, or both.
+// groups each, and handles the pairs within them, across them, or both.
 
 #pragma once
 
@@ -13,24 +13,24 @@
 
 namespace byzccl::kernels {
 
-/// Rows of a cell's second side; its first has a group.
+/// Rows on a cell's second side. Its first side is a whole group.
 inline constexpr int kOctet = 8;
 
-/// Rows of a group: as many as leave registers for the sums of 8 times as many pairs.
+/// Rows per group, chosen so that the sums of group x 8 pairs fit in registers.
 template <class C>
 inline constexpr int kGroup = sizeof(C) == 8 ? 8 : 16;
 
 /// Where a cell's sides begin among the rows of its block.
 struct Cell {
   int first = -1;   ///< -1: no cell
-  int second = -1;  ///< the same as first: the pairs within a group
+  int second = -1;  ///< equal to `first` for the pairs within one group
   BYZCCL_HD bool is_triangle() const { return first == second; }
 };
 
 /// A block's share of the pairs.
 struct Chunk {
   int lower = 0;  ///< first row of its first panel
-  int upper = 0;  ///< of its second
+  int upper = 0;  ///< first row of its second panel
   bool within_lower = false;
   bool within_upper = false;
   bool across = false;
@@ -39,22 +39,24 @@ struct Chunk {
 struct Cells {
   int n = 0;
   int group = 1;
-  int panel = 1;   ///< rows of a panel
+  int panel = 1;   ///< rows per panel
   int chunks = 1;  ///< blocks that share the pairs of a strip
-  int warps = 0;   ///< of a block: as many as its cells, where it has most
+  int warps = 0;   ///< warps per block: the most cells in any chunk
 
   BYZCCL_HD int panels() const { return (n + panel - 1) / panel; }
 
-  /// Row `staged` of the block's, counted through its panels; n or above: there is none.
+  /// Maps the block's row `staged`, counted through its panels, to a global row. A result of n or
+  /// more means that the row does not exist.
   BYZCCL_HD int row(const Chunk& chunk, int staged) const {
     return staged < panel ? chunk.lower + staged : chunk.upper + staged - panel;
   }
 
-  /// Rows of a chunk. Those of its first panel are all there if any of the second is.
+  /// The number of rows in a chunk. The first panel is full if the second has any row.
   BYZCCL_HD int rows(const Chunk& chunk) const { return after(chunk.lower) + after(chunk.upper); }
 
-  /// Of three panels each with itself and with one other. Otherwise panels two by two within
-  /// themselves, and then every two across.
+  /// With three panels, each chunk covers the pairs within one panel and across two. Otherwise the
+  /// first chunks cover the pairs within two panels each, and the rest cover one pair of panels
+  /// each.
   BYZCCL_HD Chunk chunk(int index) const {
     if (panels() == 3) {
       if (index == 2) return {0, 2 * panel, false, true, true};
@@ -106,7 +108,7 @@ struct Cells {
   }
 
  private:
-  /// Rows of the panel that begins with `row`.
+  /// The number of rows in the panel that begins at `row`.
   BYZCCL_HD int after(int row) const {
     const int rest = n - row;
     return rest <= 0 ? 0 : rest < panel ? rest : panel;
@@ -118,7 +120,7 @@ BYZCCL_HD inline Cells cells(int n, int group) {
   Cells cells;
   cells.n = n;
   cells.group = group;
-  // Three groups would be two panels that differ, and so would their blocks.
+  // With three groups, panels of two groups would be unequal, and so would their blocks' work.
   cells.panel = (n + group - 1) / group == 3 ? group : 2 * group;
   const int panels = cells.panels();
   cells.chunks = panels == 3 ? 3 : (panels + 1) / 2 + panels * (panels - 1) / 2;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Float64 sums in the order of docs/rules.md, section 1, as one thread adds them up.
+// Single-threaded float64 sums in the order of docs/rules.md, section 1.
 
 #pragma once
 
@@ -10,7 +10,7 @@
 
 namespace byzccl::kernels {
 
-/// Of `parts` values that lie `apart` from each other: the same sum in each shard, say.
+/// Sums `parts` values with stride `apart`, such as the same entry of each shard.
 __device__ inline double add_in_order(const double* values, std::int64_t parts,
                                       std::int64_t apart) {
   double sum = 0;

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Instantiates the distance kernels for bfloat16.
 #include "kernels/distances/pairwise_launch.cuh"
 
 namespace byzccl::kernels {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The distance passes: strips to partial sums, partial sums to one sum a shard.
+// The distance passes, which reduce strips to partial sums and those to one sum per shard.
 
 #include "kernels/distances/pairwise_launch.hpp"
 #include "kernels/launch.hpp"

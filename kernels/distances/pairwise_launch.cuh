@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which distance kernel takes how many rows.
+// Chooses the distance kernel for the number of rows.
 
 #pragma once
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The first stage of the distance passes for one element type. Each type is compiled by itself.
+// The first stage of the distance passes for one element type. Each type is compiled separately.
 
 #pragma once
 
@@ -10,11 +10,11 @@
 
 namespace byzccl::kernels {
 
-/// partials [strips, pairs]. At least 2 rows and 1 strip.
+/// Writes partials [strips, pairs]. Requires at least 2 rows and 1 strip.
 template <class T>
 void launch_pairs(const Vectors& rows, const Strips& strips, double* partials, cudaStream_t stream);
 
-/// partials [strips, rows]
+/// Writes partials [strips, rows].
 template <class T>
 void launch_norms(const Vectors& rows, const Strips& strips, double* partials, cudaStream_t stream);
 

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: MIT
-// Sums of squared differences of few rows.
+// Sums of squared differences of a few rows.
 //
 //   rows      N rows of T           each element read once
 //   partials  [strips, pairs]       float64: what each strip adds to each pair
 //
-// A block takes a strip. A thread keeps the sums of all pairs in registers while its columns pass,
-// at most 64 of them, in float32 (float64 for float64 rows); warps add theirs by a tree of
-// shuffles, and the block adds its warps in order, in float64. Which columns a thread takes does
-// not depend on how the rows are aligned, so neither do the bits.
+// A block takes a strip. A thread keeps the sums of all pairs in registers over its at most 64
+// columns, in float32 (float64 for float64 rows); warps add theirs by a tree of shuffles, and the
+// block adds its warps in order, in float64. Which columns a thread takes does not depend on how
+// the rows are aligned, so neither does the result.
 
 #pragma once
 
@@ -18,14 +18,13 @@
 
 namespace byzccl::kernels {
 
-/// Columns of one access: 16 bytes, or 8 where so many rows wait in the registers beside their
-/// sums.
+/// Columns per access: 16 bytes, or 8 bytes if many rows must share the registers with their sums.
 template <class T, int N>
 inline constexpr int kRowColumns =
     (sizeof(T) == 2 && N > 8) || (sizeof(T) == 4 && N > 14) ? kWidest<T> / 2 : kWidest<T>;
 
-/// Blocks that a multiprocessor is to hold: as many as there are registers for the sums, the rows
-/// and 44 more. While one of them starts, or adds up its sums, the others keep memory busy.
+/// The target number of blocks per SM, given that a thread needs registers for its sums, its rows
+/// and 44 more. While one block starts or reduces its sums, the others keep memory busy.
 template <class T, int N>
 constexpr int strip_blocks() {
   constexpr int kSums = rules::pair_count(N) * static_cast<int>(sizeof(Compute<T>)) / 4;
@@ -34,8 +33,8 @@ constexpr int strip_blocks() {
   return 65536 / kStripThreads / (kSums + kRows + kWidened + 44);
 }
 
-/// out [pairs] over the columns of one strip. A null row is the zero vector. `aligned`: each row
-/// but the last is there, and all are aligned for kRowColumns elements at once.
+/// Writes out [pairs] for the columns of one strip. A null row is the zero vector. `aligned` means
+/// that only the last row may be null, and that all rows are aligned for kRowColumns elements.
 template <class T, int N>
 __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRange columns,
                             double* out) {
@@ -49,7 +48,7 @@ __device__ void strip_pairs(const void* const (&rows)[N], bool aligned, ColumnRa
        column += kStripThreads * kColumns) {
     const std::int64_t count = columns.end - column;
     Pack<T, kColumns> x[N];
-    if (aligned && count >= kColumns) {  // asked once: for each row it took as long as its pairs
+    if (aligned && count >= kColumns) {  // hoisted: a test per row cost as much as its pairs
 #pragma unroll
       for (int i = 0; i < N; ++i) {
         const T* row = static_cast<const T*>(rows[i]);
@@ -87,7 +86,7 @@ __global__ void __launch_bounds__(kStripThreads, (strip_blocks<T, N>()))
   strip_pairs<T, N>(rows.x, aligned, strips.at(strip), partials + strip * rules::pair_count(N));
 }
 
-/// Squared norms: partials [strips, n], a block for each strip of each row.
+/// Writes squared norms to partials [strips, n], with one block for each strip of each row.
 template <class T>
 __global__ void __launch_bounds__(kStripThreads)
     row_norms(const __grid_constant__ RowTable<kMaxRows> rows, int n, bool aligned, Strips strips,

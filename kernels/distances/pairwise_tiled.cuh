@@ -4,9 +4,10 @@
 //   rows      n rows of T           each element read once, or once by each block of a strip
 //   partials  [strips, pairs]       float64: what each strip adds to each pair
 //
-// A block takes a strip, or one chunk of its pairs. Its rows come into shared memory as they lie,
-// a few stages of columns ahead of the sums. A warp keeps the sums of its cell in registers, each
-// lane those of its own columns, at most 128 of them, and adds them up by a tree of shuffles.
+// A block takes a strip, or one chunk of its pairs. Its rows are copied unconverted into shared
+// memory, a few stages of columns ahead of the sums. A warp keeps the sums of its cell in
+// registers, each lane those of its own columns, at most 128 of them, and adds them up by a tree of
+// shuffles.
 
 #pragma once
 
@@ -18,15 +19,14 @@
 
 namespace byzccl::kernels {
 
-/// Most threads of a block, and of a multiprocessor, whose registers they fill.
+/// The maximum threads per block, and per SM, because they use all of its registers.
 inline constexpr int kTiledThreads = 12 * kWarp;
 
-/// Sums of a lane: of a group with eight rows, which are more than those within a group.
+/// Sums per lane: the pairs of a group with eight rows, which outnumber the pairs within a group.
 template <class C>
 inline constexpr int kCellPairs = kGroup<C> * kOctet;
 
-/// sums [group, group] += one column of a group, the part above the diagonal, as pair_index counts
-/// it.
+/// Adds one column to the sums of the pairs within a group, indexed by pair_index.
 template <class T, class C>
 __device__ void add_triangle(const T* rows, C* sums) {
   constexpr int N = kGroup<C>;
@@ -44,7 +44,7 @@ __device__ void add_triangle(const T* rows, C* sums) {
   }
 }
 
-/// sums [group, octet] += one column.
+/// Adds one column to sums [group, octet].
 template <class T, class C>
 __device__ void add_rectangle(const T* group, const T* octet, C* sums) {
   C b[kOctet];
@@ -62,13 +62,13 @@ __device__ void add_rectangle(const T* group, const T* octet, C* sums) {
   }
 }
 
-/// Rows of a pair, counted from its cell's sides.
+/// The rows of a pair, relative to the two sides of its cell.
 struct PairInCell {
   int first = 0;
   int second = 0;
 };
 
-/// The pair whose sum is the k-th of a lane. Above the last pair within a group, first is `group`.
+/// The pair of a lane's k-th sum. If k is past the last pair within a group, `first` is `group`.
 BYZCCL_HD inline PairInCell pair_in_cell(const Cell& cell, int group, int k) {
   if (!cell.is_triangle()) return {k / kOctet, k % kOctet};
   int first = 0;
@@ -109,7 +109,7 @@ __global__ void __launch_bounds__(kTiledThreads)
   int stage = 0;
   for (int column = 0; column < filler.width; column += S::kColumns) {
     await_copies<S::kCount - 2>();
-    __syncthreads();  // this stage is there, and the one that is filled next has been read
+    __syncthreads();  // this stage has arrived, and the next one to fill has been read
     const int next = stage == 0 ? S::kCount - 1 : stage - 1;
     filler.fill(stages, next, column + (S::kCount - 1) * S::kColumns);
     if (cell.first >= 0) {

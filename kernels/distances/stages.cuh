@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Columns of many rows on their way into shared memory, a few stages ahead of the sums.
+// A pipeline that copies the columns of many rows into shared memory a few stages ahead of the
+// sums.
 
 #pragma once
 
@@ -11,16 +12,16 @@
 
 namespace byzccl::kernels {
 
-/// Columns of a block's rows in shared memory: the stage that is summed, and those that come.
+/// Columns of a block's rows in shared memory: the stage being summed and the stages in flight.
 template <class T>
 struct Stages {
   using C = Compute<T>;
   static constexpr int kCount = 3;
   static constexpr int kRows = 4 * kGroup<C>;
-  static constexpr int kTurns = sizeof(C) == 8 ? 1 : 2;  ///< columns of a lane
+  static constexpr int kTurns = sizeof(C) == 8 ? 1 : 2;  ///< columns per lane
   static constexpr int kColumns = kTurns * kWarp;
   using Wide = Pack<T, kWidest<T>>;
-  static constexpr int kWides = kColumns / kWidest<T>;  ///< of a row
+  static constexpr int kWides = kColumns / kWidest<T>;  ///< packs per row
 
   Wide x[kCount][kRows][kWides];
 
@@ -30,17 +31,18 @@ struct Stages {
   }
 };
 
-/// Brings the rows of a chunk into the stages. A thread has the same place in every so many rows.
+/// Copies the rows of a chunk into the stages. A thread copies the same pack of every `step`-th
+/// row.
 template <class T>
 struct StageFiller {
   using S = Stages<T>;
   const RowTable<kMaxRows>& rows;
   const Cells& cells;
   const Chunk& chunk;
-  bool aligned;  ///< each row but the last is there, and all are aligned for 16 bytes at once
-  int count;     ///< rows of the chunk, without a null one
+  bool aligned;  ///< only the last row may be null, and all rows are 16-byte aligned
+  int count;     ///< rows of the chunk, excluding a null row
   std::int64_t strip_begin;
-  int width;  ///< of the strip
+  int width;  ///< columns of the strip
   int place = static_cast<int>(threadIdx.x) % S::kWides;
   int first = static_cast<int>(threadIdx.x) / S::kWides;
   int step = static_cast<int>(blockDim.x) / S::kWides;
@@ -50,8 +52,8 @@ struct StageFiller {
            place * kWidest<T>;
   }
 
-  /// Columns of the strip from `begin` on into stage `stage`, as many as it has; zeros after the
-  /// strip's end. They have come when the copies are awaited and the block has met.
+  /// Fills stage `stage` with the strip's columns from `begin` on, padded with zeros past the
+  /// strip's end. The data is visible after await_copies() and a block barrier.
   __device__ void fill(S& stages, int stage, int begin) const {
     if (aligned && begin + S::kColumns <= width) {
 #pragma unroll 4
@@ -67,7 +69,7 @@ struct StageFiller {
     commit_copies();
   }
 
-  /// A null row is the zero vector, in every stage.
+  /// Zeroes a null row in every stage, as it represents the zero vector.
   __device__ void clear_null_row(S& stages) const {
     for (int staged = first; staged < cells.rows(chunk); staged += step) {
       for (int stage = 0; stage < S::kCount && staged >= count; ++stage) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// How the distance kernels cut columns and pairs: host and device compute it alike, and the host
-// tests it for every n. Together with the kernels it fixes the order of every sum from the tile, n
-// and the type alone.
+// How the distance kernels split columns into strips. Host and device run the same code, and host
+// tests check it for every n. Together with the kernels, it makes the order of every sum depend
+// only on the tile size, n and the type.
 
 #pragma once
 
@@ -11,7 +11,8 @@
 
 namespace byzccl::kernels {
 
-/// Most rows whose pairs all fit the registers of one thread: 120 sums in float32, 28 in float64.
+/// The maximum number of rows whose pairs all fit the registers of one thread: 120 sums in float32,
+/// 28 in float64.
 template <class C>
 inline constexpr int kRegisterRows = sizeof(C) == 8 ? 8 : 16;
 
@@ -22,7 +23,7 @@ struct ColumnRange {
 };
 
 /// Every tile is cut into `per_tile` strips of `width` columns, one block each, so that one shard,
-/// of about 64 tiles, fills the machine.
+/// of about 64 tiles, fills the GPU.
 struct Strips {
   std::int64_t columns = 0;
   std::int64_t tile = 1;
@@ -31,7 +32,7 @@ struct Strips {
 
   BYZCCL_HD std::int64_t tiles() const { return (columns + tile - 1) / tile; }
   BYZCCL_HD std::int64_t count() const { return tiles() * per_tile; }
-  /// Columns of strip `index`, counted tile by tile; may be none.
+  /// Columns of strip `index`, counted tile by tile; the range may be empty.
   BYZCCL_HD ColumnRange at(std::int64_t index) const {
     const std::int64_t tile_begin = index / per_tile * tile;
     const std::int64_t tile_end = smaller(tile_begin + tile, columns);
@@ -41,9 +42,9 @@ struct Strips {
   BYZCCL_HD static std::int64_t smaller(std::int64_t a, std::int64_t b) { return a < b ? a : b; }
 };
 
-/// The strips of `columns` columns in tiles of `tile`, a multiple of 1024: of at most 8192 columns,
-/// or 4096 above 16 rows, whose columns cost more; and so many to a tile that the strips of a shard
-/// are as many as the blocks that run at a time.
+/// Splits `columns` columns, in tiles of `tile` (a multiple of 1024), into strips. A strip has at
+/// most 8192 columns, or 4096 above 16 rows, where columns cost more. A tile gets enough strips
+/// that a shard has as many strips as blocks can run concurrently.
 BYZCCL_HD inline Strips strips(std::int64_t columns, std::int64_t tile, int n) {
   const std::int64_t units = tile / 1024;
   const std::int64_t most = n <= 16 ? 8 : 4;

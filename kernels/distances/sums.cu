@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The small steps between the distance passes and the selection: float64, in the order of
+// The small kernels between the distance passes and the selection: float64, in the order of
 // docs/rules.md, section 1.
 
 #include <algorithm>
@@ -20,7 +20,7 @@ namespace {
 
 constexpr unsigned kThreads = 128;
 
-// A block of add_tiles takes so many sums of a shard, a line of memory, of so many tiles at a time.
+// A block of add_tiles processes kSums sums of a shard (one cache line) for kTiles tiles at a time.
 constexpr int kSums = 16;
 constexpr int kTiles = 32;
 
@@ -28,8 +28,8 @@ struct TileSums {
   double of[kTiles][kSums];
 };
 
-/// sums [shards, count]. A thread adds the parts of a sum of a tile; then one thread for each sum
-/// adds the tiles, whose loads were under way together.
+/// Writes sums [shards, count]. Each thread adds the parts of one sum of one tile, so the loads of
+/// all tiles are in flight together. Then one thread per sum adds the tiles.
 __global__ void __launch_bounds__(kTiles* kSums)
     add_tiles_kernel(const double* partials, rules::Grid grid, int per_tile, std::int64_t count,
                      unsigned blocks_per_shard, double* sums) {
@@ -74,7 +74,7 @@ __global__ void __launch_bounds__(kThreads)
   rules::scale_rows(team, plan, norms, decision);
 }
 
-/// A thread for each entry of D [lines, n].
+/// Each thread computes one entry of D [lines, n].
 __global__ void __launch_bounds__(kThreads)
     spread_kernel(const double* pairs, int shards, int lines, int n, double* distances) {
   const int item = static_cast<int>(blockIdx.x * kThreads + threadIdx.x);
@@ -91,7 +91,7 @@ std::int64_t blocks_for(std::int64_t items) { return (items + kThreads - 1) / kT
 
 void add_tiles(const double* partials, const rules::Grid& grid, int per_tile, std::int64_t count,
                double* sums, cudaStream_t stream) {
-  const std::int64_t tiles = (grid.tiles + grid.n - 1) / grid.n;  // of the longest shard
+  const std::int64_t tiles = (grid.tiles + grid.n - 1) / grid.n;  // tiles in the longest shard
   const auto lines =
       static_cast<unsigned>(std::clamp<std::int64_t>((tiles + 1) / 2 * 2, 2, kTiles));
   const std::int64_t blocks = (count + kSums - 1) / kSums;

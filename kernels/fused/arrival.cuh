@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: MIT
-// How the vectors of all ranks come to where a rank keeps them.
+// Gathers the vectors of all ranks into this rank's memory.
 //
-//   sharded   ready | strip by strip, the rank reads its shard where the peers have it
-//   ring      each strip goes round
-//   one-shot  the rank stores its whole vector with every peer | it copies what came to it
+//   sharded   ready | strip by strip, the rank reads its shard from the peers' memory
+//   ring      each strip passes around the ring
+//   one-shot  the rank stores its whole vector at every peer | it copies what it received
 //
-// A bar is a meeting of all ranks. It is the only one of a one-shot call: nobody touches a rank's
-// memory for that call once the rank has passed it, so the rank may end.
+// "|" marks a barrier across all ranks. A one-shot call has only this one: no peer touches a rank's
+// memory for that call once the rank has passed it, so the rank may exit.
 
 #pragma once
 
@@ -15,14 +15,14 @@
 
 namespace byzccl::kernels {
 
-/// Called by whole blocks. Where something returns false, the call has failed, and the block is to
-/// end.
+/// All threads of a block must call the methods. A result of false means that the call has failed
+/// and the block must exit.
 class Arrival {
  public:
   __device__ Arrival(const FusedJob& job, PeerMeeting& meeting, RingShared& shared)
       : job_(job), meeting_(meeting), ring_(job.peers, meeting, shared) {}
 
-  /// Before anything else.
+  /// Must be called first.
   template <class T>
   __device__ bool begin() {
     if (job_.shape == FusedShape::kRing) return true;
@@ -30,7 +30,7 @@ class Arrival {
     return meeting_.meet(WaitPoint::kReady, true, [] {});
   }
 
-  /// Then `columns` of all vectors are there. kTogether: as copy_rows() has it.
+  /// Makes `columns` of all vectors available locally. kTogether is as in copy_rows().
   template <class T, int kTogether = 8>
   __device__ bool bring(ColumnRange columns) {
     if (job_.shape == FusedShape::kRing) return ring_.pass<T>(job_.rows, columns);
@@ -44,8 +44,8 @@ class Arrival {
     return true;
   }
 
-  /// After the last strip: all blocks have theirs, and in `sharded` those of all ranks. The rank's
-  /// last block calls last() before any goes on.
+  /// A barrier after the last strip, across this rank's blocks and, in `sharded`, across all ranks.
+  /// The rank's last block calls last() before any block continues.
   template <class Last>
   __device__ bool end(Last&& last) {
     if (job_.shape == FusedShape::kRing && !ring_.end()) return false;
@@ -59,7 +59,7 @@ class Arrival {
  private:
   __device__ PeerControl& own() const { return *job_.peers.control[job_.peers.rank]; }
 
-  /// The blocks of the rank share the columns.
+  /// Stores this rank's vector in every peer's inbox. The rank's blocks share the columns.
   template <class T>
   __device__ void send_to_all() const {
     constexpr int V = kWidest<T>;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which kernels a fused call is made of.
+// Launches the sequence of kernels that make up a fused call.
 
 #include <byzccl/error.hpp>
 
@@ -18,7 +18,7 @@ double* sums_of(const FusedCall& call) {
   return static_cast<PeerControl*>(call.control[call.rank])->sums;
 }
 
-/// The decision by kernels of its own, where block 0 would have it.
+/// Makes the decision in separate kernels, and stores it in block 0's memory.
 void decide_between(const FusedLaunch& launch, cudaStream_t stream) {
   const FusedCall& call = launch.call;
   const Plan& plan = call.plan;
@@ -30,7 +30,7 @@ void decide_between(const FusedLaunch& launch, cudaStream_t stream) {
   select(plan, {D, call.dtype}, fused_decision(call), launch.decided() + launch.at.scratch, stream);
 }
 
-/// The second half, by the decision that block 0 has.
+/// Launches the second half, which applies the decision in block 0's memory.
 void combine(const FusedLaunch& launch, cudaStream_t stream) {
   const Plan& plan = launch.call.plan;
   list_selected(plan, fused_decision(launch.call), launch.previous() != nullptr,
@@ -39,7 +39,7 @@ void combine(const FusedLaunch& launch, cudaStream_t stream) {
   launch_fused_sum(launch, FusedPart::kCombine, stream);
 }
 
-/// Loads all kernels that come behind the first half, before that one waits for peers.
+/// Loads the kernels of the second half before the first half waits for peers (see OnlyLoading).
 void load_second_half(const FusedLaunch& launch, cudaStream_t stream) {
   const OnlyLoading loading;
   decide_between(launch, stream);
@@ -81,7 +81,7 @@ void fused_combine(const FusedCall& call, const rules::Decision& decision, cudaS
   check(cudaMemcpyAsync(own, decision.outcome, rules::decision_bytes(call.plan),
                         cudaMemcpyDeviceToDevice, stream),
         "cudaMemcpyAsync");
-  if (call.plan.combiner == Combiner::kColumns) {  // the decision has the count of earlier calls
+  if (call.plan.combiner == Combiner::kColumns) {  // clear the count of earlier calls
     check(cudaMemsetAsync(&own->nan_columns, 0, sizeof own->nan_columns, stream),
           "cudaMemsetAsync");
   }

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Launches the kernel of fused_columns.cuh.
 #include "kernels/fused/fused_columns.cuh"
 
 #include "kernels/device/launch_kernel.cuh"
@@ -13,7 +14,7 @@ void launch_network(const FusedLaunch& launch, cudaStream_t stream) {
   const int ranks = launch.call.plan.ranks;
   const FusedLaunch::Pointers rows = launch.arriving();
   RowTable<kMaxRows> table{};
-  // Places without a row load one again: this rank's own, which is near.
+  // Pad the network's unused inputs with this rank's own row, which is in local memory.
   for (int i = 0; i < N; ++i) table.x[i] = rows[i < ranks ? i : launch.call.rank];
   ColumnJob job{.window = launch.call.plan.window,
                 .columns = launch.columns.strips.columns,

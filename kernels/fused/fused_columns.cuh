@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: MIT
-// A whole all-reduce by a rule by columns, in one kernel.
+// A whole all-reduce with a coordinate-wise rule, in one kernel.
 //
 //   sharded         ready | pull the shard of every vector, sort, store its part in every output |
 //                   done
 //   ring, one-shot  the vectors arrive (kernels/fused/arrival.cuh) | sort
 //
-// Bars are those of kernels/fused/fused_sum.cuh.
+// "|" marks a barrier, as in kernels/fused/fused_sum.cuh.
 
 #pragma once
 
@@ -18,7 +18,7 @@ namespace byzccl::kernels {
 
 template <class W, int N>
 struct FusedColumnShared {
-  ColumnShared<W, N> columns;  // first: combine_block() has it here
+  ColumnShared<W, N> columns;  // must be first: combine_block() expects it at offset 0
   MeetingShared meeting;
   RingShared ring;
 };
@@ -32,7 +32,7 @@ __global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
   auto& shared = shared_memory<FusedColumnShared<W, N>>();
   PeerMeeting meeting(common.peers, shared.meeting);
   const bool has_all = has_all_columns(common.shape);
-  // The count of this rank's shard, which the others are told.
+  // Reset the NaN count of this rank's shard, which is later sent to the peers.
   if (!has_all && blockIdx.x == 0 && threadIdx.x == 0) *job.outcome = {};
   if (!meeting.goes_on()) return;
   Arrival arrival(common, meeting, shared.ring);

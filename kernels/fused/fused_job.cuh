@@ -13,15 +13,15 @@
 
 namespace byzccl::kernels {
 
-/// Blocks per multiprocessor, for the kernels that sort. A fused grid is small, so a thread may use
-/// all registers. With fewer, some architectures spill.
+/// Blocks per SM, for the kernels that sort. A fused grid is small, so a thread may use all
+/// registers. With fewer registers, some architectures spill.
 inline constexpr int kResidentBlocks = 2;
 
 /// How much of an all-reduce one launch does.
 enum class FusedPart : std::uint8_t {
   kAll,
-  kMeasure,  ///< up to the sums; without distances, until the vectors are within reach
-  kCombine,  ///< from the decision on, which is in the memory of block 0
+  kMeasure,  ///< up to the distance sums; without distances, until the vectors are accessible
+  kCombine,  ///< applies the decision in block 0's memory
 };
 
 struct FusedJob {
@@ -29,15 +29,15 @@ struct FusedJob {
   Plan plan;
   DType dtype = DType::kFloat32;
   FusedColumns columns;
-  rules::Outcome* outcome = nullptr;  ///< as FusedCall has it
+  rules::Outcome* outcome = nullptr;  ///< as in FusedCall
   FusedShape shape = FusedShape::kSharded;
-  RowTable<kFusedRanks> vectors{};  ///< sharded: this rank's columns, where the peers have them
+  RowTable<kFusedRanks> vectors{};  ///< sharded: this rank's shard in each rank's vector
   KeptRows rows;
-  int outputs = 1;  ///< where the columns of this rank go: to one place, or to all ranks
-  void* out[kFusedRanks] = {};  ///< [outputs], the first of the columns in each
+  int outputs = 1;              ///< outputs that this rank writes: its own, or those of all ranks
+  void* out[kFusedRanks] = {};  ///< [outputs] pointers to this rank's first column
 
-  /// Stores columns in all outputs; each rank begins with its own, so that none is the target of
-  /// all.
+  /// Stores columns in all outputs. Each rank starts with its own, so that the ranks do not all
+  /// write to the same peer at once.
   template <class T, int V>
   __device__ void deliver(const Pack<T, V>& pack, std::int64_t column, std::int64_t count) const {
     int to = outputs == 1 ? 0 : peers.rank;

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Validates a fused call and derives the arguments of its kernels.
 #include "kernels/fused/fused_launch.cuh"
 
 #include <algorithm>
@@ -27,7 +28,7 @@ const FusedCall& checked(const FusedCall& call) {
 FusedLaunch::FusedLaunch(const FusedCall& asked)
     : call(checked(asked)),
       columns(call.plan, call.d, call.shape, call.rank),
-      // One at least, which also decides where the rank has no columns.
+      // At least one block, because a rank without columns must still decide.
       blocks(
           static_cast<int>(std::clamp<std::int64_t>(columns.strips.count(), 1, call.most_blocks))),
       at(fused_memory(call.plan, columns, call.dtype, call.shape, blocks,

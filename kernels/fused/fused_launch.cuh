@@ -16,18 +16,18 @@ class FusedLaunch {
 
   using Pointers = std::array<const void*, kFusedRanks>;  ///< [ranks], then nulls
 
-  /// The vectors from this rank's first column on, where its kernel reads them first: at the peers,
-  /// or where it keeps them if it has all columns.
+  /// Where the kernel first reads the vectors, starting at this rank's first column: in the peers'
+  /// memory, or in the local copies if the rank has all columns.
   Pointers arriving() const;
-  /// Where its kernel keeps them; this rank's stays where it is.
+  /// The local copies of the vectors. This rank's own vector is not copied.
   Pointers kept() const;
-  /// Where its kernel combines them from: without distances it keeps only what was sent to it.
+  /// The vectors that the kernel combines. Without distances, `sharded` reads them from the peers.
   Pointers combined() const;
-  /// The previous output from there on; null: zeros.
+  /// The previous output, starting at this rank's first column; null means zeros.
   const void* previous() const;
   FusedJob job() const;
   std::byte* memory() const { return static_cast<std::byte*>(call.memory); }
-  /// The memory in which block 0 decides, or a selector between the two halves of a call.
+  /// The memory for the decision of block 0, or of a selector between the two halves of a call.
   std::byte* decided() const { return memory() + at.blocks; }
 
   const FusedCall& call;
@@ -40,7 +40,7 @@ class FusedLaunch {
 };
 
 void launch_fused_sum(const FusedLaunch& launch, FusedPart part, cudaStream_t stream);
-/// In place of FusedPart::kCombine, where the rule sorts rows of W.
+/// Replaces FusedPart::kCombine for rules that sort the rows of W x.
 void launch_fused_mixes(const FusedLaunch& launch, cudaStream_t stream);
 void launch_fused_columns(const FusedLaunch& launch, cudaStream_t stream);
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The reductions that can be fused, and how a fused all-reduce lays out its memory: pure functions
-// of the plan, the columns and the type, so that all ranks answer alike and the host tests them.
+// of the plan, the columns and the type, so that all ranks agree and host tests can check them.
 
 #pragma once
 
@@ -17,18 +17,18 @@
 
 namespace byzccl::kernels {
 
-/// How ranks share the work of combining. Both give the bits of an aggregate.
+/// How ranks share the work of combining. All shapes are bitwise identical to cuda::aggregate().
 enum class FusedShape : std::uint8_t {
   kSharded,  ///< every rank pulls its shard of all vectors, and stores its part in all outputs
-  kRing,     ///< the vectors go round, and every rank decides and combines for itself
-  kOneShot,  ///< the same, but every rank sends its vector to all others at once: a small one
+  kRing,     ///< the vectors pass around a ring, and every rank decides and combines locally
+  kOneShot,  ///< for small vectors: like kRing, but each rank sends to all others at once
 };
 
-/// Whether a rank has all columns of all vectors; else its shard.
+/// Whether a rank has all columns of all vectors, rather than only its shard.
 BYZCCL_HD constexpr bool has_all_columns(FusedShape shape) { return shape != FusedShape::kSharded; }
 
-/// Whether a rule fuses; where it does not, the steps go one by one. Rules without D, and those
-/// whose D is that of the vectors as they come, up to as many lines of it as registers hold.
+/// Whether a plan can be fused; otherwise its stages run separately. It must either need no D, or
+/// measure D between the unmodified vectors, with no more lines than fit in registers.
 inline bool fuses(const Plan& plan, DType dtype) {
   if (plan.ranks > kFusedRanks || plan.needs_norms || plan.needs_centre || plan.needs_own) {
     return false;
@@ -37,19 +37,19 @@ inline bool fuses(const Plan& plan, DType dtype) {
   return !plan.needs_distances || (plan.bucket == 0 && plan.lines <= most);
 }
 
-/// Whether each block decides within the kernel. Other selectors are kernels of their own, between
-/// two parts of this one: ptxas would take longer for them than for all else, once for every type
-/// and number of rows, and leave the sums of squares no registers.
+/// Whether each block decides inside the fused kernel. Other selectors run as separate kernels
+/// between its two halves. Inlined for every type and row count, they would dominate ptxas's
+/// compile time and leave no registers for the sums of squares.
 BYZCCL_HD inline bool decides_in_kernel(const Plan& plan) {
   const bool krum = plan.kind == kind_of<rules::Krum> || plan.kind == kind_of<rules::MultiKrum>;
   return !plan.has_pre_aggregations() && (krum || plan.kind == kind_of<rules::Mean>);
 }
 
-/// The rows that a rank works on between their arrival and its output.
+/// The columns that one rank processes.
 struct FusedColumns {
-  rules::Grid grid;        ///< of the whole call
-  std::int64_t first = 0;  ///< column
-  Strips strips;           ///< of its columns, counted from the first
+  rules::Grid grid;        ///< the grid of the whole call
+  std::int64_t first = 0;  ///< the rank's first column
+  Strips strips;           ///< the rank's strips, relative to `first`
 
   FusedColumns(const Plan& plan, std::int64_t d, FusedShape shape, int rank)
       : grid(rules::grid(d, plan.ranks)) {
@@ -61,26 +61,26 @@ struct FusedColumns {
 
 /// Offsets in the memory of one call, in bytes; all are multiples of 64. The kept rows come first.
 struct FusedMemory {
-  std::int64_t stride = 0;   ///< elements from a kept row to the next
+  std::int64_t stride = 0;   ///< row stride of the kept rows, in elements
   std::size_t partials = 0;  ///< [strips, pairs of the kernel's rows]
   std::size_t tiles = 0;     ///< [tiles, pairs]
-  std::size_t blocks = 0;    ///< what each block decides for itself: D first
+  std::size_t blocks = 0;    ///< each block's decision memory, which starts with D
   std::size_t block_bytes = 0;
-  // Within a block's.
+  // Offsets within one block's decision memory.
   std::size_t decision = 0;
   std::size_t scratch = 0;
   std::size_t mix = 0;
-  std::size_t bytes = 0;  ///< of all
+  std::size_t bytes = 0;  ///< total size
 };
 
-/// Rows of the kernel that takes `lines` rows of D: the fewest that share the way in which threads
-/// share columns, since that fixes the bits.
+/// The row count of the kernel instantiation for `lines` lines of D. It must assign columns to
+/// threads as the unfused kernel for `lines` does, because that determines the rounding.
 inline int kernel_rows(int lines, DType dtype) {
   if (lines <= 8) return 8;
   return dtype == DType::kFloat32 && lines <= 14 ? 14 : 16;
 }
 
-/// @param mix_bytes  of the lists of all rows of W
+/// @param mix_bytes  the size of the vector lists of all rows of W
 inline FusedMemory fused_memory(const Plan& plan, const FusedColumns& columns, DType dtype,
                                 FusedShape shape, int blocks, std::size_t mix_bytes) {
   FusedMemory memory;
@@ -111,8 +111,8 @@ inline FusedMemory fused_memory(const Plan& plan, const FusedColumns& columns, D
   return memory;
 }
 
-/// The pair of the kernel's N rows that is pair `pair` of the `lines` rows of D. The first `ranks`
-/// are the same; the line behind them, if there is one, is the kernel's last row.
+/// Maps pair `pair` of the `lines` lines of D to its index among the pairs of the kernel's N rows.
+/// The first `ranks` rows are the same; an extra line, if any, is the kernel's last row.
 BYZCCL_HD inline int pair_in_kernel(int pair, int lines, int ranks, int N) {
   int i = 0;
   while (pair >= lines - 1 - i) pair -= lines - 1 - i++;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The second half of an all-reduce by a rule that sorts rows y = W x, such as bulyan or
-// nnm+trimmed_mean. The first half and the bars are those of kernels/fused/fused_sum.cuh.
+// nnm+trimmed_mean. The first half and the barriers ("|") are those of kernels/fused/fused_sum.cuh.
 //
 //   sharded         form the rows of the shard, sort, store its part in every output | done
 //   ring, one-shot  form the rows, sort | count
@@ -18,7 +18,7 @@ namespace {
 template <class T, int N>
 struct FusedMixShared {
   using Rows = MixedRows<T, N>;
-  ColumnShared<typename Rows::Word, N, typename Rows::Found> columns;  // first: combine_block()
+  ColumnShared<typename Rows::Word, N, typename Rows::Found> columns;  // must be first
   MeetingShared meeting;
 };
 

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: MIT
+// Launches the kernel of fused_sum.cuh.
 #include "kernels/fused/fused_sum.cuh"
 
 #include "kernels/device/launch_kernel.cuh"
@@ -21,8 +22,7 @@ void launch_rows(const FusedLaunch& launch, FusedPart part, cudaStream_t stream)
   job.combined_aligned =
       are_aligned<Pack<T, kSumColumns<T>>>(std::span(job.combined.x).first(combined));
 
-  // Places without a row have the rank's own again; the last one is the line of D behind the
-  // vectors, if there is one.
+  // Pad unused rows with the rank's own vector. If D has an extra line, it uses the last row.
   FusedLaunch::Pointers places = kept;
   for (std::size_t i = ranks; i < places.size(); ++i) places[i] = kept[call.rank];
   if (call.plan.lines > call.plan.n) places[N - 1] = launch.previous();

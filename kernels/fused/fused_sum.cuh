@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: MIT
-// An all-reduce by a rule that gives vectors weight: in one kernel, or with the selector between
-// two parts of it.
+// An all-reduce with a rule whose result is a weighted sum. It runs as one kernel, or as two
+// launches of that kernel with the selector in between.
 //
 //   sharded  ready | pull the shard of every vector, keep it, add up D's part | sums to all ranks |
 //            decide | combine the kept shard, store it in every output | done
 //   ring, one-shot
 //            the vectors arrive (kernels/fused/arrival.cuh), add up all of D | decide | combine
 //
-// A bar is a meeting of all ranks, but in the last two one of this rank's blocks. Each block of
-// each rank decides by itself, from the same sums in the same order.
+// "|" marks a stage boundary. Barriers span all ranks in `sharded`, but after the arrival only this
+// rank's blocks in ring and one-shot. Each block of each rank decides independently, from the same
+// sums in the same order.
 
 #pragma once
 
@@ -26,8 +27,8 @@ namespace byzccl::kernels {
 struct FusedSumJob {
   FusedPart part = FusedPart::kAll;
   FusedJob common;
-  RowTable<kFusedRanks + 1> combined{};  ///< the rows to combine: they, and the previous output
-  bool rows_aligned = false;             ///< the kernel's N rows, from which it measures
+  RowTable<kFusedRanks + 1> combined{};  ///< the vectors, then the previous output
+  bool rows_aligned = false;             ///< the kernel's N measured rows are aligned
   bool combined_aligned = false;
   void* memory = nullptr;
   FusedMemory at{};
@@ -35,7 +36,7 @@ struct FusedSumJob {
 
 template <class T, int N>
 struct FusedSumShared {
-  union {  // first: strip_pairs() and list_row() have theirs here
+  union {  // must be first: strip_pairs() and list_row() expect offset 0
     StripShared<Compute<T>, rules::pair_count(N)> strip;
     CountShared<kStripThreads> mix;
   };
@@ -60,10 +61,10 @@ struct BlockDecision {
   }
 };
 
-/// For the rules of decides_in_kernel().
+/// The selector for the rules for which decides_in_kernel() is true.
 __device__ inline void select_in_block(const Plan& plan, const rules::Distances& distances,
                                        const rules::Decision& decision, void* scratch) {
-  const auto select = [&](RuleKind kind) {  // each time a constant: only its selector is compiled
+  const auto select = [&](RuleKind kind) {  // constant kinds compile only their selectors
     Plan alone = rules::without_pre_aggregations(plan);
     alone.kind = kind;
     rules::select(BlockTeam{}, alone, distances, decision, scratch);
@@ -71,11 +72,12 @@ __device__ inline void select_in_block(const Plan& plan, const rules::Distances&
   if (plan.kind == kind_of<rules::Mean>) {
     select(kind_of<rules::Mean>);
   } else {
-    select(kind_of<rules::Krum>);  // multi_krum is the same with another m
+    select(kind_of<rules::Krum>);  // multi_krum differs only in m
   }
 }
 
-/// By one block, once all strips are done: the sums of this rank's shards, to who decides by them.
+/// Sums this rank's shards and stores the sums at every rank that decides by them. One block calls
+/// it after all strips are done.
 template <int N>
 __device__ void send_sums(const FusedSumJob& job) {
   const FusedJob& common = job.common;
@@ -111,7 +113,7 @@ __device__ void send_sums(const FusedSumJob& job) {
   }
 }
 
-/// The rows of D come from the sums of all shards; then the rule decides.
+/// Builds D from the sums of all shards, and runs the rule's selector.
 __device__ inline void decide(const FusedSumJob& job, const BlockDecision& own) {
   const FusedJob& common = job.common;
   const Plan& plan = common.plan;
@@ -124,7 +126,7 @@ __device__ inline void decide(const FusedSumJob& job, const BlockDecision& own) 
   select_in_block(plan, {own.D, common.dtype}, own.decision, own.scratch);
   list_row<kStripThreads>(plan.ranks, own.decision, 0, job.combined.x[plan.ranks] != nullptr,
                           *own.mix);
-  __syncthreads();  // the list is whole
+  __syncthreads();  // the list is complete
 }
 
 template <class T, int N>
@@ -142,7 +144,7 @@ __global__ void __launch_bounds__(kStripThreads)
   const bool measures = common.plan.needs_distances;
   const bool has_all = has_all_columns(common.shape);
   if (begins && (measures || has_all)) {
-    // With other numbers, ptxas takes registers from the sums of many pairs.
+    // With other values, ptxas leaves too few registers for the sums of many pairs.
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ != 900
     constexpr int kMany = N == 14 ? 2 : 3;
 #else

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The vectors that a rank keeps for the time of a call, and how it copies them there.
+// A rank's local copies of the peers' vectors for the duration of a call.
 
 #pragma once
 
@@ -10,7 +10,7 @@
 namespace byzccl::kernels {
 
 struct KeptRows {
-  const void* own = nullptr;  ///< this rank's vector, which stays where it is
+  const void* own = nullptr;  ///< this rank's vector, which is not copied
   void* kept = nullptr;       ///< [ranks, stride]; row `rank` is not written
   std::int64_t stride = 0;
 
@@ -20,8 +20,8 @@ struct KeptRows {
   }
 };
 
-/// Keeps `columns` of all other ranks' vectors, by one block; from(rank) is where that rank's first
-/// column lies. A thread has kTogether accesses under way at once, which hides how far they come.
+/// Copies `columns` of all other ranks' vectors, using one block. from(rank) points to that rank's
+/// first column. Each thread has kTogether loads in flight to hide the latency of peer memory.
 template <class T, int kTogether, class From>
 __device__ void copy_rows(const KeptRows& rows, int own, int ranks, ColumnRange columns,
                           From&& from) {
@@ -30,7 +30,7 @@ __device__ void copy_rows(const KeptRows& rows, int own, int ranks, ColumnRange 
   const int packs = static_cast<int>((width + V - 1) / V);
   const int all = packs * (ranks - 1);
   const int threads = static_cast<int>(blockDim.x);
-  // From the right neighbour on, so that no rank is the target of all.
+  // Start at the right neighbour, so that the ranks do not all read from the same peer at once.
   const auto rank = [&](int pack) { return (own + 1 + pack / packs) % ranks; };
   const auto column = [&](int pack) { return std::int64_t{pack % packs} * V; };
   for (int first = static_cast<int>(threadIdx.x); first < all; first += kTogether * threads) {

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The door to the fused all-reduce: each rank enqueues one kernel, and the kernels of all ranks
-// find each other through memory that peers reach. Raw pointers, sizes and a stream; no NCCL.
+// The entry points of the fused all-reduce. Each rank enqueues one kernel, and the kernels of all
+// ranks synchronise through peer-accessible memory. The functions take raw pointers, sizes and a
+// stream, and do not use NCCL.
 
 #pragma once
 
@@ -16,34 +17,37 @@
 
 namespace byzccl::kernels {
 
-/// One rank's part of an all-reduce. The plan, d, dtype, shape and most_blocks are those of all
-/// ranks; all pointers are what this rank reaches the memory by.
+/// One rank's part of an all-reduce. The plan, d, dtype, shape and most_blocks must be the same on
+/// all ranks. All pointers are addresses in this rank's address space.
 struct FusedCall {
   Plan plan;
   FusedShape shape = FusedShape::kSharded;
   int rank = 0;
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;
-  /// [ranks] The vectors [d]. Where has_all_columns(shape), only this rank's is read; the others
-  /// may be null.
+  /// [ranks] The vectors [d]. If has_all_columns(shape), only this rank's is read; the others may
+  /// be null.
   std::span<const void* const> x;
   /// [ranks] The outputs [d]; each may be its rank's vector or previous output, and overlaps
-  /// nothing else. Where has_all_columns(shape), only this rank's is written.
+  /// nothing else. If has_all_columns(shape), only this rank's is written.
   std::span<void* const> out;
-  /// This rank's own, finite and alike on all ranks; null: zeros. Only read if the plan needs it.
+  /// This rank's previous output, finite and identical on all ranks; null means zeros. It is read
+  /// only if the plan needs it.
   const void* previous = nullptr;
-  /// [ranks] control_bytes() bytes each, 64-byte aligned: zeros before the first call, and again on
-  /// all ranks after a fault, once no rank's kernel runs any more. Between a ring and a one-shot
-  /// call, which share memory there, the streams of all ranks pass the first of the two.
+  /// [ranks] The control blocks, of control_bytes() bytes each and 64-byte aligned. They must be
+  /// zero before the first call, and must be zeroed again on all ranks after a fault, once all
+  /// kernels have ended. Ring and one-shot calls share memory in them, so the streams of all ranks
+  /// must finish a call of one shape before a call of the other starts.
   std::span<void* const> control;
-  /// fused_bytes() bytes of this rank's own, 64-byte aligned.
+  /// This rank's scratch of fused_bytes() bytes, 64-byte aligned.
   void* memory = nullptr;
-  /// On the device: where the rule sorts columns, nan_columns grows by those of all ranks. A rule
-  /// by columns alone needs it; other rules also leave the count of this call in fused_decision().
+  /// An outcome in device memory. If the rule sorts columns, the NaN columns of all ranks are added
+  /// to its nan_columns. A coordinate-wise rule without pre-aggregation requires it; other rules
+  /// also store this call's count in fused_decision().
   rules::Outcome* outcome = nullptr;
-  int most_blocks = kFusedBlocks;  ///< of each rank: all of them run at a time
-  unsigned* abort = nullptr;       ///< the host ends the call with anything but 0; may be null
-  std::chrono::nanoseconds limit = std::chrono::seconds(30);  ///< of one wait for peers
+  int most_blocks = kFusedBlocks;  ///< per rank; all must be resident at once
+  unsigned* abort = nullptr;       ///< the host sets it to non-zero to abort; may be null
+  std::chrono::nanoseconds limit = std::chrono::seconds(30);  ///< timeout of each wait for peers
 };
 
 std::size_t control_bytes();
@@ -52,32 +56,34 @@ std::size_t control_bytes();
 /// call have more than kOneShotBytes
 std::size_t fused_bytes(const FusedCall& call);
 
-/// Enqueues the kernel. The outputs are there once the streams of all ranks have passed theirs;
-/// where has_all_columns(shape), this rank's is once its own has. After a fault what the outputs
-/// hold is undefined, and the vectors, outputs and control blocks are to stay until the kernels of
-/// all ranks have ended.
-/// @throws CudaError if the launch is refused, as where not all blocks run at a time
+/// Enqueues the kernel. The outputs are ready once the kernels of all ranks have finished; if
+/// has_all_columns(shape), this rank's output is ready once its own kernel has. After a fault the
+/// outputs are undefined, and the vectors, outputs and control blocks must stay valid until the
+/// kernels of all ranks have ended.
+/// @throws CudaError if the launch fails, for example because not all blocks can be resident
 void fused_all_reduce(const FusedCall& call, cudaStream_t stream);
 
-/// An exchange of several calls, over all of which one decision is made. First the distances of
-/// each: total [pairs] += the sums over all columns, its shards added in ascending order first. The
-/// vectors stay in call.memory, and this rank's where it is.
-/// @param call  of a rule with distances; its outputs are not touched
+/// The first phase of an exchange that makes one decision over several calls. It adds this call's
+/// distances to total [pairs], after summing its shards in ascending order. The peers' vectors stay
+/// in call.memory, and this rank's stays in place.
+/// @param call  must have a rule with distances; its outputs are not touched
 void fused_measure(const FusedCall& call, double* total, cudaStream_t stream);
 
-/// Then the result of each, by a decision on the device: the second half of fused_all_reduce(). All
-/// but the outputs is as fused_measure() had it. Where a rank has its shard alone, outputs of two
-/// calls in a row must not overlap: peers may store in one while a rank still reads the other.
+/// The second phase, which applies a decision in device memory to one call, like the second half of
+/// fused_all_reduce(). Apart from the outputs, `call` must be as passed to fused_measure(). In
+/// `sharded`, the outputs of consecutive calls must not overlap: peers may write one while a rank
+/// still reads the other.
 void fused_combine(const FusedCall& call, const rules::Decision& decision, cudaStream_t stream);
 
-/// The word that says why a call failed, in this rank's control memory on the device: 0, or one for
-/// Fault::of().
+/// The address of the fault status in this rank's control block, in device memory. The status is 0
+/// or a value that Fault::of() decodes.
 const unsigned* fault_word(const void* control);
 
-/// The decision on the device, in call.memory; a rule by columns alone makes none.
+/// The decision on the device, in call.memory; a coordinate-wise rule without pre-aggregation makes
+/// none.
 rules::Decision fused_decision(const FusedCall& call);
 
-/// D [lines, n] on the device; null where the plan needs none.
+/// D [lines, n] on the device; null if the plan needs none.
 const double* fused_distances(const FusedCall& call);
 
 }  // namespace byzccl::kernels

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The last meeting of a fused all-reduce that sorts columns. In `sharded`, the ranks tell each
+// The last barrier of a fused all-reduce that sorts columns. In `sharded`, the ranks report to each
 // other how many of their columns became NaN.
 
 #pragma once
@@ -10,8 +10,8 @@
 
 namespace byzccl::kernels {
 
-/// By all blocks, after their last column. `own` has the count of this rank's columns, and gets
-/// that of all. The caller's outcome, if there is one, grows by it.
+/// All blocks call this after their last column. `own` holds this rank's count of NaN columns and
+/// receives the total of all ranks, which is also added to the caller's outcome, if any.
 __device__ inline void count_nan_columns(const FusedJob& job, PeerMeeting& meeting,
                                          rules::Outcome& own) {
   const Peers& peers = job.peers;

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
-// How the blocks of all ranks of a fused call wait for each other.
+// The barrier ("meeting") across the blocks of all ranks of a fused call.
 //
-// Every wait is a loop that backs off, and ends for one of four reasons: what it waits for came, a
-// peer tells a fault, the host aborts, or the time is up. The first block to see one of the last
-// three writes it down, tells the peers, and from then on no block of the rank passes a meeting.
+// Every wait spins with back-off and ends for one of four reasons: its condition holds, a peer
+// reports a fault, the host aborts, or the timeout expires. The first block to see a failure
+// records it and, unless it came from a peer, reports it to the peers. From then on no block of the
+// rank passes a barrier.
 
 #pragma once
 
@@ -18,21 +19,22 @@ struct Peers {
   int rank = 0;
   int ranks = 1;
   PeerControl* control[kFusedRanks] = {};
-  unsigned* abort = nullptr;  ///< the host ends the call with anything but 0; may be null
-  std::int64_t limit = 0;     ///< nanoseconds of one wait
+  unsigned* abort = nullptr;  ///< the host sets it to non-zero to abort; may be null
+  std::int64_t limit = 0;     ///< timeout of each wait, in nanoseconds
 
   BYZCCL_HD int left(int of) const { return of == 0 ? ranks - 1 : of - 1; }
   BYZCCL_HD int right(int of) const { return of + 1 == ranks ? 0 : of + 1; }
 };
 
-/// In the shared memory of each block: registers are for what passes by. Thread 0 writes it.
+/// The barrier state, which is kept in each block's shared memory to leave the registers for data.
+/// Only thread 0 writes it.
 struct MeetingShared {
   bool is_last;
   bool goes_on;
-  unsigned meetings;  ///< that the block has come to, in all calls
+  unsigned meetings;  ///< barriers that the block has reached, over all calls
 };
 
-/// Called by whole blocks, except where it says one thread.
+/// All threads of a block must call the methods, unless a comment says that one thread does.
 class PeerMeeting {
  public:
   __device__ PeerMeeting(const Peers& peers, MeetingShared& shared)
@@ -40,9 +42,10 @@ class PeerMeeting {
     if (threadIdx.x == 0) shared_.meetings = own().meetings;
   }
 
-  /// All blocks of all ranks meet, or with_peers = false those of this rank: what any of them did
-  /// before, all see afterwards. The rank's last block calls last() before the peers are told that
-  /// the rank has come. False: the call has failed, and the block is to end.
+  /// A barrier across all blocks of all ranks, or only this rank's blocks if with_peers is false.
+  /// Writes before it are visible to all participants after it. The rank's last block calls last()
+  /// before it signals the rank's arrival to the peers. Returns false if the call has failed and
+  /// the block must exit.
   template <class Last>
   __device__ bool meet(WaitPoint phase, bool with_peers, Last&& last) {
     if (arrives_last()) {
@@ -62,15 +65,15 @@ class PeerMeeting {
     });
   }
 
-  /// Whether no call has failed so far. Each kernel asks first: peers that have not heard of a
-  /// fault yet would take what a later call says for what the failed one owes them.
+  /// Whether no call has failed so far. Each kernel checks this first, because peers that have not
+  /// yet seen the fault would mistake a later call's signals for those of the failed call.
   __device__ bool goes_on() {
     const bool is_sound = wait_together([this] { return !has_failed(); });
     __syncthreads();  // all have read it before another wait writes it
     return is_sound;
   }
 
-  /// One thread waits, and the block goes on when it does.
+  /// Thread 0 runs wait(), and the whole block then returns its result.
   template <class Wait>
   __device__ bool wait_together(Wait&& wait) {
     if (threadIdx.x == 0) shared_.goes_on = wait();
@@ -78,10 +81,10 @@ class PeerMeeting {
     return shared_.goes_on;
   }
 
-  /// By one thread: spins until came(). missing() says whom to name if the time is up.
+  /// Spins in one thread until came() is true. On a timeout, missing() returns the rank to blame.
   template <class Came, class Missing>
   __device__ bool await(WaitPoint phase, Came&& came, Missing&& missing) {
-    constexpr unsigned kBetweenLooks = 64;  // at what lies in the host's memory, which is far
+    constexpr unsigned kBetweenLooks = 64;  // the abort flag is in host memory, which is slow
     const std::int64_t since = nanoseconds();
     for (unsigned spins = 1; !came(); ++spins) {
       if (has_failed()) return false;
@@ -97,7 +100,7 @@ class PeerMeeting {
  private:
   __device__ PeerControl& own() const { return *peers_.control[peers_.rank]; }
 
-  /// The rank's last block to come here has seen what the others did.
+  /// Returns true in the rank's last block to arrive, which then sees the other blocks' writes.
   __device__ bool arrives_last() {
     __syncthreads();
     if (threadIdx.x == 0) {
@@ -118,25 +121,25 @@ class PeerMeeting {
         [=, this] { return missing(peer); });
   }
 
-  /// A rank may have come to the next meeting by now.
+  /// Compares modulo 2^32, and allows for a rank that has already reached the next barrier.
   __device__ static bool has_come(unsigned come, unsigned meeting) {
     return come - meeting < 1u << 31;
   }
 
-  /// `peer` did not come. It may still be at the meeting before, where it waits for a rank that
-  /// stopped while it told the others that it had come.
+  /// Returns the rank to blame when `peer` did not arrive. The peer may still be at the previous
+  /// barrier, waiting for a rank that stopped partway through signalling its own arrival.
   __device__ int missing(int peer) const {
     const auto come = [&](int rank) {
       return SystemFlag(peers_.control[peer]->come[rank]).load(::cuda::memory_order_relaxed);
     };
-    const unsigned at = come(peer);  // ranks tell themselves, too
+    const unsigned at = come(peer);  // each rank also signals itself
     for (int rank = 0; rank < peers_.ranks; ++rank) {
       if (!has_come(come(rank), at)) return rank;
     }
     return peer;
   }
 
-  /// The blocks may leave the meeting, unless it failed.
+  /// Releases the rank's blocks from the barrier, unless it failed.
   __device__ void open() {
     own().arrived = 0;
     own().meetings = shared_.meetings;
@@ -149,7 +152,7 @@ class PeerMeeting {
            SystemFlag(*peers_.abort).load(::cuda::memory_order_relaxed) != 0;
   }
 
-  /// Takes over what a peer tells.
+  /// Whether the call has failed. It adopts a fault that a peer has reported.
   __device__ bool has_failed() {
     if (SystemFlag(own().fault).load(::cuda::memory_order_relaxed) != 0) return true;
     const unsigned told = SystemFlag(own().told).load(::cuda::memory_order_relaxed);
@@ -157,14 +160,14 @@ class PeerMeeting {
     return told != 0;
   }
 
-  /// Of several faults the first stays.
+  /// Records `fault` unless one is already recorded, and returns whether it did.
   __device__ bool note(unsigned fault) {
     unsigned none = 0;
     return SystemFlag(own().fault)
         .compare_exchange_strong(none, fault, ::cuda::memory_order_relaxed);
   }
 
-  /// Returns false, for who waits.
+  /// Records `fault` and reports it to the peers. Always returns false, for the waiter to return.
   __device__ bool fail(Fault fault) {
     if (!note(fault.word())) return false;
     for (int peer = 0; peer < peers_.ranks; ++peer) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Chunks of columns on their way round a ring of ranks: each rank stores in the slots of its right
-// neighbour what came into its own, and keeps a copy. A block has a channel of its own, which
-// shares nothing with those of other blocks.
+// Passes chunks of columns around a ring of ranks. Each rank keeps a copy of what arrives in its
+// slots and forwards it to the slots of its right neighbour. Each block has its own independent
+// channel.
 
 #pragma once
 
@@ -12,7 +12,7 @@
 
 namespace byzccl::kernels {
 
-/// In the shared memory of each block, as MeetingShared: the counts of its channel.
+/// The counters of a block's channel, kept in shared memory like MeetingShared.
 struct RingShared {
   unsigned sent;
   unsigned received;
@@ -25,7 +25,8 @@ class RingPass {
     if (threadIdx.x == 0) shared_ = {own().sent, own().received};
   }
 
-  /// Passes the columns of all rows round. False: the call has failed, and the block is to end.
+  /// Passes `columns` of all rows around the ring. Returns false if the call has failed and the
+  /// block must exit.
   template <class T>
   __device__ bool pass(const KeptRows& rows, ColumnRange columns) {
     const std::int64_t width = columns.end - columns.begin;
@@ -47,7 +48,7 @@ class RingPass {
   }
 
   /// After the last strip: waits until the right neighbour has taken all chunks. From then on no
-  /// peer writes to this block's channel any more, so the rank may end and its memory go.
+  /// peer writes to this block's channel any more, so the rank may exit and free its memory.
   __device__ bool end() {
     return meeting_.wait_together([&] {
       SystemFlag freed(own().freed);
@@ -75,7 +76,8 @@ class RingPass {
     }
   }
 
-  /// One thread waits for a chunk and for room, where the step needs them.
+  /// Waits in one thread for an incoming chunk and a free outgoing slot, as far as the step needs
+  /// them.
   __device__ bool is_ready(bool receives, bool sends) {
     SystemFlag stored(own().stored);
     SystemFlag freed(own().freed);
@@ -100,7 +102,7 @@ class RingPass {
     return true;
   }
 
-  /// Tells the neighbours, and who looks for a missing rank.
+  /// Publishes the new counters to the neighbours, and for peers that search for a missing rank.
   __device__ void tell(bool receives, bool sends) {
     if (threadIdx.x != 0) return;
     shared_.received += receives;
@@ -117,7 +119,7 @@ class RingPass {
     }
   }
 
-  /// The rank that holds up this block's ring: from `rank` on along those who wait for a neighbour.
+  /// Finds the rank that stalls this block's ring, by following the chain of waits from `rank`.
   __device__ int missing(int rank) const {
     for (int hop = 1; hop < peers_.ranks; ++hop) {
       const Neighbor neighbor = look_at(peers_.control[rank]->channels[block()]).held_up_by();

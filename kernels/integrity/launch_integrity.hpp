@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The door to the kernels that look at messages for the host's checks: raw device pointers, sizes
-// and a stream. Nothing here synchronises.
+// The entry points of the kernels for integrity checks, which take raw device pointers, sizes and a
+// stream. Nothing here synchronises.
 
 #pragma once
 
@@ -14,11 +14,11 @@
 
 namespace byzccl::kernels {
 
-/// hashes [messages] += those of the messages' chunks; start from zeros.
+/// Adds the hashes of each message's chunks to hashes [messages], which must start at zero.
 void message_digests(std::span<const rules::MessageView> messages, rules::ChunkHashes* hashes,
                      cudaStream_t stream);
 
-/// sums [vectors, 2] = r . x and x . x of each vector x, of any length.
+/// Writes the inner products r . x and x . x of each vector x, of any length, to sums [vectors, 2].
 ///
 /// @param scratch  projection_scratch_bytes() bytes, 8-byte aligned
 void projections(std::span<const rules::ProjectedView> vectors, DType dtype, double* sums,

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The chunks of messages as csrc/integrity/digest.hpp hashes them: integers, so that any warp may
-// take any chunks and the digests are the host's.
+// Hashes the chunks of messages as csrc/integrity/digest.hpp defines. The arithmetic is on
+// integers, so the digests match the host's however the warps divide the chunks.
 
 #include <algorithm>
 #include <bit>
@@ -30,16 +30,16 @@ using rules::MessageView;
 
 constexpr int kThreads = 256;
 constexpr int kWarps = kThreads / kWarp;
-/// Blocks of a launch, which share its messages.
+/// The maximum blocks per launch, which its messages share.
 constexpr std::int64_t kBlocks = 512;
 
 /// A lane reads two words at a time.
 using Piece = Pack<std::uint32_t, 4>;
-/// A lane has so many pieces of each chunk, as far apart as the others' lie between them.
+/// The pieces of each chunk that one lane reads, interleaved with those of the other lanes.
 constexpr int kPieces = static_cast<int>(kChunkBytes / (kWarp * sizeof(Piece)));
-/// Chunks that a warp takes at a time: a lane ends with one of their sums.
+/// Chunks that a warp processes at a time, so that each lane ends up with one of their sums.
 constexpr int kGroup = kWarp / kChunkSums;
-/// Chunks whose pieces a lane has under way.
+/// Chunks whose pieces a lane has in flight.
 constexpr int kAhead = 4;
 
 struct LaneKeys {
@@ -63,8 +63,8 @@ __device__ LaneKeys keys_of_lane(std::uint64_t seed, int lane) {
 
 /// A lane's part of the sums of chunks first .. first + kGroup - 1.
 ///
-/// @tparam kWhole  all of them are there, at aligned addresses. Else there may be none before the
-///                 message, and the last one ends with zeros
+/// @tparam kWhole  all chunks are complete and aligned. Otherwise chunks before the message's start
+///                 are skipped, and the last one is padded with zeros
 template <bool kWhole>
 __device__ void sum_chunks(const MessageView& message, std::int64_t first, int lane,
                            const LaneKeys& keys, std::uint64_t (&sums)[kWarp]) {
@@ -135,7 +135,7 @@ __global__ void __launch_bounds__(kThreads)
   const bool aligned = is_aligned<Piece>(message.data);
   const LaneKeys keys = keys_of_lane(message.seed, lane);
 
-  const int sum = lane % kChunkSums;  // that the lane ends with, of chunk lane / kChunkSums
+  const int sum = lane % kChunkSums;  // the lane's sum, in chunk lane / kChunkSums
   const int hash = sum / (kChunkSums / kHashes);
   const std::uint64_t point = rules::digest_point(message.seed, hash);
   const std::uint64_t low = field_power(point, sum % 2 == 0 ? 2 : 0);

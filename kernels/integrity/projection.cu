@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Random projections of vectors, twin of csrc/integrity/projector.cpp. The sums are float64, in an
-// order that the length of the vectors fixes.
+// Random projections of vectors; the CPU version is csrc/integrity/projector.cpp. The sums are
+// float64, in an order that the lengths of the vectors determine.
 
 #include <algorithm>
 
@@ -19,11 +19,11 @@ using rules::ProjectedView;
 // kernels
 
 constexpr int kThreads = kStripThreads;
-constexpr std::int64_t kBlocks = 1024;        ///< of a launch
-constexpr std::int64_t kBlockColumns = 4096;  ///< a block takes so many at least
+constexpr std::int64_t kBlocks = 1024;        ///< maximum per launch
+constexpr std::int64_t kBlockColumns = 4096;  ///< minimum columns per block
 constexpr int kSums = 2;
 
-/// partials [vectors, blocks, kSums]
+/// Writes partials [vectors, blocks, kSums].
 template <class T>
 __global__ void __launch_bounds__(kThreads)
     projection_kernel(const __grid_constant__ ViewTable<ProjectedView> table, unsigned blocks,
@@ -49,7 +49,8 @@ __global__ void __launch_bounds__(kThreads)
   sum_over_block<double, kSums>(sums, partials + std::int64_t{blockIdx.x} * kSums);
 }
 
-/// sums [vectors, kSums] from partials [vectors, blocks, kSums], blocks in ascending order.
+/// Computes sums [vectors, kSums] from partials [vectors, blocks, kSums], adding blocks in
+/// ascending order.
 __global__ void __launch_bounds__(kSums)
     add_blocks_kernel(const double* partials, unsigned blocks, double* sums) {
   const double* next = partials + std::int64_t{blockIdx.x} * blocks * kSums;

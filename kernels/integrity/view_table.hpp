@@ -9,7 +9,7 @@
 
 namespace byzccl::kernels {
 
-/// Passed to kernels by value, so a launch takes so many messages at a time.
+/// The table is passed to kernels by value, so a launch handles at most kMost messages.
 template <class View>
 struct ViewTable {
   static constexpr int kMost = 64;

@@ -8,7 +8,7 @@
 
 namespace byzccl::rules {
 
-/// Has cge's selector: line n of D, there the distances to zero, has those to the median.
+/// Reuses cge's selector. Line n of D holds the distances to the median instead of those to zero.
 struct Aksel : Cge {
   static constexpr RuleParameter kM{.name = "m",
                                     .meaning = "vectors averaged, 1 to n - f",

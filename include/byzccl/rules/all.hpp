@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every rule. A new one is its own header, included here, and its name in the list: the tables, the
-// selection on the host and on the device, and Python's classes follow from it.
+// The list of all rules. To add one, write its header, include it here and append it to the list.
+// The tables, the selection on host and device, and the Python classes are derived from the list.
 
 #pragma once
 
@@ -47,7 +47,7 @@ using AllRules = List<Mean, Krum, MultiKrum, Mda, Bulyan, MultiBulyan, Geometric
                       Aksel, Cge, Monna, Smea, Caf, Faba, CenteredClipping, GuardedMean, Median,
                       TrimmedMean, Meamed, Phocas, SignMajority, ClippedMean>;
 
-/// The place of R among the others.
+/// The index of R in the list.
 template <class R, class... All>
 constexpr RuleKind place_in(List<All...>) {
   static_assert((std::is_same_v<R, All> || ...), "the rule is not in the list");
@@ -58,12 +58,12 @@ constexpr RuleKind place_in(List<All...>) {
 
 }  // namespace rules
 
-/// As in `Rule{.kind = kind_of<rules::Krum>, .f = 2}`.
+/// The RuleKind of rule R, as in `Rule{.kind = kind_of<rules::Krum>, .f = 2}`.
 template <class R>
 inline constexpr RuleKind kind_of = rules::place_in<R>(rules::AllRules());
 
 static_assert(kind_of<rules::Mean> == Rule().kind);
-// RuleKind's enumerators are places in the list, so a new rule goes to its end.
+// RuleKind's enumerators are indices into the list, so a new rule must be appended.
 static_assert(kind_of<rules::ClippedMean> == RuleKind::kClippedMean);
 
 namespace rules {

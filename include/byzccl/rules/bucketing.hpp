@@ -20,8 +20,8 @@ struct SplitMix64 {
   }
 };
 
-/// bucket [ranks] = the bucket of each vector: Fisher-Yates from the top, then plan.bucket
-/// consecutive vectors of the permutation at a time. order [ranks] is overwritten.
+/// Writes each vector's bucket to bucket [ranks]. A descending Fisher-Yates shuffle permutes the
+/// vectors, and each run of plan.bucket vectors forms a bucket. order [ranks] is scratch.
 BYZCCL_HD inline void assign_buckets(const Plan& plan, std::uint8_t* order, std::uint8_t* bucket) {
   const std::uint64_t mixed_step = SplitMix64{static_cast<std::uint64_t>(plan.step)}.next();
   const std::uint64_t start = SplitMix64{static_cast<std::uint64_t>(plan.seed) ^ mixed_step}.next();
@@ -38,7 +38,7 @@ BYZCCL_HD inline void assign_buckets(const Plan& plan, std::uint8_t* order, std:
   }
 }
 
-/// Vectors of bucket k: the last one has the rest.
+/// The number of vectors in bucket k. The last bucket holds the remainder.
 BYZCCL_HD inline int bucket_size(const Plan& plan, int k) {
   const int left = plan.ranks - k * plan.bucket;
   return left < plan.bucket ? left : plan.bucket;

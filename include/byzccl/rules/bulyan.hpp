@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// bulyan (docs/rules.md, section 3): Krum again and again on the rows that are left, theta = n - 2
-// f times. The combiner then trims the selected rows by column.
+// bulyan (docs/rules.md, section 3): runs Krum theta = n - 2 f times, each time on the rows not yet
+// selected. The combiner then trims the selected rows coordinate-wise.
 
 #pragma once
 
@@ -33,7 +33,7 @@ struct Bulyan : DistanceRule {
     const int f = plan.f;
     plan.rows = plan.n - 2 * f;
     plan.combiner = Combiner::kColumns;
-    // Only unbroken rows are selected, and those are finite: whatever f is here, no column is NaN.
+    // Only unbroken rows are selected, and they are finite, so no column is NaN for any f.
     plan.window = {WindowKind::kNearestMedian, plan.rows, f,
                    plan.rows > 2 * f ? plan.rows - 2 * f : 1};
   }
@@ -42,7 +42,7 @@ struct Bulyan : DistanceRule {
     return (3 * sizeof(double) + 2) * static_cast<std::size_t>(plan.n);
   }
 
-  /// Row k of W is 1 at the winner of round k. scores: those of the first round.
+  /// Row k of W selects the winner of round k. The reported scores are those of the first round.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {
@@ -55,7 +55,7 @@ struct Bulyan : DistanceRule {
     team.for_each(n, [=](int i) { gone[i] = decision.broken[i]; });
     int winner = -1;
     for (int k = 0; k < plan.rows; ++k) {
-      const int left = n - k;  // broken rows count
+      const int left = n - k;  // includes broken rows
       const int q = left - plan.f - 2 > 1 ? left - plan.f - 2 : 1;
       const auto add_up = [=](int i) {
         const std::size_t line = static_cast<std::size_t>(i) * n;
@@ -83,8 +83,9 @@ struct Bulyan : DistanceRule {
   }
 
  private:
-  /// One neighbour of row i less counts than before: `left`, the row that has just left, or the
-  /// farthest if `left` was none of them. last[i] is the farthest one's place.
+  /// Removes one neighbour from the score of row i: `left`, the row that was just selected, or the
+  /// farthest counted neighbour if `left` was not counted. last[i] is the position of the farthest
+  /// counted neighbour in the row's neighbour list.
   BYZCCL_HD static void drop_neighbor(const Input& in, int n, int i, int left,
                                       const std::uint8_t* gone, std::uint8_t* last,
                                       const ScoreBounds& bounds) {

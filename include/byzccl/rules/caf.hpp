@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
-// caf (docs/rules.md, section 3): again and again the rows lose weight by how far they stick out
-// along the direction of largest variance; of all the weights on the way, those of least variance
-// are taken.
+// caf (docs/rules.md, section 3): each round lowers the rows' weights by how far they lie along the
+// direction of largest variance. The result uses the weights of the round with the least variance.
 
 #pragma once
 
@@ -12,26 +11,27 @@
 
 namespace byzccl::rules {
 
-/// Up to so many rows the eigenpair is exact.
+/// Up to this many rows, Jacobi's method computes the eigenpair exactly.
 inline constexpr int kCafJacobiRows = 32;
-/// Above, so many power steps find it, from the line of the largest diagonal entry.
+/// For more rows, this many power steps approximate it, starting from the matrix row with the
+/// largest diagonal entry.
 inline constexpr int kCafPowerSteps = 32;
-/// A variance of at most this part of the largest distance is none.
+/// A variance of at most this fraction of the largest distance counts as zero.
 inline constexpr double kCafNoVariance = 1e-12;
 
 struct CafState {
-  double unit;      ///< of D in what follows, whose powers are taken: no entry is above 4 in it
-  double sum;       ///< of c
-  double S;         ///< spread of the mix a, as D
-  double largest;   ///< D between unbroken rows
-  double lambda;    ///< of this round
-  double smallest;  ///< lambda so far
-  double norm;      ///< of the vector of the last power step
-  int rows;         ///< with c > 0
+  double unit;      ///< scale of D that keeps its powers in range: no scaled entry exceeds 4
+  double sum;       ///< sum of c
+  double S;         ///< spread of the mix a, scaled
+  double largest;   ///< largest scaled distance between unbroken rows
+  double lambda;    ///< top eigenvalue of this round
+  double smallest;  ///< smallest lambda so far
+  double norm;      ///< norm of the last power step's vector
+  int rows;         ///< number of rows with c > 0
   bool finished;
 };
 
-/// Views into caf_bytes(n) bytes, 8-byte aligned. Lists of rows have those with c > 0.
+/// Views into caf_bytes(n) bytes, 8-byte aligned. Arrays of size [rows] cover the rows with c > 0.
 struct CafScratch {
   CafState* state;
   double* c;           ///< [n]
@@ -41,8 +41,8 @@ struct CafScratch {
   double* projection;  ///< [n]
   double* v;           ///< [rows] top eigenvector
   double* next;        ///< [rows]
-  double* matrix;      ///< [rows, rows] sqrt(a_i) G_ij sqrt(a_j), in the unit
-  double* turned;      ///< [rows, rows] at most 32 rows
+  double* matrix;      ///< [rows, rows] sqrt(a_i) G_ij sqrt(a_j), scaled by `unit`
+  double* turned;      ///< [rows, rows] Jacobi's eigenvectors; at most 32 rows
   std::uint8_t* rows;  ///< [rows]
 };
 
@@ -69,8 +69,8 @@ BYZCCL_HD inline CafScratch caf_scratch_at(int n, void* memory) {
   return scratch;
 }
 
-/// A line of D in a unit. Between unbroken rows it is finite where D is that of any vectors; where
-/// it is not, infinity counts as the largest number, so that weights stay numbers.
+/// A line of D, scaled by `unit`. Entries between unbroken rows are finite if D comes from real
+/// vectors. Otherwise infinity is clamped to the largest double, so that no weight becomes NaN.
 struct CafLine {
   const double* entries;
   double unit;
@@ -85,12 +85,12 @@ BYZCCL_HD inline CafLine caf_line(int n, const double* D, const CafScratch& s, i
   return {D + static_cast<std::size_t>(i) * n, s.state->unit};
 }
 
-/// G_ij in the unit, for the line D_i.
+/// The scaled G_ij, given line i of D.
 BYZCCL_HD inline double gram_entry(const CafScratch& s, int i, int j, CafLine line) {
   return mix_gram(s.pull[i], s.pull[j], s.state->S, line[j]);
 }
 
-/// a, and the matrix of the rows with c > 0.
+/// Computes the weights a and the matrix of the rows with c > 0.
 template <class Team>
 BYZCCL_HD void weigh_covariance(Team team, int n, const double* D, const CafScratch& s) {
   CafState* state = s.state;
@@ -112,14 +112,14 @@ BYZCCL_HD void weigh_covariance(Team team, int n, const double* D, const CafScra
     const int i = s.rows[item / rows];
     const int j = s.rows[item % rows];
     const double gram = gram_entry(s, i, j, caf_line(n, D, s, i));
-    // The smaller index first, so that both halves have the same bits.
+    // Multiply by the smaller index's root first, so that the matrix is bitwise symmetric.
     const double first = i < j ? s.root[i] : s.root[j];
     const double second = i < j ? s.root[j] : s.root[i];
     s.matrix[item] = exact_mul(exact_mul(first, gram), second);
   });
 }
 
-/// lambda and v.
+/// Computes the top eigenvalue lambda and its eigenvector v.
 template <class Team>
 BYZCCL_HD void find_top_pair(Team team, const CafScratch& s) {
   CafState* state = s.state;
@@ -153,9 +153,9 @@ BYZCCL_HD void find_top_pair(Team team, const CafScratch& s) {
   }
 }
 
-/// Ends the round: remembers a, and lowers c by the squared projections t_i on the top direction.
-/// Those are taken from G: p_i = sum_j G_ij sqrt(a_j) v_j, t_i = p_i^2 / lambda. That is
-/// lambda v_i^2 / a_i where v is exact, and holds for tiny a_i too.
+/// Ends the round: keeps a if its variance is the least so far, and lowers c by the squared
+/// projections t_i on the top direction. Those are taken from G: p_i = sum_j G_ij sqrt(a_j) v_j,
+/// t_i = p_i^2 / lambda. That is lambda v_i^2 / a_i if v is exact, and holds for tiny a_i too.
 BYZCCL_HD inline void end_round(const Plan& plan, const Decision& decision, const CafScratch& s) {
   const int n = plan.n;
   CafState* state = s.state;
@@ -197,7 +197,7 @@ struct Caf : DistanceRule {
 
   BYZCCL_HD static std::size_t scratch_bytes(const Plan& plan) { return caf_bytes(plan.n); }
 
-  /// scores: the reach.
+  /// A row's score is its reach.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

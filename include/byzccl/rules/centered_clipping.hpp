@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// centered_clipping (docs/rules.md, section 3): the previous output v moves towards each unbroken
-// row, by at most tau a row. In weights: v is one more row behind the n rows.
+// centered_clipping (docs/rules.md, section 3): each unbroken row pulls the previous output v by at
+// most tau. In terms of weights, v is an extra row after the n rows.
 
 #pragma once
 
@@ -12,11 +12,12 @@ namespace byzccl::rules {
 struct CenteredClippingScratch {
   double S;     ///< spread of the mix
   double own;   ///< weight of v
-  double left;  ///< 1 - sum g / n: what an iteration leaves of each weight
+  double left;  ///< 1 - sum g / n: the factor by which an iteration scales the old weights
 };
 
-/// distance [n] = squared distance of each row to the mix of the rows and v; +inf for broken rows.
-/// t [n] is overwritten. A zero weight is skipped: where v has none, its distances may be infinite.
+/// Writes to distance [n] the squared distance of each row to the mix of the rows and v, or +inf
+/// for broken rows. t [n] is scratch. Zero weights are skipped, because the distances of v may be
+/// infinite if it has no weight.
 template <class Team>
 BYZCCL_HD void measure_centre(Team team, const Plan& plan, const double* D,
                               const Decision& decision, CenteredClippingScratch* state, double* t,
@@ -67,7 +68,7 @@ struct CenteredClipping : DistanceRule {
     return sizeof(CenteredClippingScratch) + 2 * sizeof(double) * static_cast<std::size_t>(plan.n);
   }
 
-  /// scores: squared distance to the output.
+  /// A row's score is its squared distance to the output.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {
@@ -76,7 +77,7 @@ struct CenteredClipping : DistanceRule {
     CenteredClippingScratch* state = static_cast<CenteredClippingScratch*>(in.scratch);
     double* t = reinterpret_cast<double*>(state + 1);
     double* g = t + n;
-    if (n == 1) {  // one row is the output as it is
+    if (n == 1) {  // a single row is returned unchanged
       team.once([=] {
         decision.weights[0] = 1;
         decision.scores[0] = 0;
@@ -88,7 +89,7 @@ struct CenteredClipping : DistanceRule {
       measure_centre(team, plan, in.D, decision, state, t, g);
       team.for_each(n, [=](int i) {
         const double distance = exact_sqrt(g[i]);
-        g[i] = distance > tau ? exact_div(tau, distance) : 1;  // infinitely far: 0
+        g[i] = distance > tau ? exact_div(tau, distance) : 1;  // 0 for an infinite distance
       });
       team.once([=] {
         double sum = 0;

@@ -24,7 +24,7 @@ struct Cge : DistanceRule {
     plan.lines = plan.n + 1;
   }
 
-  /// scores: the squared norms, which are line n of D; +inf for broken rows.
+  /// A row's score is its squared norm, from line n of D, or +inf if it is broken.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -31,7 +31,7 @@ struct ClippedMean : DistanceRule {
     plan.scales_outliers = true;
   }
 
-  /// The squared norms are line n of D. scores: the reach.
+  /// The squared norms are line n of D. A row's score is its reach.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {
@@ -39,7 +39,7 @@ struct ClippedMean : DistanceRule {
     const int n = plan.n;
     const double* norms = in.D + static_cast<std::size_t>(n) * n;
     const int middle = (static_cast<int>(decision.outcome->divisor) - 1) / 2;
-    // The row with the median norm scales all outliers, of which there are at most f.
+    // The iteration for the row of median norm scales all outliers, of which there are at most f.
     team.for_each(n, [=](int median) {
       if (decision.flagged[median] || place(norms, decision.flagged, n, median) != middle) return;
       for (int i = 0; i < n; ++i) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The window of a sorted column (docs/rules.md, sections 2 and 4), written once. Column kernels
-// find their places here; window_mean is the whole of it for one column.
+// Windows of a sorted column (docs/rules.md, sections 2 and 4). The coordinate-wise kernels get
+// their index ranges from here, and window_mean() is the complete computation for one column.
 
 #pragma once
 
@@ -25,17 +25,17 @@ BYZCCL_HD constexpr Places trimmed(const Window& window) {
   return {window.f, window.rows - 2 * window.f};
 }
 
-/// A column is NaN if the value at this place of it, sorted with +inf for what is not finite, is
-/// not finite: then more than f values are bad.
+/// The index that decides whether a column is NaN. Non-finite values sort as +inf, so a non-finite
+/// value at this index means that there are more than f of them.
 BYZCCL_HD constexpr int last_good_place(const Window& window) { return window.rows - 1 - window.f; }
 
-/// Whether values leave the column until `keep` are left.
+/// Whether the window drops values from its ends until `keep` remain.
 BYZCCL_HD constexpr bool is_nearest(WindowKind kind) {
   return kind == WindowKind::kNearestMedian || kind == WindowKind::kNearestUpperMedian ||
          kind == WindowKind::kNearestTrimmed;
 }
 
-/// The values whose mean is the centre: of two middle ones 0.5 a + 0.5 b.
+/// The values whose mean is the centre. Two middle values are averaged as 0.5 a + 0.5 b.
 BYZCCL_HD constexpr Places centre_of(const Window& window) {
   switch (window.kind) {
     case WindowKind::kMedian:
@@ -57,33 +57,34 @@ BYZCCL_HD constexpr C majority(C low, C high) {
   return static_cast<C>((low > 0) - (high < 0));
 }
 
-/// Values that leave a nearest window, one end at a time. keep <= rows - f, so that +inf, which is
-/// never nearer than a finite end, has left before the window is full.
+/// The number of values that a nearest window drops, one end at a time. keep <= rows - f, and +inf
+/// is never nearer than a finite end, so every +inf is dropped.
 BYZCCL_HD constexpr int dropped(const Window& window) { return window.rows - window.keep; }
 
-/// How much farther away, relative to |centre| and its distance, the upper end of a nearest window
-/// counts as. 0 where the values are rows as they are, whose equal distances are equal. Means are
-/// rounded, to half an epsilon each, and so are their differences: of centre, ends and distances
-/// together that is at most 2 epsilon of |centre| + distance, and twice as much makes ties sure.
-/// It is relative to what an attacker cannot inflate: a far end has no part in the tie of others.
+/// The tie tolerance: how much farther the upper end of a nearest window counts as, relative to
+/// |centre| + its distance. It is 0 if the values are unmodified rows, whose ties are exact. Means
+/// and their differences are rounded by half an epsilon each. Over the centre, ends and distances
+/// this totals at most 2 epsilon of |centre| + distance, and twice that reliably detects ties. An
+/// attacker cannot inflate the tolerance, because a distant end does not affect ties between other
+/// values.
 template <class C>
 BYZCCL_HD constexpr C tie_room(WindowKind kind) {
   return kind == WindowKind::kNearestUpperMedian ? 4 * std::numeric_limits<C>::epsilon() : C(0);
 }
 
-/// Which end of a nearest window leaves: the farther one, of equals the upper. Each operation is
-/// rounded to the type of the values; low <= centre <= high but for rounding, low finite, high may
-/// be +inf. room: tie_room of the window.
+/// Whether a nearest window drops its lower end. The farther end is dropped, and the upper one on a
+/// tie. Each operation is rounded to the values' type. low <= centre <= high up to rounding; low is
+/// finite, and high may be +inf. `room` is the window's tie_room().
 template <class C>
 BYZCCL_HD constexpr bool lower_end_leaves(C low, C high, C centre, C room) {
   C above = high - centre;
-  // Where there is no room, also a centre that overflowed keeps to its differences.
+  // Skipped without a tolerance, where 0 times a centre that overflowed would give NaN.
   if (room > 0) above = above * (1 + room) + room * (centre < 0 ? -centre : centre);
   return centre - low > above;
 }
 
-/// The mean of some places: sum in ascending order, one division. `sorted` is whatever gives value
-/// i as sorted[i].
+/// The mean of the values at `places`, summed in ascending order and divided once. `sorted` is any
+/// object that supports sorted[i].
 template <class Sorted>
 BYZCCL_HD auto mean_of(const Places& places, const Sorted& sorted) {
   using C = std::remove_cvref_t<decltype(sorted[0])>;
@@ -92,8 +93,9 @@ BYZCCL_HD auto mean_of(const Places& places, const Sorted& sorted) {
   return sum / static_cast<C>(places.count);
 }
 
-/// The value of `window` over a sorted column whose last good place is finite: sums in ascending
-/// order, one division; of two middle values 0.5 a + 0.5 b; of kMajority a sign.
+/// The value of `window` over a sorted column whose value at last_good_place() is finite. Means are
+/// summed in ascending order and divided once, two middle values give 0.5 a + 0.5 b, and kMajority
+/// gives a sign.
 template <class Sorted>
 BYZCCL_HD auto window_mean(const Window& window, const Sorted& sorted) {
   using C = std::remove_cvref_t<decltype(sorted[0])>;

@@ -13,11 +13,11 @@ namespace byzccl::rules {
 
 /// The input of a selector.
 struct Distances {
-  /// [lines, n] squared distances: the first n lines are symmetric with a zero diagonal; line n, if
-  /// the plan asks for it, has the squared norms, or distances to the previous output or the
-  /// centre; +inf where not finite. Null unless the plan needs them.
+  /// [lines, n] squared distances, with +inf for non-finite ones. The first n lines are symmetric
+  /// with a zero diagonal. Line n, if the plan has it, holds the squared norms or the distances to
+  /// the previous output or the centre. Null unless the plan needs distances.
   const double* D = nullptr;
-  DType dtype = DType::kFloat32;  ///< of the vectors; float64 only if all of them are
+  DType dtype = DType::kFloat32;  ///< the vectors' type; float64 only if all of them are
 };
 
 /// Why a rule failed closed: the output is then NaN in every coordinate.
@@ -28,30 +28,31 @@ enum class Failure : std::int32_t {
 
 struct Outcome {
   double typical_reach = 0;  ///< M, the (n-f)-th smallest reach
-  double divisor = 0;  ///< > 0: W is 0 or 1, and the sum of a row is divided once by the number of
-                       ///< its ones, which of one row is this
-  double previous_weight = 0;    ///< of the previous output, which comes after the vectors
+  /// If positive, W holds only 0 and 1, and each row's sum is divided once by its number of ones.
+  /// If W has one row, this is that number.
+  double divisor = 0;
+  double previous_weight = 0;    ///< weight of the previous output, which is added last
   std::int64_t nan_columns = 0;  ///< columns with more than f values that are not finite
-  std::int32_t rows = 0;         ///< rows of W that are there; those after them are absent
+  std::int32_t rows = 0;         ///< rows of W that are present; later rows are absent
   Failure failure = Failure::kNone;
 };
 
-/// Views into `decision_bytes(plan)` bytes, 8-byte aligned. Arrays of n entries are about the rows
-/// that the rule is given: behind bucketing they are buckets.
+/// Views into `decision_bytes(plan)` bytes, 8-byte aligned. Arrays of n entries refer to the rule's
+/// input rows, which are buckets after bucketing.
 struct Decision {
   Outcome* outcome = nullptr;
-  double* weights = nullptr;  ///< W [rows, ranks], row-major
-  double* reach = nullptr;    ///< [n]
-  double* scores = nullptr;  ///< [n]; what the rule ranks by: lower is better; +inf for broken rows
-  double* scales = nullptr;  ///< [n] of clip and arc, set before select(); below 0: row is absent
-  std::uint8_t* broken = nullptr;   ///< [n]
+  double* weights = nullptr;       ///< W [rows, ranks], row-major
+  double* reach = nullptr;         ///< [n]
+  double* scores = nullptr;        ///< [n] lower is better; +inf for broken rows
+  double* scales = nullptr;        ///< [n] factors of clip or arc, set before select(); < 0: absent
+  std::uint8_t* broken = nullptr;  ///< [n]
   std::uint8_t* flagged = nullptr;  ///< [n] not 0: the row is broken, or an outlier
 };
 
-/// In Decision::flagged: the outlier stays in the mean. With 1 it is left out.
+/// The value of Decision::flagged for an outlier that is scaled down. With 1 it is left out.
 inline constexpr std::uint8_t kScaledDown = 2;
 
-/// Entries of W.
+/// The number of entries of W.
 BYZCCL_HD inline std::size_t weight_count(const Plan& plan) {
   return static_cast<std::size_t>(plan.rows > 0 ? plan.rows : 1) * plan.ranks;
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Everything that a rule's header is written with: the bounds and parameters that rules share, and
-// the defaults for whatever a header leaves out. docs/internals/add_a_rule.md shows how.
+// The building blocks of a rule's header: shared bounds and parameters, and defaults for what a
+// header omits. docs/internals/add_a_rule.md shows how to use them.
 
 #pragma once
 
@@ -25,7 +25,7 @@ constexpr RuleParameter required_f(std::string_view meaning = "Byzantine vectors
   return {.name = "f", .meaning = meaning, .bound = "f >= 0", .integer = &Rule::f};
 }
 
-/// Left out it is the most that n >= 2 f + 1 allows.
+/// An f that defaults to the largest value that n >= 2 f + 1 allows.
 constexpr RuleParameter optional_f(std::string_view meaning = "Byzantine vectors tolerated") {
   return {.name = "f",
           .meaning = meaning,
@@ -36,7 +36,7 @@ constexpr RuleParameter optional_f(std::string_view meaning = "Byzantine vectors
 
 /// A selector's input besides its plan.
 struct Input {
-  const double* D;                ///< [lines, n] as select() has it
+  const double* D;                ///< [lines, n] as in Distances::D
   const std::uint8_t* neighbors;  ///< [n, n] sort_neighbors() of D
   void* scratch;                  ///< the rule's own scratch_bytes(plan) bytes, 8-byte aligned
 };
@@ -45,21 +45,21 @@ struct Input {
 enum class Basis : std::uint8_t {
   kNothing,    ///< it takes every vector
   kDistances,  ///< it selects rows by D
-  kColumns,    ///< it has no selector: the combiner looks at each column by itself
+  kColumns,    ///< it has no selector: the combiner treats each column separately
 };
 
 /// A rule that selects rows by D. Its header adds `kInfo` and `select`, and may replace the rest.
 struct DistanceRule {
   static constexpr Basis kBasis = Basis::kDistances;
 
-  /// Sets what the rule needs in `plan`, of which n and f are settled. @throws InvalidArgument for
-  /// a parameter beyond what n and f allow
+  /// Completes `plan`, whose n and f are already set.
+  /// @throws InvalidArgument if a parameter exceeds what n and f allow
   static void complete(const Rule& /*rule*/, Plan& /*plan*/) {}
 
   BYZCCL_HD static std::size_t scratch_bytes(const Plan& /*plan*/) { return 0; }
 };
 
-/// A rule that takes a window of each sorted column. Its header adds `kInfo`.
+/// A coordinate-wise rule, which takes a window of each sorted column. Its header adds `kInfo`.
 template <WindowKind kWindow>
 struct ColumnRule {
   static constexpr Basis kBasis = Basis::kColumns;
@@ -71,15 +71,15 @@ struct ColumnRule {
   }
 };
 
-/// An integer parameter of `rule`, or `fallback` where it is left out.
+/// An integer parameter of `rule`, or `fallback` if it is omitted.
 /// @throws InvalidArgument if it is above `most`, the upper end of its bound
 int value_of(const RuleParameter& parameter, const Rule& rule, const Plan& plan, int fallback,
              int most);
 
-/// "n = 4, f = 1" for messages; behind bucketing also what n was before.
+/// Returns text such as "n = 4, f = 1" for messages. After bucketing it includes the original n.
 std::string numbers_of(const Plan& plan);
 
-/// C(n, f) for 2 f <= n, or some number above `most` if it is.
+/// Returns C(n, f) for 2 f <= n, or some number above `most` if C(n, f) exceeds `most`.
 constexpr std::int64_t count_sets(int n, std::int64_t f, std::int64_t most) {
   std::int64_t sets = 1;
   // Each product is a binomial times k; C(256, 128) is never reached, as `most` ends the loop.

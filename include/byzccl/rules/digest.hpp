@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The digest of a vector: what ranks compare of one that all of them should hold alike.
+// The checksum (digest) by which ranks compare a vector that should be identical on all of them.
 
 #pragma once
 
@@ -9,17 +9,17 @@
 
 namespace byzccl::rules {
 
-/// The sums of one pass over a vector. Both are sums of integers: any part of the vector may be
-/// added by anyone, in any order.
+/// The sums of one pass over a vector. Both are integer sums, so threads may add parts of the
+/// vector in any order.
 struct DigestSums {
-  std::uint64_t words = 0;  ///< of digest_term() of each word, modulo 2^64
+  std::uint64_t words = 0;  ///< sum of digest_term() over all words, modulo 2^64
   std::uint64_t odd = 0;    ///< elements that are not finite
 };
 
-/// Words come in pairs, 16 bytes; behind the last element the pair holds zeros.
+/// Words are hashed in pairs of 16 bytes. The last pair is padded with zeros.
 inline constexpr int kDigestWords = 2;
 
-/// Of the 8 bytes from byte 8 `index` of the vector on, as the device's memory has them.
+/// The term of `word`, the 8 bytes at byte offset 8 `index` of the vector, in native byte order.
 BYZCCL_HD inline std::uint64_t digest_term(std::uint64_t word, std::uint64_t index) {
   return SplitMix64{word ^ index * 0x9e3779b97f4a7c15u}.next();
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Eigenpairs of small symmetric matrices: one algorithm for host and device, in an order that the
-// size alone fixes.
+// Eigenpairs of small symmetric matrices: one algorithm for host and device, whose order of
+// operations depends only on the size.
 
 #pragma once
 
@@ -9,14 +9,14 @@
 
 namespace byzccl::rules {
 
-/// Cyclic Jacobi turns until no entry off the diagonal is over this part of the largest one.
+/// Cyclic Jacobi rotates until no off-diagonal entry exceeds this fraction of the largest entry.
 inline constexpr double kJacobiAccuracy = 0x1p-54;
-/// More than any matrix needs: convergence is quadratic, and ten sweeps are many.
+/// The maximum number of sweeps. Convergence is quadratic, so even ten are rarely needed.
 inline constexpr int kJacobiSweeps = 40;
 
 BYZCCL_HD inline double magnitude(double a) { return a < 0 ? -a : a; }
 
-/// sum of a_i b_i in index order.
+/// The sum of a_i b_i, in index order.
 BYZCCL_HD inline double inner_product(const double* a, const double* b, int m) {
   double sum = 0;
   for (int i = 0; i < m; ++i) sum = exact_add(sum, exact_mul(a[i], b[i]));
@@ -30,7 +30,7 @@ BYZCCL_HD inline void turn(double& x, double& y, double c, double s) {
   x = turned;
 }
 
-/// Turns rows and columns p and q so that A_pq = 0, and the columns of V with them.
+/// Rotates rows and columns p and q so that A_pq = 0, and applies the rotation to V's columns.
 BYZCCL_HD inline void turn_away(double* A, double* V, int m, int p, int q) {
   double* line_p = A + static_cast<std::size_t>(p) * m;
   double* line_q = A + static_cast<std::size_t>(q) * m;
@@ -58,7 +58,7 @@ BYZCCL_HD inline void turn_away(double* A, double* V, int m, int p, int q) {
 }
 
 /// Cyclic Jacobi by rows: A [m, m], symmetric, becomes diagonal. V [m, m], if not null, gets the
-/// eigenvectors as columns. Returns the column of the largest eigenvalue, the first of equals.
+/// eigenvectors as columns. Returns the column of the largest eigenvalue, the first one on a tie.
 BYZCCL_HD inline int diagonalise(double* A, double* V, int m) {
   double largest = 0;
   for (int k = 0; k < m * m; ++k) {
@@ -85,7 +85,7 @@ BYZCCL_HD inline int diagonalise(double* A, double* V, int m) {
   return top;
 }
 
-/// The row of the largest entry on the diagonal of A [m, m], the first of equals.
+/// The row of the largest entry on the diagonal of A [m, m], the first one on a tie.
 BYZCCL_HD inline int largest_diagonal(const double* A, int m) {
   const std::size_t stride = static_cast<std::size_t>(m) + 1;
   int row = 0;
@@ -95,8 +95,9 @@ BYZCCL_HD inline int largest_diagonal(const double* A, int m) {
   return row;
 }
 
-/// Never above the largest eigenvalue of A [m, m] but for rounding: the Rayleigh quotient after two
-/// power steps from the unit vector of the largest diagonal entry. v [2, m] is overwritten.
+/// A lower bound, up to rounding, on the largest eigenvalue of A [m, m]: the Rayleigh quotient
+/// after two power steps from the unit vector of the largest diagonal entry. v [2, m] is
+/// overwritten.
 BYZCCL_HD inline double least_top_eigenvalue(const double* A, int m, double* v) {
   const double* start = A + static_cast<std::size_t>(largest_diagonal(A, m)) * m;
   double* next = v + m;

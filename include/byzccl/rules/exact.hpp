@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// float64 arithmetic that rounds after each operation, on host and device alike. Whatever decides
-// is written with it, so that no compiler fuses a product into a sum and all kinds decide alike.
+// float64 arithmetic that rounds after each operation, on both host and device. All selection code
+// uses it, so that no compiler contracts operations into an FMA and all devices decide alike.
 
 #pragma once
 
@@ -48,11 +48,11 @@ BYZCCL_HD inline double exact_sqrt(double a) {
 #endif
 }
 
-/// A power of two: times it, a positive finite `size` comes near 1, into [1, 2) but at the ends of
-/// the range of float64. A number scaled by it keeps its bits, and its powers neither over- nor
-/// underflow.
+/// Returns the power of two that scales a positive finite `size` into [1, 2), or as close as
+/// possible at the ends of float64's range. The scaling is exact, and powers of the scaled number
+/// neither overflow nor underflow.
 BYZCCL_HD inline double unit_for(double size) {
-  constexpr std::uint64_t kMostExponent = 2046;  // biased, of a finite number
+  constexpr std::uint64_t kMostExponent = 2046;  // largest biased exponent of a finite number
   const std::uint64_t exponent = std::bit_cast<std::uint64_t>(size) >> 52;
   const std::uint64_t inverse = exponent < 1               ? kMostExponent - 1
                                 : exponent < kMostExponent ? kMostExponent - exponent

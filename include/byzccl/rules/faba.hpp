@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// faba (docs/rules.md, section 3): broken rows leave, then one at a time the row farthest from the
-// mean of those left, until n - f stay. Which one that is the row sums of D tell.
+// faba (docs/rules.md, section 3): drops the broken rows, then repeatedly drops the row farthest
+// from the mean of the remaining rows, until n - f remain. That row has the largest row sum in D.
 
 #pragma once
 
@@ -29,7 +29,7 @@ struct Faba : DistanceRule {
     return sizeof(double) * (1 + static_cast<std::size_t>(plan.n));
   }
 
-  /// scores: the sum of D_ij over the unbroken rows, before any of them leaves.
+  /// A row's score is the sum of D_ij over the unbroken rows j, before any of them is dropped.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -9,18 +9,19 @@
 
 namespace byzccl::rules {
 
-/// A row nearer to the mix than this part of the median distance weighs no more for it.
+/// When weights are computed, distances are clamped to at least this fraction of the median
+/// distance.
 inline constexpr double kSmoothing = 1e-6;
 
 struct GeometricMedianScratch {
   double S;           ///< spread of the mix
   double rho;         ///< lower median of the distances
-  double weight_sum;  ///< before the weights are scaled to sum 1
+  double weight_sum;  ///< sum of the weights before normalisation
   int unbroken;
 };
 
-/// distance [n] = squared distance of each row to the mix `a`; +inf for broken rows. t [n] is
-/// overwritten.
+/// Writes to distance [n] the squared distance of each row to the mix that decision.weights
+/// defines, or +inf for broken rows. t [n] is scratch.
 template <class Team>
 BYZCCL_HD void measure_mix(Team team, const Plan& plan, const double* D, const Decision& decision,
                            GeometricMedianScratch* state, double* t, double* distance) {
@@ -54,7 +55,7 @@ struct GeometricMedian : DistanceRule {
     return sizeof(GeometricMedianScratch) + 2 * sizeof(double) * static_cast<std::size_t>(plan.n);
   }
 
-  /// scores: squared distance to the output.
+  /// A row's score is its squared distance to the output.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The grid on which distances are summed (docs/rules.md, section 1): tiles of columns, and the
-// shard of tiles that each rank owns. Shards, chunks and thread blocks are cut along it and nowhere
-// else, so that D has the same bits whatever the algorithm.
+// shard of tiles that each rank owns. Shards, chunks and thread blocks are split only along this
+// grid, so that D is bitwise identical for every algorithm.
 
 #pragma once
 
@@ -11,11 +11,11 @@
 
 namespace byzccl::rules {
 
-/// The tiles and shards of one add of d columns among n vectors.
+/// The tiles and shards of one bucket of d columns among n vectors.
 struct Grid {
   int n = 1;
   std::int64_t d = 0;
-  std::int64_t tile = 1;   ///< columns of a tile; the last tile has what remains
+  std::int64_t tile = 1;   ///< columns per tile; the last tile holds the remainder
   std::int64_t tiles = 0;  ///< T = ceil(d / tile)
 
   /// First tile of shard k, 0 <= k <= n; shard k ends where shard k + 1 begins.
@@ -40,12 +40,13 @@ BYZCCL_HD inline Grid grid(std::int64_t d, int n) {
   return {n, d, tile, (d + tile - 1) / tile};
 }
 
-/// A sum of squares as it decides: +inf if it is not finite, or below 0, as no true sum is.
+/// Sanitises a sum of squares: a non-finite or negative sum, which no valid input gives, becomes
+/// +inf.
 BYZCCL_HD inline double finite_sum_or_infinity(double sum) {
   return sum >= 0 && sum < kInfinity ? sum : kInfinity;
 }
 
-/// Pairs (i, j) with i < j among n vectors.
+/// The number of pairs (i, j) with i < j among n vectors.
 BYZCCL_HD constexpr int pair_count(int n) { return n * (n - 1) / 2; }
 
 /// Position of pair (i, j), i < j, counted row by row: (0,1) (0,2) .. (0,n-1) (1,2) ..

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// guarded_mean (docs/rules.md, section 3): the plain mean, bit for bit, unless a row lies far out.
+// guarded_mean (docs/rules.md, section 3): the plain mean, bit for bit, unless a row is an outlier.
 
 #pragma once
 
@@ -34,8 +34,8 @@ struct GuardedMean : DistanceRule {
     plan.separable = true;
   }
 
-  /// Flags broken rows and those with r_i > threshold M; at most f rows, as n - f reach no farther
-  /// than M. scores: the reach.
+  /// Flags broken rows and rows with r_i > threshold M. These are at most f rows, because n - f
+  /// rows have a reach of at most M. A row's score is its reach.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& /*in*/,
                                const Decision& decision) {

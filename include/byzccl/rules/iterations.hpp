@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How long an iterative rule may go on.
+// Limits on the iterations of iterative rules.
 
 #pragma once
 
@@ -9,9 +9,9 @@
 
 namespace byzccl::rules {
 
-/// Most multiplications of an iterative rule, about: some seconds of one core.
+/// The approximate limit on an iterative rule's multiplications: a few seconds on one core.
 inline constexpr std::int64_t kMostIterationWork = std::int64_t{1} << 30;
-/// The cost of an iteration besides its loops over n rows, in further rows.
+/// The fixed overhead of an iteration, expressed as additional rows.
 inline constexpr std::int64_t kIterationRows = 32;
 
 constexpr RuleParameter iterations(std::string_view meaning, std::string_view fallback) {
@@ -23,7 +23,9 @@ constexpr RuleParameter iterations(std::string_view meaning, std::string_view fa
           .fallback = fallback};
 }
 
-/// Each iteration measures the distances of all rows to a mix of them. @throws InvalidArgument
+/// Returns the rule's number of iterations, each of which measures the distances of all rows to a
+/// mix.
+/// @throws InvalidArgument if the total work exceeds kMostIterationWork
 inline int iterations_of(const RuleParameter& parameter, const Rule& rule, const Plan& plan,
                          int fallback) {
   const int iterations = value_of(parameter, rule, plan, fallback, std::numeric_limits<int>::max());

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// krum (docs/rules.md, section 3): the m unbroken rows whose q nearest unbroken others are nearest
-// in sum, with m = 1.
+// krum (docs/rules.md, section 3): selects the m = 1 unbroken row with the smallest sum of squared
+// distances to its q nearest unbroken neighbours.
 
 #pragma once
 
@@ -36,7 +36,7 @@ struct Krum : DistanceRule {
     plan.m = 1;
   }
 
-  /// scores: the sum of the q smallest D_ij over unbroken j != i.
+  /// The score of row i is the sum of the q smallest D_ij over unbroken j != i.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// A sum for each line of a matrix, in the order of its columns. Each term waits for the one before,
-// so one thread takes several lines at a time. Terms lie side by side for neighbouring lines if a
-// symmetric matrix is read by columns: entry (j, i) for line i.
+// Sums each line (row) of a matrix in column order. Each addition depends on the previous one, so a
+// single thread interleaves several lines. The terms of adjacent lines are contiguous if a
+// symmetric matrix is read transposed, with entry (j, i) for line i.
 
 #pragma once
 
@@ -9,7 +9,7 @@
 
 namespace byzccl::rules {
 
-/// use(i, s) for each i < lines, s being term(i, 0) + term(i, 1) + .. + term(i, terms - 1).
+/// Calls use(i, s) for each i < lines, where s = term(i, 0) + .. + term(i, terms - 1).
 template <class Team, class Term, class Use>
 BYZCCL_HD void sum_lines(Team team, int lines, int terms, Term&& term, Use&& use) {
   team.for_each(lines, [=](int i) {
@@ -19,7 +19,7 @@ BYZCCL_HD void sum_lines(Team team, int lines, int terms, Term&& term, Use&& use
   });
 }
 
-/// The next kTogether lines, as often as there are so many.
+/// Sums kTogether lines at a time while at least that many remain, and advances `first`.
 template <int kTogether, class Term, class Use>
 void sum_lines_together(int& first, int lines, int terms, Term&& term, Use&& use) {
   for (; first + kTogether <= lines; first += kTogether) {

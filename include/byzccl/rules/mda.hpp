@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// mda (docs/rules.md, section 3): the n - f unbroken rows of least diameter, of equal ones the
+// mda (docs/rules.md, section 3): the n - f unbroken rows of least diameter, with ties going to the
 // lexicographically smallest set.
 //
 // n - f rows of diameter <= t exist exactly when k = f - (broken rows) vertices cover the graph of
@@ -8,7 +8,7 @@
 // kept in index order, each if a cover by fewer than k rows still exists, and each search lowers k.
 // With L(k) rounds for a search (vertex_cover.hpp) that is at most
 //     63 L(f) + L(f - 1) + ... + L(0)
-// rounds that look at n rows, whatever D is: 2^23.7 for f = 31, which is the most.
+// rounds over n rows, for any D: 2^23.7 for f = 31, the largest f allowed.
 
 #pragma once
 
@@ -18,17 +18,18 @@
 
 namespace byzccl::rules {
 
-/// No f of n <= 64 is refused.
+/// The bound allows every valid f for n <= 64.
 inline constexpr Bound kMdaBound{"n >= 2 f + 1 and f <= 31", 2, 1, 0, 31};
 
-/// A value in [low, high), halfway in the bits.
+/// A value in [low, high), halfway between their bit patterns.
 BYZCCL_HD inline double between(double low, double high) {
   const std::uint64_t low_bits = low > 0 ? std::bit_cast<std::uint64_t>(low) : 0;
   const std::uint64_t high_bits = std::bit_cast<std::uint64_t>(high);
   return std::bit_cast<double>(low_bits + (high_bits - low_bits) / 2);
 }
 
-/// Searches a cover at some t and moves one end to the distance next to it.
+/// Runs one bisection step: searches for a cover of the current graph, and moves one end of the
+/// interval to the distance closest to t on that side.
 BYZCCL_HD inline void narrow(int n, const MdaScratch& scratch) {
   MdaState* state = scratch.state;
   CoverGraph graph = whole_graph(n, scratch);
@@ -47,7 +48,8 @@ BYZCCL_HD inline void narrow(int n, const MdaScratch& scratch) {
   }
 }
 
-/// Keeps m rows of the graph, each the lowest that leaves a cover by the k rows that may go.
+/// Selects m rows in index order. A row is kept if the graph can still be covered by the k rows
+/// that may be dropped.
 BYZCCL_HD inline void keep_lowest(int n, int m, const MdaScratch& scratch,
                                   const Decision& decision) {
   CoverGraph graph = whole_graph(n, scratch);
@@ -94,7 +96,7 @@ struct Mda : DistanceRule {
 
   BYZCCL_HD static std::size_t scratch_bytes(const Plan& plan) { return mda_bytes(plan.n); }
 
-  /// scores: the reach.
+  /// A row's score is its reach.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {
@@ -103,7 +105,8 @@ struct Mda : DistanceRule {
     const int m = plan.m;
     const MdaScratch scratch = mda_scratch_at(n, in.scratch);
     MdaState* state = scratch.state;
-    // Over t = -1 every pair lies above; its other end is the largest distance.
+    // With t = -1 all pairs are edges, which yields the smallest distance; t = +inf yields the
+    // largest.
     connect_farther(team, plan, in.D, decision, -1, scratch);
     team.once([=] {
       *state = {kInfinity, 0, 0, f};

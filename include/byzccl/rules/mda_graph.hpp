@@ -12,8 +12,8 @@ namespace byzccl::rules {
 struct MdaState {
   double low;  ///< the least diameter is in [low, high], both distances of unbroken pairs
   double high;
-  std::int64_t rounds;  ///< of all searches
-  int k;                ///< rows that may go besides the broken ones
+  std::int64_t rounds;  ///< total over all searches
+  int k;                ///< rows that may be dropped in addition to the broken ones
 };
 
 /// Views into mda_bytes(n) bytes, 8-byte aligned.
@@ -48,7 +48,7 @@ BYZCCL_HD inline MdaScratch mda_scratch_at(int n, void* memory) {
   return scratch;
 }
 
-/// The graph of the unbroken pairs with D_ij > t, and the distances next to t.
+/// Builds the graph of the unbroken pairs with D_ij > t, and finds the distances closest to t.
 template <class Team>
 BYZCCL_HD void connect_farther(Team team, const Plan& plan, const double* D,
                                const Decision& decision, double t, const MdaScratch& scratch) {
@@ -77,7 +77,7 @@ BYZCCL_HD void connect_farther(Team team, const Plan& plan, const double* D,
   });
 }
 
-/// The graph as connect_farther() left it, whole.
+/// Returns the graph that connect_farther() built, with all vertices present.
 BYZCCL_HD inline CoverGraph whole_graph(int n, const MdaScratch& scratch) {
   CoverGraph graph;
   graph.n = n;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// mean (docs/rules.md, section 3): every row, whatever it holds; D is not read.
+// mean (docs/rules.md, section 3): averages all rows, including non-finite ones; D is not read.
 
 #pragma once
 

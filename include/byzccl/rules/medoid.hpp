@@ -18,7 +18,7 @@ struct Medoid : DistanceRule {
       .details = "Kaufman, Rousseeuw, \"Clustering by Means of Medoids\", 1987.",
       .parameters = kParameters};
 
-  /// scores: the sum of the distances, which are not squared.
+  /// A row's score is the sum of its distances, not squared, to the unbroken rows.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

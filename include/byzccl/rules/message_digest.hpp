@@ -17,7 +17,7 @@ inline constexpr std::uint64_t kFieldPrime = (std::uint64_t{1} << 61) - 1;
 
 __extension__ typedef unsigned __int128 Wide;
 
-/// value modulo kFieldPrime, below 2^123
+/// Reduces a value below 2^123 modulo kFieldPrime.
 BYZCCL_HD inline std::uint64_t field_reduce(Wide value) {
   const std::uint64_t sum =
       (static_cast<std::uint64_t>(value) & kFieldPrime) + static_cast<std::uint64_t>(value >> 61);
@@ -46,21 +46,21 @@ BYZCCL_HD inline std::uint64_t field_power(std::uint64_t base, std::uint64_t exp
 // -------------------------------------------------------------------------------------------------
 // keys
 
-inline constexpr int kHashes = 2;        ///< of a digest
-inline constexpr int kChunkSums = 4;     ///< of each chunk, two for each hash
-inline constexpr int kChunkWords = 128;  ///< of 64 bits
+inline constexpr int kHashes = 2;        ///< hashes per digest
+inline constexpr int kChunkSums = 4;     ///< sums per chunk, two for each hash
+inline constexpr int kChunkWords = 128;  ///< 64-bit words per chunk
 inline constexpr std::int64_t kChunkBytes = std::int64_t{8} * kChunkWords;
-/// The last chunk ends with zeros up to a multiple of these bytes.
+/// The last chunk is padded with zeros to a multiple of this many bytes.
 inline constexpr std::int64_t kChunkStep = 64;
 
-/// The number `index` that SplitMix64{seed} gives, from 0 on.
+/// Output number `index`, counted from 0, of SplitMix64{seed}.
 BYZCCL_HD inline std::uint64_t draw(std::uint64_t seed, std::uint64_t index) {
   SplitMix64 step{0};
   step.next();
   return SplitMix64{seed + index * step.state}.next();
 }
 
-/// Where the polynomial of a hash is taken.
+/// The point at which the polynomial of a hash is evaluated.
 BYZCCL_HD inline std::uint64_t digest_point(std::uint64_t seed, int hash) {
   return draw(seed, static_cast<std::uint64_t>(hash)) % kFieldPrime;
 }
@@ -78,16 +78,16 @@ BYZCCL_HD inline std::uint64_t keyed_product(std::uint64_t word, std::uint64_t k
 }
 
 // -------------------------------------------------------------------------------------------------
-// messages that lie on a device
+// messages in device memory
 
 struct MessageView {
   const void* data = nullptr;  ///< at an even address
   std::int64_t bytes = 0;      ///< even
-  std::uint64_t seed = 0;      ///< of its Digester
+  std::uint64_t seed = 0;      ///< the seed of its Digester
 };
 
-/// The polynomials of both hashes over the sums of a message's chunks alone. Their terms may be
-/// added by anyone, in any order, each as two halves of 32 bits.
+/// The polynomials of both hashes over only the chunk sums of a message. Threads may add their
+/// terms in any order, each as two 32-bit halves.
 struct ChunkHashes {
   std::uint64_t low[kHashes] = {};
   std::uint64_t high[kHashes] = {};
@@ -95,7 +95,7 @@ struct ChunkHashes {
   std::uint64_t value(int hash) const { return field_reduce((Wide{high[hash]} << 32) + low[hash]); }
 };
 
-/// Chunks of a message.
+/// The number of chunks in a message.
 BYZCCL_HD inline std::int64_t chunk_count(std::int64_t bytes) {
   return (bytes + kChunkBytes - 1) / kChunkBytes;
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Distances to a mix of the rows, from D alone (docs/rules.md, section 1).
+// Distances to a mix (a weighted mean) of the rows, computed only from D (docs/rules.md, section
+// 1).
 //
 // With weights a of sum 1, t_i = sum_j a_j D_ij and S = sum_i a_i t_i:
 //     ||x_i - sum_j a_j x_j||^2 = max(0, t_i - S / 2),
@@ -13,7 +14,7 @@
 
 namespace byzccl::rules {
 
-/// t_i, for the line D_i of D, read as line[j]: zero weights skipped, in index order.
+/// Returns t_i, given line i of D. It sums in index order and skips zero weights.
 template <class Line>
 BYZCCL_HD double mix_pull(Line line, const double* a, int n) {
   double sum = 0;
@@ -23,7 +24,7 @@ BYZCCL_HD double mix_pull(Line line, const double* a, int n) {
   return sum;
 }
 
-/// use(i, t_i) for each row i of D [n, n].
+/// Calls use(i, t_i) for each row i of D [n, n].
 template <class Team, class Use>
 BYZCCL_HD void mix_pulls(Team team, const double* D, const double* a, int n, Use&& use) {
   const auto term = [=](int i, int j) {
@@ -32,7 +33,7 @@ BYZCCL_HD void mix_pulls(Team team, const double* D, const double* a, int n, Use
   sum_lines(team, n, n, term, use);
 }
 
-/// S, from t [n]. It is the same sum as t_i, over t in place of the line.
+/// Returns the spread S, given t [n]. It is the same sum as t_i, over t in place of the line.
 BYZCCL_HD inline double mix_spread(const double* t, const double* a, int n) {
   return mix_pull(t, a, n);
 }
@@ -43,13 +44,13 @@ BYZCCL_HD inline double mix_distance(double t_i, double S) {
   return distance > 0 ? distance : 0;
 }
 
-/// The squared distance between two mixes: P = a^T D b, and the spread of each. The same bits both
-/// ways round.
+/// The squared distance between two mixes a and b, given P = a^T D b and their spreads. It is
+/// bitwise symmetric in the spreads.
 BYZCCL_HD inline double between_mixes(double P, double S_a, double S_b) {
   return mix_distance(P, exact_add(S_a, S_b));
 }
 
-/// G_ij.
+/// Returns G_ij.
 BYZCCL_HD inline double mix_gram(double t_i, double t_j, double S, double D_ij) {
   return exact_mul(0.5, exact_sub(exact_sub(exact_add(t_i, t_j), S), D_ij));
 }

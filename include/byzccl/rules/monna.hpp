@@ -26,8 +26,9 @@ struct Monna : DistanceRule {
 
   static void complete(const Rule& /*rule*/, Plan& plan) { plan.m = plan.n - plan.f; }
 
-  /// The own row takes part even if it is broken; if its reach is infinite W has no row, and the
-  /// combiner writes NaN. scores: the distance to the own row; +inf for broken rows.
+  /// The caller's own row is included even if it is broken. If its reach is infinite, W has no row
+  /// and the combiner writes NaN. A row's score is its distance to the own row, or +inf if it is
+  /// broken.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// multi_bulyan (docs/rules.md, section 3): t = n - 2 f - 2 rounds of Multi-Krum whose neighbours
-// are chosen once, each over one row less. The combiner then trims the means by column.
+// multi_bulyan (docs/rules.md, section 3): t = n - 2 f - 2 rounds of Multi-Krum, each with one row
+// fewer. Neighbours are chosen only once. The combiner then trims the means coordinate-wise.
 
 #pragma once
 
@@ -9,8 +9,8 @@
 
 namespace byzccl::rules {
 
-/// Sum of a line of D over those of the `count` nearest unbroken rows that are still there, in
-/// ascending order.
+/// Sums a line of D, in ascending order, over the `count` nearest unbroken rows, skipping those
+/// that were already removed.
 BYZCCL_HD inline double sum_remaining(const double* line, const std::uint8_t* nearest_first,
                                       const std::uint8_t* broken, const std::uint8_t* gone, int n,
                                       int count) {
@@ -51,8 +51,8 @@ struct MultiBulyan : DistanceRule {
     return 3 * (sizeof(double) + 1) * static_cast<std::size_t>(plan.n);
   }
 
-  /// Row k of W has ones at the rows of round k, whose sum is divided once by their number, as
-  /// every mean of a set. scores: those of the first round.
+  /// Row k of W has ones at the rows selected in round k; their sum is divided once by their
+  /// number. The reported scores are those of the first round.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {
@@ -62,8 +62,8 @@ struct MultiBulyan : DistanceRule {
     double* scores = static_cast<double*>(in.scratch);
     const ScoreBounds bounds{scores + n, scores + 2 * n};                  // NOLINT: n <= 256
     std::uint8_t* gone = reinterpret_cast<std::uint8_t*>(scores + 3 * n);  // NOLINT: n <= 256
-    std::uint8_t* farthest = gone + n;                                     // neighbour of each row
-    std::uint8_t* places = farthest + n;  // of the scores, where their bounds tell
+    std::uint8_t* farthest = gone + n;    // each row's q-th neighbour
+    std::uint8_t* places = farthest + n;  // each score's position, if the bounds determine it
     team.for_each(n, [=](int i) {
       gone[i] = decision.broken[i];
       places[i] = kUnknownPlace;
@@ -90,7 +90,7 @@ struct MultiBulyan : DistanceRule {
         team.once([=] { gone[winner] = 1; });
         continue;
       }
-      // The winner leaves, and its share of the scores of those whose neighbour it was.
+      // Remove the winner, and subtract its distance from the scores of rows that counted it.
       team.for_each(n, [=](int i) {
         const double* line = in.D + static_cast<std::size_t>(i) * n;
         const std::uint8_t* nearest_first = in.neighbors + static_cast<std::size_t>(i) * n;

@@ -11,7 +11,8 @@
 
 namespace byzccl::rules {
 
-/// V [n, n]: line i has the weights of the mean that row i becomes; none if row i is broken.
+/// Writes V [n, n], whose line i holds the weights of the mean that replaces row i, or zeros if row
+/// i is broken.
 template <class Team>
 BYZCCL_HD void weigh_neighbors(Team team, int n, int f, const std::uint8_t* neighbors,
                                const std::uint8_t* broken, double* V) {
@@ -31,7 +32,8 @@ BYZCCL_HD void weigh_neighbors(Team team, int n, int f, const std::uint8_t* neig
   });
 }
 
-/// pulls [n, n]: entry (i, k) = mix_pull() of line k of M by line i of V.
+/// Writes pulls [n, n], whose entry (i, k) is mix_pull() of line k of M with line i of V as
+/// weights.
 template <class Team>
 BYZCCL_HD void pull_lines(Team team, int n, const double* M, const double* V, double* pulls) {
   team.for_each(n * n, [=](int item) {
@@ -40,8 +42,9 @@ BYZCCL_HD void pull_lines(Team team, int n, const double* M, const double* V, do
   });
 }
 
-/// By one thread, with some sums side by side. A weight in V is 0 or that on the diagonal. Of many
-/// rows it lists the vectors of each mean once: a branch for each weight would be mispredicted.
+/// The single-threaded version, which interleaves several sums. Each weight in a line of V is 0 or
+/// equals the diagonal entry. For many rows it first lists the vectors of each mean, because a
+/// branch on each weight would be mispredicted.
 inline void pull_lines(Solo /*team*/, int n, const double* M, const double* V, double* pulls) {
   constexpr int kTogether = 8;
   constexpr int kFew = 16;
@@ -65,7 +68,7 @@ inline void pull_lines(Solo /*team*/, int n, const double* M, const double* V, d
     }
     for (int i = 0; i < n; ++i) {
       const std::size_t row = static_cast<std::size_t>(i) * n;
-      const double weight = V[row + i];  // of each vector of the mean
+      const double weight = V[row + i];  // the same for every vector of the mean
       double sum[kTogether] = {};
       const auto add = [&](int j) {
         for (int l = 0; l < kTogether; ++l) {
@@ -91,21 +94,21 @@ inline void pull_lines(Solo /*team*/, int n, const double* M, const double* V, d
   }
 }
 
-/// mixed [lines, n] = D of the rows V x; a broken row is infinitely far from all others. pulls
-/// [n, n] is overwritten.
+/// Writes to mixed [lines, n] the distances of the rows V x; a broken row is infinitely far from
+/// all others. pulls [n, n] is overwritten.
 template <class Team>
 BYZCCL_HD void mix_distances(Team team, const Plan& plan, const double* D, const double* V,
                              const std::uint8_t* broken, double* pulls, double* mixed) {
   const int n = plan.n;
   const auto line = [n](auto* matrix, int i) { return matrix + static_cast<std::size_t>(i) * n; };
-  // V D, then P = V (V D)^T, whose diagonal has the spreads of the mixes.
+  // Compute V D, then P = V (V D)^T, whose diagonal has the spreads of the mixes.
   pull_lines(team, n, D, V, pulls);
   pull_lines(team, n, pulls, V, mixed);
   team.for_each(n * n, [=](int item) {
     const int i = item / n;
     const int j = item % n;
     if (i >= j) return;
-    // Both halves of P, so that rows with the same weights have the same distances to the bit.
+    // Average P_ij and P_ji, so that rows with equal weights get bitwise identical distances.
     const double P = exact_mul(0.5, exact_add(line(mixed, i)[j], line(mixed, j)[i]));
     const double near = between_mixes(P, line(mixed, i)[i], line(mixed, j)[j]);
     const double distance = broken[i] || broken[j] ? kInfinity : near;

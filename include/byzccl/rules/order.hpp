@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Orders of values, ties to the lower index. A block whose team cannot sort counts places: the
-// counts are independent, so that it takes them in parallel. kernels/device/block.cuh has a team
-// that can.
+// Ordering of values, with ties going to the lower index. A team that cannot sort finds each
+// value's position by counting; the counts are independent, so they run in parallel.
+// kernels/device/block.cuh has a team that can sort.
 
 #pragma once
 
@@ -13,8 +13,8 @@
 
 namespace byzccl::rules {
 
-/// How many values come before values[i]; those of `left_out` rows do not count. Both are loaded,
-/// whichever counts, so that no load waits for another.
+/// Counts the values that precede values[i], ignoring `left_out` rows. The flag and the value are
+/// loaded unconditionally, so that neither load waits for the other.
 BYZCCL_HD inline int place(const double* values, const std::uint8_t* left_out, int n, int i) {
   int before = 0;
   for (int j = 0; j < i; ++j) before += !left_out[j] & (values[j] <= values[i]);
@@ -22,8 +22,8 @@ BYZCCL_HD inline int place(const double* values, const std::uint8_t* left_out, i
   return before;
 }
 
-/// The row of lowest value that is not left out; -1 if all are. Each thread looks for itself, and
-/// goes on when all have read the arguments.
+/// Returns the row of lowest value that is not left out, or -1 if there is none. Each thread
+/// searches independently, and then waits until all threads have read the arguments.
 template <class Team>
 BYZCCL_HD int lowest(Team team, const double* values, const std::uint8_t* left_out, int n) {
   int best = -1;
@@ -39,7 +39,7 @@ BYZCCL_HD inline std::size_t neighbor_bytes(int n) {
   return (static_cast<std::size_t>(n) * n + 7) / 8 * 8;
 }
 
-/// neighbors [n, n]: the first n - 1 entries of line i are the other rows, nearest first.
+/// Writes neighbors [n, n]: the first n - 1 entries of line i are the other rows, nearest first.
 template <class Team>
 BYZCCL_HD void sort_neighbors(Team team, int n, const double* D, std::uint8_t* neighbors) {
   team.for_each(n * n, [=](int item) {
@@ -50,7 +50,7 @@ BYZCCL_HD void sort_neighbors(Team team, int n, const double* D, std::uint8_t* n
     int before = 0;
     for (int k = 0; k < j; ++k) before += line[k] <= line[j];
     for (int k = j + 1; k < n; ++k) before += line[k] < line[j];
-    // Row i itself was counted where it compares as others do.
+    // The loops above also compared row i itself, so remove its count.
     before -= i < j ? line[i] <= line[j] : line[i] < line[j];
     neighbors[static_cast<std::size_t>(i) * n + before] = static_cast<std::uint8_t>(j);
   });
@@ -63,7 +63,7 @@ BYZCCL_HD inline void sort_neighbors(Solo team, int n, const double* D, std::uin
   });
 }
 
-/// Where in its list of neighbours a row has the `count`-th that is not left out.
+/// The position in a row's neighbour list of the `count`-th neighbour that is not left out.
 BYZCCL_HD inline std::uint8_t place_of_neighbor(const std::uint8_t* nearest_first,
                                                 const std::uint8_t* left_out, int n, int count) {
   int place = -1;
@@ -75,8 +75,8 @@ BYZCCL_HD inline std::uint8_t place_of_neighbor(const std::uint8_t* nearest_firs
 /// of them if there are fewer, in ascending order.
 BYZCCL_HD inline double sum_nearest(const double* line, const std::uint8_t* nearest_first,
                                     const std::uint8_t* left_out, int n, int count) {
-  // The loads do not depend on which rows count: a device has those of a batch under way together,
-  // where one after the other each would wait for the last.
+  // The loads do not depend on which rows count, so a device can have a whole batch in flight
+  // instead of waiting for each load in turn.
   constexpr int kBatch = 8;
   double sum = 0;
   for (int first = 0; first < n - 1 && count > 0; first += kBatch) {

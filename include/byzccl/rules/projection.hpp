@@ -11,7 +11,7 @@ namespace byzccl::rules {
 
 /// Columns of r that share a key.
 inline constexpr std::int64_t kProjectedBlock = 1024;
-/// A step through all 32-bit numbers, so that no place comes twice.
+/// An odd multiplier, which permutes the 32-bit integers, so that no position repeats.
 inline constexpr std::uint32_t kPlaceStep = 0x9e3779b9u;
 
 /// The seed of the keys of vector `number`.
@@ -23,7 +23,8 @@ BYZCCL_HD inline std::uint32_t projection_key(std::uint64_t projection_seed, std
   return static_cast<std::uint32_t>(draw(projection_seed, static_cast<std::uint64_t>(block)) >> 32);
 }
 
-/// 2^31 times the element of r at `column` of a block: a finalizer of hashes, of place and key.
+/// Returns 2^31 times the element of r at `column` of a block, by applying a hash finalizer to the
+/// column and the key.
 BYZCCL_HD inline std::int32_t projection_element(std::uint32_t key, std::uint32_t column) {
   std::uint32_t bits = (key + column) * kPlaceStep;
   bits = (bits ^ bits >> 16) * 0x7feb352du;

@@ -10,19 +10,20 @@
 
 namespace byzccl::rules {
 
-/// A row is broken if its reach is over kFarOut M: 10,000 times farther out than n - f rows are
-/// from each other.
+/// A row is broken if its reach exceeds kFarOut M. Distances are squared, so that is 10,000 times
+/// farther away than n - f rows are from each other.
 inline constexpr double kFarOut = 1e8;
 
-/// The longest finite reach. Unbroken rows, each within it of n - f rows, are at most 4 times as
-/// far from each other, so sums over 256 of them stay finite. Distances of vectors that are not
-/// float64 may overflow in float32.
+/// The largest reach that counts as finite. Each unbroken row is within this reach of n - f rows,
+/// so unbroken rows are at most 4 times as far from each other, and sums over 256 of them stay
+/// finite. For types other than float64 the limit is lower, because distances may overflow in
+/// float32.
 BYZCCL_HD constexpr double longest_reach(DType dtype) {
   if (dtype == DType::kFloat64) return DBL_MAX / (8 * kMaxVectors);
   return Plan::infinite_above;
 }
 
-/// Every row is broken, nothing is selected, and the combiner writes NaN.
+/// Marks every row as broken and selects nothing, so that the combiner writes NaN.
 template <class Team>
 BYZCCL_HD void fail_closed(Team team, const Plan& plan, const Decision& decision, Failure failure) {
   const int n = plan.n;
@@ -38,11 +39,11 @@ BYZCCL_HD void fail_closed(Team team, const Plan& plan, const Decision& decision
   });
 }
 
-/// Sets reach, M, broken, flagged (= broken) and scores (= reach, +inf for broken rows). False if M
-/// is infinite.
+/// Sets reach, M, broken, flagged (= broken) and scores (= reach, +inf for broken rows). Returns
+/// false if M is infinite.
 ///
-/// reach r_i = the (n-f-1)-th smallest of D_ij, j != i, what is longer than longest_reach()
-/// counting as infinite; 0 if n-f-1 = 0. M = the (n-f)-th smallest of the r_i.
+/// The reach r_i is the (n-f-1)-th smallest D_ij with j != i, or 0 if n-f-1 = 0. A reach above
+/// longest_reach() counts as infinite. M is the (n-f)-th smallest of the r_i.
 template <class Team>
 BYZCCL_HD bool find_broken(Team team, const Plan& plan, const Distances& distances,
                            const std::uint8_t* neighbors, const Decision& decision) {

@@ -8,21 +8,21 @@
 
 namespace byzccl::rules {
 
-/// Rows whose norm is larger, of equals those of lower index.
+/// Counts the rows with a larger norm than row i, or with an equal norm and a lower index.
 BYZCCL_HD inline int longer_rows(const double* norms, int n, int i) {
   int longer = 0;
   for (int j = 0; j < n; ++j) longer += norms[j] > norms[i] || (j < i && norms[j] == norms[i]);
   return longer;
 }
 
-/// decision.scales [n], -1 for a row of infinite norm, which becomes absent. norms [n], squared,
-/// become those of the scaled rows: a row that is scaled has its new norm by definition.
+/// Writes decision.scales [n], with -1 for a row of infinite norm, which becomes absent. It also
+/// updates the squared norms [n]: a scaled row gets exactly the target norm.
 template <class Team>
 BYZCCL_HD void scale_rows(Team team, const Plan& plan, double* norms, const Decision& decision) {
   const int n = plan.n;
   const bool clips = plan.tau > 0;
   const int longest = plan.longest;
-  // The target, squared, has a place until select() sets the outcome anew.
+  // typical_reach temporarily holds the squared target norm, until select() resets the outcome.
   team.once([=] { decision.outcome->typical_reach = exact_mul(plan.tau, plan.tau); });
   team.for_each(n, [=](int i) {
     const int longer = clips ? 0 : longer_rows(norms, n, i);

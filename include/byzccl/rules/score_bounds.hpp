@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Scores over rounds between which one row leaves, without adding them up in each round.
+// Tracks scores over rounds that each remove one row, without summing them again in every round.
 //
-// A score is a sum in a stated order, which decides its last bits. Taking the share of a row off
-// again gives other bits. So only bounds on each score go from round to round, and a score is added
-// up again where they overlap with another row's.
+// A score is a sum in a specified order, which determines its last bits. Subtracting a row's term
+// would round differently. So only bounds on each score are carried between rounds, and a score is
+// recomputed if its bounds overlap another row's.
 
 #pragma once
 
@@ -13,11 +13,11 @@
 
 namespace byzccl::rules {
 
-/// Whether a team keeps bounds. False for one whose kernels are long as it is.
+/// Whether a team keeps bounds. It is false for a team whose kernels are already too large.
 template <class Team>
 inline constexpr bool kKeepsBounds = true;
 
-/// Up to so many rows, adding up all scores takes no longer than keeping bounds on them.
+/// Up to this many rows, adding up all scores takes no longer than keeping bounds on them.
 inline constexpr int kRowsWithoutBounds = 8;
 
 /// The score of row i lies in [least[i], most[i]], arrays of n entries.
@@ -26,9 +26,9 @@ struct ScoreBounds {
   double* most;
 };
 
-/// Around a score that was just added up. They hold until kMaxVectors shares have been taken off: a
-/// sum of m numbers >= 0 is off by at most (m - 1) 2^-53 of itself, and each difference by 2^-53 of
-/// the first sum. Together that is less than 2^10 2^-53, on either side.
+/// Sets the bounds around a freshly computed score. They hold for up to kMaxVectors subtractions: a
+/// sum of m numbers >= 0 has a relative error of at most (m - 1) 2^-53, and each subtraction adds
+/// at most 2^-53 of the first sum. The total is below 2^10 2^-53 on either side.
 BYZCCL_HD inline void set_bounds(const ScoreBounds& bounds, int i, double score) {
   const bool finite = score < kInfinity;
   const double error = exact_mul(0x1p-43, score);
@@ -36,14 +36,14 @@ BYZCCL_HD inline void set_bounds(const ScoreBounds& bounds, int i, double score)
   bounds.most[i] = exact_add(score, error);
 }
 
-/// `share` is no longer part of the score of row i.
+/// Subtracts the term `share` from the bounds of row i.
 BYZCCL_HD inline void take_off(const ScoreBounds& bounds, int i, double share) {
-  if (share == kInfinity) return;  // the bounds are infinite, and hold for whatever is left
+  if (share == kInfinity) return;  // the bounds are [0, inf] and remain valid
   bounds.least[i] = bounds.least[i] > share ? exact_sub(bounds.least[i], share) : 0;
   bounds.most[i] = exact_sub(bounds.most[i], share);
 }
 
-/// The bounds of a row that is gone: behind every other's.
+/// Sets the bounds of a removed row so that it sorts last.
 BYZCCL_HD inline void put_last(const ScoreBounds& bounds, int i) {
   bounds.least[i] = kInfinity;
   bounds.most[i] = kInfinity;
@@ -51,13 +51,13 @@ BYZCCL_HD inline void put_last(const ScoreBounds& bounds, int i) {
 
 inline constexpr std::uint8_t kUnknownPlace = 255;
 
-/// places [n]: how many scores come before that of each row, or kUnknownPlace if its bounds overlap
-/// with another row's. The last of 256 is never known, either.
+/// Writes to places [n] how many scores precede each row's, or kUnknownPlace if the row's bounds
+/// overlap another row's. Position 255 equals kUnknownPlace, so it also counts as unknown.
 template <class Team>
 BYZCCL_HD void find_places(Team team, const ScoreBounds& bounds, int n, std::uint8_t* places) {
   team.for_each(n, [=](int i) {
     int before = 0;
-    int not_behind = 0;  // with row i itself
+    int not_behind = 0;  // includes row i itself
     for (int j = 0; j < n; ++j) {
       before += bounds.most[j] < bounds.least[i];
       not_behind += bounds.least[j] <= bounds.most[i];
@@ -69,7 +69,7 @@ BYZCCL_HD void find_places(Team team, const ScoreBounds& bounds, int n, std::uin
 inline void find_places(Solo /*team*/, const ScoreBounds& bounds, int n, std::uint8_t* places) {
   std::uint8_t order[kMaxVectors];
   sort_line(bounds.least, n, -1, order);
-  double most = -kInfinity;  // of the rows before
+  double most = -kInfinity;  // largest upper bound of the preceding rows
   for (int k = 0; k < n; ++k) {
     const int i = order[k];
     const bool overlaps =
@@ -79,9 +79,10 @@ inline void find_places(Solo /*team*/, const ScoreBounds& bounds, int n, std::ui
   }
 }
 
-/// The row of lowest score that is not gone, ties to the lower row. It is gone afterwards.
+/// Returns the remaining row of lowest score, with ties going to the lower index, and marks it in
+/// `gone`.
 /// @param scores  [n] is overwritten
-/// @param add_up  the score of a row
+/// @param add_up  computes the score of a row
 template <class Team, class AddUp>
 BYZCCL_HD int take_lowest(Team team, const ScoreBounds& bounds, std::uint8_t* gone, int n,
                           double* scores, AddUp&& add_up) {

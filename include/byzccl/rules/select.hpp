@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The second step: D [lines, n] -> W [rows, n].
+// The second stage of a rule, the selector: D [lines, n] -> W [rows, n].
 
 #pragma once
 
@@ -11,7 +11,7 @@
 
 namespace byzccl::rules {
 
-/// Whether the rule itself reads D, whatever comes before it.
+/// Whether the rule itself reads D, regardless of pre-aggregations.
 BYZCCL_HD constexpr bool reads_distances(RuleKind kind) {
   bool reads = false;
   with_rule(kind, [&]<class R>(Type<R>) { reads = R::kBasis == Basis::kDistances; });
@@ -29,7 +29,7 @@ BYZCCL_HD inline std::size_t select_scratch_bytes(const Plan& plan) {
   return bytes;
 }
 
-/// Fills `decision` by a rule that reads D, as if nothing came before it.
+/// Fills `decision` by a rule that reads D, ignoring pre-aggregations.
 template <class Team>
 BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
                                              const Distances& distances, const Decision& decision,
@@ -52,13 +52,14 @@ BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
   });
 }
 
-/// Fills `decision` by the plan's rule; plan.rows > 0.
+/// Fills `decision` by the plan's rule; requires plan.rows > 0.
 ///
-/// All in float64, in orders that n alone fixes: same D, same decision on every kind of device.
-/// Of a rule that says "mean of a set", W is 0 or 1 and outcome->divisor the size of the (first)
-/// set; so it is where each row of W is a mean of whole buckets of one size. Otherwise divisor is 0
-/// and W holds the weights, or one row of W a selected row. The first outcome->rows rows of W are
-/// there: one without weights is a row of zeros. The others are absent.
+/// All arithmetic is float64, in an order that depends only on n, so the same D gives the same
+/// decision on every device. If the rule averages a set, W holds only 0 and 1, and outcome->divisor
+/// is the size of the (first) set. The same holds if each row of W averages whole buckets of equal
+/// size. Otherwise the divisor is 0, and each row of W holds weights or selects one row. The first
+/// outcome->rows rows of W are present, and one without weights yields zeros. The others are
+/// absent.
 ///
 /// @param scratch  select_scratch_bytes(plan) bytes, 8-byte aligned
 template <class Team>

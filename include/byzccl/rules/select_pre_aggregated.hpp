@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A selector behind pre-aggregations: what the rule is given, and the net weights of the vectors.
+// Selection after pre-aggregations: prepares the rule's input and computes the vectors' net
+// weights.
 
 #pragma once
 
@@ -12,21 +13,21 @@
 
 namespace byzccl::rules {
 
-/// Why a row is absent: its norm is infinite, or nnm found it broken. Of one row alone nobody can
-/// say that it is broken, but it may be absent.
+/// The reasons why a row is absent: its norm is infinite, or nnm found it broken. A single row
+/// cannot be judged broken, but it can be absent.
 inline constexpr std::uint8_t kNoNorm = 1;
 inline constexpr std::uint8_t kFoundBroken = 2;
 
 /// Views into pre_aggregation_bytes(plan) bytes, 8-byte aligned.
 struct PreAggregationScratch {
-  double* weights;          ///< [rows, n] of the rows that the rule is given
-  double* V;                ///< [n, n] of nnm
+  double* weights;          ///< [rows, n] the rule's weights for its input rows
+  double* V;                ///< [n, n] nnm's weights
   double* pulls;            ///< [n, n]
-  double* mixed;            ///< [lines, n] D behind nnm
+  double* mixed;            ///< [lines, n] D after nnm
   double* net;              ///< [rows, n] W V
-  double* shares;           ///< [rows] what a weight of 1 stands for
+  double* shares;           ///< [rows] the share that a weight of 1 represents
   std::uint8_t* neighbors;  ///< neighbor_bytes(n)
-  std::uint8_t* absent;     ///< [n] 0: there; kNoNorm, kFoundBroken or both: not
+  std::uint8_t* absent;     ///< [n] 0 if present; else kNoNorm, kFoundBroken or both
   std::uint8_t* order;      ///< [ranks]
   std::uint8_t* bucket;     ///< [ranks]
   std::uint8_t* ends;       ///< [rows, 2] the first and the last non-zero weight of each row
@@ -69,15 +70,15 @@ BYZCCL_HD inline Plan without_pre_aggregations(const Plan& plan) {
   return inner;
 }
 
-/// Rows that are there, of the first `count`.
+/// Counts the present rows among the first `count`.
 BYZCCL_HD inline int count_present(const std::uint8_t* absent, int count) {
   int present = 0;
   for (int i = 0; i < count; ++i) present += !absent[i];
   return present;
 }
 
-/// mean and the column rules, which read no D: every row that is there. A column rule has them one
-/// by one as the first rows of W.
+/// The selector for mean and the coordinate-wise rules, which do not read D: it selects every
+/// present row. For a coordinate-wise rule, each becomes one of the first rows of W.
 template <class Team>
 BYZCCL_HD void select_present(Team team, const Plan& plan, const std::uint8_t* absent,
                               const Decision& decision) {
@@ -95,8 +96,8 @@ BYZCCL_HD void select_present(Team team, const Plan& plan, const std::uint8_t* a
   });
 }
 
-/// The vectors of a row of the rule's weights [n] if the row is a plain mean of buckets of one
-/// size: then they are added and divided once. 0 if it is not.
+/// If a row of the rule's weights [n] is a plain mean of equally sized buckets, returns the number
+/// of their vectors, which can be summed and divided once. Otherwise returns 0.
 BYZCCL_HD inline int averaged_vectors(const Plan& plan, const double* row, double divisor) {
   int size = 0;
   int vectors = 0;
@@ -110,8 +111,9 @@ BYZCCL_HD inline int averaged_vectors(const Plan& plan, const double* row, doubl
   return vectors;
 }
 
-/// Where every row of W is a mean of whole buckets of one size and nothing else changes them,
-/// decision.weights [rows, ranks] = 1 for their vectors, and divisor > 0. False elsewhere.
+/// If every row of W is a mean of whole, equally sized buckets and there is no other
+/// pre-aggregation, sets decision.weights [rows, ranks] to 1 for their vectors, sets a positive
+/// divisor and returns true. Otherwise returns false.
 template <class Team>
 BYZCCL_HD bool average_buckets(Team team, const Plan& plan, const PreAggregationScratch& scratch,
                                const Decision& decision) {
@@ -139,8 +141,8 @@ BYZCCL_HD bool average_buckets(Team team, const Plan& plan, const PreAggregation
   return true;
 }
 
-/// The share that a weight of 1 stands for in a row of the rule's weights [n]: where the sum of a
-/// row is divided, one part of the ones in it.
+/// The share that a weight of 1 represents in a row of the rule's weights [n]: 1 divided by the
+/// number of ones if the row's sum is divided, else 1.
 BYZCCL_HD inline double share_of_one(const double* row, int n, double divisor) {
   if (divisor == 0) return 1;
   double ones = 0;
@@ -148,8 +150,8 @@ BYZCCL_HD inline double share_of_one(const double* row, int n, double divisor) {
   return ones > 0 ? exact_div(1, ones) : 0;
 }
 
-/// decision.weights [rows, ranks] = the rule's weights times those of nnm, the scales, and each
-/// vector's part of its bucket.
+/// Sets decision.weights [rows, ranks] to the product of the rule's weights, nnm's weights, the
+/// scales, and each vector's share of its bucket.
 template <class Team>
 BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationScratch& scratch,
                              const Decision& decision) {
@@ -157,7 +159,8 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
   const int ranks = plan.ranks;
   const bool mixes = plan.nnm_f >= 0;
   const double divisor = decision.outcome->divisor;
-  // Its end also keeps the first `net` back until every lane has read what average_buckets left.
+  // The barrier that ends this loop also ensures that every thread has read net[0] in
+  // average_buckets() before `net` is overwritten.
   team.for_each(plan.rows, [=](int k) {
     const double* row = scratch.weights + static_cast<std::size_t>(k) * n;
     scratch.shares[k] = share_of_one(row, n, divisor);
@@ -174,7 +177,7 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
     const double share = scratch.shares[item / n];
     double sum = mixes ? 0 : exact_mul(row[j], share);
     const std::uint8_t* ends = scratch.ends + 2 * (item / n);  // NOLINT: n <= 256
-    for (int i = ends[0]; i <= ends[1] && mixes; ++i) {  // a column rule's row has the same ends
+    for (int i = ends[0]; i <= ends[1] && mixes; ++i) {  // coordinate-wise rules: one iteration
       if (row[i] == 0) continue;
       const double weight = exact_mul(row[i], share);
       sum = exact_add(sum, exact_mul(weight, scratch.V[static_cast<std::size_t>(i) * n + j]));
@@ -194,8 +197,9 @@ BYZCCL_HD void weigh_vectors(Team team, const Plan& plan, const PreAggregationSc
   team.once([=] { decision.outcome->divisor = 0; });
 }
 
-/// Decides behind the plan's pre-aggregations. rule(plan, distances, decision) decides without
-/// them; it is not called for rules that read no D. decision.scales is set if the plan needs norms.
+/// Decides after the plan's pre-aggregations. rule(plan, distances, decision) decides without them;
+/// it is not called for rules that read no D. decision.scales must already be set if the plan needs
+/// norms.
 template <class Team, class Select>
 BYZCCL_ALWAYS_INLINE void select_pre_aggregated(Team team, const Plan& plan, bool reads_distances,
                                                 Distances distances, const Decision& decision,
@@ -232,7 +236,7 @@ BYZCCL_ALWAYS_INLINE void select_pre_aggregated(Team team, const Plan& plan, boo
   }
   if (reads_distances) {
     rule(inner, distances, given);
-    // Reported are the broken rows of the first stage that takes reach.
+    // Report the broken rows of the first stage that computes the reach.
     if (plan.nnm_f >= 0) {
       team.for_each(n,
                     [=](int i) { decision.broken[i] = (scratch.absent[i] & kFoundBroken) != 0; });

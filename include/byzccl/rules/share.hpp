@@ -8,14 +8,14 @@
 
 namespace byzccl::rules {
 
-/// Says whose term is wanted.
+/// Identifies the term to compute.
 struct ShareOf {
-  int vector = -1;        ///< among the voters; -1 is a vector that does not participate
+  int vector = -1;        ///< index among the voters; -1: does not participate
   bool previous = false;  ///< the term includes that of the previous output
 };
 
-/// A decision over two rows, the vector and a partial sum of weight 1, so that the ordinary
-/// combiner applies it. That skips a weight of 0, and so a vector that is left out may hold NaN.
+/// A decision over two rows, the vector and a partial sum of weight 1, that the ordinary combiner
+/// can apply. The combiner skips zero weights, so an excluded vector may contain NaN.
 struct Share {
   Outcome outcome;
   double weights[2] = {0, 1};

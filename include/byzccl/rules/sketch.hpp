@@ -3,10 +3,10 @@
 // "Finding Frequent Items in Data Streams", ICALP 2002).
 //
 // A vector is cut into rows of kSketchValues columns. Each element gets a random sign, each row is
-// rotated by a random offset, and the rows are added up. Two columns meet with a probability of at
-// most 1 / kSketchValues, so the squared norm of the sketch is an unbiased estimate of the vector's
-// with a relative variance of at most 2 / kSketchValues. The sketch is linear, so the same holds
-// for distances. Rotating whole rows, instead of hashing each column, keeps all accesses
+// rotated by a random offset, and the rows are added up. Two columns collide with a probability of
+// at most 1 / kSketchValues, so the squared norm of the sketch is an unbiased estimate of the
+// vector's with a relative variance of at most 2 / kSketchValues. The sketch is linear, so the same
+// holds for distances. Rotating whole rows, instead of hashing each column, keeps all accesses
 // sequential.
 
 #pragma once
@@ -23,9 +23,9 @@ inline constexpr int kSketchValues = 2048;
 
 /// A summary is the sketch, then these two values, then zeros up to a whole cache line.
 ///
-/// A few huge elements may cancel in the sketch. Whatever the sketch lacks of half the squared norm
-/// therefore goes into one more coordinate, which counts in distances: a huge vector never looks
-/// small. For all other vectors that coordinate is 0.
+/// A few huge elements may cancel in the sketch. If the sketch's squared norm is below half of the
+/// vector's, the shortfall therefore goes into one more coordinate, which counts in distances, so
+/// that a huge vector never looks small. For all other vectors that coordinate is 0.
 inline constexpr int kLostAt = kSketchValues;
 inline constexpr int kNormAt = kSketchValues + 1;  ///< the exact norm; +inf if it is not finite
 inline constexpr int kSummaryValues = kSketchValues + 16;
@@ -58,7 +58,8 @@ BYZCCL_HD inline int row_offset(std::uint64_t seed, std::int64_t row) {
   return static_cast<int>(sign_words(seed, row, kDrawsOfRow - 1) % kSketchValues);
 }
 
-/// Writes the values behind the sketch, from the squared norms of the vector and of its sketch.
+/// Writes the values that follow the sketch, from the squared norms of the vector and of its
+/// sketch.
 template <class C>
 BYZCCL_HD void complete_summary(double of_vector, double of_sketch, C* summary) {
   const double squares = finite_sum_or_infinity(of_vector);

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
 // smea (docs/rules.md, section 3): the n - f unbroken rows whose covariance has the least largest
-// eigenvalue, by walking all sets in lexicographic order.
+// eigenvalue, found by enumerating all sets in lexicographic order.
 //
-// Sets are taken in batches, so that a block shares them. A lower bound of the eigenvalue spares
-// most sets the diagonalisation; it leaves out only sets that could not become the best.
+// Sets are taken in batches, so that the threads of a block can share them. A lower bound of the
+// eigenvalue spares most sets the diagonalisation; it skips only sets that could not become the
+// best.
 
 #pragma once
 
@@ -15,18 +16,18 @@
 namespace byzccl::rules {
 
 inline constexpr Bound kSmeaBound{"n >= 2 f + 1 and C(n, f) <= 1000000", 2, 1, 1'000'000};
-/// Most cubes: a matrix of m rows takes tens of m^3 multiplications to diagonalise.
+/// The limit on C(n, f) m^3. Diagonalising a matrix of m rows takes tens of m^3 multiplications.
 inline constexpr std::int64_t kMostSmeaWork = 1'200'000'000;
-/// A later set must be smaller by more than this part.
+/// A later set wins only if its eigenvalue is smaller by more than this fraction.
 inline constexpr double kSmeaGap = 1e-9;
 
 struct SmeaState {
-  double unit;    ///< of D in the Gram matrices, whose powers are taken
-  double best;    ///< least largest eigenvalue so far, times m, in that unit
+  double unit;    ///< scale of D in the Gram matrices, which keeps its powers in range
+  double best;    ///< smallest top eigenvalue so far, times m, scaled by `unit`
   int unbroken;   ///< rows to choose from
-  int sets;       ///< of the batch
+  int sets;       ///< sets in the current batch
   bool last;      ///< the batch is the last one
-  bool finished;  ///< it has been judged
+  bool finished;  ///< the last batch has been evaluated
 };
 
 /// Views into smea_bytes(n, m) bytes, 8-byte aligned.
@@ -36,12 +37,12 @@ struct SmeaScratch {
   double* gram;            ///< [batch, m, m]
   double* vectors;         ///< [batch, 2, m]
   std::uint8_t* rows;      ///< [n] the unbroken rows
-  std::uint8_t* next;      ///< [m] the next set, as places in `rows`
+  std::uint8_t* next;      ///< [m] the next set, as indices into `rows`
   std::uint8_t* selected;  ///< [m] the best set so far, as rows
   std::uint8_t* sets;      ///< [batch, m], as rows
 };
 
-/// Sets of a batch: at most 64, and about a megabyte of matrices.
+/// The number of sets per batch: at most 64, and about a megabyte of matrices.
 BYZCCL_HD constexpr int smea_batch(int m) {
   const int batch = 131072 / (m * m);
   return batch < 1 ? 1 : batch > 64 ? 64 : batch;
@@ -84,7 +85,8 @@ BYZCCL_HD inline void list_sets(int m, const SmeaScratch& scratch) {
   }
 }
 
-/// unit times the Gram matrix of the rows of `set`, centred at their mean. t [m] is overwritten.
+/// Writes `unit` times the Gram matrix of the rows of `set`, centred at their mean. t [m] is
+/// overwritten.
 BYZCCL_HD inline void gram_of_set(const double* D, int n, int m, double unit,
                                   const std::uint8_t* set, double* t, double* gram) {
   double S = 0;
@@ -124,7 +126,7 @@ struct Smea : DistanceRule {
           "2023.",
       .parameters = kParameters};
 
-  /// An attacker can see to it that each set is diagonalised.
+  /// The limit assumes the worst case, because an attacker can force every set to be diagonalised.
   static void complete(const Rule& /*rule*/, Plan& plan) {
     plan.m = plan.n - plan.f;
     const std::int64_t sets = count_sets(plan.n, plan.f, kSmeaBound.most_sets);
@@ -138,7 +140,7 @@ struct Smea : DistanceRule {
     return smea_bytes(plan.n, plan.m);
   }
 
-  /// scores: the reach.
+  /// A row's score is its reach.
   template <class Team>
   BYZCCL_HD static void select(Team team, const Plan& plan, const Input& in,
                                const Decision& decision) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The order of a line of D, for one thread: a merge sort takes n log n steps. What it sorts are
-// integers, each a value and its row, because the next step of a merge waits for a comparison.
+// A single-threaded merge sort of one line of D. It sorts integer keys that pack a value with its
+// row, because each merge step depends on the previous comparison and integers compare quickly.
 
 #pragma once
 
@@ -44,8 +44,8 @@ BYZCCL_HD inline void sort_four(LineKey* keys) {
 }
 
 /// Merges the runs [from, from + size) and [from + size, from + 2 size). It takes from both ends at
-/// once, `size` times each: so no run is ever used up. Nothing branches: half of the branches would
-/// be predicted wrongly.
+/// once, `size` times each, so no run is ever exhausted. It is branchless, because half of the
+/// branches would be mispredicted.
 class Merge {
  public:
   BYZCCL_HD Merge(const LineKey* from, int size, LineKey* to)
@@ -76,8 +76,7 @@ class Merge {
   LineKey* high_;
 };
 
-/// Merges runs of `run` keys, of which there are `size`: two pairs at a time, which do not wait for
-/// each other.
+/// Merges adjacent runs of `run` keys among `size` keys, interleaving two independent merges.
 BYZCCL_HD inline void merge_runs(const LineKey* from, int size, int run, LineKey* to) {
   int first = 0;
   for (; first + 4 * run <= size; first += 4 * run) {
@@ -93,8 +92,8 @@ BYZCCL_HD inline void merge_runs(const LineKey* from, int size, int run, LineKey
   for (int k = 0; k < run; ++k) last.take();
 }
 
-/// nearest [n - 1] = the rows other than i by their values, ties to the lower row; all n if i = -1.
-/// No value is NaN or below 0.
+/// Writes to nearest [n - 1] the rows other than i, sorted by value with ties going to the lower
+/// row, or all n rows if i = -1. No value may be NaN or negative.
 BYZCCL_HD inline void sort_line(const double* line, int n, int i, std::uint8_t* nearest) {
   LineKey keys[2][kMaxVectors];
   LineKey* from = keys[0];
@@ -112,7 +111,7 @@ BYZCCL_HD inline void sort_line(const double* line, int n, int i, std::uint8_t* 
     const int row = static_cast<int>(from[k] & kRowBits);
     if (row == i) continue;
     int place = count++;
-    // Values that differ in their last 8 bits alone.
+    // The keys cannot order values that differ only in their last 8 bits, so use insertion sort.
     if (k > 0 && (from[k] ^ from[k - 1]) <= kRowBits) {
       for (; place > 0 && is_nearer(line, row, nearest[place - 1]); --place) {
         nearest[place] = nearest[place - 1];

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Comparator lists that sort n values: merge exchange (Batcher 1968; Knuth, The Art of Computer
-// Programming, volume 3, 5.2.2, algorithm M), which takes any n.
+// Sorting networks for n values: merge exchange (Batcher 1968; Knuth, The Art of Computer
+// Programming, volume 3, 5.2.2, algorithm M), which works for any n.
 
 #pragma once
 
@@ -56,13 +56,13 @@ constexpr auto make_network() {
 template <int n>
 inline constexpr auto kNetwork = make_network<n>();
 
-/// The same comparators in an order that stays with the places it has at hand: next comes the one
-/// whose places were used last. It suits processors with fewer registers than places.
+/// The same comparators, reordered for locality: the next one is the ready comparator whose
+/// operands were used most recently. This suits processors with fewer registers than values.
 template <int n>
 constexpr auto make_local_network() {
   constexpr auto& network = kNetwork<n>;
   constexpr std::size_t kSize = network.size();
-  std::array<std::size_t, n> next{};  // comparator of each place
+  std::array<std::size_t, n> next{};  // the next comparator of each position
   const auto advance = [&](int place) {
     std::size_t& k = next[static_cast<std::size_t>(place)];
     while (k < kSize && network[k].low != place && network[k].high != place) ++k;
@@ -83,7 +83,8 @@ constexpr auto make_local_network() {
       latest = last;
     }
     list[at] = network[best];
-    const int places[] = {network[best].low, network[best].high};  // nvcc takes no list in the loop
+    // nvcc rejects a braced list in the range-for.
+    const int places[] = {network[best].low, network[best].high};
     for (const int place : places) {
       used[static_cast<std::size_t>(place)] = at + 1;
       ++next[static_cast<std::size_t>(place)];

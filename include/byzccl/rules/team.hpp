@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// One way to write a loop that runs on one CPU thread or on one CUDA thread block, whose team is in
-// kernels/device/block_team.cuh.
+// A team runs the same loop code on one CPU thread (Solo) or on one CUDA thread block
+// (kernels/device/block_team.cuh).
 
 #pragma once
 
@@ -12,13 +12,13 @@
 
 namespace byzccl::rules {
 
-/// One thread does every item.
+/// A team of one thread, which processes every item.
 struct Solo {
   template <class F>
   BYZCCL_HD void for_each(int count, F&& f) const {
     for (int i = 0; i < count; ++i) f(i);
   }
-  /// Does `f()` once.
+  /// Calls `f()` once.
   template <class F>
   BYZCCL_HD void once(F&& f) const {
     f();

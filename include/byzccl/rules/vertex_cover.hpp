@@ -2,11 +2,11 @@
 // Whether the edges of a graph can be covered by k vertices: bounded branching on an explicit
 // stack, for one thread.
 //
-// Work, whatever the graph: one round of reduce_cover() looks at n vertices, and then ends its
-// branch, lowers k by 1, or branches. It branches only at a vertex of degree 3 <= d <= k, into
-// k - 1 and k - d. For k = 1 one round does: the edges are more than the largest degree, or all
-// meet one vertex. So the rounds of a search are at most L(k) = 1 + L(k - 1) + L(k - 3) from
-// L(0) = L(1) = 1, L(2) = 2 on: about 1.47^k.
+// Worst-case work: one round of reduce_cover() scans n vertices, and then ends its branch, lowers k
+// by 1, or branches. It branches only at a vertex of degree 3 <= d <= k, into k - 1 and k - d. For
+// k = 1 one round suffices: either there are more edges than the largest degree, or all edges share
+// one vertex. So the rounds of a search are at most L(k) = 1 + L(k - 1) + L(k - 3) with L(0) = L(1)
+// = 1 and L(2) = 2, which is about 1.47^k.
 
 #pragma once
 
@@ -35,7 +35,7 @@ struct BranchPoint {
 /// A graph of n <= 256 vertices from which vertices are removed and put back, last one first.
 struct CoverGraph {
   int n = 0;
-  int words = 0;                             ///< of 64 bits, in a line
+  int words = 0;                             ///< 64-bit words per adjacency row
   const std::uint64_t* adjacency = nullptr;  ///< [n, words] of the whole graph
   std::uint64_t* present = nullptr;          ///< [words]
   std::int16_t* degree = nullptr;            ///< [n]; 0 for removed vertices
@@ -43,7 +43,7 @@ struct CoverGraph {
   BranchPoint* stack = nullptr;              ///< [n]
   int removed = 0;                           ///< entries of the trail
   int edges = 0;
-  std::int64_t rounds = 0;  ///< of reduce_cover(), so far, over all searches
+  std::int64_t rounds = 0;  ///< rounds of reduce_cover() over all searches so far
 };
 
 BYZCCL_HD constexpr int cover_words(int n) { return (n + 63) / 64; }
@@ -79,7 +79,7 @@ BYZCCL_HD inline void remove_vertex(CoverGraph& graph, int v) {
   for_each_neighbor(graph, v, [degree](int w) { --degree[w]; });
 }
 
-/// Removes all neighbours of v, which stays, alone.
+/// Removes all neighbours of v, which leaves v isolated.
 BYZCCL_HD inline void remove_neighbors(CoverGraph& graph, int v) {
   for_each_neighbor(graph, v, [&graph](int w) { remove_vertex(graph, w); });
 }
@@ -96,8 +96,8 @@ BYZCCL_HD inline void restore(CoverGraph& graph, int removed) {
   }
 }
 
-/// Removes what some smallest cover surely holds, lowering k, until a vertex has to be chosen:
-/// returns it. -1: nothing is left to cover; -2: k vertices cannot cover what is left.
+/// Removes vertices that certainly belong to some minimum cover, lowering k, until it must branch.
+/// Returns the vertex to branch on, -1 if no edges remain, or -2 if k vertices cannot cover them.
 BYZCCL_HD inline int reduce_cover(CoverGraph& graph, int& k) {
   for (;;) {
     if (graph.edges == 0) return -1;
@@ -113,8 +113,8 @@ BYZCCL_HD inline int reduce_cover(CoverGraph& graph, int& k) {
     if (leaf >= 0) {
       remove_neighbors(graph, leaf);  // its only neighbour covers all that the leaf covers
     } else if (most > k || most == 2) {
-      // Over k neighbours cannot all be taken instead; and without leaves degree 2 means cycles,
-      // of which any vertex will do.
+      // A vertex with more than k neighbours must be in the cover. A graph without leaves and with
+      // maximum degree 2 consists of cycles, where any vertex will do.
       remove_vertex(graph, pivot);
     } else {
       return pivot;
@@ -124,7 +124,7 @@ BYZCCL_HD inline int reduce_cover(CoverGraph& graph, int& k) {
 }
 
 /// Whether k vertices cover all edges. If so, those removed since the call are such a cover;
-/// otherwise the graph is in some state that restore() mends.
+/// otherwise the caller must call restore().
 BYZCCL_HD inline bool search_cover(CoverGraph& graph, int k) {
   int depth = 0;
   for (;;) {

@@ -10,7 +10,7 @@ namespace byzccl::rules {
 
 /// The divisor of a weighted mean with W = a [ranks] already multiplied by the weights. Where rows
 /// are scaled down, a must not be normalised, which would scale them up again: the divisor is then
-/// the mean weight of the rows that stay.
+/// the mean weight of the rows that are kept.
 BYZCCL_HD inline double total_weight(int ranks, const double* weights, const Decision& decision) {
   double of_shares = 0;
   double of_rows = 0;
@@ -26,14 +26,15 @@ BYZCCL_HD inline double total_weight(int ranks, const double* weights, const Dec
   return scaled && decision.outcome->divisor == 0 ? exact_div(of_rows, rows) : of_shares;
 }
 
-/// The one row of W: a_i becomes a_i w_i / sum_j a_j w_j. weights w [ranks], above 0.
+/// Updates the single row a of W: a_i becomes a_i w_i / sum_j a_j w_j. The weights w [ranks] must
+/// be positive.
 template <class Team>
 BYZCCL_HD void weigh(Team team, int ranks, const double* weights, const Decision& decision) {
   Outcome* const outcome = decision.outcome;
   double* const a = decision.weights;
   if (outcome->failure != Failure::kNone || outcome->rows == 0) return;
   team.for_each(ranks, [=](int i) { a[i] = exact_mul(a[i], weights[i]); });
-  // The sum has a place where the number of ones was: W holds weights from now on.
+  // `divisor` temporarily holds the sum; its count of ones is obsolete now that W holds weights.
   team.once([=] { outcome->divisor = total_weight(ranks, weights, decision); });
   const double sum = outcome->divisor;
   team.for_each(ranks, [=](int i) { a[i] = exact_div(a[i], sum); });
