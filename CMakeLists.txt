@@ -14,6 +14,7 @@ set(BYZCCL_TORCH AUTO CACHE STRING "Build the LibTorch extension: AUTO, ON or OF
 set(BYZCCL_TESTS AUTO CACHE STRING "Build the tests: AUTO (at the top level, where Catch2 is), ON or OFF")
 set(BYZCCL_BENCHMARKS AUTO CACHE STRING "Build the benchmarks: AUTO (with the tests), ON or OFF")
 set(BYZCCL_SANITIZE "" CACHE STRING "Sanitizers, such as address,undefined or thread")
+option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
 option(BYZCCL_WERROR "Our own warnings are errors (the presets turn it on)" OFF)
 
 set(CMAKE_CXX_STANDARD 20)
@@ -25,6 +26,12 @@ set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
+
+# Most of a file's compile time goes into its headers, so `batch` files are compiled as one. `make tidy`
+# turns that off, and thereby notices a missing #include.
+function(byzccl_unity_build batch)
+  set_target_properties(${ARGN} PROPERTIES UNITY_BUILD ${BYZCCL_UNITY} UNITY_BUILD_BATCH_SIZE ${batch})
+endfunction()
 
 # Flags for our own targets, linked privately: a user of the library gets none of them.
 add_library(byzccl_flags INTERFACE)

@@ -13,10 +13,13 @@ endif
 BIN := $(BYZCCL_VENV)/bin
 CORES := $(shell nproc)
 CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python
+# AUTO builds the CUDA part where nvcc is found; ON and OFF are the other values.
+BYZCCL_CUDA ?= AUTO
+CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(BYZCCL_CUDA)
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.hpp' '*.cpp' '*.cu' '*.cuh'
-TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build --quiet --extra-arg=-fbracket-depth=1024 \
+TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
-       --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
+       --extra-arg=-Wno-unknown-warning-option
 # gcc's TSan cannot start under more address randomisation than it knows; where the machine lets
 # us, it runs without any.
 NO_ASLR := $(shell setarch $$(uname -m) -R true 2>/dev/null && echo setarch $$(uname -m) -R)
@@ -42,15 +45,17 @@ SEEDS :=
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
-         source-install-test simulate-losses battery soak stalls fuzz mutants tidy
+         source-install-test ptx simulate-losses battery soak stalls fuzz mutants tidy
 
-.PHONY: help demo test docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test source-install-test \
+.PHONY: help demo test ci ptx docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test source-install-test \
         simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy tidy-new tidy-setup wheel bench \
         mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
-	@echo 'make test       build, all tests, style, a minute of fuzzing, sanitizers'
+	@echo 'make test       style, docs, build, the C++, emulated CUDA and Python tests, and earlier releases'
+	@echo 'make ci         make test, then clang-tidy on new files, the install test and sanitizers'
+	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
 	@echo 'make test-torch VERSION=$(VERSION)'
 	@echo '                installs and tests beside that torch, in an environment of its own'
 	@echo 'make test-integrations'
@@ -80,18 +85,24 @@ help:
 	@echo 'make mutants    changes kernels and collectives in small ways and shows that the tests notice; ARGS=--named: only the guards of protocols'
 	@echo 'make models     every order in which few ranks can act, in a fused all-reduce and after a loss; needs spin'
 	@echo 'make gpu-build  the kernels for all architectures (80, 90, 100, 120)'
-	@echo 'make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the double'
+	@echo 'make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the emulator'
 	@echo 'make gpu-bundle the same, built here to be run elsewhere: gpu-suite ARGS="--bundle FOLDER"'
 	@echo 'make clean      remove build folders, demo-out/ and lab-out/'
 	@echo 'make setup      only install what all of them need (they do it by themselves)'
 
+# The demo runs on the CPU. It builds the CUDA part only for a GPU, or to keep an existing one current.
+demo: BYZCCL_CUDA = $(if $(wildcard /dev/nvidia0 torch_ext/byzccl/libbyzccl_torch_cuda.so),AUTO,OFF)
 demo: package
 	$(call stage,Demo)
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
 # Style and docs come first: they fail within minutes.
-test: setup lint docs build tidy-new ctest pytest released install-test fuzz-quick sanitize
+test: setup lint docs build ctest pytest released
 	$(call stage,make test passed)
+	@$(STAGE_TABLE)
+
+ci: test tidy-new install-test sanitize
+	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
 test-torch:
@@ -126,18 +137,22 @@ setup:
 
 build: setup
 	$(call stage,Build)
-	@$(CONFIGURE) --preset default
+	@$(CONFIGURE_DEFAULT)
 	@$(BIN)/cmake --build build
 
 # Everything that Python needs, without the C++ tests.
 package: setup
 	$(call stage,Build)
-	@$(CONFIGURE) --preset default -DBYZCCL_TESTS=AUTO
+	@$(CONFIGURE_DEFAULT) -DBYZCCL_TESTS=AUTO
 	@$(BIN)/cmake --build build --target byzccl_python
 
 ctest: build
 	$(call stage,C++ tests)
-	@$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES)
+	@$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -LE ptx
+
+ptx: build
+	$(call stage,Kernels on the PTX interpreter)
+	@$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -L ptx
 
 pytest: build
 	$(call stage,Python tests)
@@ -174,7 +189,7 @@ lint: setup
 
 tidy-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
-	@$(CONFIGURE) --preset default >/dev/null
+	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF -DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON >/dev/null
 
 tidy: tidy-setup
 	$(call stage,clang-tidy)
@@ -184,9 +199,9 @@ tidy: tidy-setup
 tidy-new: tidy-setup
 	$(call stage,clang-tidy on new files)
 	@git cat-file -e 735ef5b 2>/dev/null || { echo 'Skipped: this clone lacks release 0.2.0.'; exit 0; }; \
-	new() { git diff --name-only --diff-filter=A 735ef5b -- "$$1" ':!tests/released'; }; \
+	new() { git diff --name-only --diff-filter=A -M20% -l0 735ef5b -- "$$1" ':!tests/released'; }; \
 	for file in $$(new '*.cpp'); do \
-	  if grep -q "/$$file\"" build/compile_commands.json; then echo $$file; \
+	  if grep -q "/$$file\"" build-tidy/compile_commands.json; then echo $$file; \
 	  else echo "Skipped: $$file is not in this build." >&2; fi; \
 	done | $(TIDY) --header-filter="$$(new '*.hpp' | paste -sd '|')"
 
@@ -253,13 +268,13 @@ schedules: build
 
 simulate: setup
 	$(call stage,Simulated groups with bad ranks)
-	@$(CONFIGURE) --preset default >/dev/null
+	@$(CONFIGURE_DEFAULT) >/dev/null
 	@$(BIN)/cmake --build build --target simulate
 	@build/tests/simulate $(or $(SEEDS),0:1000000000 60)
 
 simulate-losses: setup
 	$(call stage,Simulated groups that lose ranks)
-	@$(CONFIGURE) --preset default >/dev/null
+	@$(CONFIGURE_DEFAULT) >/dev/null
 	@$(BIN)/cmake --build build --target simulate_losses
 	@build/tests/simulate_losses $(or $(SEEDS),0:1000000000 60)
 
@@ -324,5 +339,5 @@ gpu-bundle: setup
 	@$(BIN)/python -m benchmarks.gpu_suite bundle $(ARGS)
 
 clean:
-	rm -rf build build-wheel build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-torch-* \
+	rm -rf build build-wheel build-tidy build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-torch-* \
 	  demo-out lab-out

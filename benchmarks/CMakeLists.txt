@@ -15,6 +15,10 @@ if(NOT CLI11_INCLUDE_DIR OR NOT NLOHMANN_JSON_INCLUDE_DIR)
   return()
 endif()
 
+# These files parse the command line and measure nothing. CLI11 is slow to optimize.
+set(parsers cpu/kernels.cpp gpu/kernels.cpp all_reduce_perf/options.cpp)
+set_source_files_properties(${parsers} PROPERTIES COMPILE_OPTIONS -O0)
+
 # Shared by both benchmarks of kernels.
 add_library(bench_figures STATIC common/cases.cpp common/figure.cpp common/floors.cpp common/record.cpp)
 target_include_directories(bench_figures PUBLIC ${PROJECT_SOURCE_DIR})
@@ -45,6 +49,7 @@ set(gpu_bench_sources device.cpp figures.cpp fused.cpp goals.cpp kernels.cpp rat
 list(TRANSFORM gpu_bench_sources PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/gpu/)
 if(TARGET byzccl_cuda)
   add_subdirectory(gpu)
+  set_source_files_properties(gpu/kernels.cpp DIRECTORY gpu PROPERTIES COMPILE_OPTIONS -O0)
 endif()
 
 set(all_reduce_perf_sources all_reduce_perf.cpp meeting.cpp options.cpp rank.cpp table.cpp vectors.cpp)
@@ -53,6 +58,8 @@ list(APPEND all_reduce_perf_sources ${CMAKE_CURRENT_SOURCE_DIR}/gpu/device.cpp
   ${CMAKE_CURRENT_SOURCE_DIR}/gpu/goals.cpp)
 if(TARGET byzccl_cuda AND TARGET NCCL::NCCL)
   add_subdirectory(all_reduce_perf)
+  set_source_files_properties(all_reduce_perf/options.cpp DIRECTORY all_reduce_perf
+    PROPERTIES COMPILE_OPTIONS -O0)
 endif()
 
 # That it still runs, not how fast: tests run beside each other.
@@ -77,6 +84,9 @@ if(with_tests)
   add_executable(all_reduce_perf_on_cpu ${all_reduce_perf_sources})
   target_link_libraries(all_reduce_perf_on_cpu PRIVATE gpu_on_cpu bench_figures byzccl::byzccl
     byzccl_flags)
+  # Times on the emulator mean nothing.
+  target_compile_options(gpu_bench_on_cpu PRIVATE -O0)
+  target_compile_options(all_reduce_perf_on_cpu PRIVATE -O0)
   foreach(algorithm sharded ring fused)
     add_test(NAME all_reduce_perf_on_cpu_${algorithm} COMMAND all_reduce_perf_on_cpu --as-threads
       -g 4 -b 4 -e 8K -f 2000 -n 1 -w 0 --byzantine 1 --algorithm ${algorithm})

@@ -42,11 +42,8 @@ target_link_libraries(byzccl_attack PUBLIC byzccl::byzccl)
 set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BYZCCL_SOVERSION}
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
-# One more build of the same files: read what they include once. Not those that Highway includes
-# anew for each instruction set. The ordinary build is the one that notices a missing #include.
-if(CMAKE_CROSSCOMPILING OR BYZCCL_SANITIZE)
-  set_target_properties(byzccl PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 20)
-  set_source_files_properties(device/cpu/combine_columns.cpp device/cpu/pairwise_distances.cpp
-    device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp
-    PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-endif()
+# Highway includes these files once for each instruction set, so they are compiled separately.
+byzccl_unity_build(16 byzccl)
+set_source_files_properties(device/cpu/combine_columns.cpp device/cpu/pairwise_distances.cpp
+  device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp
+  PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

@@ -22,6 +22,7 @@ file(GLOB callers CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/csrc/device/cuda/*.cpp
   ${PROJECT_SOURCE_DIR}/csrc/pipeline/cuda/*.cpp)
 add_library(byzccl_cuda SHARED ${callers})
 add_library(byzccl::cuda ALIAS byzccl_cuda)
+byzccl_unity_build(16 byzccl_cuda)
 target_include_directories(byzccl_cuda PRIVATE ${PROJECT_SOURCE_DIR})
 list(JOIN BYZCCL_CUDA_ARCHITECTURES "," architectures)
 target_compile_definitions(byzccl_cuda PRIVATE BYZCCL_CUDA_ARCHITECTURES="${architectures}")

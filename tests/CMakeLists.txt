@@ -111,9 +111,9 @@ target_link_libraries(simulator PUBLIC test_support)
 target_precompile_headers(simulator REUSE_FROM test_support)
 add_executable(simulate tools/simulator/simulate.cpp)
 target_link_libraries(simulate PRIVATE simulator)
-# Two and a half minutes of two cores. Each range takes all cores, so nothing runs beside it.
+# Each range takes all cores, so nothing runs beside it. `make nightly` plays many more seeds.
 cmake_host_system_information(RESULT cores QUERY NUMBER_OF_LOGICAL_CORES)
-set(ranges 9)
+set(ranges 3)
 set(seeds 4000)
 set(loss_seeds 2000)
 if(BYZCCL_SANITIZE)

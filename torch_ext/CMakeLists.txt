@@ -78,9 +78,9 @@ file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
 Python_add_library(byzccl_python MODULE ${bindings})
 target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
 set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
-# Nine tenths of the time that a file here takes to compile go into torch's headers, so several are
-# compiled as one.
-set_target_properties(byzccl_torch byzccl_python PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 14)
+byzccl_unity_build(20 byzccl_torch byzccl_python)
+# The bindings only convert arguments, and pybind11's templates are slow to optimize.
+target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)
 target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python
   byzccl_flags)
 if(BYZCCL_TORCH_WITH_CUDA)

@@ -23,8 +23,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, targets: lint }
-          - { name: tests, targets: ctest pytest install-test }
+          - { name: lint, targets: lint tidy-new }
+          - { name: tests, targets: ctest pytest released install-test }
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }
           - { name: newest-torch, targets: test-torch-quick }
@@ -39,6 +39,9 @@ jobs:
           path: ~/.cache/byzccl/ccache
           key: ccache-${{ matrix.name }}-${{ github.sha }}
           restore-keys: ccache-${{ matrix.name }}-
+      - name: Free disk space for a second torch
+        if: matrix.name == 'newest-torch'
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
       - run: .ci/run ${{ matrix.targets }}
 
   wheel:

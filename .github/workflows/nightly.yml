@@ -24,6 +24,7 @@ jobs:
           - torch-suite
           - test-integrations
           - source-install-test
+          - ptx
           - asan-whole
           - tsan-whole
           - schedules

@@ -11,6 +11,7 @@ add_example(nodes byzccl::byzccl)
 if(TARGET byzccl_torch)
   foreach(example cpp_train cpp_servers cpp_recover)
     add_example(${example} byzccl_torch)
+    target_compile_options(${example} PRIVATE -O0)  # the libraries do the work
   endforeach()
   # Reading torch's headers takes longer than compiling all of them.
   target_precompile_headers(cpp_train PRIVATE <torch/torch.h>)

@@ -18,7 +18,7 @@ namespace byzccl::cuda {
 namespace {
 
 // The bytes of the rows of W x that are formed at a time, as in formed_rows.cpp.
-constexpr std::int64_t kFormedBytes = std::int64_t{16} << 20;
+constexpr std::int64_t kMixedBytes = std::int64_t{16} << 20;
 // Columns are formed in multiples of this, which is a multiple of every kernel's columns per block.
 constexpr std::int64_t kFormedStep = 4096;
 
@@ -172,7 +172,7 @@ class CudaDevice final : public Device {
     }
     const std::int64_t element = rows.dtype == DType::kFloat64 ? 8 : 4;
     const std::int64_t steps =
-        std::max<std::int64_t>(1, kFormedBytes / (element * plan.rows * kFormedStep));
+        std::max<std::int64_t>(1, kMixedBytes / (element * plan.rows * kFormedStep));
     // The stride is a whole number of steps, so that every row is aligned for wide accesses.
     const std::int64_t stride =
         std::min(steps, (rows.columns + kFormedStep - 1) / kFormedStep) * kFormedStep;

@@ -20,6 +20,9 @@ file(GLOB gpu_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/kernels/*.cu
   ${PROJECT_SOURCE_DIR}/csrc/transport/nccl/*.cpp)
 set_source_files_properties(${gpu_sources} PROPERTIES LANGUAGE CXX)
 add_library(gpu_on_cpu OBJECT ${gpu_sources})
+byzccl_unity_build(16 gpu_on_cpu)
+list(FILTER gpu_sources INCLUDE REGEX "\\.cu$")  # nvcc compiles each of them separately, too
+set_source_files_properties(${gpu_sources} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 target_include_directories(gpu_on_cpu PUBLIC ${PROJECT_SOURCE_DIR})
 target_link_libraries(gpu_on_cpu PUBLIC cuda_on_cpu byzccl::byzccl PRIVATE byzccl_flags)
 # The sources say what is unrolled: above -O1 the compiler only takes longer.

@@ -62,3 +62,6 @@ foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure
   set_tests_properties(${program}_ptx PROPERTIES TIMEOUT ${test_seconds}
     ENVIRONMENT "${interpreted}")
 endforeach()
+
+# `make test` leaves these tests to `make ptx`.
+set_property(DIRECTORY PROPERTY LABELS ptx)
