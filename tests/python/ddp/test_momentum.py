@@ -152,3 +152,51 @@ def test_dcp_restores_a_new_job_and_rolls_back_an_old_one(rule, momentum, tmp_pa
             torch.testing.assert_close(step(resumed, rank, number), straight[number])
 
     run(N, body, limit=60)
+
+
+def test_dcp_loads_a_checkpoint_from_before_byzccl(tmp_path, caplog):
+    def body(rank):
+        dcp.save({"app": {"x": torch.ones(2)}}, checkpoint_id=tmp_path)
+        ddp, fresh = model(), model()
+        robust, _ = (
+            byzccl.robustify(each, "centered_clipping(tau=0.01)", timeout=SECONDS, momentum=BETA)
+            for each in (ddp, fresh)
+        )
+        x = torch.zeros(2)
+        dcp.load({"app": {"x": x}, "robust": robust}, checkpoint_id=tmp_path)
+        assert x.tolist() == [1, 1] and 'no state of byzccl under "robust"' in caplog.text
+        dcp.load({"app": {"x": x, **robust.state_dict()}}, checkpoint_id=tmp_path)
+        assert 'no state of byzccl under "app"' in caplog.text
+        assert torch.equal(step(ddp, rank, 0), step(fresh, rank, 0))
+        with pytest.raises(dcp.CheckpointException, match=r"Missing key.*app\.y"):
+            dcp.load({"app": {"y": x, **robust.state_dict()}}, checkpoint_id=tmp_path)
+
+    run(2, body, limit=60)
+
+
+@pytest.mark.parametrize("saved_momentum", [BETA, 0], ids=["release 0.2.0", "no momentum"])
+def test_dcp_restarts_what_a_checkpoint_lacks(saved_momentum, tmp_path, caplog):
+    def body(rank):
+        old = model()
+        robust = byzccl.robustify(old, "mean", timeout=SECONDS, momentum=saved_momentum)
+        step(old, rank, 0)
+        state = robust.state_dict()
+        state.pop("momentum_by_rank", None)
+        dcp.save({"robust": state}, checkpoint_id=tmp_path)
+
+        new, running, fresh = model(), model(), model()
+        *loading, _ = (
+            byzccl.robustify(each, "centered_clipping(tau=0.01)", timeout=SECONDS, momentum=BETA)
+            for each in (new, running, fresh)
+        )
+        for number in range(2):
+            step(running, rank, number)
+        expected = step(fresh, rank, 2)
+        for ddp, robust in zip((new, running), loading, strict=True):
+            caplog.clear()
+            dcp.load({"robust": robust}, checkpoint_id=tmp_path)
+            assert f"no momentum of rank {rank}" in caplog.text
+            assert robust.state_dict()["steps"] == 1
+            torch.testing.assert_close(step(ddp, rank, 2), expected)
+
+    run(N, body, limit=60)

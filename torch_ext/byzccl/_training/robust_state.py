@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl._inputs.arguments import integer_of, tensor_of, type_name
+from byzccl._training import dcp_planner
 from byzccl.errors import InvalidArgument
 
 _VERSION = 1
@@ -37,6 +38,7 @@ class State(NamedTuple):
 
 def write(rule: str, state: State) -> dict[str, Any]:
     """Returns the state as plain types and tensors, which torch.load(weights_only=True) reads."""
+    dcp_planner.allow_missing_state()  # DCP asks for the state before it loads into it.
     steps, excluded, broken = state.counts
     return {
         "version": _VERSION,

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: MIT
+"""Lets torch.distributed.checkpoint (DCP) load a checkpoint that lacks some of a Robust's state.
+
+DCP's default planner fails if the checkpoint lacks any key of the state that it loads into, and
+state_dict() is not told which keys the checkpoint has. torch has no hook for optional keys, so this
+module wraps DefaultLoadPlanner.create_local_plan. The wrapper touches only the keys of a Robust's
+state. All other keys stay as strict as the program has asked for.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import sys
+from typing import Any
+
+import torch
+
+_ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
+
+
+def allow_missing_state() -> None:
+    """Wraps the planner, once. A program that does not use DCP is spared its slow import."""
+    if module := sys.modules.get("torch.distributed.checkpoint.default_planner"):
+        _wrap(module.DefaultLoadPlanner)
+
+
+@functools.cache
+def _wrap(planner_class: Any) -> None:
+    original = planner_class.create_local_plan
+
+    @functools.wraps(original)
+    def create_local_plan(self: Any) -> Any:
+        for prefix in _prefixes(self.state_dict):
+            _drop_missing(self, prefix)
+        return original(self)
+
+    planner_class.create_local_plan = create_local_plan
+
+
+def _prefixes(flattened: dict[str, Any]) -> list[str]:
+    """Returns the prefix of the keys of each Robust's state, such as "app.robust."."""
+    found = [key.removesuffix("broken") for key in map(str, flattened) if key.endswith("broken")]
+    return [each for each in found if all(each + name in flattened for name in _ALWAYS_SAVED)]
+
+
+def _drop_missing(planner: Any, prefix: str) -> None:
+    """Removes those keys of one state from the plan that the checkpoint need not have."""
+    from torch.distributed.checkpoint._traverse import set_element
+
+    saved, wanted = planner.metadata.state_dict_metadata, planner.state_dict
+
+    def missing(entry: str) -> list[str]:
+        return [key for key in wanted if key.startswith(f"{prefix}{entry}.") and key not in saved]
+
+    fixed = [prefix + name for name in _ALWAYS_SAVED]
+    outputs, own = missing("parameters"), missing("momentum_by_rank")
+    dropped = [*own, *missing("momentum")]
+    if not any(key in saved for key in fixed):
+        logging.getLogger("byzccl").warning(
+            'the checkpoint holds no state of byzccl under "%s", so only the rest is loaded',
+            prefix.removesuffix("."),
+        )
+        dropped += fixed + outputs
+    else:
+        # What the checkpoint lacks restarts, as it does when a whole state_dict() is loaded.
+        restarted: dict[str, object] = dict.fromkeys(own)
+        # If only some outputs are missing, the model differs, and DCP's error is right.
+        if not any(key.startswith(f"{prefix}parameters.") for key in saved):
+            restarted |= {key: torch.zeros_like(wanted[key]) for key in outputs}
+            dropped += outputs
+        for key, value in restarted.items():
+            set_element(planner.original_state_dict, planner.mappings[key], value)
+    for key in dropped:
+        del wanted[key]
