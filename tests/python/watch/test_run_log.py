@@ -20,7 +20,7 @@ import byzccl
 import byzccl.__main__
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.run_log import RunLog, entries
+from byzccl._watch.run_log import Damage, RunLog, entries
 from byzccl._watch.suspicion import Limits, Suspicion
 from byzccl.machine import Machine
 from byzccl.report import Healed
@@ -135,6 +135,44 @@ def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
         assert [entry["event"] for entry in entries(file)] == ["start", "step"]
         path.write_bytes(b"cut off by a crash\n" + whole)
         assert [entry["step"] for entry in entries(file)] == [1]
+
+
+def test_top_and_report_count_damaged_lines(tmp_path, called):
+    path = tmp_path / "run.jsonl"
+    write(path, 5, bad=4)
+    lines = path.read_bytes().splitlines()
+    lines[-1] = lines[-1][:-9]  # This line is still being written.
+    for place, line, count, said in (
+        (0, lines[0] + b"\r", 0, "damaged"),
+        (4, lines[4][:40], 1, "1 damaged line was skipped: line 5."),
+        (2, b"\0\xff" * 9, 2, "2 damaged lines were skipped; the first is line 3."),
+        (3, lines[3] + lines[3][5:], 3, "3 damaged lines were skipped; the first is line 3."),
+    ):
+        lines[place] = line
+        path.write_bytes(b"\n".join(lines))
+        texts = [called("top", path, "--once")[1], called("report", path)[1]]
+        for text in (*texts, (tmp_path / "run.html").read_text()):
+            assert (said in text.replace(str(path.parent), "")) == (count > 0)
+        for command in ("top", "report"):
+            found = json.loads(called(command, path, "--json")[1])
+            assert found["skipped_lines"] == count
+            assert found["first_skipped_line"] == [None, 5, 3, 3][count]
+
+
+def test_damage_is_counted_once_while_a_log_grows(tmp_path):
+    path, damage = tmp_path / "run.jsonl", Damage()
+    with path.open("wb", buffering=0) as writer, path.open("rb") as file:
+        for more, events, count in (
+            (b'{"event":"a"}\n\n{"eve', "a", 0),
+            (b'nt":"b"}', "b", 0),
+            (b'\ncut{"event":', "", 1),
+            (b'"c"}cut\n', "c", 1),
+            (b"cut\n", "", 2),
+        ):
+            writer.write(more)
+            assert "".join(entry["event"] for entry in entries(file, damage)) == events
+            assert damage.count == count
+    assert damage.first == 4
 
 
 def test_report_makes_a_page_that_needs_no_other_file(tmp_path, called):

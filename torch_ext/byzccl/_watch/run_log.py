@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
@@ -23,6 +24,8 @@ _logger = logging.getLogger("byzccl")
 _DECODER = json.JSONDecoder()
 # This cannot match inside a JSON string, where quotes are escaped.
 _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
+# An editor or a JSON tool may have put these around the entries.
+_PADDING = "\ufeff \t\r\n[,]"
 
 Entry = dict[str, Any]
 """One line of the log. `event` is its type: "start", "step", "suspect", "well" (no longer a
@@ -107,30 +110,64 @@ class RunLog:
             self._file.close()
 
 
-def entries(file: BinaryIO) -> Iterator[Entry]:
+@dataclass
+class Damage:
+    """The damaged lines that entries() has skipped in one file, over all calls."""
+
+    count: int = 0
+    first: int | None = None
+    """The number of the first damaged line, counted from 1."""
+    _line: int = 1
+    _is_counted: bool = False
+
+    def note(self, is_damaged: bool, ends_line: bool) -> None:
+        """Records a line, or a part of one that is still being written."""
+        if is_damaged and not self._is_counted:
+            self.count += 1
+            self.first = self.first or self._line
+            self._is_counted = True
+        if ends_line:
+            self._line += 1
+            self._is_counted = False
+
+    def sentence(self) -> str:
+        """Returns what to tell the user; nothing if no line is damaged."""
+        if self.count > 1:
+            return f"{self.count} damaged lines were skipped; the first is line {self.first}."
+        return f"1 damaged line was skipped: line {self.first}." if self.count else ""
+
+    def content(self) -> dict[str, int | None]:
+        """Returns the fields for --json."""
+        return {"skipped_lines": self.count, "first_skipped_line": self.first}
+
+
+def entries(file: BinaryIO, damage: Damage | None = None) -> Iterator[Entry]:
     """Yields the entries from the file's position on. Raises ValueError for an overlong line.
 
-    An entry that is still being written is left for the next call. One that a crash cut off is
-    skipped, but not the entry that earlier versions appended to the same line.
+    An entry that is still being written is left for the next call. One that is damaged, or that a
+    crash cut off, is skipped and recorded in `damage`. An entry that earlier versions appended to
+    the same line is still read.
     """
     while line := file.readline(MOST_LINE_BYTES + 1):
         if len(line) > MOST_LINE_BYTES:
             raise ValueError(f"this is no run log: a line exceeds {MOST_LINE_BYTES // MIB} MiB")
         pieces = _BEFORE_ENTRY.split(line)
-        for piece in pieces:
-            if (entry := _entry(piece)) is not None:
-                yield entry
-        if not line.endswith(b"\n"):
-            if entry is None and file.seekable():
+        found, rests = zip(*map(_entry, pieces), strict=True)
+        ends_line = line.endswith(b"\n")
+        if damage is not None:
+            damage.note(any(rests if ends_line else rests[:-1]), ends_line)
+        yield from filter(None, found)
+        if not ends_line:
+            if found[-1] is None and file.seekable():
                 file.seek(-len(pieces[-1]), os.SEEK_CUR)
             return
 
 
-def _entry(piece: bytes) -> Entry | None:
-    if not piece:
-        return None
-    try:
-        found, _ = _DECODER.raw_decode(piece.decode(errors="replace").lstrip("\ufeff \t"))
-    except (ValueError, RecursionError):
-        return None
-    return found if isinstance(found, dict) and "event" in found else None
+def _entry(piece: bytes) -> tuple[Entry | None, str]:
+    """Returns the entry with which `piece` begins, if any, and the text that is not part of it."""
+    if text := piece.decode(errors="replace").strip(_PADDING):
+        with suppress(ValueError, RecursionError):
+            found, end = _DECODER.raw_decode(text)
+            if isinstance(found, dict) and "event" in found:
+                return found, text[end:]
+    return None, text

@@ -14,7 +14,7 @@ from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
 from byzccl._inputs.user_input import open_lines
-from byzccl._watch.run_log import Entry, entries
+from byzccl._watch.run_log import Damage, Entry, entries
 from byzccl._watch.run_top import far
 from byzccl._watch.run_view import RunView, follow
 from byzccl.lab.report import page
@@ -86,13 +86,14 @@ def rank_table(view: RunView) -> Table:
     )  # fmt: skip
 
 
-def write(log: Path, out: Path) -> dict[str, object]:
-    """Writes the page of the newest run in the log. Returns a summary of it.
+def write(log: Path, out: Path, damage: Damage | None = None) -> dict[str, object]:
+    """Writes the page of the newest run in the log. Returns a summary, and fills `damage`.
 
     Raises ValueError if that run has no step, or if `out` is the log itself.
     """
     if out.exists() and out.samefile(log):
         raise ValueError(f"the page would replace the log {log}: give another --out")
+    damage = damage or Damage()
     steps: list[int] = []
     rows: list[list[float]] = []
 
@@ -109,7 +110,7 @@ def write(log: Path, out: Path) -> dict[str, object]:
                 rows.append(distances(entry))
 
     with open_lines(log) as file:
-        view = follow(noted(entries(file)))
+        view = follow(noted(entries(file, damage)))
     if view is None:
         raise ValueError(f"{log} has no step of a run: a log has one JSON object in each line")
     if not steps:
@@ -128,6 +129,8 @@ def write(log: Path, out: Path) -> dict[str, object]:
         f"{view.title}, steps {steps[0]} to {steps[-1]}.",
         f"Ranks that became suspects: {len(said)}. The policy was {view.policy}.",
     ]
+    if damage.count:
+        sentences.append(damage.sentence())
     if not view.enforced:
         sentences.append("The result was the plain mean. This page says what the rule would do.")
     if view.exceeded:
@@ -136,10 +139,13 @@ def write(log: Path, out: Path) -> dict[str, object]:
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
     text = page.html(f"byzccl: {log.name}", sentences, sections)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
-    return {"page": str(out), "steps": len(steps), "suspects": view.said}
+    return {"page": str(out), "steps": len(steps), "suspects": view.said, **damage.content()}
 
 
 def report(log: Path, out: Path, as_json: bool) -> int:
-    content = write(log, out)
+    damage = Damage()
+    content = write(log, out, damage)
     print(json.dumps(content) if as_json else f"{content['steps']} steps: {out}")
+    if damage.count and not as_json:
+        print(damage.sentence())
     return 0

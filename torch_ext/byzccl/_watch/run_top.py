@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from byzccl._inputs.user_input import open_lines, printable
-from byzccl._watch.run_log import entries
+from byzccl._watch.run_log import Damage, entries
 from byzccl._watch.run_view import RunView, follow
 
 REFRESH = 0.5
@@ -50,12 +50,14 @@ def table(view: RunView) -> Table:
     return shown
 
 
-def screen(view: RunView | None, path: Path) -> Group:
+def screen(view: RunView | None, path: Path, damage: Damage | None = None) -> Group:
     if view is None:
         return Group(plain(f"{path} has no step yet"))
     head = f"{view.title}, step {view.step}, {view.pace:.1f} steps/s"
     lines = [plain(line) for line in (*view.said[-LINES:], view.exceeded) if line]
-    return Group(plain(head, style="bold"), table(view), *lines)
+    # The notice precedes the table, which may be taller than the terminal.
+    notice = [plain(damage.sentence(), style="yellow")] if damage and damage.count else []
+    return Group(plain(head, style="bold"), *notice, table(view), *lines)
 
 
 def content(view: RunView) -> dict[str, Any]:
@@ -72,19 +74,21 @@ def content(view: RunView) -> dict[str, Any]:
 
 def show(path: Path, once: bool, as_json: bool) -> int:
     """Shows the log live until interrupted; only once with `once`, `as_json` or no terminal."""
+    damage = Damage()
     with open_lines(path) as file:
-        view = follow(entries(file))
+        view = follow(entries(file, damage))
         if view is None and file.seekable() and file.tell() > 0:
             raise ValueError(f"{path} is no run log, which has one JSON object in each line")
         if as_json:
-            print(json.dumps(content(view) if view else None))
+            print(json.dumps(content(view) | damage.content() if view else None))
             return 0
         console = Console()
         if once or not console.is_terminal:
-            console.print(screen(view, path))
+            console.print(screen(view, path, damage))
             return 0
-        with Live(screen(view, path), console=console, auto_refresh=False, screen=True) as live:
+        first = screen(view, path, damage)
+        with Live(first, console=console, auto_refresh=False, screen=True) as live:
             while True:
                 time.sleep(REFRESH)
-                view = follow(entries(file), view)
-                live.update(screen(view, path), refresh=True)
+                view = follow(entries(file, damage), view)
+                live.update(screen(view, path, damage), refresh=True)
