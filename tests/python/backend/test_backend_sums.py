@@ -2,8 +2,10 @@
 """Which sums the backend "byzccl" takes for gradients, and what it says about the others."""
 
 import contextlib
+import gc
 import inspect
 import logging
+import weakref
 
 import pytest
 import torch
@@ -192,5 +194,28 @@ def test_a_gradient_that_is_summed_plainly_causes_a_warning():
             ddp = DistributedDataParallel(module, process_group=median_group(**given))
             ddp(x).sum().backward()
             assert len(said) == 1 and reason in said.pop()
+
+    run(N, body)
+
+
+def test_gc_freeze_does_not_hide_a_gradient():
+    def body(rank):
+        said = listen()
+        group = median_group()
+        net = model()
+        gc.freeze()
+        loss = net(batch(rank)).sum()
+        loss.backward()
+        dist.all_reduce(loss.detach(), group=group)
+        assert said == []
+        reference = weakref.ref(loss)
+        del loss
+        assert reference() is None  # The search keeps no variable alive.
+
+        for _ in range(2):
+            dist.all_reduce(net[2].bias.grad, group=group)
+        assert len(said) == 1 and "min_numel=1" in said.pop()
+        dist.all_reduce(net[2].bias.grad / N, group=group)
+        assert "min_numel=1" in said.pop()
 
     run(N, body)

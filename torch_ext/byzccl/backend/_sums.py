@@ -9,8 +9,12 @@ one of them, its sums are no longer recognized, and they cause a warning.
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
-from types import FrameType
+import sys
+from collections.abc import Iterator
+from itertools import chain
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -101,7 +105,7 @@ def review(
     is_gradient = _is_gradient(caller, stack)
     if obstacle:
         if obstacle == "min_numel":
-            is_gradient = is_gradient or _is_like_a_gradient(stack, shape, address)
+            is_gradient = is_gradient or _is_like_a_gradient(caller, stack, shape, address)
         if is_gradient or obstacle == "sparse":
             _warn_once(stack, _UNPROTECTED + _OBSTACLES[obstacle])
         return False
@@ -149,7 +153,9 @@ def _is_accumulator(node: torch.autograd.graph.Node | None) -> bool:
     return node is not None and node.name() == "torch::autograd::AccumulateGrad"
 
 
-def _is_like_a_gradient(stack: _Stack, shape: list[int], address: int) -> bool:
+def _is_like_a_gradient(
+    caller: FrameType | None, stack: _Stack, shape: list[int], address: int
+) -> bool:
     """Returns whether some parameter has this shape, or has its gradient at this address.
 
     A gradient does not know its parameter, so this searches all objects, once for each call path.
@@ -159,7 +165,8 @@ def _is_like_a_gradient(stack: _Stack, shape: list[int], address: int) -> bool:
     if key in _searched:
         return False
     _searched.add(key)
-    for found in gc.get_objects():
+    # gc.get_objects() omits the objects that gc.freeze() has frozen.
+    for found in chain(gc.get_objects(), _reachable(caller) if gc.get_freeze_count() else ()):
         if type(found) not in (torch.nn.Parameter, torch.Tensor):
             continue
         if not (found.requires_grad and found.is_leaf):
@@ -169,6 +176,38 @@ def _is_like_a_gradient(stack: _Stack, shape: list[int], address: int) -> bool:
         if list(found.shape) == shape or (is_dense and grad.data_ptr() == address):
             return True
     return False
+
+
+def _reachable(frame: FrameType | None) -> Iterator[Any]:
+    """Yields the objects that the variables on the stack refer to, directly or indirectly.
+
+    It does not enter modules, classes and functions, which lead to all imported code.
+    """
+    level: list[object] = []
+    while frame is not None:
+        level += _variables(frame)
+        frame = frame.f_back
+    seen: dict[int, object] = {}
+    while level:
+        new = {
+            id(each): each
+            for each in filter(gc.is_tracked, level)
+            if id(each) not in seen and not issubclass(type(each), (ModuleType, type, FunctionType))
+        }
+        seen |= new
+        yield from new.values()
+        level = gc.get_referents(*new.values())
+
+
+def _variables(frame: FrameType) -> list[object]:
+    variables = frame.f_locals
+    values = [*variables.values(), *frame.f_globals.values()]
+    # Before Python 3.13, a function's frame keeps this copy of its variables, which would keep
+    # their tensors alive. A fourth reference means that the program holds it, from locals().
+    is_copy = frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(variables, dict)
+    if is_copy and sys.getrefcount(variables) == 3:
+        variables.clear()
+    return values
 
 
 def _warn_once(stack: _Stack, text: str) -> None:
