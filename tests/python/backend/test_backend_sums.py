@@ -219,3 +219,9 @@ def test_gc_freeze_does_not_hide_a_gradient():
         assert "min_numel=1" in said.pop()
 
     run(N, body)
+
+
+@pytest.mark.parametrize("collectives", [None, 3, [["reduce"]]])
+def test_collectives_of_a_wrong_type(collectives):
+    with pytest.raises(byzccl.InvalidArgument, match=r"collectives? must be"):
+        byzccl.Options(collectives=collectives)

@@ -276,3 +276,10 @@ def test_refusals():
             byzccl.fsdp.robustify(model, "mean", mesh=mesh["shard"])
 
     run(4, body)
+
+
+def test_a_mesh_of_a_wrong_type():
+    with pytest.raises(
+        byzccl.InvalidArgument, match="mesh must be a DeviceMesh or None, got tuple"
+    ):
+        byzccl.fsdp.robustify(torch.nn.Linear(1, 1), mesh=(2, 2))

@@ -442,3 +442,18 @@ def test_mistakes():
             robust.watch.release(2)
 
     run(2, body)
+
+
+def test_wrong_types_leave_the_old_watch_in_place():
+    def body(rank):
+        ddp, robust = robustified(rank, "mean")
+        old = robust.watch
+        names = ("threshold", "k", "m", "measure_every", "policy", "on_exceed")
+        wrong = [(name, value) for name in names for value in (None, [9], torch.ones(2))]
+        others = [("threshold", "far"), ("threshold", 10**400), ("log", True), ("on_suspect", 3)]
+        for name, value in (*wrong, *others, ("robust", None), ("robust", ddp)):
+            with pytest.raises(byzccl.InvalidArgument, match=f"^{name} must be") as caught:
+                byzccl.watch(**{"robust": robust, name: value})
+            assert isinstance(caught.value, TypeError) and robust.watch is old
+
+    run(1, body)

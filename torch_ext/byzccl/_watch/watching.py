@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from byzccl import _C
-from byzccl._inputs.arguments import integer_of, type_name
+from byzccl._compatibility import WrongType
+from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks, tolerated
 from byzccl._watch.suspicion import Limits, RankRecord
@@ -73,16 +74,20 @@ def watch(
             the measured steps.
         on_suspect: called on every rank with each new suspect.
 
-    Raises InvalidArgument for invalid values, and for "ignore" with a plain mean or with
+    Raises InvalidArgument for invalid types and values, and for "ignore" with a plain mean or with
     `enforce=False`.
     """
+    if not isinstance(getattr(robust, "watch", None), Watch):
+        raise WrongType(f"robust must be the result of robustify, got {type_name(robust)}")
+    if log is not None and not isinstance(log, (str, os.PathLike)):
+        raise WrongType(f"log must be a path or None, got {type_name(log)}")
     limits = _limits(threshold, k, m)
     every = integer_of(measure_every, "measure_every")
     if every < 0:
         raise InvalidArgument(f"measure_every must not be negative, got {every}")
-    if policy not in ("warn", "ignore", "raise"):
+    if text_of(policy, "policy") not in ("warn", "ignore", "raise"):
         raise InvalidArgument(f'policy must be "warn", "ignore" or "raise", got {policy!r}')
-    if on_exceed not in ("raise", "warn"):
+    if text_of(on_exceed, "on_exceed") not in ("raise", "warn"):
         raise InvalidArgument(f'on_exceed must be "raise" or "warn", got {on_exceed!r}')
     if on_exceed == "warn" and policy != "warn":
         raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
@@ -93,7 +98,7 @@ def watch(
             'the policy "ignore" needs enforce=True: the plain mean ignores no rank'
         )
     if on_suspect is not None and not callable(on_suspect):
-        raise InvalidArgument(f"on_suspect must be callable, got {type_name(on_suspect)}")
+        raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
@@ -112,7 +117,11 @@ def watch(
 
 
 def _limits(threshold: float, k: int, m: int) -> Limits:
-    limits = Limits(float(threshold), integer_of(k, "k"), integer_of(m, "m"))
+    try:
+        threshold = float(threshold)
+    except (TypeError, ValueError, OverflowError, RuntimeError):
+        raise WrongType(f"threshold must be a float, got {type_name(threshold)}") from None
+    limits = Limits(threshold, integer_of(k, "k"), integer_of(m, "m"))
     if not limits.threshold >= 1:
         raise InvalidArgument(f"threshold must be at least 1, got {limits.threshold:g}")
     if not 1 <= limits.k <= limits.m:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import torch
 import torch.distributed as dist
@@ -12,6 +12,7 @@ from torch._C import _distributed_c10d as core
 from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
 
 from byzccl import _C
+from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl.errors import InvalidArgument
@@ -82,19 +83,21 @@ class Options(_C.BackendOptions):
     ) -> None:
         options = collect(CommunicatorOptions, locals())
         refuse("Options", unsupported, _UNSUPPORTED)
-        unknown = sorted(map(str, set(collectives) - set(COLLECTIVES)))
-        if isinstance(collectives, str) or unknown:
+        if not isinstance(collectives, Iterable):
+            raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
+        names = [text_of(name, "a collective") for name in collectives]
+        if isinstance(collectives, str) or not set(names) <= set(COLLECTIVES):
             raise InvalidArgument(
                 f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
             )
         if not isinstance(assume_gradients, bool):
-            raise InvalidArgument(
+            raise WrongType(
                 f"assume_gradients must be True or False, got {type_name(assume_gradients)}"
             )
         super().__init__(
             None if rule is None else core_rule(rule),
             integer_of(min_numel, "min_numel"),
-            list(collectives),
+            names,
             options._core(),
             assume_gradients,
         )

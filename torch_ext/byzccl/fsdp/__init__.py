@@ -15,6 +15,8 @@ from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
+from byzccl._compatibility import WrongType
+from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
 from byzccl._training import coverage, robust_state
 from byzccl._training.voters import Voters, ranks, replicas
@@ -376,6 +378,8 @@ def robustify(
     """
     options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
     refuse("robustify", unsupported, _UNSUPPORTED)
+    if mesh is not None and not isinstance(mesh, DeviceMesh):
+        raise WrongType(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
     groups = groups_of(model)
     if not groups:
         raise InvalidArgument("nothing in the model has parameters under fully_shard")
