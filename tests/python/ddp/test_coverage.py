@@ -1,10 +1,13 @@
 # SPDX-License-Identifier: MIT
 """byzccl guards the gradient of every trainable parameter, or says that it does not."""
 
+import gc
 import re
+import weakref
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.distributed._composable import replicate
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -62,6 +65,60 @@ def test_parameters_that_ddp_does_not_reduce(caplog):
         assert unguarded(caplog) == ["0.bias", "1.weight"]
 
     run(2, body)
+
+
+def strays(caplog) -> list[str]:
+    return re.findall(r"outside every robustified model.*?: (.*?)\. Move", caplog.text)
+
+
+@pytest.mark.parametrize("build", [sharded, lambda: DistributedDataParallel(net())], ids=["f", "d"])
+def test_an_optimizer_with_parameters_outside_the_model(build, caplog):
+    def body(rank):
+        model, other = build(), DistributedDataParallel(net())
+        for each in (model, other):
+            byzccl.robustify(each, "mean")
+        head = torch.nn.Linear(3, 1).requires_grad_(False)
+        optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
+        optimizer.add_param_group({"params": head.parameters()})
+        local = torch.optim.SGD(net().parameters())
+        for step in range(4):
+            assert len(strays(caplog)) == (step > 1)
+            head.weight.requires_grad_(step > 0)
+            once(model, rank, step)
+            optimizer.step()
+            local.step()
+        assert strays(caplog) == ['param_groups[1]["params"][0] of shape [1, 3]']
+
+        torch.utils.swap_tensors(head.weight, torch.nn.Parameter(torch.ones(1, 3)))
+        references = weakref.ref(optimizer), weakref.ref(head.weight)
+        del optimizer, head
+        gc.collect()
+        assert [reference() for reference in references] == [None, None]
+
+    run(2, body)
+
+
+@pytest.mark.parametrize("case", ["one rank", "backend", "compiled"])
+def test_optimizers_that_cause_no_warning(case, caplog):
+    def body(rank):
+        model, scale = DistributedDataParallel(net()), torch.nn.Parameter(torch.ones(3))
+        byzccl.robustify(model, "mean")
+        optimizer = torch.optim.SGD([*model.parameters(), scale], lr=0.5)
+        step = optimizer.step
+        scale.grad = torch.ones(3)
+        if case == "backend":
+            options = byzccl.Options("median", assume_gradients=True)
+            group = dist.new_group(backend="byzccl", pg_options=options)
+            dist.all_reduce(scale.grad, dist.ReduceOp.AVG, group)
+        graphs = []
+        if case == "compiled":
+            step = torch.compile(step, backend=lambda graph, _: graphs.append(graph) or graph)
+        for _ in range(2):
+            step()
+        assert scale.tolist() == [0, 0, 0] and strays(caplog) == []
+        assert len(graphs) == (case == "compiled")
+
+    run(1 if case == "one rank" else 2, body, limit=90)
 
 
 def test_buffers_under_replicate(caplog):

@@ -3,11 +3,14 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import weakref
 from collections.abc import Iterable
 
 import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 _logger = logging.getLogger("byzccl")
@@ -18,6 +21,12 @@ _ids = WeakIdKeyDictionary()
 """The ids of the parameters of each guarded Reducer, which keeps them alive."""
 _names = WeakIdKeyDictionary()
 """The names of the guarded parameters of each module under FSDP, which swaps the tensors."""
+_coverages: weakref.WeakSet[Coverage] = weakref.WeakSet()
+_stepped = WeakIdKeyDictionary()
+"""The ids of each optimizer's trainable parameters at its last step."""
+_strays = WeakIdKeyDictionary()
+"""The ids of each optimizer's parameters that a warning has named."""
+_backend_guards = False
 
 
 def guard(reducer: object, parameters: Iterable[torch.Tensor]) -> None:
@@ -28,6 +37,12 @@ def guard(reducer: object, parameters: Iterable[torch.Tensor]) -> None:
 def guard_by_name(module: torch.nn.Module, name: str) -> None:
     """Records that a rule guards the gradient of whichever parameter has this name."""
     _names.setdefault(module, set()).add(name)
+
+
+def guard_by_backend() -> None:
+    """Records that the backend "byzccl" applies a rule to some sum, which may be any gradient."""
+    global _backend_guards
+    _backend_guards = True
 
 
 def _trainable(roots: Iterable[torch.nn.Module]) -> set[int]:
@@ -56,21 +71,24 @@ class Coverage:
         self._roots = [weakref.ref(root) for root in roots]
         self._checked: set[int] = set()
         self._named: set[tuple[int, str]] = set()
+        _coverages.add(self)
+        _watch_optimizers()
+
+    def roots(self) -> list[torch.nn.Module]:
+        return [root for reference in self._roots if (root := reference()) is not None]
 
     def check(self) -> None:
-        roots = [root for reference in self._roots if (root := reference()) is not None]
+        roots = self.roots()
         trainable = _trainable(roots)
         new = trainable - self._checked
         names = self._unguarded(roots, new.difference(*_ids.values())) if new else []
         self._checked = trainable
         if names:
-            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
             _logger.warning(
-                "no rule guards the gradients of %s%s. Call robustify on every DDP or fully_shard "
+                "no rule guards the gradients of %s. Call robustify on every DDP or fully_shard "
                 "part of the model, after the last fully_shard. DDP reduces only the parameters "
                 "that were trainable when it was built. Freeze parameters that you do not train",
-                ", ".join(names[:3]),
-                more,
+                _listed(names),
             )
 
     def _unguarded(self, roots: list[torch.nn.Module], ids: set[int]) -> list[str]:
@@ -84,3 +102,47 @@ class Coverage:
                     self._named.add(place)
                     names.append(f"{path}.{name}".lstrip("."))
         return names
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+@functools.cache
+def _watch_optimizers() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _before_step(optimizer: torch.optim.Optimizer, args: object, keywords: object) -> None:
+    """Checks an optimizer in its first step, and whenever its trainable parameters change."""
+    if torch.compiler.is_compiling():  # The check would add guards and graph breaks.
+        return
+    ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    if ids != _stepped.get(optimizer):
+        _stepped[optimizer] = ids
+        if not _backend_guards and dist.is_initialized() and dist.get_world_size() > 1:
+            _warn_of_strays(optimizer, set(ids))
+
+
+def _warn_of_strays(optimizer: torch.optim.Optimizer, ids: set[int]) -> None:
+    """Warns if some of the parameters are in a robustified model, and others are in none."""
+    # A Coverage itself warns of the unguarded parameters in its modules.
+    inside = _trainable(root for each in _coverages for root in each.roots()).union(*_ids.values())
+    # An optimizer may wrap another, as ZeroRedundancyOptimizer does.
+    strays = ids.difference(inside, *_strays.values())
+    if not strays or ids.isdisjoint(inside):
+        return
+    _strays.setdefault(optimizer, set()).update(strays)
+    names = [
+        f'param_groups[{g}]["params"][{k}] of shape {list(parameter.shape)}'
+        for g, group in enumerate(optimizer.param_groups)
+        for k, parameter in enumerate(group["params"])
+        if id(parameter) in strays
+    ]
+    _logger.warning(
+        "%s also steps parameters outside every robustified model, so no rule guards their "
+        "gradients: %s. Move them into the model, or call robustify on the part that holds them. "
+        "If each rank is meant to train its own copy, give them a separate optimizer",
+        type(optimizer).__name__,
+        _listed(names),
+    )

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._training import coverage
+
 _log = logging.getLogger("byzccl")
 
 # The tables name modules and functions.
@@ -109,11 +111,13 @@ def review(
         if is_gradient or obstacle == "sparse":
             _warn_once(stack, _UNPROTECTED + _OBSTACLES[obstacle])
         return False
-    if is_gradient or assume_gradients:
-        return True
-    is_partial = _PARTIAL in stack.names
-    _warn_once(stack, _PARTIAL_IS_PLAIN if is_partial else _UNKNOWN)
-    return not is_partial
+    if not (is_gradient or assume_gradients):
+        if _PARTIAL in stack.names:
+            _warn_once(stack, _PARTIAL_IS_PLAIN)
+            return False
+        _warn_once(stack, _UNKNOWN)
+    coverage.guard_by_backend()
+    return True
 
 
 def _read_stack(frame: FrameType | None) -> _Stack:
