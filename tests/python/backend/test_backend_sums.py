@@ -223,5 +223,5 @@ def test_gc_freeze_does_not_hide_a_gradient():
 
 @pytest.mark.parametrize("collectives", [None, 3, [["reduce"]]])
 def test_collectives_of_a_wrong_type(collectives):
-    with pytest.raises(byzccl.InvalidArgument, match=r"collectives? must be"):
+    with pytest.raises(byzccl.InvalidArgument, match="collectives must be"):
         byzccl.Options(collectives=collectives)

@@ -85,7 +85,7 @@ class Options(_C.BackendOptions):
         refuse("Options", unsupported, _UNSUPPORTED)
         if not isinstance(collectives, Iterable):
             raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
-        names = [text_of(name, "a collective") for name in collectives]
+        names = list(map(str, collectives))
         if isinstance(collectives, str) or not set(names) <= set(COLLECTIVES):
             raise InvalidArgument(
                 f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
