@@ -79,6 +79,7 @@ class DelayedTransport : public Transport {
 
   int rank() const override { return inner_->rank(); }
   int size() const override { return inner_->size(); }
+  bool reaches(int peer) const override { return inner_->reaches(peer); }
   Store& store() override { return inner_->store(); }
 
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
@@ -101,6 +102,9 @@ class DelayedTransport : public Transport {
   void abort() noexcept override {
     close();
     inner_->abort();
+  }
+  void stay_for_others(const std::vector<int>& suspects) noexcept override {
+    inner_->stay_for_others(suspects);
   }
 
  private:
@@ -152,6 +156,7 @@ class ReportingTransport final : public Transport {
 
   int rank() const override { return inner_->rank(); }
   int size() const override { return inner_->size(); }
+  bool reaches(int peer) const override { return inner_->reaches(peer); }
   Store& store() override { return inner_->store(); }
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
