@@ -16,7 +16,8 @@ from torch.distributed import distributed_c10d as c10d
 
 import byzccl
 from byzccl._distributed.store_host import store_host_of
-from ranks import await_loss, free_port, run
+from byzccl.attack import inject
+from ranks import await_loss, free_port, hosted_store, run
 
 SIGNALS = [signal.SIGKILL, signal.SIGSTOP]
 SLACK = 8.0  # seconds past the timeout, for a busy machine
@@ -197,6 +198,35 @@ def test_a_rank_that_has_no_such_interface_is_named():
     run(3, body)
 
 
+def test_a_restart_on_the_store_of_a_failed_setup_is_told_the_remedy(monkeypatch):
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # or torch itself would read old addresses
+
+    def join(rank, prefix="job"):
+        store = dist.PrefixStore(prefix, dist.TCPStore("127.0.0.1", port))
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+
+    def first_run(rank):
+        join(rank)
+        if rank == 0:
+            error = fails_to_meet(0.5)
+            assert error.suspects == (1,) and "restart" not in str(error)
+
+    def restart(rank):
+        join(rank)
+        error = fails_to_meet(20)
+        assert "earlier run: restart the job on a new store" in str(error)
+        if rank == 0:
+            assert error.suspects == () and "holds the keys of a setup that failed" in str(error)
+
+    def restart_under_a_new_prefix(rank):
+        join(rank, "second job")
+        reduces(rank, 2)
+
+    with hosted_store() as port:
+        for body in (first_run, restart, restart_under_a_new_prefix):
+            run(2, body, init=False)
+
+
 def test_bytes_on_the_store_are_data():
     def body(rank):
         if rank == 2:
@@ -250,9 +280,11 @@ def test_lazy_connections_blame_nobody_else(tcp):
         run(3, body, lost={0}, tcp=tcp)
 
 
-def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost():
+@pytest.mark.parametrize("delay_ms", [0, 1])
+def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(delay_ms):
     def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=2))
+        with inject(delay_ms=delay_ms):
+            communicator = byzccl.Communicator(timeout=timedelta(seconds=2))
         communicator.all_reduce(torch.ones(2), "mean").wait()
         dist.barrier()
         if rank == 2:

@@ -126,6 +126,8 @@ constexpr std::string_view kLeft = "left";
 const std::string kOutcome = "outcome";  ///< the first write wins, so no rank continues alone
 const std::string kInVain = "not all have met";
 const std::string kHost = "host";  ///< the rank that hosts the store, if one does
+constexpr std::string_view kRestartAdvice =
+    "restart the job on a new store, or under a new prefix (PrefixStore)";
 
 /// A local problem that prevents this rank from joining.
 class LocalError : public Error {
@@ -359,11 +361,29 @@ class Meeting {
   }
 
   [[noreturn]] void fail(const MeetingFailure& seen, const std::string& context) {
-    timed_->has({kFailing});  // throws if the store is unreachable, as no agreement is possible
+    // A rank signs off only once, so its key can only come from an earlier run. The request throws
+    // if the store is unreachable, as no agreement is possible then.
+    const bool failed_before = timed_->has({key(kLeft, options_.rank)});
     const TransportError verdict = agree_on_failure(
         store_transport_, seen, std::min(options_.timeout, kLongestOfGloo), context);
     timed_->put(key(kLeft, options_.rank), "");
-    stay(verdict.suspects());
+    const std::vector<int>& suspects = verdict.suspects();
+    stay(suspects);
+    if (failed_before) {  // The verdict is that of the earlier run, so it must blame nobody now.
+      throw TransportError(concat(headline(),
+                                  ", because the store holds the keys of a setup that failed in an "
+                                  "earlier run: ",
+                                  kRestartAdvice));
+    }
+    // A rank that was missing from the earlier run has left no key, and cannot tell that run's
+    // verdict from one that blames it for arriving late.
+    if (seen.kind == Kind::kFoundFailing && std::ranges::count(suspects, options_.rank) > 0) {
+      throw TransportError(concat(verdict.what(),
+                                  ". If the job was restarted, this may be the failure of an "
+                                  "earlier run: ",
+                                  kRestartAdvice),
+                           suspects, verdict.contested());
+    }
     throw TransportError(verdict);
   }
 
