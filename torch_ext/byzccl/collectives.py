@@ -135,9 +135,9 @@ def all_reduce(
     with communicator._given():
         ballot = collect(StepOptions, arguments)._ballot()
         if survive:
-            core_rule(rule).check_surviving()
-            if async_op or previous is not None:
-                raise InvalidArgument("survive=True goes without async_op and previous")
+            core_rule(rule).check_surviving(has_previous=previous is not None)
+            if async_op:
+                raise InvalidArgument("survive=True needs an all_reduce without async_op")
     if survive:
         reduce_without_lost(communicator, tensor, rule, ballot)
         return None

@@ -3,11 +3,8 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import itertools
 import os
-import weakref
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
@@ -15,11 +12,11 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
 from byzccl import _C, _compatibility
 from byzccl._distributed import injection, launch_order
+from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import (
     contiguous,
@@ -39,13 +36,8 @@ from byzccl.options import (
     collect,
     core_ranks_per_voter,
 )
-from byzccl.pending import Exchange, Pending, check_process
+from byzccl.pending import Exchange, Pending
 from byzccl.rule import RuleLike, core_rule
-
-# Counts the communicators of each group. All ranks create them in the same order, so the count
-# gives matching communicators the same store prefix. It is kept per group object, not per name,
-# because a restarted rank has not seen the earlier groups of that name.
-_count: weakref.WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = weakref.WeakKeyDictionary()
 
 
 class Communicator:
@@ -96,10 +88,8 @@ class Communicator:
         timeout = resolve(options.timeout, group)
         with _compatibility.injecting(delay_ms=delay_ms, deceit=deceit):
             faults = injection.current()
-        count = next(_count.setdefault(group, itertools.count()))
-        store = PrefixStore(
-            f"byzccl/{group.group_name}/{count}", c10d._get_process_group_store(group)
-        )
+        prefix = f"byzccl/{group.group_name}"
+        store = _C.next_store(group, c10d._get_process_group_store(group), prefix)
         rank, size = self._renumber(dist.get_rank(group)), dist.get_world_size(group)
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda":
@@ -137,7 +127,7 @@ class Communicator:
         self.failure: TransportError | None = None
         """The TransportError that made the communicator unusable, once a wait() has raised it."""
         self._maker = os.getpid()
-        _alive.add(self)
+        close_at_exit(self)
 
     def _renumber(self, rank: int) -> int:
         """Maps a group rank to a communicator rank. HSDP overrides this to use mesh order."""
@@ -318,13 +308,3 @@ class Communicator:
         if self._core is None:
             raise Error("the communicator is closed")
         return self._core
-
-
-_alive: weakref.WeakSet[Communicator] = weakref.WeakSet()
-
-
-@atexit.register
-def _close_all() -> None:
-    """Stops the communicators' threads before the interpreter shuts down."""
-    for communicator in list(_alive):
-        communicator.close()

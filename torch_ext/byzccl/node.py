@@ -3,12 +3,9 @@
 
 from __future__ import annotations
 
-import atexit
-import itertools
 import math
 import os
-import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
@@ -16,18 +13,14 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 
 from byzccl import _C
+from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import group_of, integer_of, optional_tensor_of, tensor_of, type_name
 from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
 from byzccl.errors import Error, InvalidArgument
-from byzccl.pending import check_process
-
-# Counts the nodes of each group. As with communicators, all ranks create them in the same order.
-_count: weakref.WeakKeyDictionary[dist.ProcessGroup, Iterator[int]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -101,10 +94,8 @@ class Node:
         )
         self._timeout = resolve(timeout, group)
         timeout_ms = self._timeout // timedelta(milliseconds=1)
-        ordinal = next(_count.setdefault(group, itertools.count()))
-        store = PrefixStore(
-            f"byzccl/node/{group.group_name}/{ordinal}", c10d._get_process_group_store(group)
-        )
+        prefix = f"byzccl/node/{group.group_name}"
+        store = _C.next_store(group, c10d._get_process_group_store(group), prefix)
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.count = count
@@ -121,7 +112,7 @@ class Node:
         like = torch.empty(0, dtype=dtype)
         self._core: _C.Node | None = _C.Node(met, store, count, like, options)
         self._maker = os.getpid()
-        _alive.add(self)
+        close_at_exit(self)
 
     def publish(
         self,
@@ -252,13 +243,3 @@ class Node:
         if self._core is None:
             raise Error("the node is closed")
         return self._core
-
-
-_alive: weakref.WeakSet[Node] = weakref.WeakSet()
-
-
-@atexit.register
-def _close_all() -> None:
-    """Stops the nodes' threads before the interpreter shuts down."""
-    for node in list(_alive):
-        node.close()

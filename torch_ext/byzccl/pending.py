@@ -11,23 +11,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from byzccl import _C, report
+from byzccl._distributed.lifetime import check_process
 from byzccl._inputs.arguments import optional_tensor_of, tensor_of
 from byzccl.errors import Error, InvalidArgument, TransportError
 
 if TYPE_CHECKING:
     from byzccl.communicator import Communicator
-
-
-def check_process(maker: int) -> None:
-    """Raises Error unless this is the process `maker`, which created the object.
-
-    A forked child lacks the parent's threads and shares its connections, so a call would hang.
-    """
-    if os.getpid() != maker:
-        raise Error(
-            f"made in process {maker} and used in {os.getpid()}, which was forked from it: "
-            "there, make a process group and a communicator of its own"
-        )
 
 
 class Pending:

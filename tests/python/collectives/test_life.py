@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from byzccl import communicator as communicators
+from byzccl._distributed import lifetime
 from byzccl.collectives import communicator_of
 from ranks import run
 
@@ -54,7 +54,7 @@ def test_a_forked_child_is_told_and_does_not_hang():
             ):
                 with pytest.raises(byzccl.Error, match="was forked from it"):
                     use()
-            communicators._close_all()
+            lifetime._close_all()
             assert torch.equal(byzccl.aggregate(torch.ones(3, 2), "median"), torch.ones(2))
 
         in_a_fork(child)

@@ -14,6 +14,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 import byzccl
 from byzccl import _C
+from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import parts_of
 from byzccl.errors import Drift
@@ -180,14 +181,18 @@ def test_a_rank_that_sends_wrong_values_has_one_vote():
         right = [parameter.detach().clone() for parameter in model.parameters()]
         if rank == 4:
             model[0].weight.data.zero_()
+        lies = []
         if rank == 0:
-            sent = drift._outvote
+            reduce = ReductionSequence.reduce
 
-            def lie(exchanges, part):
-                sent(exchanges, part._replace(tensor=part.tensor + 1))
+            def lie(exchanges, tensor, rule, land):
+                if rule == "median" and tensor.numel() == 2 * right[0].numel():  # 16 bits each
+                    lies.append(tensor.add_(1))
+                return reduce(exchanges, tensor, rule, land)
 
-            drift._outvote = lie
+            ReductionSequence.reduce = lie
         byzccl.check_replicas(model)
+        assert len(lies) == (rank == 0)
         assert all(map(torch.equal, model.parameters(), right))
 
     run(5, body)

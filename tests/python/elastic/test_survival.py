@@ -265,6 +265,8 @@ def test_all_reduce_goes_on_without_lost_ranks():
             reduce(x, "median")
         with pytest.raises(byzccl.InvalidArgument, match="without async_op"):
             reduce(x, async_op=True)
+        with pytest.raises(byzccl.InvalidArgument, match="without previous"):
+            reduce(x, previous=x.clone())
         return results, x
 
     n = 6

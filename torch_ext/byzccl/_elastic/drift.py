@@ -13,16 +13,7 @@ from byzccl.errors import Drift
 _PIECE = _C.healed_piece
 
 
-def _outvote(exchanges: ReductionSequence, part: Part) -> None:
-    """Overwrites `part` with the bits that most ranks hold."""
-    _C.outvote(exchanges, part, _PIECE)
-
-
 def check(exchanges: ReductionSequence, parts: Sequence[Part], heal: bool) -> tuple[Drift, ...]:
     """Compares the parts of all ranks, as byzccl.check_replicas describes."""
     exchanges.rewind()
-    found = _C.compare_replicas(exchanges, parts, heal)
-    for place in found.places:
-        _outvote(exchanges, parts[place])
-    _C.confirm_healed(exchanges, parts, found)
-    return tuple(found.drifts)
+    return tuple(_C.check_replicas(exchanges, parts, heal, _PIECE))

@@ -21,8 +21,7 @@ from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.gloo_failures import disconnect
 from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic import drift
-from byzccl._elastic.replica_parts import parts_of
+from byzccl._elastic.replica_parts import Part, parts_of
 from byzccl._elastic.training_loop import Loop, Progress
 from byzccl._inputs.arguments import group_of, integer_of, type_name
 from byzccl._inputs.timeouts import in_milliseconds
@@ -72,12 +71,14 @@ def catch_up(
     if optimizer is not None:
         parameters = [each for group in optimizer.param_groups for each in group["params"]]
         has_state = [bool(optimizer.state.get(each)) for each in parameters]
-    agreed, wanted = _C.agree_on_step(ReductionSequence(communicator, votes), step, has_state)
-    if optimizer is not None:
-        _match_state(optimizer, parameters, wanted)
+
+    def match(wanted: list[bool]) -> list[Part]:
+        if optimizer is not None:
+            _match_state(optimizer, parameters, wanted)
+        return parts_of(module, optimizer)
+
     with torch.no_grad():
-        drift.check(ReductionSequence(communicator, votes), parts_of(module, optimizer), heal=True)
-    return agreed
+        return _C.catch_up(ReductionSequence(communicator, votes), step, has_state, match)
 
 
 def _keeps_statistics(module: torch.nn.Module) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl import _C
 from byzccl.ddp import _buffers
 from byzccl.errors import InvalidArgument, TransportError
 
@@ -29,11 +30,7 @@ def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | 
 
 def check_survival(ddp: DistributedDataParallel, robust_buffers: bool) -> None:
     """Raises InvalidArgument if DDP's own collectives need every rank in every step."""
-    if ddp.find_unused_parameters:
-        raise InvalidArgument(
-            "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in "
-            "each step which parameters they used, and waits for those that are lost"
-        )
+    _C.check_surviving_reducer(bool(ddp.find_unused_parameters))
     if ddp.broadcast_buffers and _buffers.named(ddp) and not robust_buffers:
         raise InvalidArgument(
             "survive=True needs robust_buffers=True, or a DDP with broadcast_buffers=False: DDP "

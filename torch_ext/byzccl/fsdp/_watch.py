@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 import torch
 
@@ -19,80 +19,21 @@ _LATE = 64
 device."""
 
 
-@dataclass(frozen=True)
 class SeenReport:
-    """The fields of a selection's report that a watch reads. Each is converted when it is read."""
+    """A selection's report as a watch reads it: a _C.Report whose `waits` are by voter."""
 
-    chosen: _C.Report
-    measured: _C.Report
-    """The report with the distances: `chosen`, unless a second reduction measured them."""
+    def __init__(self, report: _C.Report) -> None:
+        self._report = report
 
-    @property
-    def rule(self) -> str:
-        return self.chosen.rule
-
-    @property
-    def n(self) -> int:
-        return self.chosen.n
-
-    @property
-    def failed(self) -> bool:
-        return self.chosen.failed
-
-    @property
-    def typical_reach(self) -> float:
-        return self.measured.typical_reach
-
-    @property
-    def weights(self) -> Floats:
-        return self.chosen.weights
-
-    @property
-    def scores(self) -> Floats:
-        return self.measured.scores
-
-    @property
-    def reach(self) -> Floats:
-        return self.measured.reach
-
-    @property
-    def distances(self) -> Floats:
-        return self.measured.distances
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._report, name)
 
     @property
     def waits(self) -> Floats:
         """The seconds waited for each voter, summed over the ranks of a replica."""
-        waits = self.chosen.waits
-        shards = len(waits) // self.n
+        waits = self._report.waits
+        shards = len(waits) // self._report.n
         return [sum(waits[i : i + shards]) for i in range(0, len(waits), shards or 1)]
-
-    @property
-    def healed(self) -> Sequence[tuple[int, Sequence[int]]]:
-        return self.chosen.healed
-
-    @property
-    def participating(self) -> Sequence[int]:
-        return self.chosen.participating
-
-    @property
-    def flagged(self) -> Sequence[int]:
-        return self.chosen.flagged
-
-    @property
-    def zeros(self) -> Sequence[int]:
-        return self.chosen.zeros
-
-    @property
-    def norms(self) -> Floats:
-        return self.chosen.norms
-
-    @property
-    def ranks_per_voter(self) -> int:
-        return self.chosen.ranks_per_voter
-
-    @property
-    def enforced(self) -> bool:
-        return self.chosen.enforced
 
 
 class Selected:
@@ -111,8 +52,10 @@ class Selected:
 
     @cached_property
     def report(self) -> SeenReport:
-        chosen = self._chosen.report()
-        return SeenReport(chosen, chosen if self._measured is None else self._measured.report())
+        report = self._chosen.report()
+        if self._measured is not None:
+            report = _C.with_distances(report, self._measured.report())
+        return SeenReport(report)
 
     @property
     def own(self) -> SelfReport | None:
@@ -120,7 +63,7 @@ class Selected:
 
         It names no parameter, because FSDP has packed the module's gradients together.
         """
-        if not self._module or self._voter not in self.report.measured.broken:
+        if not self._module or self._voter not in self.report.broken:
             return None
         return SelfReport(self._module)
 

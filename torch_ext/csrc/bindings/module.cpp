@@ -18,6 +18,7 @@
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
+#include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
@@ -69,16 +70,17 @@ std::unique_ptr<Communicator> make(const MeetingTuple& met,
                                    const c10::intrusive_ptr<c10d::Store>& store,
                                    const byzccl::CommunicatorOptions& options, const Wire& wire,
                                    const at::Device& device) {
-  auto transport = byzccl::torch::c10d_transport(std::get<0>(met), store, std::get<1>(met));
-  if (device.is_cpu()) {
-    transport = over(wire, std::move(transport));
-  } else {
+  const auto with_faults = [&](std::shared_ptr<byzccl::Transport> transport) {
+    if (device.is_cpu()) return over(wire, std::move(transport));
     BYZCCL_CHECK(wire.delay_ms == 0 && wire.deceit == "none" && !wire.before_message,
                  "delay_ms, deceit and before_message are for tensors on the CPU, the device is ",
                  device.str());
-    transport = byzccl::torch::cuda_transport(std::move(transport), device, options.timeout);
-  }
-  return std::make_unique<Communicator>(std::move(transport), options, device);
+    return transport;
+  };
+  const auto& [backend, store_host, machines, ranks_per_voter] = met;
+  return byzccl::torch::make_communicator(
+      byzccl::torch::MeetingResult{backend, store_host, machines, ranks_per_voter}, store, options,
+      device, with_faults);
 }
 
 /// Returns the number of file descriptors that a communicator of `size` ranks needs, the number
@@ -219,8 +221,11 @@ void bind_communicator(py::module_& m) {
       .def(
           "abort", [](Communicator& c, const std::string& reason) { c.abort(reason); },
           py::arg("reason"), NoGil())
-      .def("survive", &byzccl::torch::survive, py::arg("store"), py::arg("job") = std::nullopt,
-           NoGil())
+      .def(
+          "survive",
+          [](const std::shared_ptr<Communicator>& c, const c10::intrusive_ptr<c10d::Store>& store,
+             std::optional<Job> of_job) { byzccl::torch::survive(c, store, std::move(of_job)); },
+          py::arg("store"), py::arg("job") = std::nullopt, NoGil())
       .def_property_readonly(
           "waiting",
           py::cpp_function([](const Communicator& c) { return c.survival()->waiting(); }, NoGil()))
@@ -251,6 +256,8 @@ PYBIND11_MODULE(_C, m) {
   byzccl::torch::bind_rule(m);
   byzccl::torch::bind_report(m);
   bind_communicator(m);
+  m.def("next_store", &byzccl::torch::next_store, py::arg("group"), py::arg("store"),
+        py::arg("prefix"), NoGil());
   m.def("meet", &meet, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout_ms"),
         py::arg("device"), py::arg("what") = "communicator", py::arg("store_host") = -1,
         py::arg("machine") = "", py::arg("ranks_per_voter") = 1, py::arg("global_rank") = -1);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for ReducerHook, its step reports and StepStatistics.
+// Python bindings for ReducerHook, its step reports, and the parts that FSDP and the lab share.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -15,7 +15,10 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
+#include "torch_ext/csrc/ddp/watched_step.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -96,6 +99,11 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
 }  // namespace
 
 void bind_reducer(py::module_& m) {
+  m.def("advance_momentum", &advance_momentum, py::arg("last"), py::arg("gradient"),
+        py::arg("beta"), py::arg("is_first"), NoGil());
+  m.def("check_surviving_reducer", &check_surviving_reducer, py::arg("find_unused_parameters"));
+  m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));
+
   py::class_<NotFinite>(m, "NotFinite")
       .def_readonly("bucket", &NotFinite::bucket)
       .def_readonly("parameter", &NotFinite::parameter)

@@ -93,41 +93,29 @@ void bind_drift(py::module_& m) {
         return std::tuple(most.rows, most.held);
       },
       py::arg("exchanges"), py::arg("own"));
-  m.def(
-      "agree_on_step",
-      [](const py::object& exchanges, std::int64_t step, const std::vector<bool>& has_state) {
-        const CommonStep common = over_exchanges(
-            exchanges, [&](ReductionSequence& e) { return agree_on_step(e, step, has_state); });
-        return std::tuple(common.step, common.has_state);
-      },
-      py::arg("exchanges"), py::arg("step"), py::arg("has_state"));
-
-  py::class_<Differences>(m, "Differences")
-      .def_readonly("places", &Differences::places)
-      .def_property_readonly("drifts", [](const Differences& d) { return to_python(d.drifts); });
-  m.def(
-      "compare_replicas",
-      [](const py::object& exchanges, const py::iterable& given, bool heal) {
-        const std::vector<ReplicaPart> parts = read_parts(given);
-        return over_exchanges(
-            exchanges, [&](ReductionSequence& e) { return compare_replicas(e, parts, heal); });
-      },
-      py::arg("exchanges"), py::arg("parts"), py::arg("heal"));
   m.attr("healed_piece") = kHealedPiece;
   m.def(
-      "outvote",
-      [](const py::object& exchanges, const py::object& given, std::int64_t piece) {
-        const ReplicaPart part = read_part(given);
-        over_exchanges(exchanges, [&](ReductionSequence& e) { outvote(e, part, piece); });
-      },
-      py::arg("exchanges"), py::arg("part"), py::arg("piece"));
-  m.def(
-      "confirm_healed",
-      [](const py::object& exchanges, const py::iterable& given, const Differences& found) {
+      "check_replicas",
+      [](const py::object& exchanges, const py::iterable& given, bool heal, std::int64_t piece) {
         const std::vector<ReplicaPart> parts = read_parts(given);
-        over_exchanges(exchanges, [&](ReductionSequence& e) { confirm_healed(e, parts, found); });
+        return to_python(over_exchanges(exchanges, [&](ReductionSequence& e) {
+          return check_replicas(e, parts, heal, piece);
+        }));
       },
-      py::arg("exchanges"), py::arg("parts"), py::arg("found"));
+      py::arg("exchanges"), py::arg("parts"), py::arg("heal"), py::arg("piece"));
+  m.def(
+      "catch_up",
+      [](const py::object& exchanges, std::int64_t step, const std::vector<bool>& has_state,
+         const py::function& match) {
+        const auto match_with_gil = [&](const std::vector<bool>& wanted) {
+          const py::gil_scoped_acquire gil;
+          return read_parts(match(wanted));
+        };
+        return over_exchanges(exchanges, [&](ReductionSequence& e) {
+          return catch_up(e, step, has_state, match_with_gil);
+        });
+      },
+      py::arg("exchanges"), py::arg("step"), py::arg("has_state"), py::arg("match"));
 }
 
 /// A Python error that may mean a lost rank. If the ranks give up, the caller gets the original.

@@ -71,7 +71,7 @@ void bind_rule(py::module_& m) {
       .def_property_readonly("text", [](const Rule& rule) { return to_text(rule); })
       .def_property_readonly("terms", &terms_of)
       .def("check_ranks", &check_ranks, py::arg("ranks"), py::arg("options"))
-      .def("check_surviving", &check_surviving_rule)
+      .def("check_surviving", &check_surviving_call, py::arg("has_previous") = false)
       .def("plan", &plan_of, py::arg("n"))
       .def(
           "is_separable", [](const Rule& rule, int n) { return byzccl::plan(rule, n).separable; },

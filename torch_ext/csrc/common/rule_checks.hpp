@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Checks of a rule that callers make before the first reduction.
+// Checks of a rule and of the conditions of survive(), which C++ and Python callers share.
 
 #pragma once
 
@@ -27,6 +27,19 @@ inline void check_ranks(const Rule& rule, int ranks, const CommunicatorOptions& 
 inline void check_surviving_rule(const Rule& rule) {
   BYZCCL_CHECK(rule.f, "survive=True needs a rule with f, such as trimmed_mean(f=1), and not ",
                to_text(rule), ": the rule's bound on n says how many ranks must be left");
+}
+
+/// @throws InvalidArgument if an all_reduce with these arguments cannot survive lost ranks
+inline void check_surviving_call(const Rule& rule, bool has_previous) {
+  check_surviving_rule(rule);
+  BYZCCL_CHECK(!has_previous, "survive=True needs an all_reduce without previous");
+}
+
+/// @throws InvalidArgument if the Reducer's own collectives need every rank in every step
+inline void check_surviving_reducer(bool find_unused_parameters) {
+  BYZCCL_CHECK(!find_unused_parameters,
+               "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in "
+               "each step which parameters they used, and waits for those that are lost");
 }
 
 }  // namespace byzccl::torch

@@ -57,9 +57,7 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
                                                at::Device device) {
   if (options.survive) {
     check_surviving_rule(options.rule);
-    BYZCCL_CHECK(!options.find_unused_parameters,
-                 "survive goes without find_unused_parameters: the Reducer asks all ranks in each "
-                 "step which parameters they used, and waits for those that are lost");
+    check_surviving_reducer(options.find_unused_parameters);
   }
   const std::shared_ptr communicator = make_communicator(group, options.communicator, device);
   if (options.survive) survive(communicator, group);

@@ -5,9 +5,6 @@
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
-#include <ATen/ops/isfinite.h>
-#include <ATen/ops/lerp.h>
-#include <ATen/ops/where.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -25,6 +22,7 @@
 #include "torch_ext/csrc/common/backward_errors.hpp"
 #include "torch_ext/csrc/common/in_order.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
 #include "torch_ext/csrc/ddp/reducer_step.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
@@ -77,17 +75,13 @@ class StepChoices {
   Ballot ballot_;
 };
 
-/// Computes m = beta m + (1 - beta) g for each parameter; the first m is g. This follows
-/// Karimireddy, He, Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021. El
-/// Mhamdi, Guerraoui, Rouault, "Distributed Momentum for Byzantine-resilient Stochastic Gradient
-/// Descent", ICLR 2021, omit the factor 1 - beta.
+/// Keeps the momentum of each parameter's gradient; advance_momentum() has the formula.
 class WorkerMomentum {
  public:
   /// @throws InvalidArgument unless 0 <= beta < 1; with 0 a gradient stays as it is
   WorkerMomentum(double beta, const NamedTensors& parameters);
 
-  /// Replaces the bucket's gradients with the momentum. A non-finite element is sent but not
-  /// stored, so the next step continues from the previous value.
+  /// Replaces the bucket's gradients with the momentum.
   void add(const c10d::GradBucket& bucket);
 
   NamedTensors state() const { return last_.state(); }
@@ -112,10 +106,9 @@ void WorkerMomentum::add(const c10d::GradBucket& bucket) {
   const at::Tensor& gradient = bucket.getBuffer();
   const at::ScalarType type = at::toOpMathType(gradient.scalar_type());
   const PreviousOutputs::Room last = last_.recall(bucket, type);
-  const at::Tensor now = gradient.to(type);
-  const at::Tensor next = last.known ? at::lerp(last.flat, now, 1 - beta_) : now;
-  last_.keep(at::where(at::isfinite(next), next, last.flat), last);
-  gradient.copy_(next);
+  const auto [sent, stored] = advance_momentum(last.flat, gradient.to(type), beta_, !last.known);
+  last_.keep(stored, last);
+  gradient.copy_(sent);
 }
 
 using c10::ivalue::Future;

@@ -138,21 +138,21 @@ constexpr std::int64_t kLongAlertSteps = 1000;
 constexpr double kThreshold = 9;  // the watch's default
 constexpr double kHuge = 100;     // a multiple of the threshold
 
-/// Adds the measured distances to the report of a rule that does not compute them itself.
-void add_distances(Report& report, Report measured) {
+bool contains(const std::vector<int>& ranks, int rank) {
+  return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
+}
+
+}  // namespace
+
+Report with_distances(Report report, Report measured) {
   report.typical_reach = measured.typical_reach;
   report.scores = std::move(measured.scores);
   report.reach = std::move(measured.reach);
   report.distances = std::move(measured.distances);
   report.broken = std::move(measured.broken);
   report.bytes_sent += measured.bytes_sent;
+  return report;
 }
-
-bool contains(const std::vector<int>& ranks, int rank) {
-  return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
-}
-
-}  // namespace
 
 void WatchedStep::add(const c10d::GradBucket& bucket) {
   if (own) own->add(bucket);
@@ -169,8 +169,8 @@ void WatchedStep::finish(Communicator& communicator) {
 
 StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& names) {
   StepReport step_report;
-  step_report.report = std::move(report);
-  if (measured) add_distances(step_report.report, measured->report());
+  step_report.report =
+      measured ? with_distances(std::move(report), measured->report()) : std::move(report);
   if (!own) return step_report;
   const Report& seen = step_report.report;
   const bool broken = contains(seen.broken, row);

@@ -63,6 +63,9 @@ class OwnGradient {
   std::vector<Bucket> buckets_;
 };
 
+/// Returns the report of a rule that computes no distances, with those of the reduction `measured`.
+Report with_distances(Report report, Report measured);
+
 /// The extra work of one step. It is empty if the hook is neither watched nor measuring.
 struct WatchedStep {
   std::optional<OwnGradient> own;  ///< set while the hook is watched

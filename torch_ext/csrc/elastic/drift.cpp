@@ -113,7 +113,12 @@ std::vector<Drift> drifts_of(ReductionSequence& exchanges, const ReplicaParts& p
   return drifts;
 }
 
-}  // namespace
+/// The result of a comparison; the same on all ranks.
+struct Differences {
+  std::vector<Drift> drifts;  ///< self-reported by the ranks, so used only in reports
+  std::vector<int> places;    ///< indices of the parts that need outvote()
+  at::Tensor right;           ///< [places] int64: the majority's checksums of those parts
+};
 
 Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& parts, bool heal) {
   std::vector<at::Tensor> tensors;
@@ -144,6 +149,8 @@ Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& p
       "replicas differ from what most ranks hold: " + said_of(drifts, "; ", drift_text), drifts);
 }
 
+/// Overwrites `part` with the bits that most ranks hold. The ranks vote on the bits themselves
+/// before writing any, because a malicious rank could forge other bits with the right checksum.
 void outvote(ReductionSequence& exchanges, const ReplicaPart& part, std::int64_t piece) {
   const Communicator& communicator = exchanges.communicator();
   const int kept = communicator.algorithm() == Algorithm::kRing ? communicator.size() : 1;
@@ -160,6 +167,7 @@ void outvote(ReductionSequence& exchanges, const ReplicaPart& part, std::int64_t
   }
 }
 
+/// Checks the repaired parts again, and warns that they differed.
 void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
                     const Differences& found) {
   if (found.places.empty()) return;
@@ -182,6 +190,12 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
   }
 }
 
+/// The training progress of the majority of ranks.
+struct CommonStep {
+  std::int64_t step = 0;
+  std::vector<bool> has_state;  ///< whether the optimizer has state for each parameter
+};
+
 CommonStep agree_on_step(ReductionSequence& exchanges, std::int64_t step,
                          const std::vector<bool>& has_state) {
   std::vector<std::int64_t> own{step};
@@ -197,6 +211,25 @@ CommonStep agree_on_step(ReductionSequence& exchanges, std::int64_t step,
                    said_of(table.ranks, ", ", [&](int rank) {
                      return concat("rank ", rank, " at ", word_at(table, rank, 0));
                    }));
+}
+
+}  // namespace
+
+std::vector<Drift> check_replicas(ReductionSequence& exchanges, const ReplicaParts& parts,
+                                  bool heal, std::int64_t piece) {
+  const Differences found = compare_replicas(exchanges, parts, heal);
+  for (const int place : found.places) {
+    outvote(exchanges, parts.at(static_cast<std::size_t>(place)), piece);
+  }
+  confirm_healed(exchanges, parts, found);
+  return found.drifts;
+}
+
+std::int64_t catch_up(ReductionSequence& exchanges, std::int64_t step,
+                      const std::vector<bool>& has_state, const MatchReplica& match) {
+  const CommonStep common = agree_on_step(exchanges, step, has_state);
+  check_replicas(exchanges, match(common.has_state), /*heal=*/true);
+  return common.step;
 }
 
 }  // namespace byzccl::torch

@@ -24,41 +24,27 @@ struct ReplicaPart {
   bool is_buffer = false;
 };
 
-/// The result of a comparison; the same on all ranks.
-struct Differences {
-  std::vector<Drift> drifts;  ///< self-reported by the ranks, so used only in reports
-  std::vector<int> places;    ///< indices of the parts that need outvote()
-  at::Tensor right;           ///< [places] int64: the majority's checksums of those parts
-};
-
 /// The number of elements that a rank buffers at a time during a repair.
 inline constexpr std::int64_t kHealedPiece = std::int64_t{1} << 22;
 
-/// Compares the parts of all ranks. Buffers on which no majority agrees count as rank-local.
+/// Compares the parts of all ranks, and overwrites those that differ with the bits that most ranks
+/// hold. Buffers on which no majority agrees count as rank-local. Returns the replicas that
+/// differed, as the ranks report them.
 /// @throws MismatchError  if the ranks' parts differ in name, shape or dtype
-/// @throws DriftError     if no majority agrees, or if replicas differ and `heal` is false
-Differences compare_replicas(ReductionSequence& exchanges, const std::vector<ReplicaPart>& parts,
-                             bool heal);
+/// @throws DriftError     if no majority agrees, if a rank did not keep the majority's values, or
+///                        if replicas differ and `heal` is false
+std::vector<Drift> check_replicas(ReductionSequence& exchanges,
+                                  const std::vector<ReplicaPart>& parts, bool heal,
+                                  std::int64_t piece = kHealedPiece);
 
-/// Overwrites `part` with the bits that most ranks hold. The ranks vote on the bits themselves
-/// before writing any, because a malicious rank could forge other bits with the right checksum.
-/// @throws DriftError if no majority agrees
-void outvote(ReductionSequence& exchanges, const ReplicaPart& part,
-             std::int64_t piece = kHealedPiece);
+/// Gives the optimizer a state for exactly the `wanted` parameters, and returns the replica's
+/// parts.
+using MatchReplica = std::function<std::vector<ReplicaPart>(const std::vector<bool>& wanted)>;
 
-/// Checks the repaired parts again, and warns that they differed.
-/// @throws DriftError if a rank did not keep the values
-void confirm_healed(ReductionSequence& exchanges, const std::vector<ReplicaPart>& parts,
-                    const Differences& found);
-
-/// The training progress of the majority of ranks.
-struct CommonStep {
-  std::int64_t step = 0;
-  std::vector<bool> has_state;  ///< whether the optimizer has state for each parameter
-};
-
-/// @throws DriftError if no majority is at the same step
-CommonStep agree_on_step(ReductionSequence& exchanges, std::int64_t step,
-                         const std::vector<bool>& has_state);
+/// Gives every rank the replica that most of the voting ranks hold, and returns their step.
+/// @param has_state  whether this rank's optimizer has a state for each parameter
+/// @throws DriftError if no majority is at the same step; otherwise as check_replicas()
+std::int64_t catch_up(ReductionSequence& exchanges, std::int64_t step,
+                      const std::vector<bool>& has_state, const MatchReplica& match);
 
 }  // namespace byzccl::torch

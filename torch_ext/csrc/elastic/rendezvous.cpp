@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The Rendezvous of C++ programs. Python's uses the same Membership and replica comparison.
+// The Rendezvous of C++ programs. Python's uses the same Membership and catch_up().
 
 #include <byzccl/error.hpp>
-#include <cstddef>
 #include <set>
 #include <utility>
 
@@ -15,19 +14,6 @@
 
 namespace byzccl::torch {
 namespace {
-
-std::int64_t catch_up(ReductionSequence& exchanges, const NamedTensors& parameters,
-                      const NamedTensors& buffers, ::torch::optim::Optimizer* optimizer,
-                      std::int64_t step) {
-  const CommonStep common =
-      agree_on_step(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{});
-  if (optimizer) match_state(*optimizer, common.has_state);
-  const std::vector<ReplicaPart> parts = parts_of(parameters, buffers, optimizer);
-  const Differences found = compare_replicas(exchanges, parts, /*heal=*/true);
-  for (const int place : found.places) outvote(exchanges, parts[static_cast<std::size_t>(place)]);
-  confirm_healed(exchanges, parts, found);
-  return common.step;
-}
 
 /// Returns the sorted union of the ranks that `ask` gives for each communicator of the group. The
 /// group may be null.
@@ -74,7 +60,12 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
                                                         .timeout = options.timeout,
                                                         .warn = options.warn});
     ReductionSequence exchanges(*communicator, met.votes);
-    const std::int64_t common = catch_up(exchanges, parameters, buffers, optimizer, step);
+    const auto match = [&](const std::vector<bool>& wanted) {
+      if (optimizer) match_state(*optimizer, wanted);
+      return parts_of(parameters, buffers, optimizer);
+    };
+    const std::int64_t common =
+        catch_up(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{}, match);
     state_->group = group;
     return common;
   };

@@ -10,35 +10,38 @@ namespace byzccl::torch {
 
 namespace {
 
-std::shared_ptr<Transport> transport_of(MeetingResult met, const MeetingOptions& meeting,
-                                        at::Device device) {
-  auto transport = c10d_transport(std::move(met.backend), meeting.store, met.store_host);
+std::shared_ptr<Transport> transport_of(MeetingResult met,
+                                        const c10::intrusive_ptr<c10d::Store>& store,
+                                        at::Device device, std::chrono::milliseconds timeout,
+                                        const TransportWrapper& wrap = nullptr) {
+  auto transport = c10d_transport(std::move(met.backend), store, met.store_host);
+  if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
-  return cuda_transport(std::move(transport), device, meeting.timeout);
+  return cuda_transport(std::move(transport), device, timeout);
 }
 
 }  // namespace
 
 std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device) {
-  return transport_of(meet(meeting), meeting, device);
+  return transport_of(meet(meeting), meeting.store, device, meeting.timeout);
 }
 
-std::unique_ptr<Communicator> make_communicator(const MeetingOptions& meeting,
-                                                CommunicatorOptions options, at::Device device) {
-  MeetingOptions of_voters = meeting;
-  of_voters.ranks_per_voter = options.ranks_per_voter;
-  MeetingResult met = meet(of_voters);
+std::unique_ptr<Communicator> make_communicator(MeetingResult met,
+                                                const c10::intrusive_ptr<c10d::Store>& store,
+                                                CommunicatorOptions options, at::Device device,
+                                                const TransportWrapper& wrap) {
   options.ranks_per_voter = met.ranks_per_voter;
-  return std::make_unique<Communicator>(transport_of(std::move(met), meeting, device),
-                                        std::move(options), device);
+  auto transport = transport_of(std::move(met), store, device, options.timeout, wrap);
+  return std::make_unique<Communicator>(std::move(transport), std::move(options), device);
 }
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::Store>& store,
                                                 int rank, int size, CommunicatorOptions options,
                                                 at::Device device) {
-  const MeetingOptions meeting{
-      store, rank, size, options.timeout, device.is_cpu() ? "cpu" : "cuda", nullptr};
-  return make_communicator(meeting, options, device);
+  MeetingOptions meeting{store,  rank, size, options.timeout, device.is_cpu() ? "cpu" : "cuda",
+                         nullptr};
+  meeting.ranks_per_voter = options.ranks_per_voter;
+  return make_communicator(meet(meeting), store, std::move(options), device);
 }
 
 std::unique_ptr<Node> make_node(const NodeGroup& group, std::int64_t count, DType dtype,

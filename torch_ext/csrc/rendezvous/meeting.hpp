@@ -57,9 +57,14 @@ MeetingResult meet(const MeetingOptions& meeting);
 /// @throws as meet()
 std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device);
 
-/// Runs the rendezvous and returns a communicator for tensors on `device`.
-/// @throws as meet()
-std::unique_ptr<Communicator> make_communicator(const MeetingOptions& meeting,
-                                                CommunicatorOptions options, at::Device device);
+/// Wraps the transport for messages in host memory, for example to inject faults.
+using TransportWrapper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport>)>;
+
+/// Returns a communicator for tensors on `device`, for the ranks that have met in `store`. The
+/// rendezvous has decided its `ranks_per_voter`.
+std::unique_ptr<Communicator> make_communicator(MeetingResult met,
+                                                const c10::intrusive_ptr<c10d::Store>& store,
+                                                CommunicatorOptions options, at::Device device,
+                                                const TransportWrapper& wrap = nullptr);
 
 }  // namespace byzccl::torch

@@ -16,28 +16,33 @@ namespace {
 
 struct Made {
   c10::weak_intrusive_ptr<c10d::ProcessGroup> group;
-  int count = 0;
+  std::unordered_map<std::string, int> counts = {};  ///< by prefix
 };
 
-/// Returns how many prefixes of the group's store this process has used so far. Calls that get the
-/// same number on different ranks rendezvous with each other.
-int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const std::string& prefix) {
   static std::mutex mutex;
   static auto& all = *new std::unordered_map<const c10d::ProcessGroup*, Made>;
   const std::lock_guard lock(mutex);
   std::erase_if(all, [](const auto& entry) { return entry.second.group.expired(); });
   const Made first{c10::weak_intrusive_ptr<c10d::ProcessGroup>(group)};
-  return all.try_emplace(group.get(), first).first->second.count++;
+  return all.try_emplace(group.get(), first).first->second.counts[prefix]++;
 }
 
 /// Returns the group's store under an unused prefix, which is the same on all ranks.
-c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+c10::intrusive_ptr<c10d::Store> unused_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   const c10::intrusive_ptr<c10d::Store> store = group->getStore();
   BYZCCL_CHECK(store, "the process group has no store, in which its ranks could meet");
-  return c10::make_intrusive<c10d::PrefixStore>(concat("byzccl/group/", next_number(group)), store);
+  return next_store(group, store, "byzccl/group");
 }
 
 }  // namespace
+
+c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                           const c10::intrusive_ptr<c10d::Store>& store,
+                                           const std::string& prefix) {
+  return c10::make_intrusive<c10d::PrefixStore>(concat(prefix, "/", next_number(group, prefix)),
+                                                store);
+}
 
 void connect_over_gloo(c10d::ProcessGroup& group, std::chrono::milliseconds timeout) {
   constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
@@ -61,13 +66,14 @@ c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                 CommunicatorOptions options, at::Device device) {
-  return make_communicator(next_store(group), group->getRank(), group->getSize(), options, device);
+  return make_communicator(unused_store(group), group->getRank(), group->getSize(), options,
+                           device);
 }
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   auto* const of_job = dynamic_cast<JobGroup*>(group.get());
-  survive(communicator, next_store(group), of_job ? std::optional(of_job->job) : std::nullopt);
+  survive(communicator, unused_store(group), of_job ? std::optional(of_job->job) : std::nullopt);
   if (of_job) of_job->communicators.push_back(communicator);
 }
 

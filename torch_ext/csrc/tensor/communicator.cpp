@@ -144,6 +144,14 @@ void check_with_previous(const at::Tensor& tensor, const std::optional<at::Tenso
                " and ", tensor.numel());
 }
 
+/// Implements Communicator::refuse(). The caller must hold the communicator's mutex.
+void refuse_call(byzccl::Communicator& core, std::string_view mistake) noexcept {
+  try {
+    core.begin(Rule::parse("mean")).refuse(mistake);
+  } catch (const std::exception&) {  // an exchange is open, so the error is not a separate call
+  }
+}
+
 }  // namespace
 
 void Exchange::add(at::Tensor tensor, std::optional<at::Tensor> previous) {
@@ -238,7 +246,7 @@ void Communicator::check(F&& checks) {
   try {
     checks();
   } catch (const InvalidArgument& error) {
-    refuse(error.what());
+    refuse_call(*core_, error.what());
     throw;
   }
 }
@@ -266,10 +274,8 @@ std::shared_ptr<Pending::InFlight> Communicator::launch() {
 }
 
 void Communicator::refuse(std::string_view mistake) noexcept {
-  try {
-    core_->begin(Rule::parse("mean")).refuse(mistake);
-  } catch (const std::exception&) {  // an exchange is open, so the error is not a separate call
-  }
+  const std::lock_guard lock(*turn_);
+  refuse_call(*core_, mistake);
 }
 
 Pending Communicator::all_reduce(at::Tensor tensor, const Rule& rule,
@@ -277,10 +283,7 @@ Pending Communicator::all_reduce(at::Tensor tensor, const Rule& rule,
   if (!survival_) return all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
   {
     const std::lock_guard lock(*turn_);
-    check([&] {
-      check_surviving_rule(rule);
-      BYZCCL_CHECK(!previous, "after survive(), all_reduce goes without previous");
-    });
+    check([&] { check_surviving_call(rule, previous.has_value()); });
   }
   return reduce_whole(*this, rule, {std::move(tensor)}, ballot);
 }

@@ -5,12 +5,13 @@ from __future__ import annotations
 
 import torch
 
+from byzccl import _C
+
 
 class Momentum:
-    """m = beta m + (1 - beta) g, and the first m is g, as with robustify(momentum=beta).
+    """m = beta m + (1 - beta) g, and the first m is g, by the code of robustify(momentum=beta).
 
-    An element that is not finite is sent but not kept. torch_ext/csrc/ddp/reducer_hook.cpp has the
-    same operations for DDP's buckets.
+    An element that is not finite is sent but not kept.
     """
 
     def __init__(self, beta: float) -> None:
@@ -20,9 +21,6 @@ class Momentum:
     def add(self, gradient: torch.Tensor) -> torch.Tensor:
         if self.beta == 0:
             return gradient
-        if self.value is None:
-            before, sent = torch.zeros_like(gradient), gradient
-        else:
-            before, sent = self.value, torch.lerp(self.value, gradient, 1 - self.beta)
-        self.value = torch.where(sent.isfinite(), sent, before)
+        last = torch.zeros_like(gradient) if self.value is None else self.value
+        sent, self.value = _C.advance_momentum(last, gradient, self.beta, self.value is None)
         return sent
