@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 import byzccl
 from byzccl._distributed.store_host import store_host_of
 from byzccl.attack import inject
-from ranks import await_loss, free_port, hosted_store, run
+from ranks import await_events, await_loss, free_port, hosted_store, mark, run
 
 SIGNALS = [signal.SIGKILL, signal.SIGSTOP]
 SLACK = 8.0  # seconds past the timeout, for a busy machine
@@ -213,7 +213,10 @@ def test_a_restart_on_the_store_of_a_failed_setup_is_told_the_remedy(monkeypatch
 
     def restart(rank):
         join(rank)
+        if rank == 1:
+            await_events("failed0")
         error = fails_to_meet(20)
+        mark(f"failed{rank}")
         assert "earlier run: restart the job on a new store" in str(error)
         if rank == 0:
             assert error.suspects == () and "holds the keys of a setup that failed" in str(error)
