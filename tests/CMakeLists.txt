@@ -135,8 +135,9 @@ set_tests_properties(simulate_${ranges} PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=
 # ranks meet and agree, runs here without torch.
 file(GLOB losses_sources CONFIGURE_DEPENDS tools/simulator/losses/*.cpp emulators/c10d_on_threads/*.cpp)
 list(FILTER losses_sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources descriptors.cpp meeting.cpp rendezvous_store.cpp)
-list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/rendezvous/)
+set(survival_sources elastic/membership.cpp rendezvous/descriptors.cpp rendezvous/meeting.cpp
+  rendezvous/rendezvous_store.cpp)
+list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${losses_sources} ${survival_sources})
 target_link_libraries(losses PUBLIC simulator)
 target_include_directories(losses PUBLIC emulators)
@@ -154,6 +155,7 @@ foreach(source ${simulator_tests})
   add_test_program(${source} LIBRARIES simulator)
 endforeach()
 add_test_program(tools/simulator/losses/losses_test.cpp LIBRARIES losses)
+add_test_program(tools/simulator/losses/membership_test.cpp LIBRARIES losses)
 add_test_program(tools/simulator/losses/progress_test.cpp LIBRARIES losses)
 add_test_program(tools/simulator/losses/state_sources_test.cpp LIBRARIES losses)
 

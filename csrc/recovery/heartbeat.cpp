@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/recovery/heartbeat.hpp"
 
-#include <condition_variable>
 #include <cstddef>
 #include <cstdint>
 #include <mutex>
@@ -18,23 +17,34 @@ constexpr std::chrono::milliseconds kHeartbeatInterval{200};
 
 std::string heartbeat_key(int rank) { return concat(kHeartbeatKeys, rank); }
 
-Heartbeat::Heartbeat(KeyStore& store, int rank, std::string name)
-    : thread_([&store, key = heartbeat_key(rank), name = std::move(name)](std::stop_token stop) {
-        std::mutex mutex;
-        std::unique_lock lock(mutex);
-        std::condition_variable_any stopped;
+Heartbeat::Heartbeat(KeyStore& store, int rank, const std::string& name)
+    : thread_([this, &store, key = heartbeat_key(rank), name] {
         const auto put = [&](const std::string& beat) {
           try {
             store.put(key, beat);
           } catch (const Error&) {  // the store may be down only temporarily
           }
         };
-        for (std::int64_t count = 0; !stop.stop_requested(); ++count) {
-          put(concat(name, " ", count));
-          stopped.wait_for(lock, stop, kHeartbeatInterval, [] { return false; });
-        }
+        std::int64_t count = 0;
+        do {
+          put(concat(name, " ", count++));
+        } while (!stops_within(kHeartbeatInterval));
         put("");  // cleared, not removed, because others read the key
       }) {}
+
+Heartbeat::~Heartbeat() {
+  {
+    const std::lock_guard lock(mutex_);
+    stops_ = true;
+  }
+  stop_.notify_all();
+  thread_.join();
+}
+
+bool Heartbeat::stops_within(Clock::duration time) {
+  std::unique_lock lock(mutex_);
+  return stop_.wait_for(lock, time, [this] { return stops_; });
+}
 
 HeartbeatMonitor::HeartbeatMonitor(KeyStore& store, int size)
     : store_(store), last_(static_cast<std::size_t>(size)) {}

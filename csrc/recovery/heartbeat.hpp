@@ -6,13 +6,14 @@
 
 #include <chrono>
 #include <map>
+#include <mutex>
 #include <optional>
 #include <string>
-#include <thread>
 #include <vector>
 
 #include "byzccl/clock.hpp"
 #include "csrc/recovery/key_store.hpp"
+#include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl::recovery {
 
@@ -30,10 +31,18 @@ using HeartbeatNames = std::map<int, std::string>;
 class Heartbeat {
  public:
   /// `name` must not contain a space.
-  Heartbeat(KeyStore& store, int rank, std::string name);
+  Heartbeat(KeyStore& store, int rank, const std::string& name);
+  ~Heartbeat();
+  Heartbeat(const Heartbeat&) = delete;
+  Heartbeat& operator=(const Heartbeat&) = delete;
 
  private:
-  std::jthread thread_;
+  bool stops_within(Clock::duration time);
+
+  std::mutex mutex_;
+  Condition stop_;
+  bool stops_ = false;
+  Thread thread_;
 };
 
 /// Tracks which processes are currently sending heartbeats.

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which room may know which, read off the sources: every header that a file reaches counts, not
-// only those that it names itself.
+// Checks which module may include which. In the core, indirect includes count too.
 
 #include <algorithm>
 #include <filesystem>
@@ -22,8 +21,8 @@ using Names = std::set<std::string>;
 
 const fs::path kRoot = byzccl::test::checkout();
 
-/// The rooms that each room may know. A room that is not here is no room.
-const std::map<std::string, Names> kMayKnow{
+/// The modules of the core that each one may include. Every module must be listed.
+const std::map<std::string, Names> kMayInclude{
     {"base", {}},
     {"scheduler", {"base"}},
     {"rule", {"base"}},
@@ -52,10 +51,25 @@ const std::map<std::string, Names> kMayKnow{
       "collective"}},
     {"attack", {"base", "rule", "device/cpu", "pipeline", "transport"}},
     {"node", {"base", "scheduler", "transport", "device/cpu"}},
+    {"recovery", {"base", "scheduler", "rule", "transport", "communicator"}},
 };
 
-/// The rooms of public headers. Those that are not here are the base's.
-const std::map<std::string, std::string> kPublicRooms{
+/// The folders of torch_ext/csrc that each of them may include directly.
+const std::map<std::string, Names> kExtensionMayInclude{
+    {"common", {}},
+    {"store", {"common"}},
+    {"tensor", {"common"}},
+    {"ddp", {"common", "rendezvous"}},
+    {"transport", {"common", "store"}},
+    {"rendezvous", {"common", "store", "transport"}},
+    {"elastic", {"common", "store", "tensor", "rendezvous"}},
+    {"backend", {"common", "tensor", "transport", "rendezvous", "ddp"}},
+    {"bindings",
+     {"common", "store", "tensor", "transport", "rendezvous", "elastic", "ddp", "backend"}},
+};
+
+/// The modules of public headers. All others belong to "base".
+const std::map<std::string, std::string> kPublicModules{
     {"aggregate.hpp", "pipeline"},
     {"attack.hpp", "attack"},
     {"attack_transport.hpp", "attack"},
@@ -72,13 +86,13 @@ const std::map<std::string, std::string> kPublicRooms{
     {"transport.hpp", "transport"},
 };
 
-/// The room of a file, by its path in the repository.
-std::string room_of(const std::string& file) {
+/// The module of a file, by its path in the repository.
+std::string module_of(const std::string& file) {
   const std::string folder = fs::path(file).parent_path().string();
   const std::string name = fs::path(file).filename().string();
   if (folder == "include/byzccl") {
-    const auto room = kPublicRooms.find(name);
-    return room == kPublicRooms.end() ? "base" : room->second;
+    const auto found = kPublicModules.find(name);
+    return found == kPublicModules.end() ? "base" : found->second;
   }
   // How loops are written for host and device: dtypes need it as well.
   if (folder == "include/byzccl/rules") return name == "team.hpp" ? "base" : "rule";
@@ -151,32 +165,32 @@ const std::vector<std::string> kCuda{"cuda", "nccl", "cub/", "cooperative_groups
 
 }  // namespace
 
-TEST_CASE("Every room knows the rooms that it may know, and no other") {
+TEST_CASE("Each module of the core includes only the modules below it") {
   const Includes includes({"include", "csrc", "kernels"});
   REQUIRE(includes.by_file().size() > 150);
-  Names rooms;
+  Names folders;
   for (const auto& [file, direct] : includes.by_file()) {
-    const std::string room = room_of(file);
-    if (room.empty()) continue;
-    CAPTURE(file, room);
-    REQUIRE(kMayKnow.contains(room));
-    rooms.insert(room);
+    const std::string folder = module_of(file);
+    if (folder.empty()) continue;
+    CAPTURE(file, folder);
+    REQUIRE(kMayInclude.contains(folder));
+    folders.insert(folder);
     for (const std::string& header : includes.reached_from(file)) {
       if (!is_ours(header)) continue;
       CAPTURE(header);
-      CHECK((room_of(header) == room || kMayKnow.at(room).contains(room_of(header))));
+      CHECK((module_of(header) == folder || kMayInclude.at(folder).contains(module_of(header))));
     }
   }
-  CHECK(rooms.size() == kMayKnow.size());
+  CHECK(folders.size() == kMayInclude.size());
 }
 
 TEST_CASE("CUDA and NCCL are known where they are used, and torch nowhere") {
   const Includes includes({"include", "csrc", "kernels"});
   int with_cuda = 0;
   for (const auto& [file, direct] : includes.by_file()) {
-    const std::string room = room_of(file);
+    const std::string folder = module_of(file);
     const bool may_know =
-        room.starts_with("kernels") || room.ends_with("/cuda") || room.ends_with("/nccl");
+        folder.starts_with("kernels") || folder.ends_with("/cuda") || folder.ends_with("/nccl");
     for (const std::string& header : includes.reached_from(file)) {
       CAPTURE(file, header);
       CHECK(!starts_with_any(header, kTorch));
@@ -200,15 +214,15 @@ TEST_CASE("The public headers include only themselves and the standard library")
   }
 }
 
-TEST_CASE("The host code knows the kernels by their three doors") {
+TEST_CASE("The host code includes the kernels only through their three launch headers") {
   const Includes includes({"csrc"});
   for (const auto& [file, direct] : includes.by_file()) {
     for (const std::string& header : direct) {
       CAPTURE(file, header);
-      const bool door = header == "kernels/launch.hpp" ||
-                        header == "kernels/fused/launch_fused.hpp" ||
-                        header == "kernels/integrity/launch_integrity.hpp";
-      CHECK((door || !header.starts_with("kernels/")));
+      const bool is_entry = header == "kernels/launch.hpp" ||
+                            header == "kernels/fused/launch_fused.hpp" ||
+                            header == "kernels/integrity/launch_integrity.hpp";
+      CHECK((is_entry || !header.starts_with("kernels/")));
     }
   }
 }
@@ -235,8 +249,8 @@ TEST_CASE("Code that talks to other ranks has time, waits and threads from the s
       R"(|chrono::(steady|system|high_resolution)_clock)|<random>)");
   const std::string sample = "std::this_thread::sleep_for(pause);";
   REQUIRE(std::regex_search(sample, kOthers));
-  const Includes includes(
-      {"csrc/transport", "csrc/faults", "csrc/collective", "csrc/communicator", "csrc/node"});
+  const Includes includes({"csrc/transport", "csrc/faults", "csrc/collective", "csrc/communicator",
+                           "csrc/node", "csrc/recovery"});
   REQUIRE(includes.by_file().size() > 50);
   for (const auto& [name, direct] : includes.by_file()) {
     std::ifstream file(kRoot / name);
@@ -247,17 +261,39 @@ TEST_CASE("Code that talks to other ranks has time, waits and threads from the s
   }
 }
 
-TEST_CASE("The extension knows the public headers alone") {
+TEST_CASE("The extension includes only the core's public headers and its recovery protocol") {
   const Includes includes({"torch_ext"});
   REQUIRE(includes.by_file().size() > 10);
   for (const auto& [file, direct] : includes.by_file()) {
     for (const std::string& header : direct) {
       CAPTURE(file, header);
-      CHECK(!header.starts_with("kernels/"));
-      // torch_ext/csrc/ is its own; the library's csrc/ is not.
-      CHECK((!header.starts_with("csrc/") || fs::exists(kRoot / "torch_ext" / header)));
+      CHECK((!starts_with_any(header, {"csrc/", "kernels/"}) || module_of(header) == "recovery"));
     }
   }
+}
+
+TEST_CASE("Each folder of the extension includes only the folders below it") {
+  static const std::regex kFolder(R"(^torch_ext/csrc/(\w+)/)");
+  const auto folder_of = [](const std::string& file) {
+    std::smatch match;
+    return std::regex_search(file, match, kFolder) ? match[1].str() : "";
+  };
+  const Includes includes({"torch_ext/csrc"});
+  Names folders;
+  for (const auto& [file, direct] : includes.by_file()) {
+    const std::string folder = folder_of(file);
+    CAPTURE(file);
+    REQUIRE((folder.empty() || kExtensionMayInclude.contains(folder)));
+    if (!folder.empty()) folders.insert(folder);
+    for (const std::string& header : direct) {
+      CAPTURE(header);
+      const std::string other = folder_of(header);
+      // The installed headers, which are in no folder, include no private header.
+      CHECK((other.empty() || other == folder ||
+             (!folder.empty() && kExtensionMayInclude.at(folder).contains(other))));
+    }
+  }
+  CHECK(folders.size() == kExtensionMayInclude.size());
 }
 
 TEST_CASE("Nothing includes tests or benchmarks") {

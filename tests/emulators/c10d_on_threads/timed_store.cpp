@@ -6,24 +6,21 @@
 #include <utility>
 
 #include "c10d_on_threads/c10d.hpp"
-#include "torch_ext/csrc/rendezvous/rendezvous_store.hpp"
 
 namespace byzccl {
 namespace test {
-namespace {
 
-/// Stands for keys where a c10d::Store is asked for: it is never asked itself.
-class StandIn final : public torch::RendezvousStore {
- public:
-  explicit StandIn(std::shared_ptr<recovery::KeyStore> all)
-      : RendezvousStore(nullptr), keys(std::move(all)) {}
-  const std::shared_ptr<recovery::KeyStore> keys;
-};
+std::vector<std::string> EmulatedStore::listKeys() {
+  std::vector<std::string> found;
+  for (const auto& [key, value] : *contents_) {
+    if (key.starts_with(prefix_)) found.push_back(key.substr(prefix_.size()));
+  }
+  return found;
+}
 
-}  // namespace
-
-c10::intrusive_ptr<c10d::Store> store_over(std::shared_ptr<recovery::KeyStore> keys) {
-  return c10::make_intrusive<StandIn>(std::move(keys));
+c10::intrusive_ptr<c10d::Store> store_over(std::shared_ptr<recovery::KeyStore> keys,
+                                           const EmulatedStore::Contents* contents) {
+  return c10::make_intrusive<EmulatedStore>(std::move(keys), contents);
 }
 
 }  // namespace test
@@ -31,20 +28,28 @@ c10::intrusive_ptr<c10d::Store> store_over(std::shared_ptr<recovery::KeyStore> k
 namespace torch {
 
 struct TimedStore::Lines {
+  explicit Lines(const test::EmulatedStore& store) : keys(store.keys()), prefix(store.prefix()) {}
+
+  std::vector<std::string> with_prefix(std::vector<std::string> names) const {
+    for (std::string& name : names) name.insert(0, prefix);
+    return names;
+  }
+
   std::shared_ptr<KeyStore> keys;
+  std::string prefix;
 };
 
 TimedStore::TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit,
                        int host)
-    : lines_(std::make_shared<Lines>(dynamic_cast<const test::StandIn&>(*store).keys)),
+    : lines_(std::make_shared<Lines>(dynamic_cast<const test::EmulatedStore&>(*store))),
       limit_(limit),
       host_(host) {}
 
 void TimedStore::put(const std::string& key, const std::string& value) {
-  lines_->keys->put(key, value);
+  lines_->keys->put(lines_->prefix + key, value);
 }
 std::optional<std::string> TimedStore::get(const std::string& key) {
-  return lines_->keys->get(key);
+  return lines_->keys->get(lines_->prefix + key);
 }
 std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<std::string>& keys) {
   std::vector<std::optional<std::string>> values;
@@ -52,10 +57,14 @@ std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<st
   return values;
 }
 std::string TimedStore::put_first(const std::string& key, const std::string& value) {
-  return lines_->keys->put_first(key, value);
+  return lines_->keys->put_first(lines_->prefix + key, value);
 }
-bool TimedStore::has(const std::vector<std::string>& keys) { return lines_->keys->has(keys); }
-void TimedStore::remove(const std::vector<std::string>& keys) { lines_->keys->remove(keys); }
+bool TimedStore::has(const std::vector<std::string>& keys) {
+  return lines_->keys->has(lines_->with_prefix(keys));
+}
+void TimedStore::remove(const std::vector<std::string>& keys) {
+  lines_->keys->remove(lines_->with_prefix(keys));
+}
 
 }  // namespace torch
 }  // namespace byzccl

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """The forms of release 0.1.0 still have their effect. tests/released checks that they exist."""
 
+import importlib
 import pickle
 import warnings
 
@@ -9,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
+from byzccl._compatibility import MOVED_MODULES
 from ranks import run
 from replicas import gradients, model, train
 
@@ -17,6 +19,17 @@ def test_pre_aggregations_have_their_old_module():
     from byzccl.before import Nnm
 
     assert Nnm is byzccl.Nnm and byzccl.before.Clip is byzccl.Clip
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
+def test_a_moved_module_is_the_same_under_its_old_name(old, new):
+    module = importlib.import_module(f"byzccl.{new}")
+    assert getattr(byzccl, old) is module is importlib.import_module(f"byzccl.{old}")
+    assert module.__spec__.name == f"byzccl.{new}"
+
+
+def test_a_pickle_may_name_a_moved_module():
+    assert pickle.loads(b"cbyzccl.suspicion\nRankRecord\n.") is byzccl.RankRecord
 
 
 @pytest.mark.parametrize("handled", [TypeError, AttributeError, byzccl.InvalidArgument])

@@ -4,13 +4,13 @@
 #include "csrc/recovery/state_sources.hpp"
 
 #include <algorithm>
+#include <byzccl/recovery_errors.hpp>
 #include <cstdint>
 #include <limits>
 #include <vector>
 
 #include "support/catch.hpp"
 #include "tests/tools/simulator/draw.hpp"
-#include "byzccl/recovery_errors.hpp"
 
 namespace byzccl::test {
 namespace {

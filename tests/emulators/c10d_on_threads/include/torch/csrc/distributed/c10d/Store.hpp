@@ -37,6 +37,7 @@ class Store {
   virtual bool deleteKey(const std::string& key) = 0;
   virtual bool check(const std::vector<std::string>& keys) = 0;
   virtual int64_t getNumKeys() = 0;
+  virtual std::vector<std::string> listKeys() { return {}; }
   virtual void wait(const std::vector<std::string>& keys) = 0;
   virtual void wait(const std::vector<std::string>& keys,
                     const std::chrono::milliseconds& timeout) = 0;
