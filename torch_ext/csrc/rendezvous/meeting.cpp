@@ -377,7 +377,7 @@ class Meeting {
     }
     // A rank that was missing from the earlier run has left no key, and cannot tell that run's
     // verdict from one that blames it for arriving late.
-    if (seen.kind == Kind::kFoundFailing && std::ranges::count(suspects, options_.rank) > 0) {
+    if (seen.kind != Kind::kGaveUp && std::ranges::count(suspects, options_.rank) > 0) {
       throw TransportError(concat(verdict.what(),
                                   ". If the job was restarted, this may be the failure of an "
                                   "earlier run: ",
