@@ -152,7 +152,8 @@ ctest: build
 
 ptx: build
 	$(call stage,Kernels on the PTX interpreter)
-	@$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -L ptx
+	@ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
+	$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -L ptx --no-tests=error
 
 pytest: build
 	$(call stage,Python tests)

@@ -18,13 +18,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # All of PARTS in the Makefile but test-aarch64, which is below.
+        # All of PARTS in the Makefile but test-aarch64 and ptx, which are below.
         part:
           - test-torch
           - torch-suite
           - test-integrations
           - source-install-test
-          - ptx
           - asan-whole
           - tsan-whole
           - schedules
@@ -56,4 +55,4 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: apt-get update && apt-get install -y --no-install-recommends make python3-venv
-      - run: .ci/run gpu-build
+      - run: .ci/run gpu-build ptx

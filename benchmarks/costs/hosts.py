@@ -18,8 +18,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from tests.python.hosts import Hosts, hosts
-
 from benchmarks.step_cost.ddp import Setting
 from benchmarks.step_cost.record import Record, command_line
 from benchmarks.step_cost.variants import (
@@ -30,6 +28,7 @@ from benchmarks.step_cost.variants import (
     check_turns,
     compare,
 )
+from tests.python.support.hosts import Hosts, hosts
 
 _CLONE_NEWNET = 0x40000000
 _BATCH = 8

@@ -19,7 +19,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from .gpu_suite.machine import ROOT, output_of, tool
+from benchmarks.gpu_suite.machine import ROOT, output_of, tool
 
 BUILD = ROOT / "build"
 TILE = 1024

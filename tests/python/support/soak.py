@@ -42,7 +42,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed.reduction_sequence import Exchanges
+from byzccl._distributed.reduction_sequence import ReductionSequence
 from footprint import SIZES, growth, sizes
 from ranks import hosted_store
 
@@ -165,7 +165,7 @@ class Trainer:
         robust.check_replicas(self.optimizer, heal=way == "holds_other_parameters")
         seconds = int(time.monotonic() - self.start)
         own = torch.tensor([*sizes(self.store), seconds])
-        table, there = Exchanges(robust.communicator).gather(own)
+        table, there = ReductionSequence(robust.communicator).gather(own)
         if len(there) < self.options.ranks:
             return
         self.model.periods += 1
