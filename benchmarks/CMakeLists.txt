@@ -70,7 +70,7 @@ if(with_tests)
   add_test(NAME selection_cost COMMAND byzccl_selection_cost --seconds 0 "krum(f=1)" "nnm(f=1)+mean"
     "clip(tau=30)+mean")
   set_tests_properties(selection_cost PROPERTIES TIMEOUT 60)
-  # The GPU's, on the device double.
+  # The GPU's, on the CUDA emulator.
   add_library(bench_loops_on_cpu OBJECT gpu/loops.cu)
   set_source_files_properties(gpu/loops.cu PROPERTIES LANGUAGE CXX)
   target_link_libraries(bench_loops_on_cpu PRIVATE gpu_on_cpu byzccl_flags)

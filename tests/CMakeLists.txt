@@ -15,7 +15,7 @@ unset(CMAKE_POSITION_INDEPENDENT_CODE)
 # Most tests take longer to compile than to run. The library keeps its own level.
 add_compile_options($<$<CONFIG:Release>:-O1>)
 
-# The threads of the device double and of simulations.
+# The threads of the CUDA emulator and of simulations.
 add_library(fibers STATIC emulators/cuda_on_cpu/fiber.cpp)
 target_include_directories(fibers PUBLIC emulators)
 target_link_libraries(fibers PRIVATE byzccl_flags)
@@ -159,7 +159,7 @@ add_test_program(tools/simulator/losses/membership_test.cpp LIBRARIES losses)
 add_test_program(tools/simulator/losses/progress_test.cpp LIBRARIES losses)
 add_test_program(tools/simulator/losses/state_sources_test.cpp LIBRARIES losses)
 
-# Tests of the CUDA code, on the device double. Its lanes are fibers, which ASan is told of, or threads
+# Tests of the CUDA code, on the CUDA emulator. Its lanes are fibers, which ASan is told of, or threads
 # under TSan. support/sanitizers.hpp lets tests run fewer cases under both.
 add_subdirectory(emulators/cuda_on_cpu)
 file(GLOB device_sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS cuda/*_test.cpp)
@@ -198,7 +198,7 @@ if(TARGET byzccl_cuda)
   add_subdirectory(emulators/ptx_on_cpu)
 endif()
 
-# NCCL's example runs among four ranks of the double, and on the GPUs that there are.
+# NCCL's example runs among four ranks of the emulator, and on the GPUs that there are.
 add_executable(cpp_nccl_on_cpu ${examples}/cpp_nccl.cpp)
 target_link_libraries(cpp_nccl_on_cpu PRIVATE gpu_on_cpu byzccl_flags)
 add_test(NAME example_cpp_nccl_on_cpu COMMAND cpp_nccl_on_cpu 4)

@@ -12,7 +12,7 @@ set(slow_under_tsan attack_transport_test beside_capture_test checked_test colle
   nccl_devices_test nccl_sketched_test nccl_survival_test nccl_windows_test previous_output_test
   witnesses_test)
 
-# TSan runs the tests with threads. Here the double starts them, for the lanes of kernels.
+# TSan runs the tests with threads. Here the emulator starts them, for the lanes of kernels.
 set(threads_within fused_all_reduce_test fused_mixes_test pairwise_kernels_test)
 # Two take vectors and a time limit from support/ranks.hpp, no ranks; the ranks of the other two are
 # processes.

@@ -69,7 +69,7 @@ def main() -> None:
     if options.json:
         print(json.dumps(found))
         return
-    print(f"| data | {' | '.join(RULES)} | far out | farthest | suspects |")
+    print(f"| data | {' | '.join(RULES)} | outliers | farthest | suspects |")
     print("|---|" + "---:|" * (len(RULES) + 3))
     for one in found:
         shares = " | ".join(f"{100 * share:.1f} %" for share in one["excluded"].values())

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 # By the host compiler against the real runtime and NCCL; ../CMakeLists.txt has the same sources on
-# the doubles.
+# the emulators.
 add_executable(byzccl_all_reduce_perf ${all_reduce_perf_sources})
 target_link_libraries(byzccl_all_reduce_perf PRIVATE
   byzccl_cuda CUDA::cudart NCCL::NCCL bench_figures byzccl_flags)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-# By nvcc; ../CMakeLists.txt has the same sources on the device double, by the host compiler.
+# By nvcc; ../CMakeLists.txt has the same sources on the CUDA emulator, by the host compiler.
 add_library(gpu_bench_loops OBJECT loops.cu)
 target_include_directories(gpu_bench_loops PRIVATE ${PROJECT_SOURCE_DIR})
 target_link_libraries(gpu_bench_loops PRIVATE byzccl_kernels byzccl_kernel_flags)

@@ -100,7 +100,7 @@ def doubles(record: Record, log: Path) -> None:
     """The same tests on the device emulator."""
     for program in build.doubles():
         command = [str(build.place_of(program, None))]
-        record.add(step_of(f"{program}, on the double", *execute(command, record, log, None, 300)))
+        record.add(step_of(f"{program}, on the emulator", *execute(command, record, log, None, 300)))
 
 
 def benchmarks_on_double(record: Record, log: Path, out: Path) -> None:
@@ -111,7 +111,7 @@ def benchmarks_on_double(record: Record, log: Path, out: Path) -> None:
     small += ["--rate-bytes", "65536", "--rate-rounds", "10"]
     to = ["--commit", record.facts["commit"], "--json", str(out / "gpu_kernels.json")]
     found = execute([kernels, *small, *to], record, log, None, 300)
-    record.add(step_of("benchmark: kernels, on the double", *found))
+    record.add(step_of("benchmark: kernels, on the emulator", *found))
     all_reduce(record, log, None, out, on_double())
 
 

@@ -19,7 +19,7 @@ try:
 except ImportError as error:
     raise ImportError(
         f"byzccl's extension does not load beside torch {torch.__version__}; it does beside the "
-        "minor version that it was built with. Build it anew: pip install --no-build-isolation "
+        "minor version that it was built with. Rebuild it: pip install --no-build-isolation "
         f"--force-reinstall --no-deps . ({error})"
     ) from error
 

@@ -17,10 +17,10 @@ struct Bulyan : DistanceRule {
       .name = "bulyan",
       .bound = kBulyanBound,
       .advice =
-          "Krum's choices, then trimmed by column; for few bad ranks; order of ranks counts if f "
-          "<= 2",
+          "Krum's choices, trimmed coordinate-wise; for few bad ranks; rank order matters if f <= "
+          "2",
       .summary =
-          "Krum's choice n - 2 f times, then by column the mean of the values nearest to the "
+          "Krum's choice n - 2 f times, then the coordinate-wise mean of the values nearest to the "
           "median.",
       .details =
           "For f = 1 and 2 the output depends on the order of the ranks, by definition: the last "

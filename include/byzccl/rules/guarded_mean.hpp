@@ -20,13 +20,14 @@ struct GuardedMean : DistanceRule {
       .name = "guarded_mean",
       .bound = kHonestMajority,
       .advice =
-          "the plain mean unless a vector lies far out; against faults, not against attackers",
+          "the plain mean unless a vector is an outlier; against faults, not against attackers",
       .summary =
-          "The mean of the vectors that are not far out; with none far out bit for bit the plain "
+          "The mean of the vectors that are not outliers; without outliers, bitwise the plain "
           "mean.",
       .details =
-          "Far out is a vector that must look farther than `threshold` times the typical squared "
-          "distance to see n - f - 1 others. Of this library.",
+          "An outlier is a vector that must look farther than `threshold` times the typical "
+          "squared "
+          "distance to see n - f - 1 others. The rule originates in this library.",
       .parameters = kParameters};
 
   static void complete(const Rule& rule, Plan& plan) {

@@ -30,9 +30,10 @@ struct MultiBulyan : DistanceRule {
       .name = "multi_bulyan",
       .bound = kBulyanBound,
       .advice =
-          "Multi-Krum's means of ever fewer vectors, then trimmed by column; Garfield's bulyan",
+          "Multi-Krum's means of ever fewer vectors, trimmed coordinate-wise; Garfield's bulyan",
       .summary =
-          "Multi-Krum's mean of ever fewer vectors, then by column the values nearest to the "
+          "Multi-Krum's mean of ever fewer vectors, then in each coordinate the values nearest to "
+          "the "
           "median.",
       .details =
           "It is what Garfield calls bulyan. El Mhamdi, Guerraoui, Rouault, \"Fast and Robust "

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-# The device double, and the kernels compiled against it by the host compiler.
+# The CUDA emulator, and the kernels compiled against it by the host compiler.
 find_package(Threads REQUIRED)
 file(GLOB double_sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER double_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own

@@ -58,7 +58,7 @@ def test_sparse_embeddings_that_ddp_manages():
         with pytest.raises(byzccl.InvalidArgument, match=r"sparse=True: words\.weight"):
             byzccl.ddp.robustify(ddp, "median")
         net.words.requires_grad_(False)  # too late: the Reducer has it
-        with pytest.raises(byzccl.InvalidArgument, match="build DDP anew"):
+        with pytest.raises(byzccl.InvalidArgument, match="rebuild DDP"):
             byzccl.ddp.robustify(ddp, "median")
 
     run(1, body)

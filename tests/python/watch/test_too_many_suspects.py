@@ -108,7 +108,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
 
     ((step, suspects, said),) = set(run(N, body, limit=90))
     assert (step, suspects) == (64 if late else 20, (1, 3))
-    why = r"\(\S+\) was far out in 10 steps in a row, and in step {} [\d,]+ times farther out"
+    why = r"\(\S+\) was an outlier in 10 steps in a row, and in step {} [\d,]+ times farther out"
     assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: ")
     assert re.search(f"rank 1 {why.format(9)}.*; rank 3 {why.format(19)}", said)
     assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said

@@ -90,7 +90,7 @@ def not_enforced(rule: str, sight: Sight) -> str:
 def lasting_reason(spell: Spell) -> str:
     """Explains why a rank is not an outlier by mere chance, like reason()."""
     return (
-        f"was far out in {spell.steps} steps in a row, and in step {spell.last} "
+        f"was an outlier in {spell.steps} steps in a row, and in step {spell.last} "
         f"{_farther(spell.times_farther)}"
     )
 

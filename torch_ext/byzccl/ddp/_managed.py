@@ -26,7 +26,7 @@ def check_alone(model: DistributedDataParallel) -> None:
     advice = [text for part, text in _ADVICE.items() if part in name]
     raise InvalidArgument(
         f"the model has a communication hook already ({name}), and DDP takes one: "
-        + (advice[0] if advice else "build DDP anew, without it")
+        + (advice[0] if advice else "rebuild DDP without it")
     )
 
 
@@ -53,7 +53,7 @@ def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
     except RuntimeError as error:  # the Reducer cannot create zeros for sparse gradients
         raise InvalidArgument(
             "gradients must be dense: an embedding with sparse=True was frozen after DDP had been "
-            "built; build DDP anew"
+            "built; rebuild DDP"
         ) from error
     return [parameter for bucket in buckets for parameter in bucket.parameters()]
 

@@ -57,7 +57,7 @@ class RobustDDPStrategy(DDPStrategy):
                 self.robust.load_state_dict(robust_state.with_own_part(state, own))
             # Lightning may resume with a different number of ranks.
             except InvalidArgument as error:
-                warnings.warn(f"byzccl begins anew: {error}", UserWarning, stacklevel=2)
+                warnings.warn(f"byzccl restarts its state: {error}", UserWarning, stacklevel=2)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
         filepath, *more = where or (options.pop("filepath"),)
