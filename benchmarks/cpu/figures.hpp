@@ -6,8 +6,8 @@
 #include <functional>
 
 #include "benchmarks/common/figure.hpp"
-#include "benchmarks/cpu/rates.hpp"
 #include "benchmarks/common/stopwatch.hpp"
+#include "benchmarks/cpu/rates.hpp"
 #include "benchmarks/cpu/vectors.hpp"
 
 namespace byzccl::bench {

@@ -3,8 +3,8 @@
 
 #pragma once
 
-#include "benchmarks/gpu/timer.hpp"
 #include "benchmarks/cpu/rates.hpp"
+#include "benchmarks/gpu/timer.hpp"
 
 namespace byzccl::bench {
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The digests of messages. The known answers are those of tests/python/support/message_digest.py, which
-// follows the definition in plain integers.
+// The digests of messages. The known answers are those of tests/python/support/message_digest.py,
+// which follows the definition in plain integers.
 
 #include <cstddef>
 #include <cstdint>

@@ -44,7 +44,8 @@ Names split(std::string_view text, char mark) {
 std::size_t bytes_of(std::string_view type) { return std::stoul(std::string(type.substr(1))) / 8; }
 
 [[noreturn]] void refuse(std::string_view text) {
-  throw std::runtime_error("PTX that tests/emulators/ptx_on_cpu does not know: " + std::string(text));
+  throw std::runtime_error("PTX that tests/emulators/ptx_on_cpu does not know: " +
+                           std::string(text));
 }
 
 class Parser {

@@ -7,10 +7,10 @@
 #include <string_view>
 #include <utility>
 
+#include "byzccl/recovery_errors.hpp"
 #include "c10d_on_threads/c10d.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "support/passing_transport.hpp"
-#include "byzccl/recovery_errors.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
