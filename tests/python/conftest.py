@@ -26,21 +26,26 @@ torch.set_num_threads(1)
 if torch.cuda.device_count() == 0:
     torch.ones(1, requires_grad=True).sum().backward()
 
-TAKEN: set[Path] = set()
-"""Test files that this process runs."""
 
-
-def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
-    """Leaves out the files that another process has taken, where .ci/pytest runs two."""
+def pytest_runtestloop(session: pytest.Session) -> bool | None:
+    """Runs the files that no other process has taken, where .ci/pytest runs two."""
     folder = os.environ.get("BYZCCL_TAKEN_FILES")
-    if folder is None or item.path in TAKEN:
+    if folder is None or session.testsfailed:  # pytest's own loop reports errors of collection
         return None
-    try:
-        (Path(folder) / item.path.name).touch(exist_ok=False)
-    except FileExistsError:
-        return True
-    TAKEN.add(item.path)
-    return None
+    files: dict[Path, list[pytest.Item]] = {}
+    for item in session.items:
+        files.setdefault(item.path, []).append(item)
+    for path, items in files.items():
+        try:
+            (Path(folder) / path.name).touch(exist_ok=False)
+        except FileExistsError:
+            continue
+        # The next file is not known yet, so the last test of a file tears down all fixtures.
+        for item, following in zip(items, [*items[1:], None], strict=True):
+            item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
+            if session.shouldfail:
+                raise session.Failed(session.shouldfail)
+    return True
 
 
 @pytest.fixture
