@@ -19,7 +19,7 @@ CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(BYZCCL_CUDA)
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.hpp' '*.cpp' '*.cu' '*.cuh'
 TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
-       --extra-arg=-Wno-unknown-warning-option
+       --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
 # gcc's TSan cannot start under more address randomisation than it knows; where the machine lets
 # us, it runs without any.
 NO_ASLR := $(shell setarch $$(uname -m) -R true 2>/dev/null && echo setarch $$(uname -m) -R)
@@ -190,7 +190,7 @@ lint: setup
 
 tidy-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
-	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF -DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON >/dev/null
+	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF >/dev/null
 
 tidy: tidy-setup
 	$(call stage,clang-tidy)
