@@ -100,7 +100,9 @@ def doubles(record: Record, log: Path) -> None:
     """The same tests on the device emulator."""
     for program in build.doubles():
         command = [str(build.place_of(program, None))]
-        record.add(step_of(f"{program}, on the emulator", *execute(command, record, log, None, 300)))
+        record.add(
+            step_of(f"{program}, on the emulator", *execute(command, record, log, None, 300))
+        )
 
 
 def benchmarks_on_double(record: Record, log: Path, out: Path) -> None:

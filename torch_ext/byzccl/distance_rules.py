@@ -88,7 +88,8 @@ class Mda(Rule):
 
 @dataclass(frozen=True, repr=False)
 class Bulyan(Rule):
-    """Krum's choice n - 2 f times, then by column the mean of the values nearest to the median.
+    """Krum's choice n - 2 f times, then the coordinate-wise mean of the values nearest to the
+    median.
 
     Needs n >= 4 f + 3. For f = 1 and 2 the output depends on the order of the ranks, by definition:
     the last choices go by the nearest neighbour alone, and two mutually nearest vectors always tie.
@@ -104,7 +105,8 @@ class Bulyan(Rule):
 
 @dataclass(frozen=True, repr=False)
 class MultiBulyan(Rule):
-    """Multi-Krum's mean of ever fewer vectors, then by column the values nearest to the median.
+    """Multi-Krum's mean of ever fewer vectors, then in each coordinate the values nearest to the
+    median.
 
     Needs n >= 4 f + 3. It is what Garfield calls bulyan. El Mhamdi, Guerraoui, Rouault, "Fast and
     Robust Distributed Learning in High Dimension", SRDS 2020.
@@ -256,10 +258,10 @@ class CenteredClipping(Rule):
 
 @dataclass(frozen=True, repr=False)
 class GuardedMean(Rule):
-    """The mean of the vectors that are not far out; with none far out bit for bit the plain mean.
+    """The mean of the vectors that are not outliers; without outliers, bitwise the plain mean.
 
-    Needs n >= 2 f + 1. Far out is a vector that must look farther than `threshold` times the
-    typical squared distance to see n - f - 1 others. Of this library.
+    Needs n >= 2 f + 1. An outlier is a vector that must look farther than `threshold` times the
+    typical squared distance to see n - f - 1 others. The rule originates in this library.
 
     Args:
         f: Byzantine vectors tolerated; no more than f are ever left out.
