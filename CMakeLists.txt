@@ -28,7 +28,7 @@ if(NOT CMAKE_BUILD_TYPE)
 endif()
 
 # Most of a file's compile time goes into its headers, so `batch` files are compiled as one. `make tidy`
-# turns that off, and thereby notices a missing #include.
+# turns that off, and thereby notices a missing #include in the files that it checks.
 function(byzccl_unity_build batch)
   set_target_properties(${ARGN} PROPERTIES UNITY_BUILD ${BYZCCL_UNITY} UNITY_BUILD_BATCH_SIZE ${batch})
 endfunction()
