@@ -19,8 +19,8 @@ class Optimizer;
 namespace byzccl::torch {
 
 struct RendezvousOptions {
-  /// How long one process may keep the others waiting. A rejoining process waits twice as long for
-  /// the current step to end.
+  /// How long one process may keep the others waiting. A rejoining process waits six times as long
+  /// for the current step to end.
   std::chrono::milliseconds timeout{300'000};
   /// The minimum group size; a group also always has more than half of the job's processes. Set it
   /// to the number that the rule needs, so that too few survivors wait for lost processes.
@@ -65,7 +65,8 @@ class Rendezvous {
   /// @param module     a torch::nn::Module
   /// @param optimizer  torch's SGD, Adam, AdamW, Adagrad or RMSprop
   /// @throws InvalidArgument  before waiting, for any other optimizer or a tensor that is not dense
-  /// @throws TransportError   if no group can be formed: no process arrived for twice the timeout
+  /// @throws TransportError   if no group can be formed: no process arrived for six timeouts, or
+  ///                          for two before the first group
   /// @throws DriftError       if no majority holds the same state, or too few hold the latest step
   /// @throws MismatchError    if the ranks' tensors differ in name, shape or dtype
   template <class Module>

@@ -111,7 +111,7 @@ class Rendezvous:
             rank: this process's rank in the job. A restarted process keeps its rank.
             size: how many processes the job has, lost ones included.
             timeout: how long one process may keep the others waiting. A rejoining process waits
-                twice as long for the end of a step.
+                six times as long for the end of a step.
             least: the minimum size of a group. A group also always needs more than half of the
                 job's processes. Pass the number that the rule needs, so that too few survivors wait
                 for the lost processes.
@@ -225,7 +225,8 @@ class Rendezvous:
 
         Raises
 
-        - TransportError if no such group can be formed: no process arrived for twice the timeout
+        - TransportError if no such group can be formed: no process arrived for six timeouts, or
+          for two before the first group
         - DriftError if no majority holds the same state or too few processes hold the latest step,
           and the other errors of check_replicas
         """

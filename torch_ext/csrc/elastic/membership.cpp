@@ -19,7 +19,11 @@ namespace {
 
 /// Stands for the group before the first one.
 const std::string kBeforeFirst = "first";
-/// The longest timeout. Six times this value must not overflow the clock.
+/// How many timeouts a process waits for the next arrival. Once the job has had a group, the others
+/// may be stuck in Gloo, which waits five timeouts when it connects to a process that has died.
+constexpr int kTimeoutsForFirstGroup = 2;
+constexpr int kTimeoutsForLaterGroups = 6;
+/// The longest timeout. Those multiples of it must not overflow the clock.
 constexpr std::chrono::milliseconds kLongestWait = std::chrono::hours(24 * 365);
 /// The pause between two polls, per four ranks. In total the store then gets 40 requests per second
 /// and rank.
@@ -99,11 +103,8 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
   if (waiting.empty()) wanted.insert(all.begin(), all.end());
   for (int losses = 1;; ++losses) {
     process.leave();
-    // A process may hang in an old group for one timeout, and Gloo waits five times as long when it
-    // connects to a process that has died.
-    const auto patience = (losses == 1 ? 2 : 6) * timeout_;
     const std::string name = heartbeat_name({step, is_survivor_});
-    const Formation formation = gather(wanted, name, patience, process);
+    const Formation formation = gather(wanted, name, process);
     try {
       const Group group = form(formation, process);
       is_survivor_ = group.votes;  // a non-voter's state is incomplete until it has entered
@@ -120,11 +121,11 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
 
 /// Waits for the next group that includes this process. The first group needs all processes.
 Membership::Formation Membership::gather(const std::set<int>& wanted, const std::string& name,
-                                         std::chrono::milliseconds patience,
                                          const Process& process) {
   const recovery::Heartbeat heartbeat(timed_store_, rank_, name);
   recovery::HeartbeatMonitor monitor(timed_store_, size_);
   recovery::HeartbeatNames here;
+  auto patience = kTimeoutsForFirstGroup * timeout_;
   while (monitor.quiet() < patience) {
     if (process.interrupt) process.interrupt();
     const Formation last = newest(name);
@@ -133,6 +134,7 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
     // Members of the last group keep sending heartbeats until they have read its list.
     std::erase_if(here, [&](const auto& one) { return lists(last.names, one.first, one.second); });
     const bool is_first = last.id == kBeforeFirst;
+    if (!is_first) patience = kTimeoutsForLaterGroups * timeout_;
     if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, monitor.quiet()))) {
       timed_store_.put_first(last.id + "/next", new_formation(here));
       continue;

@@ -60,8 +60,8 @@ class Membership {
   /// @param left     the surviving ranks of the current group
   /// @param waiting  the processes whose heartbeats those ranks have seen
   /// @param step     the step that this process holds
-  /// @throws TransportError if no process arrives for twice the timeout; DriftError as
-  ///         state_sources(); any other exception that `process` throws
+  /// @throws TransportError as Rendezvous::join(); DriftError as state_sources(); any other
+  ///         exception that `process` throws
   std::int64_t join(const std::vector<int>& left, const std::vector<int>& waiting,
                     std::int64_t step, const Process& process);
 
@@ -73,8 +73,7 @@ class Membership {
     bool is_first = false;
   };
 
-  Formation gather(const std::set<int>& wanted, const std::string& name,
-                   std::chrono::milliseconds patience, const Process& process);
+  Formation gather(const std::set<int>& wanted, const std::string& name, const Process& process);
   bool may_lack_some(const recovery::HeartbeatNames& here, const std::set<int>& wanted,
                      Clock::duration quiet) const;
   Formation newest(const std::string& name);

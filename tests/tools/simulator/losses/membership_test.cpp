@@ -9,9 +9,11 @@
 #include <byzccl/recovery_errors.hpp>
 #include <chrono>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "c10d_on_threads/c10d.hpp"
@@ -41,7 +43,10 @@ class Process {
 
   /// Returns the step that the process holds afterwards, or nothing if it entered no group.
   std::optional<std::int64_t> join(std::int64_t step) {
-    const auto enter = [&](const Membership::Group& group) { return vote(group, step); };
+    const auto enter = [&](const Membership::Group& group) {
+      if (const auto connect = std::exchange(connect_once, nullptr)) connect();
+      return vote(group, step);
+    };
     try {
       return membership_.join({}, {}, step, {[] {}, enter, nullptr, [this] { check_alive(); }});
     } catch (const Killed&) {
@@ -54,6 +59,7 @@ class Process {
   }
 
   Deadline death = Deadline::max();
+  std::function<void()> connect_once;  ///< runs when the process next enters a group
 
  private:
   class Keys final : public recovery::KeyStore {
@@ -169,6 +175,25 @@ TEST_CASE("Processes that are killed while they join take nobody back to an earl
     recovered += 2 * std::ranges::count(steps, kCommitted) > std::ssize(steps) ? 1 : 0;
   }
   CHECK(recovered == kSeeds);
+}
+
+TEST_CASE("A restarted process waits for survivors that Gloo holds up for five timeouts") {
+  constexpr int kSize = 4;
+  const Simulation simulation(1);
+  JobStore job(1);
+  std::vector<std::optional<std::int64_t>> steps(kSize);
+  on_all(kSize, [&](int rank) {
+    auto process = std::make_unique<Process>(job, rank, kSize);
+    process->join(0);
+    process->connect_once = [rank] {
+      if (rank == 0) throw Killed{};
+      pause_for(5 * kTimeout);
+      throw TransportError("Gloo could not connect to rank 0");
+    };
+    steps[rank] = process->join(kCommitted);
+    if (rank == 0) steps[rank] = Process(job, rank, kSize).join(0);
+  });
+  CHECK(std::ranges::count(steps, kCommitted) == kSize);
 }
 
 }  // namespace
