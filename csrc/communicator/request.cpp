@@ -31,9 +31,8 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
       BYZCCL_CHECK(!plan.needs_previous || options.parts == 1, request.call.rule_text,
                    " needs its previous output, which vectors in parts do not have");
       const Ballot& ballot = request.ballot;
-      check_ballot(ballot, request.call.rule, n / options.ranks_per_voter);
-      BYZCCL_CHECK(options.parts == 1 ||
-                       (ballot.vote.participates && !ballot.vote.weight && ballot.ignored.empty()),
+      check_ballot(ballot, request.call.rule, voters);
+      BYZCCL_CHECK(options.parts == 1 || (ballot.vote.participates && !ballot.vote.weight),
                    "vectors in parts have no weights, and all participate");
       collective::write_ballot(ballot, header);
     }

@@ -338,8 +338,11 @@ std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, 
   Votes votes = options_.parts > 1 ? plain_votes(vectors_.size())
                                    : count_votes(collective::votes_of(headers_),
                                                  collective::weight_cap_of(headers_.front()));
-  const int ignored = static_cast<int>(collective::ignored_by(headers_.front()).size());
-  Plan plan = byzccl::plan(request.call.rule, votes, ignored);
+  const std::vector<int> ignored = collective::ignored_by(headers_.front());
+  if (options_.parts > 1) {
+    for (const int vector : ignored) std::erase(votes.voters, vector);
+  }
+  Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
   plan.step = request.step;
   if (task.adds()) {
     auto fused = fusing_.make_reduction(tools, {request.call, plan, votes, task.bucket, whole});

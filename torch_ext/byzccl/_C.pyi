@@ -113,6 +113,7 @@ class Ballot:
         enforce: bool = True,
         exact: bool = False,
         finds_zeros: bool = False,
+        ignored: Sequence[int] = (),
     ) -> None: ...
 
 class Wire:

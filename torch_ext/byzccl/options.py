@@ -8,7 +8,7 @@ arguments into these objects first, and passes the objects on.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, TypeAlias, TypeVar
@@ -232,9 +232,14 @@ class StepOptions:
             momentum=number_of(self.momentum, "momentum"),
         )
 
-    def _ballot(self, finds_zeros: bool = False) -> _C.Ballot:
+    def _ballot(self, finds_zeros: bool = False, ignored: Sequence[int] = ()) -> _C.Ballot:
         return _C.Ballot(
-            self.participating, self.weights, self.weight_cap, self.enforce, finds_zeros=finds_zeros
+            self.participating,
+            self.weights,
+            self.weight_cap,
+            self.enforce,
+            finds_zeros=finds_zeros,
+            ignored=ignored,
         )
 
 

@@ -78,6 +78,35 @@ TEST_CASE("Every rule makes of vectors in parts what aggregate() makes of whole 
   });
 }
 
+TEST_CASE("An ignored vector is left out with all its parts") {
+  constexpr int kIgnored = 1;
+  std::vector<Bytes> others;
+  for (int i = 0; i < kVectors; ++i) {
+    if (i != kIgnored) others.push_back(vector(i));
+  }
+  const Bytes mean = test::expected_of(others, kPart * kParts, kF32, Rule::parse("mean")).out;
+  const auto options = GENERATE(
+      CommunicatorOptions{.parts = kParts},
+      CommunicatorOptions{.algorithm = Algorithm::kRing, .parts = kParts},
+      CommunicatorOptions{.algorithm = Algorithm::kSketched, .parts = kParts},
+      CommunicatorOptions{.integrity = Integrity::kAudited, .audit_rate = 1, .parts = kParts});
+  test::run(kRanks, options, [&](Communicator& communicator) {
+    const int part = communicator.rank() % kParts;
+    Bytes own = part_of(vector(communicator.rank() / kParts), part);
+    const auto reduce = [&](int ignored) {
+      // The ignored vector is the one that the rule tolerates, so all others count.
+      const Rule rule = Rule::parse("guarded_mean(f=1)");
+      return communicator.all_reduce(own.data(), kPart, kF32, rule, nullptr,
+                                     {.ignored = {ignored}});
+    };
+    expect(reduce(kIgnored).report().participating == std::vector{0, 2, 3, 4}, "participating");
+    expect(near(own, part_of(mean, part)), "the mean of the others");
+    expect(test::message_of<InvalidArgument>([&] { reduce(kVectors).wait(); }) ==
+               "ignored ranks must be in [0, 5), got 5",
+           "it counts vectors");
+  });
+}
+
 TEST_CASE("A rank that holds a part and does not come is named by all") {
   std::vector<std::vector<int>> suspects(6);
   auto ends = local_transports(6);

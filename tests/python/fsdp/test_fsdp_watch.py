@@ -146,6 +146,8 @@ def test_an_ignored_one_has_no_say_until_it_is_released(replicated):
                 robust.watch.release(2)
             train(model, rank, 1)
             weights.append(robust.report().weights[2].item() > 0)
+            assert (2 in robust.report().participating) == weights[-1]
+            assert not robust.report().broken
         assert robust.suspects() == ()
         return weights
 

@@ -95,7 +95,7 @@ class Selections:
 
     def ballot(self) -> _C.Ballot:
         """Returns this rank's ballot for the next selection."""
-        return self.step._ballot(finds_zeros=True)
+        return self.step._ballot(finds_zeros=True, ignored=self.watched.ignored)
 
     def enter(self) -> None:
         """Called before FSDP reduces a parameter group. Begins a step in a new backward pass."""
@@ -128,7 +128,7 @@ class Selections:
                 self._tamper(gradient)
             except Exception as error:  # the other ranks still wait for this gradient
                 self.fail_later(error)
-        self.watched.begin(gradient)
+        self.watched.reads_late = gradient.is_cuda
 
     def select(
         self, name: str, start: Callable[[str], Pending], measure: Callable[[str], Pending]

@@ -4,11 +4,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
-
-import torch
 
 from byzccl import _C
 from byzccl._watch.self_report import SelfReport
@@ -78,17 +76,13 @@ class WatchedSelections:
         self._voter = voter
         self._step = 0
         self._kept: deque[Selected] | None = None
-        self._late = False
+        self.reads_late = False
+        """Whether the gradients are on a GPU."""
         self._every = 0
         self._first = 0
         self._measuring = ""
-        self._ignored: Collection[int] = ()
-
-    def begin(self, gradient: torch.Tensor) -> None:
-        """Called before `gradient` is sent. Fills it with NaN if this voter is ignored."""
-        self._late = gradient.is_cuda
-        if self._voter in self._ignored:
-            gradient.fill_(torch.nan)  # the rule leaves out what is not finite
+        self.ignored: Sequence[int] = ()
+        """The voters that all ranks leave out."""
 
     def measuring(self) -> str | None:
         """Returns the extra rule that measures distances in this step, or None."""
@@ -111,7 +105,7 @@ class WatchedSelections:
             return ()
         if kept[-1].step == self._step:
             self._step += 1
-        if self._late and not all and self._step - kept[0].step < _LATE:
+        if self.reads_late and not all and self._step - kept[0].step < _LATE:
             return ()
         found = [selected for selected in kept if selected.step >= first]
         kept.clear()
@@ -121,4 +115,4 @@ class WatchedSelections:
         self._every, self._measuring, self._first = every, rule.text, self._step
 
     def ignore(self, ranks: Sequence[int]) -> None:
-        self._ignored = frozenset(ranks)
+        self.ignored = tuple(ranks)

@@ -151,8 +151,8 @@ void bind_communicator(py::module_& m) {
 
   py::class_<byzccl::Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
-                       bool enforce, bool exact, bool finds_zeros) {
-             byzccl::Ballot ballot{{participates, weight}, weight_cap};
+                       bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored) {
+             byzccl::Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
              ballot.enforce = enforce;
              ballot.exact = exact;
              ballot.finds_zeros = finds_zeros;
@@ -160,7 +160,8 @@ void bind_communicator(py::module_& m) {
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
            py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
-           py::arg("exact") = false, py::arg("finds_zeros") = false);
+           py::arg("exact") = false, py::arg("finds_zeros") = false,
+           py::arg("ignored") = std::vector<int>());
 
   const py::class_<Job> job(m, "Job");  // opaque: from a Membership, for survive()
 
