@@ -25,6 +25,7 @@ target_include_directories(bench_figures PUBLIC ${PROJECT_SOURCE_DIR})
 target_include_directories(bench_figures SYSTEM PUBLIC
   ${CLI11_INCLUDE_DIR} ${NLOHMANN_JSON_INCLUDE_DIR})
 target_link_libraries(bench_figures PUBLIC byzccl::byzccl Threads::Threads PRIVATE byzccl_flags)
+byzccl_unity_build(16 bench_figures)
 
 add_executable(byzccl_kernels_bench cpu/figures.cpp cpu/kernels.cpp cpu/rates.cpp cpu/vectors.cpp)
 target_include_directories(byzccl_kernels_bench SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
@@ -44,8 +45,8 @@ target_link_libraries(byzccl_sketch_rate PRIVATE bench_figures byzccl_flags ${HW
 add_executable(byzccl_selection_cost cpu/selection_cost.cpp cpu/vectors.cpp)
 target_link_libraries(byzccl_selection_cost PRIVATE bench_figures byzccl_flags)
 
-set(gpu_bench_sources device.cpp figures.cpp fused.cpp goals.cpp kernels.cpp rates.cpp
-  selection.cpp timer.cpp vectors.cpp)
+set(gpu_bench_sources device.cpp figures.cpp goals.cpp kernels.cpp rates.cpp
+  timer.cpp vectors.cpp)
 list(TRANSFORM gpu_bench_sources PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/gpu/)
 if(TARGET byzccl_cuda)
   add_subdirectory(gpu)

@@ -35,9 +35,13 @@ endif()
 target_precompile_headers(test_support PRIVATE
   <algorithm> <chrono> <cmath> <functional> <memory> <string> <thread> <vector>
   ${CMAKE_CURRENT_SOURCE_DIR}/cpp/support/catch.hpp)
-set_source_files_properties(cpp/support/main.cpp PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
+byzccl_unity_build(16 test_support)
+# device_support replaces this file's functions, so they need an object of their own.
+set_source_files_properties(cpp/support/checked_ranks.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+set_source_files_properties(cpp/support/main.cpp cpp/support/checkout.cpp PROPERTIES
+  SKIP_PRECOMPILE_HEADERS ON SKIP_UNITY_BUILD_INCLUSION ON)
 # One file alone knows where the checkout is: a compiler cache serves the others in any folder.
-set_source_files_properties(cpp/support/checkout.cpp PROPERTIES SKIP_PRECOMPILE_HEADERS ON
+set_source_files_properties(cpp/support/checkout.cpp PROPERTIES
   COMPILE_DEFINITIONS BYZCCL_CHECKOUT="${PROJECT_SOURCE_DIR}")
 # gcc forgets that precompiled headers are the system's, and tells us of its own false alarms about
 # std::string.
@@ -81,6 +85,8 @@ function(add_test_program source)
   add_executable(${name} ${source})
   target_link_libraries(${name} PRIVATE ${arg_LIBRARIES} test_support)
   target_precompile_headers(${name} REUSE_FROM test_support)
+  # A test's own code compiles in about half the time of -O1. The libraries do most of the work.
+  set_source_files_properties(${source} PROPERTIES COMPILE_OPTIONS -Og)
   add_test(NAME ${name} COMMAND ${name} ${arg_CASES})
   set_tests_properties(${name} PROPERTIES TIMEOUT ${test_seconds})
   label_if_quick(${name} ${name})
@@ -109,6 +115,7 @@ list(FILTER simulator_sources EXCLUDE REGEX "(_test|/simulate)\\.cpp$")
 add_library(simulator STATIC ${simulator_sources})
 target_link_libraries(simulator PUBLIC test_support)
 target_precompile_headers(simulator REUSE_FROM test_support)
+byzccl_unity_build(16 simulator)
 add_executable(simulate tools/simulator/simulate.cpp)
 target_link_libraries(simulate PRIVATE simulator)
 # Each range takes all cores, so nothing runs beside it. `make nightly` plays many more seeds.
@@ -143,6 +150,7 @@ target_link_libraries(losses PUBLIC simulator)
 target_include_directories(losses PUBLIC emulators)
 target_include_directories(losses SYSTEM PUBLIC emulators/c10d_on_threads/include)
 target_precompile_headers(losses REUSE_FROM test_support)
+byzccl_unity_build(16 losses)
 add_executable(simulate_losses tools/simulator/losses/simulate_losses.cpp)
 target_link_libraries(simulate_losses PRIVATE losses)
 add_test(NAME simulate_losses COMMAND simulate_losses 0:${loss_seeds})

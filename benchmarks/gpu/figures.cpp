@@ -1,25 +1,178 @@
 // SPDX-License-Identifier: MIT
 #include "benchmarks/gpu/figures.hpp"
 
+#include <cuda_runtime_api.h>
 #include <algorithm>
 #include <byzccl/cuda.hpp>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/grid.hpp>
+#include <byzccl/rules/select.hpp>
+#include <chrono>
 #include <cmath>
+#include <cstddef>
+#include <memory>
+#include <span>
 #include <utility>
 #include <vector>
 
 #include "benchmarks/common/cases.hpp"
-#include "benchmarks/gpu/fused.hpp"
+#include "benchmarks/gpu/device.hpp"
 #include "benchmarks/gpu/goals.hpp"
 #include "benchmarks/gpu/loops.hpp"
-#include "benchmarks/gpu/selection.hpp"
+#include "csrc/device/cuda/cuda_device.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/device/device.hpp"
+#include "kernels/fused/launch_fused.hpp"
 #include "kernels/integrity/launch_integrity.hpp"
 #include "kernels/launch.hpp"
+#include "tests/cuda/support/rank_streams.hpp"
 
 namespace byzccl::bench {
 namespace {
+
+// A plan's selection on the device, with the distance matrix D precomputed so that it can repeat.
+
+class Selection {
+ public:
+  Selection(const Plan& plan, const Rows& rows, cudaStream_t stream);
+
+  /// Enqueues the one kernel.
+  void select() const;
+  const rules::Decision& decision() const { return decision_; }
+
+ private:
+  const Plan plan_;
+  const DType dtype_;
+  const cudaStream_t stream_;
+  std::shared_ptr<void> memory_;     // of the decision
+  std::shared_ptr<void> distances_;  // D [lines, n]
+  std::shared_ptr<void> scratch_;
+  rules::Decision decision_;
+};
+
+Selection::Selection(const Plan& plan, const Rows& rows, cudaStream_t stream)
+    : plan_(plan),
+      dtype_(rows.dtype),
+      stream_(stream),
+      memory_(cuda::allocate(rules::decision_bytes(plan), stream)),
+      scratch_(cuda::allocate(rules::select_scratch_bytes(plan), stream)),
+      decision_(rules::decision_at(plan, memory_.get())) {
+  const auto device = cuda::make_device(stream);
+  device->clear(memory_.get(), rules::decision_bytes(plan));
+  const std::int64_t tile = rules::grid(rows.columns, plan.ranks).tile;
+  const std::size_t n = static_cast<std::size_t>(plan.n);
+  if (plan.needs_norms) {
+    const auto norms = device->allocate(n * sizeof(double));
+    device->norms(plan, rows, tile, static_cast<double*>(norms.get()));
+    device->scale(plan, static_cast<double*>(norms.get()), decision_);
+  }
+  if (!plan.needs_distances) return;
+  const std::size_t pairs = static_cast<std::size_t>(rules::pair_count(plan.lines));
+  const auto sums = device->allocate((pairs + 1) * sizeof(double));
+  distances_ = device->allocate(static_cast<std::size_t>(plan.lines) * n * sizeof(double));
+  device->pairwise_distances(plan, decision_, rows, tile, static_cast<double*>(sums.get()));
+  device->assemble(static_cast<const double*>(sums.get()), 1, plan.lines, plan.n,
+                   static_cast<double*>(distances_.get()));
+}
+
+void Selection::select() const {
+  kernels::select(plan_, {static_cast<const double*>(distances_.get()), dtype_}, decision_,
+                  scratch_.get(), stream_);
+}
+
+// A fused all-reduce whose ranks share one GPU. Each rank is a stream with its own SMs.
+
+class FusedRanks {
+ public:
+  /// @param x       [plan.n] the ranks' vectors; they stay as they are
+  /// @param stream  in whose order all of it is
+  FusedRanks(const Plan& plan, kernels::FusedShape shape, std::span<const void* const> x,
+             std::int64_t d, DType dtype, cudaStream_t stream);
+
+  /// Enqueues the kernels of all ranks.
+  void reduce();
+  /// @throws Error if the kernels of some ranks did not meet, so that their times mean nothing
+  void check() const;
+
+ private:
+  void* allocate(std::size_t bytes);
+
+  const cudaStream_t stream_;
+  const std::vector<std::shared_ptr<CUstream_st>> streams_;
+  const std::vector<const void*> x_;
+  std::vector<std::shared_ptr<void>> memory_;
+  std::vector<void*> out_;
+  std::vector<void*> control_;
+  std::vector<kernels::FusedCall> calls_;
+  cuda::Event begin_;
+  std::vector<cuda::Event> ends_;
+};
+
+/// So many that all ranks' blocks run at a time: a multiprocessor has room for two, whatever the
+/// kernel.
+int most_blocks(int ranks) {
+  const int share = static_cast<int>(2 * multiprocessors()) / ranks;
+  return std::clamp(share, 1, kernels::kFusedBlocks);
+}
+
+FusedRanks::FusedRanks(const Plan& plan, kernels::FusedShape shape, std::span<const void* const> x,
+                       std::int64_t d, DType dtype, cudaStream_t stream)
+    : stream_(stream),
+      streams_(test::rank_streams(plan.n)),
+      x_(x.begin(), x.end()),
+      ends_(x.size()) {
+  for (std::size_t rank = 0; rank < x_.size(); ++rank) {
+    out_.push_back(allocate(static_cast<std::size_t>(d) * size_of(dtype)));
+    control_.push_back(allocate(kernels::control_bytes()));
+    cuda::check(cudaMemsetAsync(control_.back(), 0, kernels::control_bytes(), stream),
+                "cudaMemsetAsync");
+  }
+  for (int rank = 0; rank < plan.n; ++rank) {
+    kernels::FusedCall call{.plan = plan,
+                            .shape = shape,
+                            .rank = rank,
+                            .d = d,
+                            .dtype = dtype,
+                            .x = x_,
+                            .out = out_,
+                            .control = control_,
+                            .most_blocks = most_blocks(plan.n),
+                            .limit = std::chrono::seconds(5)};
+    call.memory = allocate(kernels::fused_bytes(call));
+    call.outcome = static_cast<rules::Outcome*>(allocate(sizeof(rules::Outcome)));
+    cuda::check(cudaMemsetAsync(call.outcome, 0, sizeof(rules::Outcome), stream),
+                "cudaMemsetAsync");
+    calls_.push_back(call);
+  }
+}
+
+void* FusedRanks::allocate(std::size_t bytes) {
+  memory_.push_back(cuda::allocate(std::max<std::size_t>(bytes, 1), stream_));
+  return memory_.back().get();
+}
+
+void FusedRanks::reduce() {
+  begin_.record(stream_);
+  for (std::size_t rank = 0; rank < calls_.size(); ++rank) {
+    begin_.hold(streams_[rank].get());
+    kernels::fused_all_reduce(calls_[rank], streams_[rank].get());
+    ends_[rank].record(streams_[rank].get());
+  }
+  for (const cuda::Event& end : ends_) end.hold(stream_);
+}
+
+void FusedRanks::check() const {
+  for (std::size_t rank = 0; rank < calls_.size(); ++rank) {
+    unsigned fault = 0;
+    cuda::check(cudaMemcpyAsync(&fault, kernels::fault_word(control_[rank]), sizeof fault,
+                                cudaMemcpyDeviceToHost, stream_),
+                "cudaMemcpyAsync");
+    cuda::synchronize(stream_);
+    if (fault == 0) continue;
+    throw Error(concat("rank ", rank, " missed rank ", kernels::Fault::of(fault).rank,
+                       ": the kernels of ranks on one GPU did not run side by side"));
+  }
+}
 
 /// The device's units compute float32: 16-bit elements are converted first, one operation each, and
 /// float64 operations count twice.

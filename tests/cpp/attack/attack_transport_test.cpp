@@ -5,25 +5,96 @@
 #include <byzccl/attack_transport.hpp>
 #include <byzccl/byzccl.hpp>
 #include <byzccl/rules/grid.hpp>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+#include <functional>
+#include <memory>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/liars.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::test {
 namespace {
 
-using test::Bytes;
-using test::liars::deceived;
-using test::liars::first_column;
-using test::liars::honest;
-using test::liars::kRanks;
-using test::liars::Results;
-using test::liars::scale;
-using test::liars::Setting;
+// An exchange of five ranks of which one lies in its messages, and the same one without the lie.
+
+constexpr int kRanks = 5;
+
+struct Setting {
+  Algorithm algorithm;
+  std::string attack;
+  int liar;
+  DType dtype = DType::kFloat32;
+  std::vector<std::int64_t> adds{5000, 1, 2048};  ///< d of each
+  std::size_t chunk_bytes = std::size_t{4} << 20;
+};
+
+/// [rank][add]: what every rank ends up with.
+using Results = std::vector<std::vector<Bytes>>;
+
+using Alter = std::function<void(Bytes& x, int rank, std::int64_t d)>;
+
+/// Elements [begin, end) of x times `factor`, rounded once.
+void scale(Bytes& x, std::int64_t begin, std::int64_t end, DType dtype, double factor) {
+  with_dtype(dtype, [&]<class T>(Type<T>) {
+    for (std::int64_t c = begin; c < end; ++c) {
+      T value;
+      std::byte* const at = x.data() + static_cast<std::size_t>(c) * sizeof(T);
+      std::memcpy(&value, at, sizeof(T));
+      value = narrow<T>(static_cast<Compute<T>>(factor) * widen(value));
+      std::memcpy(at, &value, sizeof(T));
+    }
+  });
+}
+
+Bytes vector_of(int rank, std::size_t add, const Setting& s) {
+  Bytes x = random_vector(rank, s.adds[add], s.dtype, static_cast<int>(add));
+  if (rank == kRanks - 1) scale(x, 0, s.adds[add], s.dtype, 8);
+  return x;
+}
+
+Results all_reduce(const Setting& s, const std::string& rule,
+                   const std::vector<std::shared_ptr<Transport>>& ends, const Alter& alter) {
+  Results results(kRanks);
+  run(kRanks, [&](int rank) {
+    const auto r = static_cast<std::size_t>(rank);
+    Communicator communicator(ends[r], {.algorithm = s.algorithm, .chunk_bytes = s.chunk_bytes});
+    for (std::size_t a = 0; a < s.adds.size(); ++a) {
+      results[r].push_back(vector_of(rank, a, s));
+      alter(results[r].back(), rank, s.adds[a]);
+    }
+    Exchange exchange = communicator.begin(Rule::parse(rule));
+    for (std::size_t a = 0; a < s.adds.size(); ++a) {
+      exchange.add(results[r][a].data(), s.adds[a], s.dtype);
+    }
+    exchange.finish().wait();
+  });
+  return results;
+}
+
+/// First column of a rank's shard of an add.
+std::int64_t first_column(std::int64_t d, int rank) {
+  return rules::grid(d, kRanks).first_column(rank);
+}
+
+/// Over a transport that deceives. The last rank's vector is eight times as large as the others.
+Results deceived(const Setting& setting, const std::string& rule) {
+  auto ends = local_transports(kRanks);
+  auto& liar = ends[static_cast<std::size_t>(setting.liar)];
+  liar = deceiving_transport(liar, Attack::parse(setting.attack));
+  return all_reduce(setting, rule, ends, [](Bytes&, int, std::int64_t) {});
+}
+
+/// Over an honest one, with the vector x [d] that each rank brings to each add as `alter` leaves
+/// it.
+Results honest(const Setting& setting, const std::string& rule, const Alter& alter) {
+  return all_reduce(setting, rule, local_transports(kRanks), alter);
+}
 
 // One with distances, one with columns, one without both, and pre-aggregations of each kind.
 const std::vector<std::string> kRules{
@@ -35,7 +106,7 @@ void unaltered(Bytes&, int, std::int64_t) {}
 std::vector<Setting> settings(Algorithm algorithm, const std::string& attack) {
   std::vector<Setting> all;
   for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16, DType::kFloat64}) {
-    if (test::kInstrumented && dtype != DType::kFloat16) continue;
+    if (kInstrumented && dtype != DType::kFloat16) continue;
     all.push_back({algorithm, attack, 2, dtype});
   }
   all.push_back({algorithm, attack, 4, DType::kFloat32, {5000}, 512});
@@ -139,10 +210,10 @@ TEST_CASE("A tampering owner reaches every rank that wants its columns") {
       std::vector<Bytes> parts(kRanks, Bytes(kColumns / kRanks * 4));
       std::vector<Bytes> x;
       for (int rank = 0; rank < kRanks; ++rank) {
-        x.push_back(test::random_vector(rank, kColumns, DType::kFloat32));
+        x.push_back(random_vector(rank, kColumns, DType::kFloat32));
       }
       std::vector<Bytes> reduced = x;
-      test::run(kRanks, [&](int rank) {
+      run(kRanks, [&](int rank) {
         const auto r = static_cast<std::size_t>(rank);
         Communicator communicator(ends[r], {});
         communicator
@@ -152,7 +223,7 @@ TEST_CASE("A tampering owner reaches every rank that wants its columns") {
         communicator.reduce(reduced[r].data(), kColumns, DType::kFloat32, Rule::parse(rule), 3)
             .wait();
       });
-      Bytes want = test::expected_of(x, kColumns, DType::kFloat32, Rule::parse(rule)).out;
+      Bytes want = expected_of(x, kColumns, DType::kFloat32, Rule::parse(rule)).out;
       Bytes all;
       for (const Bytes& part : parts) all.insert(all.end(), part.begin(), part.end());
       // Two tiles a shard: each rank wants just what it owns, so nothing passes through the liar.
@@ -172,19 +243,18 @@ TEST_CASE("A liar keeps to the protocol after calls that did not go on") {
     ends[0] = deceiving_transport(ends[0], Attack::parse("tamper(scale=-1)"));  // as it was
     std::vector<Bytes> x;
     for (int rank = 0; rank < 3; ++rank) {
-      x.push_back(test::random_vector(rank, 100, DType::kFloat32));
+      x.push_back(random_vector(rank, 100, DType::kFloat32));
     }
-    const Bytes want =
-        test::expected_of(x, 100, DType::kFloat32, Rule::parse("median"), {.step = 1}).out;
-    test::run(3, [&](int rank) {
+    const Bytes want = expected_of(x, 100, DType::kFloat32, Rule::parse("median"), {.step = 1}).out;
+    run(3, [&](int rank) {
       Communicator communicator(ends[static_cast<std::size_t>(rank)], {.algorithm = algorithm});
       Bytes& mine = x[static_cast<std::size_t>(rank)];
       const Rule rule = Rule::parse(rank == 1 ? "mean" : "median");
-      const std::string message = test::message_of<MismatchError>(
+      const std::string message = message_of<MismatchError>(
           [&] { communicator.all_reduce(mine.data(), 100, DType::kFloat32, rule).wait(); });
-      test::expect(message.starts_with("ranks disagree on rule"), message);
+      expect(message.starts_with("ranks disagree on rule"), message);
       communicator.all_reduce(mine.data(), 100, DType::kFloat32, Rule::parse("median")).wait();
-      test::expect(mine == want, "another result");
+      expect(mine == want, "another result");
     });
   }
 }
@@ -197,10 +267,10 @@ TEST_CASE("A tampering owner alters each add in its own dtype") {
     auto ends = local_transports(3);
     ends[0] = deceiving_transport(ends[0], Attack::parse("tamper"));
     std::vector<Bytes> a(3), b(3);
-    test::run(3, [&](int rank) {
+    run(3, [&](int rank) {
       const auto r = static_cast<std::size_t>(rank);
-      a[r] = test::constant_vector(1, kColumns, first);
-      b[r] = test::constant_vector(1, kColumns, second);
+      a[r] = constant_vector(1, kColumns, first);
+      b[r] = constant_vector(1, kColumns, second);
       Communicator communicator(ends[r], {});
       Exchange exchange = communicator.begin(Rule::parse("krum(f=0)"));
       exchange.add(a[r].data(), kColumns, first);
@@ -208,7 +278,7 @@ TEST_CASE("A tampering owner alters each add in its own dtype") {
       exchange.finish().wait();
     });
     for (const DType dtype : {first, second}) {
-      Bytes want = test::constant_vector(1, kColumns, dtype);
+      Bytes want = constant_vector(1, kColumns, dtype);
       scale(want, 0, rules::grid(kColumns, 3).columns(0), dtype, -1);
       const std::vector<Bytes>& got = dtype == first ? a : b;
       CAPTURE(wide_first, to_text(dtype));
@@ -221,15 +291,15 @@ TEST_CASE("A tampering owner alters each add in its own dtype") {
 TEST_CASE("A deceiving transport sends no payload that it cannot tell the content of") {
   const auto liar = deceiving_transport(local_transports(2)[0], Attack::parse("tamper"));
   const float x = 1;
-  CHECK(test::message_of<Error>([&] { liar->send(1, &x, sizeof(x)); }) ==
+  CHECK(message_of<Error>([&] { liar->send(1, &x, sizeof(x)); }) ==
         "an adversary met a message of 4 bytes without a tag");
 }
 
 TEST_CASE("Only an attack on messages makes a deceiving transport") {
-  CHECK(test::message_of<InvalidArgument>([] {
+  CHECK(message_of<InvalidArgument>([] {
           deceiving_transport(local_transports(1)[0], Attack::parse("alie(z=1)"));
         }).find("alie does not act on messages") == 0);
   CHECK_THROWS_AS(deceiving_transport(nullptr, Attack::parse("tamper")), InvalidArgument);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::test

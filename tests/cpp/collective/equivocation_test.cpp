@@ -4,6 +4,10 @@
 // waits longer than a timeout.
 
 #include <algorithm>
+#include <byzccl/transport.hpp>
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
 #include <cstring>
 #include <functional>
 #include <string>
@@ -11,16 +15,72 @@
 
 #include "csrc/collective/header.hpp"
 #include "support/catch.hpp"
-#include "support/equivocator.hpp"
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::test {
 namespace {
 
+// A rank that tells each peer what a script says: other headers than others, or lies about what it
+// was told.
+
+/// Of the float32 reduction that follow() takes part in: one tile, all of which rank 0 owns.
+constexpr std::int64_t kScriptColumns = 8;
+
+/// A rank's messages to each peer. It waits for nothing but the headers.
+struct Script {
+  std::function<void(int to, collective::Header& header)> header = [](int, collective::Header&) {};
+  /// The headers that it says it has got, its own among them.
+  std::function<void(int to, std::vector<collective::Header>& account)> account = [](int, auto&) {};
+  /// A byte for each rank; empty: none is sent.
+  std::function<void(int to, Bytes& echo)> echo = [](int, Bytes&) {};
+  bool sends_account = true;  ///< where its echo has a 1
+};
+
 using collective::Header;
-using test::Bytes;
-using test::Script;
+
+/// Takes part in one reduction over `end`, in the place of a communicator.
+void follow(const Script& script, Transport& end) {
+  const Deadline deadline = Clock::now() + std::chrono::seconds(30);
+  const int n = end.size();
+  std::vector<Header> got(static_cast<std::size_t>(n));
+  for (int peer = 0; peer < n; ++peer) {
+    if (peer == end.rank()) continue;
+    end.recv(peer, &got[static_cast<std::size_t>(peer)], sizeof(Header), Channel::kHeaders)
+        ->wait(deadline);
+    if (peer != 0) continue;
+    for (int to = 0; to < n; ++to) {  // by now, for another liar may wait for it
+      if (to == end.rank()) continue;
+      Header mine = got[0];
+      mine.rank = end.rank();
+      script.header(to, mine);
+      end.send(to, &mine, sizeof mine, Channel::kHeaders);
+    }
+  }
+  for (int to = 0; to < n; ++to) {
+    if (to == end.rank()) continue;
+    std::vector<Header> account = got;
+    Header& mine = account[static_cast<std::size_t>(end.rank())];
+    mine = got[0];
+    mine.rank = end.rank();
+    script.header(to, mine);
+    script.account(to, account);
+    Bytes echo(got.size());
+    for (std::size_t r = 0; r < echo.size(); ++r) {
+      Header same = mine;
+      same.rank = static_cast<int>(r);
+      echo[r] = std::byte{std::memcmp(&same, &account[r], sizeof same) != 0};
+    }
+    script.echo(to, echo);
+    end.send(to, echo.data(), echo.size(), Channel::kEchoes);
+    const bool differs = std::find(echo.begin(), echo.end(), std::byte{1}) != echo.end();
+    if (differs && script.sends_account) {
+      end.send(to, account.data(), sizeof(Header) * account.size(), Channel::kAccounts);
+    }
+  }
+  const Bytes x = constant_vector(end.rank(), kScriptColumns, DType::kFloat32);
+  end.send(0, x.data(), x.size());
+}
 
 constexpr int kRanks = 5;
 constexpr std::chrono::milliseconds kTimeout{20'000};
@@ -42,22 +102,21 @@ struct Trial {
 /// The fates of the honest ranks, 0 first.
 std::vector<Fate> try_out(const Trial& trial) {
   const int honest = kRanks - static_cast<int>(trial.liars.size());
-  const test::Simulation simulation(1);
+  const Simulation simulation(1);
   auto ends = local_transports(kRanks);
   std::vector<Fate> fates(static_cast<std::size_t>(honest));
-  test::run(kRanks, [&](int rank) {
+  run(kRanks, [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);
     if (rank >= honest) {
-      return test::follow(trial.liars[static_cast<std::size_t>(rank - honest)], *ends[index]);
+      return follow(trial.liars[static_cast<std::size_t>(rank - honest)], *ends[index]);
     }
     Fate& fate = fates[index];
     const auto start = Clock::now();
     {
       Communicator communicator(ends[index], {.algorithm = trial.algorithm, .timeout = kTimeout});
-      fate.x = test::constant_vector(rank, test::kScriptColumns, DType::kFloat32);
+      fate.x = constant_vector(rank, kScriptColumns, DType::kFloat32);
       try {
-        communicator
-            .all_reduce(fate.x.data(), test::kScriptColumns, DType::kFloat32, Rule::parse("mean"))
+        communicator.all_reduce(fate.x.data(), kScriptColumns, DType::kFloat32, Rule::parse("mean"))
             .wait();
       } catch (const MismatchError& error) {
         fate = {Fate::Kind::kMismatch, error.what(), {}, fate.x};
@@ -261,4 +320,4 @@ TEST_CASE("two liars together") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::test

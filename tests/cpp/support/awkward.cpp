@@ -7,11 +7,12 @@
 #include <cmath>
 #include <limits>
 
+#include "support/reference.hpp"
+
 namespace byzccl::test {
 namespace {
 
 constexpr double kNan = std::numeric_limits<double>::quiet_NaN();
-constexpr double kInfinity = std::numeric_limits<double>::infinity();
 
 /// The ends of a dtype's range: near its largest value, and below its smallest normal one.
 struct Range {

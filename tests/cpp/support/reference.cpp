@@ -9,7 +9,6 @@
 
 #include "support/reference_choice.hpp"
 #include "support/reference_columns.hpp"
-#include "support/reference_geometric_median.hpp"
 #include "support/reference_pre_aggregations.hpp"
 #include "support/reference_selection.hpp"
 #include "support/vectors.hpp"

@@ -7,7 +7,7 @@
 namespace byzccl::test {
 namespace {
 
-double squared_distance(const std::vector<double>& a, const std::vector<double>& b) {
+double raw_squared_distance(const std::vector<double>& a, const std::vector<double>& b) {
   double sum = 0;
   for (std::size_t c = 0; c < a.size(); ++c) sum += (a[c] - b[c]) * (a[c] - b[c]);
   return sum;
@@ -42,7 +42,7 @@ void centered_clipping(Answer& answer, const Geometry& g, const Matrix& x, const
       answer.magnitude[c] = std::max(answer.magnitude[c], std::fabs(x[i][c]));
   }
   std::vector<double> from_v;  // squared distances to the first v
-  for (const auto& row : x) from_v.push_back(squared_distance(row, v));
+  for (const auto& row : x) from_v.push_back(raw_squared_distance(row, v));
   std::vector<double> a(x.size(), 0);
   double own = 1;
   for (std::int64_t step = 0; step < rule.iterations.value_or(1); ++step) {
@@ -57,7 +57,7 @@ void centered_clipping(Answer& answer, const Geometry& g, const Matrix& x, const
     std::vector<double> pull(x.size(), 0);
     double pulled = 0;
     for (const int i : rows) {
-      const double square = squared_distance(x[i], v);
+      const double square = raw_squared_distance(x[i], v);
       if (own > 0) {
         answer.margin = std::min(answer.margin, relative_gap(from_v[i], g.largest));
         if (from_v[i] > g.largest) continue;

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: MIT
-#include "support/reference_geometric_median.hpp"
+// Weiszfeld's iteration in the reference.
 
 #include <algorithm>
 #include <cmath>
 #include <numeric>
 
 #include "support/reference_choice.hpp"
+#include "support/reference_selection.hpp"
 
 namespace byzccl::test {
 namespace {

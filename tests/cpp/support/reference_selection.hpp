@@ -16,6 +16,9 @@ namespace byzccl::test {
 std::vector<double> krum_scores(const Geometry& g, const std::vector<int>& rows, std::size_t q);
 void bulyan(Answer& answer, const Geometry& g, const Matrix& x);
 void multi_bulyan(Answer& answer, const Geometry& g, const Matrix& x);
+/// Weiszfeld with every distance taken from the data, not from D. Rows are taken relative to one of
+/// those it starts from, so that a mix of equal rows lies exactly on them.
+void geometric_median(Answer& answer, const Geometry& g, const Matrix& x, std::int64_t iterations);
 void smea(Answer& answer, const Geometry& g, const Matrix& x);
 void caf(Answer& answer, const Geometry& g, const Matrix& x);
 /// @param v  the previous output; empty: none

@@ -17,11 +17,12 @@ add_library(ptx_interpreter OBJECT
 set_target_properties(ptx_interpreter PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(ptx_interpreter PUBLIC ${PROJECT_SOURCE_DIR}/tests/emulators)
 target_link_libraries(ptx_interpreter PRIVATE byzccl_flags)
+byzccl_unity_build(16 ptx_interpreter)
 # It runs for minutes. Without -mfma each fma is a call.
 target_compile_options(ptx_interpreter PRIVATE $<$<CONFIG:Release>:-O3> -mfma)
 add_test_program(ptx_interpreter_test.cpp LIBRARIES ptx_interpreter)
 
-add_library(ptx_on_cpu SHARED fat_binary.cpp registry.cpp runtime.cpp streams.cpp)
+add_library(ptx_on_cpu SHARED registry.cpp runtime.cpp streams.cpp)
 target_include_directories(ptx_on_cpu SYSTEM PRIVATE
   ${CUDAToolkit_INCLUDE_DIRS} ${ZSTD_INCLUDE_DIR})
 target_link_libraries(ptx_on_cpu PRIVATE

@@ -2,13 +2,207 @@
 #include "tests/tools/simulator/promises.hpp"
 
 #include <algorithm>
+#include <byzccl/report.hpp>
+#include <byzccl/rules/grid.hpp>
+#include <cstdint>
 #include <set>
+#include <vector>
 
-#include "tests/tools/simulator/expected.hpp"
-#include "tests/tools/simulator/sent_vectors.hpp"
+#include "support/ranks.hpp"
+#include "support/simulation.hpp"
+#include "tests/tools/simulator/scenario.hpp"
 
 namespace byzccl::test {
 namespace {
+
+// The right result of a call: the one that ranks get if all are honest.
+
+struct Reduction {
+  std::vector<Bytes> out;  // [adds]
+  Report report;
+};
+
+/// The reductions [parts] of what each rank has [ranks, adds], in the communicator's step `step`:
+/// by aggregate(), or for several adds, parts, voters or sketches by an exchange among honest
+/// ranks.
+std::vector<Reduction> reductions_of(const Call& call,
+                                     const std::vector<std::vector<Bytes>>& vectors,
+                                     std::int64_t step, const CommunicatorOptions& options) {
+  const int parts = options.parts;
+  const bool sketched = options.algorithm == Algorithm::kSketched;
+  const Rule rule = Rule::parse(call.rule);
+  if (call.adds.size() == 1 && parts == 1 && options.ranks_per_voter == 1 && !sketched) {
+    std::vector<Bytes> x;
+    for (const std::vector<Bytes>& adds : vectors) x.push_back(adds.front());
+    Expected expected = expected_of(x, call.adds.front(), call.dtype, rule, {.step = step});
+    return {{{std::move(expected.out)}, std::move(expected.report)}};
+  }
+  const Simulation simulation(1);
+  std::vector<std::vector<Bytes>> x = vectors;
+  std::vector<Report> reports(x.size());
+  // Between nodes, a sketched reduce-scatter adds in another order than a sketched all-reduce.
+  const bool scatters = sketched && call.of == Call::Of::kReduceScatter;
+  Bytes gathered(x.front().front().size());
+  auto ends = local_transports(static_cast<int>(x.size()));
+  run(static_cast<int>(x.size()), [&](int rank) {
+    const auto index = static_cast<std::size_t>(rank);
+    Communicator communicator(std::move(ends[index]),
+                              {.algorithm = sketched ? options.algorithm : Algorithm::kSharded,
+                               .fused = Fused::kNever,
+                               .parts = parts,
+                               .first_step = step,
+                               .ranks_per_voter = options.ranks_per_voter,
+                               .sketch_seed = options.sketch_seed});
+    if (scatters) {
+      const std::size_t part = x[index].front().size() / x.size();
+      reports[index] = communicator
+                           .reduce_scatter(x[index].front().data(), gathered.data() + part * index,
+                                           call.adds.front(), call.dtype, rule)
+                           .report();
+      return;
+    }
+    Exchange exchange = communicator.begin(rule);
+    for (std::size_t add = 0; add < call.adds.size(); ++add) {
+      exchange.add(x[index][add].data(), call.adds[add], call.dtype);
+    }
+    reports[index] = exchange.finish().report();
+  });
+  if (scatters) return {{{std::move(gathered)}, std::move(reports.front())}};
+  std::vector<Reduction> reductions;
+  for (std::size_t part = 0; part < static_cast<std::size_t>(parts); ++part) {
+    reductions.push_back({std::move(x[part]), std::move(reports[part])});
+  }
+  return reductions;
+}
+
+/// The vectors that `rank` must hold in the end if it brought `given`.
+std::vector<Bytes> expected_at(int rank, int n, const Call& call, const Reduction& result,
+                               const std::vector<Bytes>& given) {
+  if (call.of == Call::Of::kAllReduce) return result.out;
+  if (call.of == Call::Of::kReduce) return rank == call.root ? result.out : given;
+  std::vector<Bytes> expected = given;
+  const auto part = static_cast<std::ptrdiff_t>(given.front().size()) / n;
+  std::copy_n(result.out.front().begin() + part * rank, part,
+              expected.front().begin() + part * rank);
+  return expected;
+}
+
+// The vectors that a reduction was over, if each rank used the messages as they came.
+
+/// The columns of its own vector that a rank sent to one peer in one call, in order.
+class Stream {
+ public:
+  Stream(const Culprit& culprit, int peer, int step) {
+    for (const Delivery& delivery : culprit.deliveries(peer)) {
+      if (delivery.step != step || delivery.meant->part() != Part::kOwn) continue;
+      if (delivery.sent != nullptr) {
+        bytes_.insert(bytes_.end(), delivery.sent->begin(), delivery.sent->end());
+      }
+    }
+  }
+  /// @param done  whether the peer has a result. Otherwise nobody used the columns that it lacks.
+  void read(std::byte* to, std::size_t count, bool done) {
+    const std::size_t left = bytes_.size() - at_;
+    expect(!done || count <= left, "a result came without all vectors");
+    std::copy_n(bytes_.begin() + static_cast<std::ptrdiff_t>(at_), std::min(count, left), to);
+    at_ += std::min(count, left);
+  }
+
+ private:
+  Bytes bytes_;
+  std::size_t at_ = 0;
+};
+
+Deed deed_of(Part part) {
+  if (part == Part::kSums) return Deed::kAlteredSums;
+  if (part == Part::kCombined) return Deed::kAlteredResult;
+  return part == Part::kRelayed ? Deed::kAlteredRelay : Deed::kAlteredCount;
+}
+
+/// Whether nobody can detect that it sent other bytes.
+bool stays_unseen(const Scenario& scenario, const Fault* fault, int step, Part part) {
+  if (scenario.options.integrity == Integrity::kNone) return true;
+  // Only one rank gets it.
+  const Call::Of of = scenario.calls[static_cast<std::size_t>(step)].of;
+  return fault != nullptr && fault->fits && part == Part::kCombined && of != Call::Of::kAllReduce;
+}
+
+/// Whether an honest rank repeats the work of every owner in this call.
+bool all_are_audited(const Scenario& scenario, int step) {
+  const CommunicatorOptions& options = scenario.options;
+  return options.integrity == Integrity::kAudited && options.audit_rate == 1 &&
+         scenario.villains.size() == 1 &&
+         scenario.calls[static_cast<std::size_t>(step)].of == Call::Of::kAllReduce;
+}
+
+/// The vectors [n, adds] of call `step`, as the honest ranks got them. Those of bad ranks are put
+/// together from their messages, unless ranks check these.
+std::vector<std::vector<Bytes>> sent_vectors(const Scenario& scenario, const Play& play, int step) {
+  const int n = scenario.n;
+  const std::size_t at = static_cast<std::size_t>(step);
+  std::vector<std::vector<Bytes>> vectors;
+  for (int rank = 0; rank < n; ++rank) {
+    const auto index = static_cast<std::size_t>(rank);
+    vectors.push_back(play.endings[index].at(at).given);
+    const Culprit* const culprit = play.culprits[index].get();
+    if (culprit == nullptr || scenario.options.integrity != Integrity::kNone) continue;
+    if (scenario.villain(rank)->fault == nullptr) continue;  // Its messages are right.
+    // In a ring all others get it through the right neighbour; else each owner gets its shard.
+    const bool ring = scenario.options.algorithm == Algorithm::kRing;
+    const auto done = [&](int peer) {
+      const std::vector<Ending>& endings = play.endings[static_cast<std::size_t>(peer)];
+      return at < endings.size() && endings[at].kind == Ending::Kind::kDone;
+    };
+    std::vector<Stream> streams;
+    for (int peer = 0; peer < n; ++peer) streams.emplace_back(*culprit, peer, step);
+    for (Bytes& x : vectors.back()) {
+      if (ring) {
+        const int next = (rank + 1) % n;
+        streams[static_cast<std::size_t>(next)].read(x.data(), x.size(), done(next));
+        continue;
+      }
+      const std::size_t size = size_of(scenario.calls[at].dtype);
+      const rules::Grid grid = rules::grid(static_cast<std::int64_t>(x.size() / size), n);
+      for (int owner = 0; owner < n; ++owner) {
+        if (owner == rank) continue;
+        const std::size_t first = static_cast<std::size_t>(grid.first_column(owner)) * size;
+        streams[static_cast<std::size_t>(owner)].read(
+            x.data() + first, static_cast<std::size_t>(grid.columns(owner)) * size, done(owner));
+      }
+    }
+  }
+  return vectors;
+}
+
+/// The acts of bad ranks up to call `step`, besides changes to their own vectors.
+std::set<Deed> deeds(const Scenario& scenario, const Play& play, int step) {
+  std::set<Deed> found;
+  int accusers = 0;
+  for (int rank = 0; rank < scenario.n; ++rank) {
+    const Culprit* const culprit = play.culprits[static_cast<std::size_t>(rank)].get();
+    if (culprit == nullptr) continue;
+    const Fault* const fault = scenario.villain(rank)->fault;
+    if (culprit->struck()) {
+      if (fault->forges) found.insert(Deed::kForgedWords);
+      if (fault->delays) found.insert(Deed::kDelayed);
+      const bool accuses = fault->of == Fault::Of::kStore || fault->of == Fault::Of::kEchoes;
+      if (accuses && ++accusers > 1) found.insert(Deed::kColluded);
+    }
+    for (int peer = 0; peer < scenario.n; ++peer) {
+      for (const Delivery& delivery : culprit->deliveries(peer)) {
+        if (delivery.step > step || delivery.meant->part() == Part::kOwn) continue;
+        if (delivery.sent == nullptr || *delivery.sent == delivery.meant->bytes) continue;
+        const Part part = delivery.meant->part();
+        if (stays_unseen(scenario, fault, delivery.step, part)) {
+          found.insert(deed_of(part));
+        } else if (fault->of == Fault::Of::kWork && !all_are_audited(scenario, delivery.step)) {
+          found.insert(Deed::kMiscalculated);
+        }
+      }
+    }
+  }
+  return found;
+}
 
 const Weakness kWeaknesses[] = {
     {Deed::kAlteredSums, Promise::kRightResult, "an owner chooses who is selected"},
