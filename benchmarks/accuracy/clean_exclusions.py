@@ -27,11 +27,11 @@ from byzccl.lab.systems.requests import Gradient
 WORKERS = 8
 RULES = ("krum(f=2)", "multi_krum(f=2)", "mda(f=2)", "guarded_mean(f=2)")
 PARTITIONS = ("iid", "dirichlet(alpha=1)", "dirichlet(alpha=0.1)")
-"""From ranks that see the same data to ranks that hold few labels each."""
+"""The partitions range from IID data to a few labels per rank."""
 
 
 def count(split: str, steps: int, seed: int) -> dict[str, Any]:
-    """One training run."""
+    """Runs one training and returns its counts."""
     e = Experiment(workers=WORKERS, steps=steps, partition=split, seed=seed)
     dataset = data.load()
     task = Task(build("cnn", dataset.side, seed))

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""What each fault of docs/examples/train_gpt.py does to plain DDP and to clipped_mean.
+"""Measures how each fault of docs/examples/train_gpt.py affects plain DDP and clipped_mean.
 
     python -m benchmarks.accuracy.gpt_faults                # both measurements, then the report
     python -m benchmarks.accuracy.gpt_faults faults         # every fault, with and without byzccl
-    python -m benchmarks.accuracy.gpt_faults false-alarms   # healthy ranks that are named
+    python -m benchmarks.accuracy.gpt_faults false-alarms   # healthy ranks that become suspects
     python -m benchmarks.accuracy.gpt_faults report         # the picture and the table
 
 Four processes train the example's model on the CPU. A fault begins halfway through a training, so
@@ -55,7 +55,8 @@ def fault_runs(steps: int, seed: int, rule: str) -> Iterator[Results]:
         args = arguments(steps, seed, rule, fault)
         model, optimizer, robust = train_gpt.build(args, CPU)
         model.load_state_dict(halfway[0])
-        optimizer.load_state_dict(copy.deepcopy(halfway[1]))  # It would share the tensors.
+        # The optimizer would otherwise share its tensors with the saved state.
+        optimizer.load_state_dict(copy.deepcopy(halfway[1]))
         named: dict[int, Results] = {}
         for step, _ in train_gpt.train(args, model, optimizer, rows, range(steps // 2, steps)):
             for suspect in robust.suspects() if robust else ():
@@ -68,7 +69,7 @@ def fault_runs(steps: int, seed: int, rule: str) -> Iterator[Results]:
 
 
 def false_alarms(steady_steps: int) -> Results:
-    """Counts how often the default watch names a rank in a training without a fault."""
+    """Counts how often the default watch reports a suspect in a training without a fault."""
     warm_up = -(-steady_steps // 9)  # The example warms up for a tenth of all steps.
     args = arguments(warm_up + steady_steps, 0, ROBUST)
     rows, _ = train_gpt.read_text(None)
@@ -127,7 +128,7 @@ def runs_of(results: Results, fault: str, rule: str) -> list[Results]:
 
 
 def table(results: Results) -> str:
-    """Mean and standard deviation of the validation loss, and when the faulty rank was named."""
+    """Tabulates the validation loss (mean, standard deviation) and the steps until detection."""
     lines = [
         "| `--fault` | on one of four ranks | plain DDP | `clipped_mean` | rank named after |",
         "|---|---|---:|---:|---|",

@@ -12,7 +12,7 @@ namespace {
 
 // smea solves an eigenproblem for each set of n - f vectors.
 constexpr double kMostSets = 1000;
-// Of the cubes that the rule allows.
+// The limit on sets * (n - f)^3, which is how smea's cost grows.
 constexpr double kMostCubes = 1e9;
 
 double sets_of(int n, int f) {
@@ -36,7 +36,7 @@ std::string shortest(double value) {
   return {text, std::to_chars(text, text + sizeof text, value).ptr};
 }
 
-// f is given wherever it can be; other parameters only where they must be.
+// Returns the rule's text with f, if the rule has one, and with its required parameters.
 std::string text_of(const RuleInfo& row, int n, std::int64_t d) {
   std::string text(row.name);
   char before = '(';

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The measured cases: every rule of the table, and pre-aggregations before one.
+// The measured cases: every rule in the rule table, and pre-aggregations followed by a rule.
 
 #pragma once
 
@@ -10,15 +10,15 @@
 
 namespace byzccl::bench {
 
-/// f at n: the most that the rules with the strictest common bound, n >= 4 f + 3, allow.
+/// The largest f that the strictest common bound, n >= 4 f + 3, allows for n vectors.
 int byzantine(int n);
 
-/// One text for each rule of the table, with f as above (smea: at most so many that it decides
-/// between 1,000 sets) and tau at the norm of an honest vector, then pre-aggregations before a
-/// rule.
+/// Returns one text for each rule in the rule table, then pre-aggregations followed by a rule. f is
+/// byzantine(n), reduced for smea until at most 1,000 sets remain. tau is the norm of an honest
+/// vector.
 std::vector<std::string> rule_texts(int n, std::int64_t d);
 
-/// The column rules alone.
+/// Returns the texts of the coordinate-wise rules only.
 std::vector<std::string> column_rule_texts(int n);
 
 }  // namespace byzccl::bench

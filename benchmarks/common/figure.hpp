@@ -20,17 +20,17 @@ struct Group {
   DType dtype = DType::kFloat32;
 };
 
-/// step, rule (if not empty), n, d, dtype.
+/// Returns a figure with the fields step, rule (if not empty), n, d and dtype.
 Json begin_figure(const std::string& step, const std::string& rule, const Group& group);
 
-/// Adds seconds, and
-///   bytes, operations  what floor_seconds is made of; operations are float32
-///   binds              "memory" or "arithmetic", the longer side of the floor
+/// Adds the fields seconds, floor_seconds and
+///   bytes, operations  the work behind floor_seconds; operations are float32
+///   binds              "memory" or "arithmetic", whichever limits the floor
 ///   share              floor_seconds / seconds
 void add_floor(Json& figure, double seconds, const std::vector<Need>& passes, const Rates& rates,
                double bytes_per_second);
 
-/// How many vectors have a share of the outcome.
+/// Returns the number of vectors with a nonzero weight.
 int selected_count(const std::vector<double>& weights);
 
 }  // namespace byzccl::bench

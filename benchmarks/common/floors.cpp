@@ -45,7 +45,7 @@ std::vector<Need> rule_needs(const Plan& plan, int selected, std::int64_t d, DTy
     return passes;
   }
   Need columns = columns_need(read, plan.window.rows, d, dtype);
-  if (plan.nnm_f >= 0) {  // each row is a mean of n - f, at a fused product for each
+  if (plan.nnm_f >= 0) {  // Each row is a mean of n - f vectors, at one FMA per vector.
     columns.products =
         static_cast<double>(plan.window.rows) * (plan.n - plan.nnm_f) * static_cast<double>(d);
   }

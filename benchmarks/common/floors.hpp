@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The least that each step must read, write and compute (docs/internals/architecture.md, Kernels).
+// Roofline bounds (floors): the least that each step must read, write and compute. See
+// docs/internals/architecture.md.
 
 #pragma once
 
@@ -16,35 +17,37 @@ namespace byzccl::bench {
 /// The bytes and operations that one pass over the vectors needs.
 struct Need {
   double bytes = 0;
-  double distance_operations = 0;  ///< float32 differences and fused squares
-  double products = 0;             ///< float32 fused products that form rows
+  double distance_operations = 0;  ///< float32 subtractions and FMAs
+  double products = 0;             ///< float32 FMAs that form rows
   double comparator_operations = 0;
 };
 
-/// All pairs of `lines` rows, of which n are vectors: n d s bytes read, two operations a pair and
-/// column.
+/// Distances between all pairs of `lines` rows, of which n are vectors. The pass reads the n
+/// vectors and takes two operations per pair and column.
 Need distances_need(int n, int lines, std::int64_t d, DType dtype);
 
-/// n vectors read, two operations an element.
+/// Norms: the pass reads n vectors and takes two operations per element.
 Need norms_need(int n, std::int64_t d, DType dtype);
 
-/// `read` vectors in, one out. The additions are not counted.
+/// A weighted sum: the pass reads `read` vectors and writes one. Additions are not counted.
 Need sum_need(int read, std::int64_t d, DType dtype);
 
-/// `read` vectors in, one out; columns of `rows` values pass the comparators of the library's
-/// network. The cost of the window is not counted, nor that of forming the rows.
+/// A coordinate-wise rule: the pass reads `read` vectors, writes one, and sorts columns of `rows`
+/// values with the library's sorting network. Evaluating the window and forming the rows are not
+/// counted.
 Need columns_need(int read, int rows, std::int64_t d, DType dtype);
 
-/// The passes of a whole rule; its W gives weight to `selected` vectors. Deciding among n x n
-/// numbers is not counted.
+/// The passes of a whole rule that gives weight to `selected` vectors. The selection on the n x n
+/// distance matrix is not counted.
 std::vector<Need> rule_needs(const Plan& plan, int selected, std::int64_t d, DType dtype);
 
 struct Floor {
   double seconds = 0;
-  std::string_view binds;  ///< "memory" or "arithmetic": the side that is longer
+  std::string_view binds;  ///< "memory" or "arithmetic", whichever limits the longest pass
 };
 
-/// The passes come one after the other. bytes_per_second: of reading, also taken for writing.
+/// The bound for passes that run in sequence. The read rate `bytes_per_second` is also used for
+/// writes.
 Floor floor_of(std::span<const Need> passes, const Rates& rates, double bytes_per_second);
 
 }  // namespace byzccl::bench

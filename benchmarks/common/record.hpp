@@ -8,21 +8,21 @@
 
 namespace byzccl::bench {
 
-/// Keys in the order in which they are set.
+/// JSON whose keys keep their insertion order.
 using Json = nlohmann::ordered_json;
 
-/// Processor, cores, threads, instruction set, compiler, version of the library, time (UTC).
+/// Returns the CPU model, cores, threads, instruction set, compiler, byzccl version and UTC time.
 Json machine_facts();
 
 class Record {
  public:
-  /// @param path  rewritten by every save(); empty: nothing is written
+  /// @param path  the file that every save() rewrites; if it is empty, nothing is written
   explicit Record(std::string path) : path_(std::move(path)) {}
 
   void set(const std::string& name, Json value) { facts_[name] = std::move(value); }
   void add(Json figure) { figures_.push_back(std::move(figure)); }
 
-  /// Whole or not at all: a reader meanwhile gets the state before. One figure a line.
+  /// Replaces the file atomically, with one figure per line.
   void save() const;
 
  private:

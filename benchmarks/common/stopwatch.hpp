@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How long a piece of work takes when it is repeated.
+// Times a piece of work by repeating it.
 
 #pragma once
 
@@ -27,7 +27,7 @@ struct Times {
   int repetitions = 0;
 };
 
-/// Runs the work once to warm up, then as `patience` says.
+/// Runs the work once to warm up, then repeats it as `patience` specifies.
 inline Times time_of(const std::function<void()>& work, const Patience& patience) {
   work();
   const std::size_t least = static_cast<std::size_t>(std::max(1, patience.least));

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The values that benchmarks work on, computed alike by host and device.
+// The benchmarks' input values, which host and device compute identically.
 
 #pragma once
 
@@ -8,7 +8,7 @@
 
 namespace byzccl::bench {
 
-/// The sum of four bytes of a hash: mean 510, variance 4 (256^2 - 1) / 12 = 147.8^2.
+/// Standardizes the sum of a hash's four bytes: mean 510, variance 4 (256^2 - 1) / 12 = 147.8^2.
 BYZCCL_HD inline float nearly_normal(std::uint32_t at) {
   std::uint32_t z = at * 0x9e3779b9u;
   z = (z ^ (z >> 16)) * 0x21f0aaadu;

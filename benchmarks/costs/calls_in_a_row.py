@@ -35,7 +35,7 @@ DISTANCE_RULE = "mda(f=1)"
 
 
 def ticks() -> tuple[int, int]:
-    """Of all processors since the machine began: the idle ones, and all."""
+    """Returns the idle ticks and the total ticks of all CPUs since boot."""
     counts = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
     return counts[3], sum(counts)
 
@@ -67,7 +67,7 @@ def cases_of(
 
 
 def in_a_row(case: Callable[[], object], calls: int) -> dict[str, float]:
-    """Seconds and processor seconds of a call, and the share of all processors that was idle."""
+    """Returns the wall time and CPU time per call, and the idle share of all CPUs."""
     dist.barrier()
     before, start, busy = ticks(), time.monotonic(), time.process_time()
     for _ in range(calls):
@@ -79,7 +79,7 @@ def in_a_row(case: Callable[[], object], calls: int) -> dict[str, float]:
 
 
 def to_connect() -> dict[str, float]:
-    """Seconds until all ranks have a new group of Gloo, and a new communicator."""
+    """Returns the seconds needed to create a Gloo process group, and to create a communicator."""
     seconds = {}
     for name, make in (("a group of Gloo", dist.new_group), ("a communicator", Communicator)):
         dist.barrier()

@@ -23,21 +23,21 @@ from benchmarks.gpu_suite.machine import ROOT, output_of, tool
 
 BUILD = ROOT / "build"
 TILE = 1024
-"""Columns of the tiles, and of the strips, of vectors that are this short."""
+"""Columns per tile, and per strip, for vectors as short as the measured ones."""
 LANES = 32
 THREADS = 128
-"""Of a block, which takes a strip."""
+"""Threads per block. A block processes one strip."""
 KERNELS = {
     "distances": "pairwise_registers",
     "fused": "fused_",
     "fused_ring": "fused_",
     "sketch": "sketch_kernel",
 }
-"""By step: a part of the names of its kernels."""
+"""Maps each step to a substring of its kernels' names."""
 
 
 def cuobjdump() -> str:
-    """The toolkit's, or the one that comes with torch's Triton."""
+    """Returns the CUDA toolkit's cuobjdump, or else the one that comes with torch's Triton."""
     code = "import triton; print(list(triton.__path__)[0])"
     package = Path(output_of(tool("python3") or "python3", "-c", code))
     beside = shutil.which("cuobjdump", path=package / "backends" / "nvidia" / "bin")
@@ -48,14 +48,14 @@ def cuobjdump() -> str:
 
 
 def registers() -> dict[str, str]:
-    """Of a thread, by the kernel's name; with the bytes of its stack, if it has one."""
+    """Maps each kernel's name to its registers per thread, and its stack bytes if it has any."""
     text = output_of(cuobjdump(), "--dump-resource-usage", BUILD / "kernels" / "libbyzccl_cuda.so")
     found = re.findall(r"Function (\S+):\s+REG:(\d+) STACK:(\d+)", text)
     return {name: used if stack == "0" else f"{used} + {stack} B" for name, used, stack in found}
 
 
 def count(step: str, n: int, dtype: str, length: int) -> dict[str, int]:
-    """By the kernel's name, instructions of its warps, on the rank that has most."""
+    """Maps each kernel's name to its number of warp instructions on the busiest rank."""
     most: dict[str, int] = defaultdict(int)
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "counts"
@@ -84,7 +84,7 @@ def count(step: str, n: int, dtype: str, length: int) -> dict[str, int]:
 
 
 def print_sketch(known: dict[str, str]) -> None:
-    """A thread's instructions for each element: the difference that eight more rows make."""
+    """Prints the sketch's thread instructions per element, from the cost of eight more rows."""
     row = 2048
     print("| kernel | dtype | registers | instructions an element |")
     print("|---|---|---:|---:|")
@@ -104,7 +104,7 @@ def main() -> None:
     for step in ("distances", "fused", "fused_ring"):
         for n in (4, 8, 16):
             for dtype in ("float32", "bfloat16"):
-                # Half a strip, a whole one; one for each rank, and one more for the last.
+                # Half a strip, a whole strip, one strip per rank, and one more for the last rank.
                 lengths = (TILE // 2, TILE, n * TILE, (n + 1) * TILE)
                 half, whole, each, more = (count(step, n, dtype, length) for length in lengths)
                 for name in whole:

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""The cost of integrity="checked" and "audited": time, bytes on the wire, and the digest's speed.
+"""Measures integrity="checked" and "audited": time, bytes on the wire, and checksum throughput.
 
     cmake --build build --target byzccl_digest_rate
     python -m benchmarks.costs.integrity_cost               # 4 and 8 processes, 25 and 100 MB
-    python -m benchmarks.costs.integrity_cost --bytes-only  # no clock, so the machine may be busy
+    python -m benchmarks.costs.integrity_cost --bytes-only  # no timing, so the machine may be busy
     python -m benchmarks.costs.integrity_cost --json
 
 The cases are interleaved. A round takes as long as its slowest rank, and the result is the median
@@ -36,16 +36,16 @@ from benchmarks.step_cost.ranks import median_ratio, run, slowest, take_turns
 GOAL = 1.10
 LEVELS = ("none", "checked", "audited")
 TOLERANCE, FROM_MEGABYTES = 0.01, 25
-"""Of the bytes. The formulas leave out frames and Gloo's own words, which show in small vectors."""
+"""The tolerance for bytes. It excludes small vectors, where framing and Gloo's overhead matter."""
 COUNTED_CALLS = 5
-"""The one with fewest bytes counts: one call in 20 has an audit, and chance says which."""
+"""The call with the fewest bytes is used, because one call in 20 is audited at random."""
 DIGEST_RATE = Path(__file__).parents[2] / "build" / "benchmarks" / "byzccl_digest_rate"
 
 
 def count(reduce: Callable[[], None]) -> int:
-    """The bytes that this rank receives in one call, and in a barrier."""
+    """Returns the bytes that this rank receives during one call and one barrier."""
     before = received()
-    dist.barrier()  # nobody sends before all have read their counters
+    dist.barrier()  # No rank may send before all ranks have read their counters.
     reduce()
     return received() - before
 
@@ -53,7 +53,7 @@ def count(reduce: Callable[[], None]) -> int:
 def measure(
     n: int, megabytes: float, rule: str, algorithm: str, turns: int, parts: int = 1
 ) -> dict[str, Any]:
-    """Of one size of vector, or of one size of the parts in which they lie. 0 turns: no times."""
+    """Measures one size of vector, or of each of its parts. With 0 turns it only counts bytes."""
     d = int(megabytes * 1e6) // 4
 
     def body(rank: int) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def show(one: dict[str, Any]) -> None:
 
 
 def misses(found: Sequence[dict[str, Any]]) -> list[str]:
-    """Where the bytes are not those of the formula."""
+    """Lists the cases whose measured bytes differ from the formula."""
     return [
         f"{name_of(one)}, {level}: {row['ratio']:.4f} times the bytes of the formula"
         for one in found

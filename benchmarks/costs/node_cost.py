@@ -44,12 +44,12 @@ def all_to_all(x: torch.Tensor, into: list[torch.Tensor]) -> None:
 
 
 def measured(act: Callable[[], object]) -> tuple[float, float]:
-    """Seconds that `act` takes on the slowest rank, and processor seconds of all ranks together."""
+    """Returns the wall time of `act` on the slowest rank, and the CPU time of all ranks."""
     dist.barrier()
     start, used = time.perf_counter(), time.process_time()
     act()
     took = torch.tensor([time.perf_counter() - start], dtype=torch.float64)
-    dist.barrier()  # until then the others may need this rank's threads
+    dist.barrier()  # The other ranks may need this rank's threads until here.
     spent = torch.tensor([time.process_time() - used], dtype=torch.float64)
     dist.all_reduce(took, dist.ReduceOp.MAX)
     dist.all_reduce(spent, dist.ReduceOp.SUM)

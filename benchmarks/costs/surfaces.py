@@ -37,7 +37,7 @@ SMALL = "1,000 parameters of 256 elements"
 
 
 class _Small(nn.Module):
-    """Many parameters, which take part alike."""
+    """A model with many small parameters that all receive the same gradient."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,15 +66,15 @@ def _sharded(size: float | str) -> nn.Module:
 
 
 def _models(size: float | str) -> dict[str, nn.Module]:
-    """All start and end alike."""
+    """Returns one model per case, all with the same initial parameters."""
     models: dict[str, nn.Module] = {PLAIN: _ddp(size)}
     for name, state, hook in (
         ("DDP, allreduce_hook", None, default_hooks.allreduce_hook),
         ("DDP, bf16_compress_hook", None, default_hooks.bf16_compress_hook),
         ("DDP, powerSGD_hook", PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook),
     ):
-        # PowerSGD begins all-reduces in callbacks. With several buckets their order can differ
-        # between ranks, and Gloo then waits for ever.
+        # PowerSGD starts all-reduces in callbacks. With several buckets their order can differ
+        # between ranks, and Gloo then hangs.
         models[name] = _ddp(size, bucket_cap_mb=1024 if hook is powerSGD_hook else None)
         models[name].register_comm_hook(state, hook)  # type: ignore[operator]
     for rule in ("mean", "guarded_mean(f=1)", "median"):
@@ -92,7 +92,7 @@ def _models(size: float | str) -> dict[str, nn.Module]:
 
 
 def measure(n: int, size: float | str, turns: int, seconds: float) -> list[dict[str, Any]]:
-    """One figure a case."""
+    """Returns one figure per case."""
 
     def body(rank: int) -> dict[str, list[float]]:
         x = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(rank))
@@ -105,7 +105,7 @@ def measure(n: int, size: float | str, turns: int, seconds: float) -> list[dict[
 
         cases = {ALONE: step(alone), REDUCE: lambda: dist.all_reduce(gradient)}
         cases |= {name: step(model) for name, model in models.items()}
-        for _ in range(2):  # DDP cuts up its buckets in between
+        for _ in range(2):  # DDP rebuilds its buckets after the first step.
             for case in cases.values():
                 case()
         return take_turns(cases, turns, seconds)

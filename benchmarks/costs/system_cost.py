@@ -40,11 +40,11 @@ FORMULAS = {
     "ring": "n (n - 1) d s",
     "sharded": "2 (n - 1) d s",
 }
-"""Bytes a step, of all nodes together: n workers, n_ps servers, d parameters of s bytes, E edges, a
+"""Bytes per step over all nodes: n workers, n_ps servers, d parameters of s bytes, E edges, and a
 contraction every T steps."""
 
 DELAY_MS = 400
-"""Of every message of an all-reduce whose rounds are counted: far longer than all its work."""
+"""The delay of each message when an all-reduce's rounds are counted. It far exceeds all work."""
 
 BASE = Experiment(
     data="synthetic", model="mlp", workers=8, byzantine=0, f=1, rule="mda", steps=10, batch=4,
@@ -61,18 +61,18 @@ SYSTEMS = (
 
 @dataclass(frozen=True)
 class Cost:
-    """Of one step, of all nodes together."""
+    """The cost of one step, summed over all nodes."""
 
     system: str
     formula: str
     expected: float  # bytes, by the formula
     simulated: float  # bytes, counted
-    processes: float  # bytes, counted; of the all-reduces with headers and distances
+    processes: float  # bytes, counted; for the all-reduces this includes headers and distances
     rounds: float
 
 
 def bytes_by_formula(e: Experiment, d: int) -> float:
-    """The formula's value: names and numbers side by side are factors."""
+    """Evaluates the system's formula, in which adjacent terms are multiplied."""
     edges = sum(map(len, graph.parse(e.graph, e.workers).neighbours)) // 2
     values = {"n": e.workers, "n_ps": e.servers, "d": d, "s": 4, "T": e.gather_every, "E": edges}
     text = re.sub(r"(?<=[\w)]) (?=[\w(])", " * ", FORMULAS[e.system])
@@ -86,7 +86,7 @@ def bytes_counted(e: Experiment) -> float:
 
 
 class SecondAMessage(Simulation):
-    """On its clock a message takes one second, and a gradient none."""
+    """A simulation in which a message takes one second and a gradient takes no time."""
 
     def message_seconds(self) -> float:
         return 1.0
@@ -100,7 +100,7 @@ def rounds_of_messages(e: Experiment) -> float:
 
 
 def delays_of_all_reduce(e: Experiment, d: int) -> int:
-    """How many messages it takes one after the other; every rank of the default group calls it."""
+    """Counts the sequential message rounds. Every rank of the default group must call this."""
     seconds = []
     with byzccl.attack.inject(delay_ms=DELAY_MS):
         communicator = byzccl.Communicator(algorithm=e.system)
@@ -126,7 +126,7 @@ def reduce_slowly(rank: int, e: Experiment, d: int, where: str) -> None:
 
 
 def rounds_of_all_reduce(e: Experiment, d: int) -> float:
-    # Importing torch takes longer than all the rest: one process does, and the ranks are its forks.
+    # Importing torch dominates the time, so one process imports it and the ranks are forked.
     multiprocessing.set_forkserver_preload(["byzccl.lab.engines.simulated"])
     with tempfile.TemporaryDirectory() as where:
         mp.start_processes(
@@ -146,7 +146,7 @@ def cost_of(e: Experiment) -> Cost:
 
 
 def row_of(cost: Cost) -> str:
-    """A line of the page's table."""
+    """Formats one row of the table in docs/reference/systems.md."""
     counted = (cost.expected, cost.simulated, cost.processes)
     cells = [cost.system, cost.formula, *(f"{count:,.0f}" for count in counted)]
     return f"| {' | '.join(cells)} | {cost.rounds:g} |"

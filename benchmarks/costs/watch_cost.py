@@ -32,7 +32,7 @@ PLAIN, WATCHED, LOGGED = "not watched", "watched", "with a log"
 
 
 class _Case:
-    """A robust model, and the processor time that its watch takes."""
+    """A robust model that records the CPU time spent in its watch."""
 
     def __init__(self, megabytes: float, rule: str, x: torch.Tensor) -> None:
         torch.manual_seed(0)
@@ -56,7 +56,7 @@ class _Case:
 
 
 def measure(n: int, megabytes: float, rule: str, turns: int) -> dict[str, Any]:
-    """Of one size of model."""
+    """Measures one model size."""
 
     def body(rank: int) -> dict[str, Any]:
         x = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(rank))

@@ -17,14 +17,14 @@ PAGES = Path(__file__).parents[2] / "docs" / "internals"
 _TCP_INFO = struct.Struct("128xQ")
 """Linux's struct tcp_info, up to tcpi_bytes_received."""
 _SEGMENT = 4 << 20
-"""Bytes of a vector that a ring passes on together."""
+"""The bytes of a vector that a ring forwards as one segment."""
 
 
 def received() -> int:
-    """By all open TCP connections of this process so far, without the headers of TCP and IP.
+    """Returns the payload bytes that this process's open TCP connections have received so far.
 
-    What has arrived is exact once a call has ended. What was sent may still wait for its ACK, or
-    count twice if it was sent again.
+    The received count is exact once a call has ended. Sent bytes may still await their ACK, or
+    count twice after a retransmission.
     """
     total = 0
     for name in os.listdir("/proc/self/fd"):
@@ -37,16 +37,16 @@ def received() -> int:
 
 
 def _row(page: str, heading: str, words: str) -> list[str]:
-    """The cells of the page's first row behind `heading` that has these words."""
+    """Returns the cells of the first table row after `heading` that contains `words`."""
     lines = (PAGES / page).read_text(encoding="utf-8").split(heading, 1)[1].splitlines()
     row = next(line for line in lines if line.startswith("|") and words in line)
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
 def promised(n: int, d: int, rule: str, algorithm: str, integrity: str) -> float:
-    """What a rank sends on average for d float32 in one add, if there is no audit.
+    """Returns the mean bytes that a rank sends for one bucket of d float32, without an audit.
 
-    The formulas are read from the page, so it cannot promise anything else than is checked.
+    The formulas are read from the documentation, so the documented formulas are the tested ones.
     """
     core = _C.Rule(rule)
     distances, columns = core.plan(n)
@@ -55,7 +55,7 @@ def promised(n: int, d: int, rule: str, algorithm: str, integrity: str) -> float
     rows = [_row("collectives.md", f"**`{algorithm}`**:", f"| {step}. ") for step in steps]
     terms = [row[-1].split(" for ")[0] for row in rows]
     if sharded and columns:
-        terms.append("8 (n-1)")  # the count of NaN columns, which no table has
+        terms.append("8 (n-1)")  # the count of NaN columns, which the tables omit
 
     checks = ["`checked`"] * (integrity != "none")
     if sharded and integrity == "audited":

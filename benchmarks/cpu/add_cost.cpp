@@ -19,7 +19,7 @@ constexpr int kAdds = 1000;
 constexpr std::int64_t kColumns = 256;
 constexpr int kRepeats = 9;
 
-/// Microseconds an add, as rank 0 sees them.
+/// Returns the microseconds per bucket on the calling rank.
 double measure(byzccl::Communicator& communicator, const byzccl::Rule& rule) {
   std::vector<float> x(kAdds * kColumns, static_cast<float>(communicator.rank()));
   std::vector<double> times;
@@ -31,7 +31,7 @@ double measure(byzccl::Communicator& communicator, const byzccl::Rule& rule) {
     }
     exchange.finish().wait();
     const std::chrono::duration<double, std::micro> time = std::chrono::steady_clock::now() - begin;
-    if (repeat > 0) times.push_back(time.count() / kAdds);  // the first one warms up
+    if (repeat > 0) times.push_back(time.count() / kAdds);  // Run 0 is a warm-up.
   }
   std::nth_element(times.begin(), times.begin() + kRepeats / 2, times.end());
   return times[kRepeats / 2];

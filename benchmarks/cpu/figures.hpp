@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The figures of one n, d and dtype: each step by itself, then every rule from end to end.
+// The figures for one n, d and dtype: each step alone, then every rule end to end.
 
 #pragma once
 
@@ -16,14 +16,15 @@ namespace byzccl::bench {
 struct Setup {
   const Vectors& vectors;
   Rates rates;
-  double bytes_per_second = 0;  ///< of reading as much as the group has
+  double bytes_per_second = 0;  ///< the read rate for data of the group's size
   Patience patience;
 };
 
-/// Calls found(figure) for each: step ("distances", "weighted_sum", "columns", "aggregate"), what
-/// figure.hpp says (seconds: the best repetition), median_seconds, repetitions, and
-///   select_seconds     of "aggregate": what the n x n part took, no part of the floor
-///   failed             true where the rule failed closed
+/// Calls found(figure) for each figure. Its step is "distances", "weighted_sum", "columns" or
+/// "aggregate". It has the fields of figure.hpp (seconds is the best repetition), median_seconds,
+/// repetitions, and
+///   select_seconds     for "aggregate": the selection's time, which the floor excludes
+///   failed             true if the rule failed closed
 void measure(const Group& group, const Setup& setup, const std::function<void(Json)>& found);
 
 }  // namespace byzccl::bench

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Measures the CPU kernels and every rule against what the machine can do, measured in the same
-// run. Writes JSON after every group of figures.
+// Measures the CPU kernels and every rule against the machine's peak rates from the same run.
+// Writes JSON after every group of figures.
 
 #include <CLI/CLI.hpp>
 #include <algorithm>

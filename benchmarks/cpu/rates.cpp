@@ -26,14 +26,14 @@ namespace hn = hwy::HWY_NAMESPACE;
 using Tag = hn::ScalableTag<float>;
 using Vector = hn::Vec<Tag>;
 
-// Independent chains: enough to hide what one operation waits for, and they fit the registers.
+// The number of independent chains: enough to hide instruction latency, few enough for registers.
 #if HWY_MAX_BYTES >= 64
 inline constexpr int kChains = 16;
 #else
 inline constexpr int kChains = 12;
 #endif
 
-// Every chain goes to the fixed point of a = 1/4 + (1/2 - a)^2. Returns operations.
+// Every chain converges to the fixed point of a = 1/4 + (1/2 - a)^2. Returns the operation count.
 double subtract_fma(std::int64_t rounds, float* sink) {
   const Tag tag;
   const auto half = hn::Set(tag, 0.5f);
@@ -50,7 +50,7 @@ double subtract_fma(std::int64_t rounds, float* sink) {
   return static_cast<double>(rounds) * kChains * 2 * static_cast<double>(hn::Lanes(tag));
 }
 
-// Every chain goes to the fixed point of a = a / 2 + 1/4. Returns operations.
+// Every chain converges to the fixed point of a = a / 2 + 1/4. Returns the operation count.
 double fused_products(std::int64_t rounds, float* sink) {
   const Tag tag;
   const auto half = hn::Set(tag, 0.5f);
@@ -64,7 +64,7 @@ double fused_products(std::int64_t rounds, float* sink) {
   return static_cast<double>(rounds) * kChains * static_cast<double>(hn::Lanes(tag));
 }
 
-// Every chain is cut to a range, and to one within it. Returns operations.
+// Every chain is clamped to a range, then to a narrower one. Returns the operation count.
 template <class T>
 double clamp_chains(std::int64_t rounds, float* sink) {
   const hn::ScalableTag<T> tag;
@@ -122,8 +122,8 @@ HWY_EXPORT(read_bytes);
 // Results go here, so that the compiler does not drop the work as unused.
 std::atomic<std::uint64_t> sink{0};
 
-/// Calls work(thread) on all threads, `passes` times, and returns the seconds of the fastest pass:
-/// from the moment at which all are there until the last is done.
+/// Calls work(thread) on all threads, `passes` times, and returns the seconds of the fastest pass.
+/// A pass lasts from when all threads reach the barrier until the last one finishes.
 double fastest_pass(int threads, int passes, const std::function<void(int)>& work) {
   double fastest = std::numeric_limits<double>::infinity();
   double begin = 0;
@@ -149,7 +149,7 @@ double fastest_pass(int threads, int passes, const std::function<void(int)>& wor
 
 double operations_per_second(int threads, double seconds,
                              const std::function<double(std::int64_t, float*)>& loop) {
-  constexpr std::int64_t kRounds = 200000;  // some milliseconds
+  constexpr std::int64_t kRounds = 200000;  // a few milliseconds
   double operations = 0;
   const auto work = [&](int thread) {
     float start[16];
@@ -187,7 +187,7 @@ Rates measure_rates(int threads, double seconds) {
 double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads, int passes) {
   const std::size_t all = rows.size() * bytes;
   const std::size_t share = (all / static_cast<std::size_t>(threads) + 63) / 64 * 64;
-  // A pass over little is repeated, so that the barrier does not count.
+  // A pass over little data is repeated, so that the barrier's cost is negligible.
   const std::size_t turns = std::max<std::size_t>(1, (std::size_t{16} << 20) / all);
   const double seconds = fastest_pass(threads, passes, [&](int thread) {
     for (std::size_t turn = 0; turn < turns; ++turn) {

@@ -8,19 +8,19 @@
 
 namespace byzccl::bench {
 
-/// float32 operations a second, of all threads together.
+/// float32 operations per second, summed over all threads.
 struct Rates {
-  double subtract_fma = 0;  ///< differences and fused squares in equal number, in registers
-  double fma = 0;           ///< fused products alone: some processors subtract in other units
-  double min_max = 0;       ///< minima and maxima in equal number, in registers
-  double min_max_16 = 0;    ///< the same between integers of 16 bits; CPU only
+  double subtract_fma = 0;  ///< equal numbers of subtractions and FMAs, in registers
+  double fma = 0;           ///< FMAs alone, because some CPUs subtract in separate units
+  double min_max = 0;       ///< equal numbers of min and max operations, in registers
+  double min_max_16 = 0;    ///< the same for 16-bit integers; CPU only
 };
 
-/// @param seconds  how long each is measured, roughly
+/// @param seconds  the approximate duration of each measurement
 Rates measure_rates(int threads, double seconds);
 
-/// Bytes a second that `threads` read of rows of `bytes` each, of several passes the best one: of
-/// small rows that is what the caches give. Threads are started before the clock is.
+/// Returns the bytes per second at which `threads` threads read rows of `bytes` bytes, in the best
+/// of `passes` passes. For small rows this is the cache bandwidth. Thread startup is not timed.
 double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads, int passes);
 
 }  // namespace byzccl::bench

@@ -38,7 +38,7 @@ struct Options {
   double seconds = 0.1;
 };
 
-/// Pair sums of the rows, and the time that they took.
+/// Returns the squared distances between all pairs of rows, and the seconds to compute them.
 std::pair<std::vector<double>, double> pair_sums(std::span<const void* const> x,
                                                  const Patience& patience) {
   const int rows = static_cast<int>(x.size());
@@ -52,8 +52,8 @@ std::pair<std::vector<double>, double> pair_sums(std::span<const void* const> x,
   return {std::move(sums), seconds};
 }
 
-/// D [n + 1, n] of the vectors of all benchmarks. The last line has their squared norms, which also
-/// are the distances to the first previous output, and about those to the centre.
+/// Returns the distance matrix D [n + 1, n]. Its last row holds the squared norms, which equal the
+/// distances to the initial previous output and approximate the distances to the centre.
 std::vector<double> distances(std::span<const void* const> vectors) {
   const int n = static_cast<int>(vectors.size());
   std::vector<const void*> rows(vectors.begin(), vectors.end());
@@ -64,7 +64,7 @@ std::vector<double> distances(std::span<const void* const> vectors) {
   return D;
 }
 
-/// Whether the rule decides by more than which vectors are there.
+/// Whether the rule's selection depends on distances or norms.
 bool selects(const std::string& text, int n) {
   const Plan plan = byzccl::plan(Rule::parse(text), n);
   return plan.rows > 0 && (plan.needs_distances || plan.needs_norms);

@@ -26,7 +26,7 @@ int main() {
     const auto work = [&] { byzccl::cpu::summarize({row, columns, dtype, 1}, summary.data()); };
     double rate = 0;
     double read = 0;
-    for (int round = 0; round < 3; ++round) {  // They take turns, since the machine's speed drifts.
+    for (int round = 0; round < 3; ++round) {  // Alternate, since the machine's speed drifts.
       const double best = byzccl::bench::time_of(work, {.least = 3, .seconds = 0.2}).best;
       rate = std::max(rate, static_cast<double>(x.size()) / best);
       read = std::max(read, byzccl::bench::read_rate({&row, 1}, x.size(), 1, 4));

@@ -18,7 +18,7 @@ void fill(float* row, std::int64_t d, std::uint32_t seed, float shift) {
   }
 }
 
-// Cut, not rounded: any values will do.
+// Truncates instead of rounding, because the exact values do not matter.
 void fill(BFloat16* row, std::int64_t d, std::uint32_t seed, float shift) {
   for (std::int64_t c = 0; c < d; ++c) {
     const float value = nearly_normal(seed + static_cast<std::uint32_t>(c)) + shift;
@@ -31,7 +31,7 @@ void fill(BFloat16* row, std::int64_t d, std::uint32_t seed, float shift) {
 void Vectors::Free::operator()(std::byte* memory) const { ::operator delete(memory, kAlignment); }
 
 Vectors::Vectors(int n, std::int64_t d, DType dtype) {
-  // Rows do not begin at the same place of a page, as those of one large allocation would not.
+  // The extra 64 bytes stagger the rows' offsets within a page.
   const std::size_t row = (static_cast<std::size_t>(d) * size_of(dtype) + 63) / 64 * 64 + 64;
   const std::size_t rows = static_cast<std::size_t>(n) + 1;
   memory_.reset(static_cast<std::byte*>(::operator new(rows * row, kAlignment)));

@@ -12,8 +12,8 @@
 
 namespace byzccl::bench {
 
-/// n vectors of d nearly normal values (mean 0, variance 1), the same in every run. Every eighth is
-/// Byzantine: its values lie 3 higher.
+/// n vectors of d nearly normal values (mean 0, variance 1), identical in every run. Every eighth
+/// vector is Byzantine: its values are shifted by 3.
 class Vectors {
  public:
   Vectors(int n, std::int64_t d, DType dtype);

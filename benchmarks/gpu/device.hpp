@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The device that is measured.
+// Properties of the GPU that is measured.
 
 #pragma once
 
@@ -9,15 +9,15 @@
 
 namespace byzccl::bench {
 
-/// Whether there is a device at all.
+/// Whether a CUDA device is present.
 bool has_device();
 
-/// Name, compute capability, multiprocessors, second-level cache, memory, driver, runtime, and what
-/// machine_facts() says of the rest.
+/// Returns the name, compute capability, SM count, L2 cache size, memory size, driver and runtime
+/// versions, and machine_facts().
 Json device_facts();
 
-std::size_t cache_bytes();  ///< of the second level
-std::size_t free_bytes();   ///< of the device's memory, right now
+std::size_t cache_bytes();  ///< the L2 cache size
+std::size_t free_bytes();   ///< the device memory that is currently free
 unsigned multiprocessors();
 
 }  // namespace byzccl::bench

@@ -36,7 +36,7 @@ class Selection {
  public:
   Selection(const Plan& plan, const Rows& rows, cudaStream_t stream);
 
-  /// Enqueues the one kernel.
+  /// Enqueues the selection kernel.
   void select() const;
   const rules::Decision& decision() const { return decision_; }
 
@@ -44,7 +44,7 @@ class Selection {
   const Plan plan_;
   const DType dtype_;
   const cudaStream_t stream_;
-  std::shared_ptr<void> memory_;     // of the decision
+  std::shared_ptr<void> memory_;     // backs decision_
   std::shared_ptr<void> distances_;  // D [lines, n]
   std::shared_ptr<void> scratch_;
   rules::Decision decision_;
@@ -84,14 +84,14 @@ void Selection::select() const {
 
 class FusedRanks {
  public:
-  /// @param x       [plan.n] the ranks' vectors; they stay as they are
-  /// @param stream  in whose order all of it is
+  /// @param x       [plan.n] the ranks' vectors, which are not modified
+  /// @param stream  the stream on which all work is ordered
   FusedRanks(const Plan& plan, kernels::FusedShape shape, std::span<const void* const> x,
              std::int64_t d, DType dtype, cudaStream_t stream);
 
   /// Enqueues the kernels of all ranks.
   void reduce();
-  /// @throws Error if the kernels of some ranks did not meet, so that their times mean nothing
+  /// @throws Error if a rank's kernel timed out waiting for another, which invalidates the times
   void check() const;
 
  private:
@@ -108,8 +108,8 @@ class FusedRanks {
   std::vector<cuda::Event> ends_;
 };
 
-/// So many that all ranks' blocks run at a time: a multiprocessor has room for two, whatever the
-/// kernel.
+/// The most blocks per rank for which all ranks' blocks run concurrently. An SM fits two blocks of
+/// any fused kernel.
 int most_blocks(int ranks) {
   const int share = static_cast<int>(2 * multiprocessors()) / ranks;
   return std::clamp(share, 1, kernels::kFusedBlocks);
@@ -174,8 +174,8 @@ void FusedRanks::check() const {
   }
 }
 
-/// The device's units compute float32: 16-bit elements are converted first, one operation each, and
-/// float64 operations count twice.
+/// Adjusts the counts to the device's float32 units: converting a 16-bit element takes one
+/// operation, and a float64 operation counts twice.
 Need on_device(Need need, DType dtype) {
   if (size_of(dtype) == 2) need.distance_operations += need.bytes / 2;
   if (dtype == DType::kFloat64) {
@@ -246,9 +246,9 @@ class Measuring {
     add("columns", text, times, {columns_need(group_.n, group_.n, group_.d, group_.dtype)});
   }
 
-  /// Of a message for each vector.
+  /// Measures the checksums of one message per vector.
   void digests() {
-    if (group_.dtype != DType::kFloat32) return;  // to them all is bytes
+    if (group_.dtype != DType::kFloat32) return;  // Checksums do not depend on the dtype.
     const std::int64_t bytes = group_.d * static_cast<std::int64_t>(size_of(group_.dtype));
     std::vector<rules::MessageView> messages;
     for (const void* const x : x_) messages.push_back({x, bytes, messages.size()});
@@ -262,7 +262,7 @@ class Measuring {
     add("digests", "", times, {{.bytes = static_cast<double>(bytes) * group_.n}});
   }
 
-  /// The summary of one vector, whose floor is one read.
+  /// Measures the summary (sketch and norm) of one vector. Its floor is one read.
   void sketch() {
     const rules::SketchedView vector{x_.front(), group_.d, group_.dtype, 1};
     const auto summary = cuda::allocate(rules::kSummaryValues * sizeof(double), stream());
@@ -273,7 +273,7 @@ class Measuring {
     add("sketch", "", times, {{.bytes = bytes}});
   }
 
-  /// Every vector is read at least, and every output written.
+  /// Measures a fused all-reduce. Its floor is reading every vector and writing every output.
   void fused(const std::string& step, kernels::FusedShape shape, const std::string& text) {
     const Plan plan = byzccl::plan(Rule::parse(text), group_.n);
     if (!kernels::fuses(plan, group_.dtype)) return;
@@ -293,7 +293,7 @@ class Measuring {
     const double begin = now();
     selection.select();
     cuda::check(cudaStreamSynchronize(stream()), "cudaStreamSynchronize");
-    // Quick ones several times in a row, so that what a launch costs counts once.
+    // A fast selection runs several times in a row, to amortize the launch cost.
     const int calls = now() - begin < 1e-3 ? 8 : 1;
     const Times times = setup_.timer.time_of(
         [&] {
@@ -334,7 +334,7 @@ class Measuring {
     return cuda::allocate(count * sizeof(double), stream());
   }
 
-  /// The sums of all shards.
+  /// Enqueues the pairwise distance sums of all shards.
   void pairs() {
     if (!sums_) {
       sums_ = doubles(pair_count() * static_cast<std::size_t>(group_.n));
@@ -357,7 +357,7 @@ class Measuring {
     return download(sums_.get(), static_cast<std::size_t>(group_.n));
   }
 
-  /// Of [shards, pairs].
+  /// Sums an array [shards, pairs] over the shards.
   std::vector<double> total(const std::vector<double>& shards) const {
     std::vector<double> sums(pair_count());
     for (std::size_t k = 0; k < shards.size(); ++k) sums[k % sums.size()] += shards[k];
@@ -368,7 +368,7 @@ class Measuring {
     double worst = 0;
     for (std::size_t k = 0; k < want.size(); ++k) {
       const double error = std::fabs(got[k] - want[k]) / want[k];
-      worst = error <= worst ? worst : error;  // NaN stays
+      worst = error <= worst ? worst : error;  // propagates NaN
     }
     return worst;
   }
@@ -423,7 +423,7 @@ void measure_on_device(const Group& group, const DeviceSetup& setup,
   for (const char* const text : {"median", "krum(f=0)", "nnm+trimmed_mean(f=1)"}) {
     if (group.n == 1 || (group.n == 2 && text != std::string("median"))) continue;
     if (wanted("fused")) measuring.fused("fused", kernels::FusedShape::kSharded, text);
-    // Each of its ranks keeps all vectors.
+    // In the fused ring every rank stores all vectors, which limits the size.
     if (wanted("fused_ring") && (group.n <= 4 || group.d <= 1'000'000)) {
       measuring.fused("fused_ring", kernels::FusedShape::kRing, text);
     }

@@ -18,23 +18,24 @@ struct DeviceSetup {
   const DeviceVectors& vectors;
   const Timer& timer;
   const DeviceRates& rates;
-  std::set<std::string> steps;  ///< which of them
+  std::set<std::string> steps;  ///< the steps to measure
 };
 
-/// The steps there are, in order.
+/// All steps, in the order in which they run.
 inline const std::vector<std::string> kDeviceSteps{
     "distances", "peer",  "weighted_sum", "columns", "digests",
     "sketch",    "fused", "fused_ring",   "select",  "aggregate"};
 
-/// Calls found(figure) for each: the step, what figure.hpp says (seconds: the median; bytes by the
-/// copy rate), best_seconds, repetitions, and
-///   bytes_per_second, copy_share  what the counted bytes came to, and as a share of the copy rate
-///   enqueue_seconds               of "aggregate": what one call takes on the host
-///   failed                        true where the rule failed closed
-///   goal, met                     where there is one (goals.hpp)
-/// "fused" and "fused_ring" are all-reduces whose ranks share the device, up to 16 and up to 4.
-/// "select" has no floor. "peer" is one launch per pair in float32, with byzccl_seconds and ratio
-/// as the peers' figures of the CPU have them, and relative_error: of our sums from its.
+/// Calls found(figure) for each figure. It has the fields of figure.hpp (seconds is the median, and
+/// the floor uses the copy rate), best_seconds, repetitions, and
+///   bytes_per_second, copy_share  the achieved bandwidth, and its share of the copy rate
+///   enqueue_seconds               for "aggregate": the host time of one call
+///   failed                        true if the rule failed closed
+///   goal, met                     if the figure has a goal (goals.hpp)
+/// "fused" and "fused_ring" are all-reduces among up to 16 ranks that share the device; above 4
+/// ranks, "fused_ring" runs only up to d = 1,000,000. "select" has no floor. "peer" is a float32
+/// baseline with one launch per pair. It has byzccl_seconds and ratio, like the CPU's peer figures,
+/// and relative_error, the deviation of byzccl's sums from the baseline's.
 void measure_on_device(const Group& group, const DeviceSetup& setup,
                        const std::function<void(Json)>& found);
 

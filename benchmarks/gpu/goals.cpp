@@ -20,8 +20,8 @@ std::optional<Goal> select_goal(const Json& figure) {
   return Goal{"seconds", 20e-6, false};
 }
 
-/// As a multiple of NCCL's sum of the same run. Switches add for that one, unless NVLS is off; they
-/// cannot add for a robust rule.
+/// The goal is a multiple of the time of NCCL's sum in the same run. With NVLS the switches reduce
+/// for NCCL's sum, which they cannot do for a robust rule.
 std::optional<Goal> all_reduce_goal(const Json& figure) {
   const int n = figure["n"];
   if (n == 1 || figure["gpus"].get<int>() != n ||

@@ -12,9 +12,9 @@
 namespace byzccl::bench {
 
 struct Goal {
-  std::string key;  ///< of the figure
+  std::string key;  ///< the figure's field that is compared
   double bound = 0;
-  bool at_least = true;  ///< false: at most
+  bool at_least = true;  ///< whether `bound` is a lower bound; otherwise it is an upper bound
 
   bool met(const Json& figure) const {
     const double value = figure.at(key).get<double>();
@@ -22,10 +22,10 @@ struct Goal {
   }
 };
 
-/// None for most figures.
+/// Returns the figure's goal. Most figures have none.
 std::optional<Goal> goal_of(const Json& figure);
 
-/// Adds `goal` and `met` where there is one.
+/// Adds the fields `goal` and `met` if the figure has a goal.
 void add_goal(Json& figure);
 
 }  // namespace byzccl::bench

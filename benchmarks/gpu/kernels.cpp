@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Measures the CUDA kernels and every rule on a GPU against what the device can do, measured in the
-// same run. Writes JSON after every group of figures. Without a GPU it measures nothing, says so,
-// and ends with kNothingRun.
+// Measures the CUDA kernels and every rule against the GPU's peak rates from the same run. Writes
+// JSON after every group of figures. Without a GPU it prints a notice and exits with kNothingRun.
 
 #include <CLI/CLI.hpp>
 #include <byzccl/error.hpp>
@@ -62,7 +61,7 @@ void print(const Json& figure) {
   std::printf("\n");
 }
 
-/// False if a group of figures failed; the others are measured all the same.
+/// Returns false if a group of figures failed. The other groups are still measured.
 bool run(const Options& options) {
   Record record(options.json);
   Json machine = device_facts();
@@ -151,7 +150,7 @@ int main(int argc, char** argv) {
   app.add_option("--rate-bytes", options.rate_bytes, "memory that is copied to measure the rate");
   app.add_option("--rate-rounds", options.rate_rounds, "rounds of the loops of operations");
   CLI11_PARSE(app, argc, argv);
-  // Kernels of ranks that share the device run side by side only if each stream has a queue.
+  // Ranks that share the device run concurrently only if each stream has its own hardware queue.
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
   try {
     if (!has_device()) {

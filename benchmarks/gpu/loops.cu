@@ -13,11 +13,11 @@
 namespace byzccl::bench {
 namespace {
 
-using kernels::kStripThreads;  // of sum_over_block()
+using kernels::kStripThreads;  // the block size of sum_over_block()
 using kernels::Pack;
 
 constexpr unsigned kThreads = 256;
-constexpr int kChains = 16;  // independent, which hides what one operation waits for
+constexpr int kChains = 16;  // Independent chains hide instruction latency.
 
 // -------------------------------------------------------------------------------------------------
 // kernels
@@ -53,7 +53,7 @@ __device__ float finish(const float (&chain)[kChains]) {
   return sum;
 }
 
-// Every chain goes to the fixed point of a = 1/4 + (1/2 - a)^2.
+// Every chain converges to the fixed point of a = 1/4 + (1/2 - a)^2.
 __global__ void __launch_bounds__(kThreads) subtract_fma_kernel(int rounds, float* sink) {
   float chain[kChains];
 #pragma unroll
@@ -71,8 +71,8 @@ __global__ void __launch_bounds__(kThreads) subtract_fma_kernel(int rounds, floa
   if (sum == 1e30f) *sink = sum;
 }
 
-// Comparators between neighbours, as an odd-even transposition sort has them; the last one goes
-// round, so that every round has as many operations as chains.
+// Compare-exchanges between neighbours, as in an odd-even transposition sort. The last one wraps
+// around, so that each half of a round has one operation per chain.
 __global__ void __launch_bounds__(kThreads) min_max_kernel(int rounds, float* sink) {
   float v[kChains];
 #pragma unroll

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The device's best rates, measured.
+// Measures the device's peak rates.
 
 #pragma once
 
@@ -9,13 +9,13 @@
 namespace byzccl::bench {
 
 struct DeviceRates {
-  double copy = 0;  ///< bytes a second, read and written, of a copy on the device
-  double read = 0;  ///< bytes a second of reading alone
-  Rates rates;      ///< float32 operations a second
+  double copy = 0;  ///< bytes read plus written per second in a device-to-device copy
+  double read = 0;  ///< bytes read per second
+  Rates rates;      ///< float32 operations per second
 };
 
-/// @param bytes   of the memory that is copied and read; several times the cache
-/// @param rounds  of the loops of float32 operations
+/// @param bytes   the size of the memory that is copied and read; several times the cache size
+/// @param rounds  the iterations of the float32 loops
 DeviceRates measure_device_rates(const Timer& timer, std::size_t bytes, int rounds);
 
 }  // namespace byzccl::bench

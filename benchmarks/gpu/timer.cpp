@@ -54,7 +54,7 @@ Times Timer::time_of(const std::function<void()>& work, int calls) const {
   };
   enqueue(1);
   const double once = std::max(seconds_of(0) * calls, 1e-6);
-  // A call that takes longer than the whole patience is measured only once more.
+  // Work that takes longer than patience_.seconds is measured only once more.
   const double least = once > patience_.seconds ? 1 : patience_.least;
   const int repetitions =
       static_cast<int>(std::clamp(patience_.seconds / once, least, double(kMost)));

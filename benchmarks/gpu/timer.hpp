@@ -21,11 +21,11 @@ class Timer {
 
   cudaStream_t stream() const { return stream_; }
 
-  /// Enqueues the work once to warm up, then as often as the patience allows. Before each time all
-  /// of the second-level cache is filled with something else by reading, so that nothing is left to
-  /// be written back; while that goes on the host enqueues ahead.
+  /// Enqueues the work once to warm up, then as often as the patience allows. Before each
+  /// repetition, a read of other data evicts the L2 cache and leaves no dirty lines. The host
+  /// enqueues ahead during that read.
   ///
-  /// @param calls  how many times the work does the thing that is timed
+  /// @param calls  how many times `work` performs the timed operation
   Times time_of(const std::function<void()>& work, int calls = 1) const;
 
  private:

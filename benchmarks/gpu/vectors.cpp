@@ -14,7 +14,7 @@ std::size_t row_bytes(std::int64_t d, DType dtype) {
 }  // namespace
 
 std::size_t DeviceVectors::bytes(int n, std::int64_t d, DType dtype) {
-  return (static_cast<std::size_t>(n) + 1) * row_bytes(d, dtype);  // and the output
+  return (static_cast<std::size_t>(n) + 1) * row_bytes(d, dtype);  // The extra row is the output.
 }
 
 DeviceVectors::DeviceVectors(int n, std::int64_t d, DType dtype, cudaStream_t stream) {

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Builds, tests and measures everything CUDA in one go (`make gpu-suite`)."""
+"""Builds, tests and measures all CUDA code in one run (`make gpu-suite`)."""

@@ -34,7 +34,7 @@ STAGES = {
     "peers": 150.0,
     "sanitizer_rest": 60.0,
 }
-"""In this order; seconds that each may take, its own build aside, and all together BUDGET."""
+"""The stages in order, with timeouts in seconds that exclude builds. BUDGET limits the total."""
 
 
 def arguments() -> argparse.Namespace:
@@ -79,7 +79,7 @@ def targets_of(stage: str) -> list[str]:
 
 
 def build_for(record: Record, targets: list[str]) -> bool:
-    """False if it failed."""
+    """Builds the targets, records the step, and returns whether the build passed."""
     begin = time.monotonic()
     state, detail = PASSED, ""
     try:
@@ -104,7 +104,7 @@ def configure(record: Record, options: argparse.Namespace, with_gpu: bool) -> bo
 
 
 def run_stages(record: Record, options: argparse.Namespace, log: Path, bundle: Path | None) -> None:
-    """Each builds what it needs, so that the first does not wait for the programs of the last."""
+    """Runs the stages. Each builds its own targets, so early stages do not wait for later ones."""
     out, quick = options.out, options.quick
     gpus = int(record.facts.get("gpus", 1))
     steps: dict[str, Callable[[], None]] = {
@@ -132,7 +132,7 @@ def run_stages(record: Record, options: argparse.Namespace, log: Path, bundle: P
 
 
 def made_with(options: argparse.Namespace) -> Path | None:
-    """The bundle that programs or headers come from."""
+    """Returns the bundle that provides the programs or headers, if there is one."""
     if options.bundle:
         return Path(options.bundle).resolve()
     return Path(options.deps).resolve().parent if options.deps else None
@@ -148,9 +148,9 @@ def run(options: argparse.Namespace) -> int:
     record = Record(
         options.out / "suite.json", facts, budget=options.budget if gpu else float("inf")
     )
-    record.save()  # what the machine is
+    record.save()  # This stores the facts about the machine.
     if bundle is None and not configure(record, options, bool(gpu)):
-        pass  # the table says so
+        pass  # The summary reports the failure.
     elif gpu:
         run_stages(record, options, log, bundle)
     elif bundle is None:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The runs of all_reduce_perf: every algorithm beside NCCL's own sum, checked bit for bit."""
+"""The runs of all_reduce_perf: each algorithm is compared with NCCL's sum and checked bitwise."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ class Run:
     name: str
     options: list[str]
     settings: dict[str, str] = field(default_factory=dict)
-    """Variables of the environment."""
+    """Environment variables."""
     program: str = ALL_REDUCE
 
 
 def on_own_gpus(gpus: int, sizes: list[str]) -> list[Run]:
-    """A rank on each GPU. For NCCL's sum the switches of NVLink may add (NVLS); for a robust rule
-    they cannot. So each algorithm runs beside that sum, and beside the one of NCCL's ring."""
+    """Returns the runs with one rank per GPU.
+
+    The NVLink switches can reduce for NCCL's sum (NVLS), but not for a robust rule. Each algorithm
+    is therefore compared with NCCL's sum both with and without NVLS.
+    """
     return [
         Run(
             f"all_reduce, {gpus} GPUs, {algorithm}, {'NVLS' if nvls else 'no NVLS'}",
@@ -34,9 +37,11 @@ def on_own_gpus(gpus: int, sizes: list[str]) -> list[Run]:
 
 
 def on_one_gpu(quick: bool) -> list[Run]:
-    """Alone, then ranks that share the GPU: over sockets, and taking turns, so that one call takes
-    many turns. They have no memory in common, as a fused all-reduce needs: byzccl_gpu_bench has
-    that one."""
+    """Returns the runs for one GPU: a single rank, then several ranks that share the GPU.
+
+    Ranks that share a GPU communicate over sockets and are time-sliced, so one call spans many
+    slices. They lack the shared memory that a fused all-reduce needs; byzccl_gpu_bench covers that.
+    """
     runs = []
     for ranks in (1, 2) if quick else (1, 2, 4):
         largest = "4M" if quick else "256M" if ranks == 1 else "64M"
@@ -60,7 +65,7 @@ def on_gpus(gpus: int, quick: bool) -> list[Run]:
 
 
 def on_double() -> list[Run]:
-    """The same as on four GPUs, which the emulator has for ranks that are threads."""
+    """Returns the four-GPU runs on the emulator, whose ranks are threads."""
     sizes = ["-b", "1K", "-e", "16K", "-f", "16", "-n", "1", "-w", "0", "--as-threads"]
     devices = {"CUDA_ON_CPU_DEVICES": "4"}
     return [

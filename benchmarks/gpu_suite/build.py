@@ -22,7 +22,7 @@ BENCHMARK_ON_DOUBLE = "gpu_bench_on_cpu"
 ALL_REDUCE_ON_DOUBLE = "all_reduce_perf_on_cpu"
 HEADERS = ("catch2", "CLI", "hwy", "nlohmann", "openssl")
 PEERS = ("byzfl==0.0.11", "byzpy==0.1.4")
-# Not taken along: the system's, and NCCL, which is larger than all else and comes with torch.
+# The bundle omits system libraries, and NCCL, which is very large and comes with torch.
 LEFT_BEHIND = (
     "libnccl",
     "libc",
@@ -49,7 +49,7 @@ def doubles() -> list[str]:
 
 
 def run(*command: str | Path) -> None:
-    """@raises subprocess.CalledProcessError"""
+    """Prints and runs a command. Raises subprocess.CalledProcessError if it fails."""
     print("+", *command, flush=True)
     subprocess.run([str(word) for word in command], cwd=ROOT, check=True)
 
@@ -57,8 +57,10 @@ def run(*command: str | Path) -> None:
 def configure(
     architectures: str, dependencies: Path | None, *, torch: bool, strict: bool = True
 ) -> None:
-    """strict: warnings are errors. Not where only results count: the compiler there may be another
-    than the one that CI keeps free of warnings."""
+    """Configures the build. With `strict`, warnings are errors.
+
+    A GPU machine does not use `strict`, because its compiler may differ from the one in CI.
+    """
     ninja = tool("ninja")
     options = [
         "-DCMAKE_BUILD_TYPE=Release",
@@ -84,7 +86,7 @@ def build(targets: list[str]) -> None:
 
 
 def place_of(program: str, bundle: Path | None) -> Path:
-    """Of a test or a benchmark."""
+    """Returns the path of a test or benchmark program."""
     if bundle is not None:
         return bundle / "bin" / program
     is_test = program.endswith(("_test", "_gpu"))
@@ -92,9 +94,9 @@ def place_of(program: str, bundle: Path | None) -> Path:
 
 
 def environment(bundle: Path | None) -> dict[str, str]:
-    """Variables by which programs find libraries and golden bits, wherever they were built."""
+    """Returns the environment in which programs find their libraries and golden_bits.txt."""
     found = dict(os.environ)
-    found["PYTHONUNBUFFERED"] = "1"  # what was said before a step was stopped is in the log
+    found["PYTHONUNBUFFERED"] = "1"  # The log keeps the output of a step that is killed.
     found["BYZCCL_GOLDEN_BITS"] = str(ROOT / "tests" / "cuda" / "golden_bits.txt")
     if bundle is not None:
         paths = [str(bundle / "lib"), nccl_folder(), found.get("LD_LIBRARY_PATH", "")]
@@ -104,15 +106,14 @@ def environment(bundle: Path | None) -> dict[str, str]:
 
 @functools.cache
 def nccl_folder() -> str:
-    """Of the one that torch's wheels bring; empty where there is none."""
+    """Returns the folder of the NCCL library from torch's wheels, or "" if there is none."""
     code = "import nvidia.nccl as nccl; print(list(nccl.__path__)[0])"
     folder = output_of(tool("python3") or "python3", "-c", code)
     return f"{folder}/lib" if folder else ""
 
 
 def make_bundle() -> None:
-    """BUNDLE: programs, the libraries that they need beside the system's, the peers' Python
-    packages, and, for a build there, what the project depends on."""
+    """Fills BUNDLE with the programs, their libraries, the peers and the build dependencies."""
     shutil.rmtree(BUNDLE, ignore_errors=True)
     (BUNDLE / "bin").mkdir(parents=True)
     (BUNDLE / "lib").mkdir()
@@ -145,7 +146,7 @@ def make_bundle() -> None:
 
 
 def libraries_of(program: Path) -> list[Path]:
-    """The libraries that the loader finds for the program, except those left behind."""
+    """Returns the program's shared libraries, except those in LEFT_BEHIND."""
     found = re.findall(r"(\S+) => (\S+)", output_of("ldd", program))
     return [
         Path(path)
@@ -160,7 +161,7 @@ def bundle_dependencies(to: Path) -> None:
     for name in HEADERS:
         shutil.copytree(Path("/usr/include") / name, to / "include" / name)
     usr = Path("/usr/lib")
-    # Debian keeps these apart for each processor.
+    # Debian keeps these files in a separate folder for each architecture.
     processor = output_of("g++", "-print-multiarch")
     headers = Path("/usr/include") / processor / "openssl"
     shutil.copytree(headers, to / "include" / "openssl", dirs_exist_ok=True)

@@ -30,11 +30,12 @@ def shown(figure: dict[str, Any]) -> list[str]:
 
 
 def lines(out: Path) -> list[str]:
-    """Nothing where nothing was measured."""
+    """Returns the lines of the table, or no lines if no figure has a goal."""
     rows = []
     for path in sorted(out.glob("gpu_*.json")):
         found = json.loads(path.read_text())
-        for run in [found] if "figures" in found else found.values():  # or several, by name
+        # A file holds one run, or several runs by name.
+        for run in [found] if "figures" in found else found.values():
             rows += [shown(figure) for figure in run["figures"] if "goal" in figure]
     if not rows:
         return []

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The machine: whether it has a GPU, its driver, build tools."""
+"""Queries the machine for its GPU, driver and build tools."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def output_of(*command: str | Path) -> str:
-    """Empty where the command is not there or fails."""
+    """Returns the command's output, or "" if the command is missing or fails."""
     try:
         done = subprocess.run(
             [str(word) for word in command], capture_output=True, text=True, cwd=ROOT, check=False
@@ -24,7 +24,7 @@ def output_of(*command: str | Path) -> str:
 
 
 def gpu_facts() -> dict[str, str]:
-    """Of the first GPU, and how many there are; empty without one."""
+    """Returns facts about the first GPU and the number of GPUs, or {} without a GPU."""
     lines = output_of(
         shutil.which("nvidia-smi") or "/usr/local/nvidia/bin/nvidia-smi",
         "--query-gpu=name,driver_version,memory.total",
@@ -37,21 +37,21 @@ def gpu_facts() -> dict[str, str]:
 
 
 def commit(bundle: Path | None) -> str:
-    """Of this checkout, or of the one that a bundle was built from."""
+    """Returns the commit that the bundle was built from, or else that of this checkout."""
     if bundle is not None and (bundle / "COMMIT").exists():
         return (bundle / "COMMIT").read_text().strip()
     return output_of("git", "describe", "--always", "--dirty") or "unknown"
 
 
 def tool(name: str) -> str | None:
-    """From the project's environment where that is, else from the PATH."""
+    """Finds a program in the project's virtual environment, or else on the PATH."""
     venv = Path(os.environ.get("BYZCCL_VENV", ROOT / ".venv"))
     own = venv / "bin" / name
     return str(own) if own.exists() else shutil.which(name)
 
 
 def cmake() -> str:
-    """@raises SystemExit where there is none of 3.28 or later"""
+    """Returns the path of CMake. Raises SystemExit if it is missing or older than 3.28."""
     found = tool("cmake")
     version = re.search(r"(\d+)\.(\d+)", output_of(found, "--version")) if found else None
     if found is None or version is None or (int(version[1]), int(version[2])) < (3, 28):
@@ -60,7 +60,7 @@ def cmake() -> str:
 
 
 def sanitizer() -> str | None:
-    """compute-sanitizer, also where the toolkit is not on the PATH."""
+    """Finds compute-sanitizer, even if the CUDA toolkit is not on the PATH."""
     beside_nvcc = (
         Path(shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc").parent / "compute-sanitizer"
     )

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The findings of a run: a line on the screen and a new JSON file after every step."""
+"""Records a run: after every step it prints a line and rewrites a JSON file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Step:
     state: str
     seconds: float
     detail: str = ""
-    """Why it was not run or failed, or what it gave."""
+    """The step's result, or why it failed or was not run."""
     stage: str = ""
 
 
@@ -35,16 +35,16 @@ class Record:
     steps: list[Step] = field(default_factory=list)
     begin: float = field(default_factory=time.monotonic)
     stage: str = ""
-    """The stage of all steps from now on."""
+    """The current stage, which is assigned to new steps."""
     stage_end: float = float("inf")
-    """When the stage is to be over, as elapsed()."""
+    """The stage's deadline, on the clock of elapsed()."""
 
     def enter(self, stage: str, seconds: float) -> None:
-        """A stage begins, which may take so long."""
+        """Starts a stage that may take `seconds`."""
         self.stage, self.stage_end = stage, self.elapsed() + seconds
 
     def leave(self) -> None:
-        """The stage is over: its steps are a file of their own beside the record's."""
+        """Ends the stage and writes its steps to a separate file next to the record."""
         own = [asdict(step) for step in self.steps if step.stage == self.stage]
         write_whole(
             self.path.with_name(f"stage_{self.stage}.json"),
@@ -80,14 +80,14 @@ class Record:
 
 
 def write_whole(path: Path, found: object) -> None:
-    """Whole or not at all."""
+    """Replaces the JSON file atomically."""
     part = path.with_suffix(".part")
     part.write_text(json.dumps(found, indent=1) + "\n")
     part.replace(path)
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Columns as wide as their widest cell."""
+    """Formats a text table whose columns are as wide as their widest cell."""
     widths = [max(len(row[k]) for row in [head, *rows]) for k in range(len(head))]
     lines = [
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
@@ -97,7 +97,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def summary(record: Record) -> str:
-    """The short table that comes last."""
+    """Returns the short table that is printed at the end."""
     facts = ", ".join(f"{name} {value}" for name, value in record.facts.items())
     rows = [
         [s.name, s.state, f"{s.seconds:.0f} s", s.detail.splitlines()[0] if s.detail else ""]

@@ -23,13 +23,13 @@ NOTHING_RUN = 77
 """The exit status of a program that found no GPU."""
 
 CANNOT_RUN = 127
-"""The exit status of a program that could not be started, as a shell has it."""
+"""The exit status of a program that could not be started, as in a shell."""
 
 SMALL = {
     "pairwise_kernels_gpu": ["norms are*", "large tiles*", "values that are not finite*"],
     "cuda_device_gpu": ["a rule that fails closed*", "the output may be*"],
 }
-"""The sanitizer's tests: a small matrix, since it slows every access down."""
+"""The test cases to run under the sanitizer. They are few, because it slows down every access."""
 
 UNSUPPORTED = ("not supported", "Unable to", "LibraryNotLoaded", "unsupported")
 
@@ -37,10 +37,10 @@ UNSUPPORTED = ("not supported", "Unable to", "LibraryNotLoaded", "unsupported")
 def execute(
     command: list[str], record: Record, log: Path, bundle: Path | None, most: float
 ) -> tuple[int | None, float, str]:
-    """Its exit status (None: the time was up), seconds, and output, which goes to the log at once.
+    """Runs a command and returns its exit status (None after a timeout), seconds and output.
 
-    Nothing that it started outlives it: ranks of a benchmark that was stopped would go on using the
-    GPU beside what is measured next.
+    The output goes straight to the log. All of the command's processes are killed at the end,
+    because leftover ranks would keep using the GPU during the next measurement.
     """
     begin = time.monotonic()
     with log.open("ab+") as file:
@@ -54,7 +54,7 @@ def execute(
                 env=build.environment(bundle),
                 stdout=file,
                 stderr=subprocess.STDOUT,
-                preexec_fn=os.setpgrp,  # process_group=0 of Python 3.11
+                preexec_fn=os.setpgrp,  # like process_group=0, which needs Python 3.11
             )
         except OSError as error:
             file.write(f"{error}\n".encode())
@@ -72,15 +72,15 @@ def execute(
 
 
 def end_group(process: subprocess.Popen[bytes]) -> None:
-    """Ends a process and all that it started."""
+    """Kills the process and its process group."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     with contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(10)  # a driver may hold on to it for longer
+        process.wait(10)  # A driver may delay the exit for longer than this.
 
 
 def step_of(name: str, status: int | None, seconds: float, text: str, has_gpu: bool = True) -> Step:
-    """Where there is a GPU, a program that found none has failed."""
+    """Converts a result to a Step. If there is a GPU, a program that found none has failed."""
     if status == 0:
         return Step(name, PASSED, seconds)
     lines = [line for line in text.splitlines() if line.strip()]
@@ -97,7 +97,7 @@ def correctness(record: Record, log: Path, bundle: Path | None, has_gpu: bool) -
 
 
 def doubles(record: Record, log: Path) -> None:
-    """The same tests on the device emulator."""
+    """Runs the CUDA tests on the device emulator."""
     for program in build.doubles():
         command = [str(build.place_of(program, None))]
         record.add(
@@ -106,7 +106,7 @@ def doubles(record: Record, log: Path) -> None:
 
 
 def benchmarks_on_double(record: Record, log: Path, out: Path) -> None:
-    """That they run, and what they write: the figures mean nothing."""
+    """Checks that the benchmarks run and write their files. The figures are meaningless."""
     out.mkdir(exist_ok=True)
     kernels = str(build.place_of(build.BENCHMARK_ON_DOUBLE, None))
     small = ["--n", "3,4", "--d", "300", "--seconds", "0"]
@@ -118,14 +118,17 @@ def benchmarks_on_double(record: Record, log: Path, out: Path) -> None:
 
 
 def with_extension(arguments: list[str], peers: Path | None) -> list[str]:
-    """Python that imports this build's package, and the peers' of a bundle."""
+    """Returns a Python command that can import this build's package and a bundle's peers."""
     path = ":".join(str(folder) for folder in (ROOT / "torch_ext", peers) if folder)
     return ["env", f"PYTHONPATH={path}", tool("python3") or sys.executable, *arguments]
 
 
 def python_tests(record: Record, log: Path) -> None:
-    """Those that need a GPU, with the extension of this build: of one rank first, then file by
-    file, since a rank that hangs takes the time of what comes after it."""
+    """Runs the Python GPU tests with this build's extension.
+
+    Single-rank tests run first, and each file runs separately, because a rank that hangs uses up
+    the time of the tests after it.
+    """
     folder = ROOT / "tests" / "python" / "gpu"
     of_one = "test_bits_are_those_of_aggregate[1]"
     collectives = folder / "test_collectives_gpu.py"
@@ -140,12 +143,12 @@ def python_tests(record: Record, log: Path) -> None:
         words = ["-m", "pytest", "-v", "--tb=short", "--durations=5", *tests]
         status, seconds, text = execute(with_extension(words, None), record, log, None, 150)
         if status == 0 and not re.search(r"\b[1-9]\d* passed", text):
-            status = NOTHING_RUN  # all of them were skipped
+            status = NOTHING_RUN  # All tests were skipped.
         record.add(step_of(f"Python: {name}", status, seconds, text))
 
 
 def first_figures(record: Record, log: Path, bundle: Path | None, out: Path) -> None:
-    """The kernels at three n: whether they are anywhere near their goals."""
+    """Measures the kernels at three values of n, as an early check against their goals."""
     program = str(build.place_of(build.BENCHMARK, bundle))
     options = ["--steps", "distances,weighted_sum,columns", "--n", "4,16,32", "--budget", "30"]
     options += ["--dtypes", "float32", "--commit", record.facts["commit"]]
@@ -156,7 +159,7 @@ def first_figures(record: Record, log: Path, bundle: Path | None, out: Path) -> 
 
 
 def contact(record: Record, log: Path, bundle: Path | None) -> None:
-    """NCCL for the first time: one rank, then two that share the GPU, sharded, small."""
+    """Smoke-tests NCCL with small sharded calls: one rank, then two that share the GPU."""
     program = str(build.place_of(build.ALL_REDUCE, bundle))
     for ranks in (1, 2):
         sizes = ["-b", "1M", "-e", "4M", "-f", "4", "-n", "2", "-w", "1", "--timeout", "20"]
@@ -166,13 +169,16 @@ def contact(record: Record, log: Path, bundle: Path | None) -> None:
 
 
 def benchmarks(record: Record, log: Path, bundle: Path | None, out: Path, quick: bool) -> None:
-    """float32 and bfloat16 over all n: the kernels and the selection, which have goals, before what
-    is made of them; last the other types at one n."""
+    """Measures float32 and bfloat16 at every n, then the other dtypes at one n.
+
+    The kernels and the selection, which have goals, run before the rules that are built on them.
+    """
     program = str(build.place_of(build.BENCHMARK, bundle))
     commit = ["--commit", record.facts["commit"]]
     small = ["--n", "4,16", "--d", "1000000", "--seconds", "0.02"]
     passes = ["--steps", "distances,weighted_sum,columns"]
-    select = ["--steps", "select", "--d", "1000000", "--dtypes", "float32"]  # it never sees d
+    # The selection does not depend on d.
+    select = ["--steps", "select", "--d", "1000000", "--dtypes", "float32"]
     shared = ["--n", "2,4,8,16", "--d", "25600000"]  # ranks that share the GPU
     rules = ["--steps", "aggregate,peer"]
     others = [*passes, "--n", "16", "--d", "25600000", "--dtypes", "float16,float64"]
@@ -192,7 +198,7 @@ def benchmarks(record: Record, log: Path, bundle: Path | None, out: Path, quick:
 def all_reduce(
     record: Record, log: Path, bundle: Path | None, out: Path, runs: Sequence[Run]
 ) -> None:
-    """Their results become one file."""
+    """Executes the runs and collects their results in one file."""
     found: dict[str, object] = {}
     for run in runs:
         part = out / "gpu_all_reduce.part"
@@ -208,7 +214,7 @@ def all_reduce(
 
 
 def peers(record: Record, log: Path, out: Path, bundle: Path | None) -> None:
-    """torch, and ByzFL and ByzPy where they can be imported, on the same tensors as byzccl."""
+    """Compares byzccl with torch, and with ByzFL and ByzPy if they can be imported."""
     packages = bundle / "peers" if bundle else None
     script = str(ROOT / "benchmarks" / "peers" / "compare.py")
     options = ["--device", "cuda", "--d", "25600000", "--seconds", "0.3"]
@@ -218,7 +224,7 @@ def peers(record: Record, log: Path, out: Path, bundle: Path | None) -> None:
 
 
 def sanitize(record: Record, log: Path, bundle: Path | None, checks: Sequence[str]) -> None:
-    """compute-sanitizer's tools over a small matrix."""
+    """Runs the given compute-sanitizer tools on the SMALL tests."""
     program = sanitizer()
     for check in checks:
         name = f"compute-sanitizer {check}"

@@ -24,7 +24,7 @@ SLOW_RULES = {"smea"}
 
 
 def time_of(call: Callable[[], object]) -> float:
-    """Until the device is done, where there is one."""
+    """Returns the seconds of one call, including its CUDA work."""
     begin = time.perf_counter()
     call()
     if torch.cuda.is_initialized():
@@ -33,7 +33,10 @@ def time_of(call: Callable[[], object]) -> float:
 
 
 def best_of(call: Callable[[], object], seconds: float, most: int) -> tuple[float, int]:
-    """The best time, and how many it is of. The first call warms up, unless it was all too long."""
+    """Returns the best time and the number of timed calls.
+
+    The first call is a warm-up, unless it takes longer than `seconds`.
+    """
     first = time_of(call)
     if first > seconds:
         return first, 1
@@ -44,7 +47,7 @@ def best_of(call: Callable[[], object], seconds: float, most: int) -> tuple[floa
 
 
 def vectors(n: int, d: int, device: str) -> torch.Tensor:
-    """Normal values; every eighth vector lies 3 higher, as in the benchmark of the kernels."""
+    """Returns normal values, with every eighth vector shifted by 3 as in the kernel benchmark."""
     x = torch.randn(n, d, device=device, generator=torch.Generator(device).manual_seed(0))
     x[7::8] += 3
     return x
@@ -56,8 +59,10 @@ def known(text: str) -> bool:
 
 
 def all_rules(n: int, d: int, f: int, missing: list[str]) -> Iterator[PeerRule]:
-    """Of the peers that can be imported; the names of the others go to `missing`. Slow ones last,
-    so that all others are there if a run is stopped."""
+    """Yields the rules of the importable peers, and appends the other peers' names to `missing`.
+
+    Slow rules come last, so that an interrupted run still has all other results.
+    """
     rules = [*torch_rules(n, d, f)]
     for name, peer in (("byzfl", byzfl_rules), ("byzpy", byzpy_rules)):
         try:
@@ -69,7 +74,7 @@ def all_rules(n: int, d: int, f: int, missing: list[str]) -> Iterator[PeerRule]:
 
 
 def save(path: Path, record: dict[str, object]) -> None:
-    """Whole or not at all."""
+    """Replaces the JSON file atomically."""
     figures = record["figures"]
     assert isinstance(figures, list)
     lines = [
@@ -120,7 +125,7 @@ def main() -> None:
             theirs, repetitions = best_of(
                 lambda call=peer.call: call(x), options.seconds, 3 if name in SLOW_RULES else 10
             )
-        except Exception as error:  # what a peer may raise where its authors never ran it
+        except Exception as error:  # A peer may fail in any way in an untested setting.
             print(f"{peer.rule:36} {peer.peer:6} {peer.name}: {error}")
             left_out.append({"peer": peer.peer, "name": peer.name, "why": str(error)})
             continue

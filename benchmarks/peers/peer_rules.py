@@ -25,7 +25,7 @@ class PeerRule:
     """One rule of a peer: `call` takes the vectors [n, d] and may ignore that rows are views."""
 
     rule: str
-    """Of ours, with its parameters."""
+    """The corresponding byzccl rule, with its parameters."""
     peer: str
     name: str
     call: Call
@@ -34,7 +34,7 @@ class PeerRule:
 
 
 def import_without_top(package: str) -> None:
-    """Makes the parts of `package` importable without what its top module imports."""
+    """Makes the submodules of `package` importable without running its __init__.py."""
     spec = importlib.util.find_spec(package)
     if spec is None or spec.submodule_search_locations is None:
         raise ImportError(f"{package} is not installed")
@@ -44,7 +44,7 @@ def import_without_top(package: str) -> None:
 
 
 def byzfl_rules(n: int, d: int, f: int) -> Iterator[PeerRule]:
-    # Its top module imports a training framework (torchvision, seaborn) that rules do not need.
+    # ByzFL's __init__.py imports torchvision and seaborn, which the rules do not need.
     import_without_top("byzfl")
     from byzfl.aggregators import aggregators as rules
     from byzfl.aggregators import preaggregators as steps
@@ -69,7 +69,7 @@ def byzfl_rules(n: int, d: int, f: int) -> Iterator[PeerRule]:
     )
     yield named(f"monna(f={f})", rules.MoNNA(f=f, idx=0), "MoNNA")
     yield named(f"caf(f={f})", rules.CAF(f=f), "CAF")
-    # A new one each time: it keeps its last output.
+    # Each call uses a new object, because the object keeps its last output.
     yield named(
         f"centered_clipping(tau={tau:g},f={f})",
         lambda x: rules.CenteredClipping(L=1, tau=tau)(x),

@@ -18,9 +18,9 @@ class Results:
     peers: dict[str, Any]
     """versions and figures; empty if no peer was measured."""
     steps: dict[str, Any]
-    """machine, figures and traces of what runs over processes; empty if it was not measured."""
+    """machine, figures and trace of benchmarks.step_cost; empty if it was not run."""
     selection: dict[str, Any]
-    """machine and figures of the decisions alone; empty if they were not measured."""
+    """machine and figures of the selection benchmark; empty if it was not run."""
     hosts: dict[str, Any]
     one_host: dict[str, Any]
     step_memory: dict[str, Any]
@@ -33,7 +33,7 @@ class Results:
         return [figure for figure in figures if figure["step"] == step]
 
     def read_rate(self, n: int, d: int, dtype: str) -> float | None:
-        """Bytes a second of reading that many vectors."""
+        """Returns the measured read rate for these vectors, in bytes per second."""
         wanted = {"n": n, "d": d, "dtype": dtype}
         for rate in self.kernels["read_rates"]:
             if wanted.items() <= rate.items():
@@ -51,11 +51,11 @@ def read(folder: Path) -> Results:
 
 
 def rule_name(text: str) -> str:
-    """Without parameters: what a table of several n calls its rows."""
+    """Strips a rule's parameters, to label a row in a table with several values of n."""
     return "+".join(part.split("(")[0] for part in text.split("+"))
 
 
 def values(figures: list[Figure], key: str) -> list[Any]:
-    """The values that `key` has, each once, in order of size where they are numbers."""
+    """Returns the distinct values of `key`, sorted if they are integers."""
     found = dict.fromkeys(figure[key] for figure in figures)
     return sorted(found) if all(isinstance(value, int) for value in found) else list(found)

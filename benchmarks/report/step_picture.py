@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A step over processes as a picture: what each rank's threads were doing, and when."""
+"""Draws the timeline of one DDP step for each thread of each rank."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from results import Results
 
 Spans = list[tuple[str, int, float, float]]
 
-# Distinct also to the colour-blind (Okabe and Ito), and in the order of the legend.
+# The colours are in legend order, and safe for colour-blind readers (Okabe and Ito).
 _COLOURS = {
     "forward": "#bbbbbb",
     "backward": "#777777",
@@ -26,7 +26,7 @@ _COLOURS = {
     "combine": "#e69f00",
     "gather": "#0072b2",
 }
-# The threads of a rank, from the top: training, the communicator's, the one that measures.
+# A rank's threads, from the top: training, the communicator's worker, the distance computation.
 _LANES = {"forward": 0, "backward": 0, "distances": 2}
 _LANE = 1.0
 _RANK = 3.6
@@ -53,7 +53,7 @@ def _draw(axes: Axes, ranks: list[Spans], title: str) -> None:
 
 
 def draw(results: Results, path: Path) -> None:
-    """One panel a rule, all on one time axis."""
+    """Draws one panel per rule, on a shared time axis."""
     trace = results.steps["trace"]
     panels_of: dict[str, list[Spans]] = trace["rules"]
     n = trace["n"]

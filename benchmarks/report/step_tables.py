@@ -47,7 +47,7 @@ def _step_cell(figure: Figure) -> str:
 
 
 def _cases(figures: list[Figure], cell: Callable[[Figure], str]) -> str:
-    """A row a case, a column a setting."""
+    """Returns a table with one row per case and one column per setting."""
     settings = sorted({(figure["n"], figure["megabytes"]) for figure in figures})
     found = {(f["case"], f["n"], f["megabytes"]): cell(f) for f in figures}
     rows = [
@@ -58,7 +58,7 @@ def _cases(figures: list[Figure], cell: Callable[[Figure], str]) -> str:
 
 
 def steps(results: Results) -> str:
-    """All tables, each under a line that says what it shows; empty if nothing was measured."""
+    """Returns all tables with their captions, or "" if nothing was measured."""
     parts = []
     if reduces := results.figures("all_reduce"):
         parts += [_ALL_REDUCE, _cases(reduces, _reduce_cell)]

@@ -12,7 +12,7 @@ _LONG = 10_000_000
 
 
 def text(results: Results) -> str:
-    """One section for each benchmark that was run."""
+    """Returns one section for each benchmark that was run."""
     sections = [
         (results.steps, _collectives),
         (results.kernels, _kernels),
@@ -86,7 +86,7 @@ def _kernels(results: Results) -> str:
 
 
 def _peers(results: Results) -> str:
-    """Both times of a row come from the same pairing, so their ratio was measured as well."""
+    """Compares with the fastest peer. Both times in a row come from the same paired measurement."""
     whole = [f for f in results.figures("peer") if not f["part"]]
     fastest: list[Figure] = [
         min((f for f in whole if f["rule"] == rule), key=lambda f: f["seconds"])
@@ -115,7 +115,7 @@ def _peers(results: Results) -> str:
 
 
 def _selection(results: Results) -> str:
-    """smea is left out, because its f, and with it its cost, falls as n grows."""
+    """Summarizes selection times, without smea, whose f and cost fall as n grows."""
     figures = [f for f in results.selection["figures"] if "rule" in f]
     figures = [f for f in figures if rule_name(f["rule"]) != "smea"]
     slowest = [

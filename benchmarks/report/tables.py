@@ -11,20 +11,20 @@ PEERS = ("ByzFL", "ByzPy", "torch")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Cells of the first column to the left, the others to the right."""
+    """Formats a Markdown table. The first column is left-aligned and the others right-aligned."""
     lines = [head, ["---"] + ["---:"] * (len(head) - 1), *rows]
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
 def number(value: float) -> str:
-    """Three figures, without an exponent."""
+    """Formats a number with about three significant digits and no exponent."""
     if value >= 100:
         return f"{value:,.0f}"
     return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
 def share(figure: Figure | None) -> str:
-    """Per cent of the floor, marked `a` where arithmetic binds and not memory."""
+    """Formats the speed in percent of the roofline bound. `a` marks a compute-bound figure."""
     if figure is None:
         return "-"
     if figure.get("failed"):
@@ -54,7 +54,7 @@ def machine(results: Results) -> str:
 
 
 def steps(results: Results, dtype: str) -> str:
-    """Shares of the floor of each step by itself."""
+    """Tabulates each step's share of its roofline bound."""
     figures = [
         figure
         for step in ("distances", "weighted_sum", "columns")
@@ -76,7 +76,7 @@ def row_name(figure: Figure) -> str:
 
 
 def rules(results: Results, n: int, d: int, dtype: str) -> str:
-    """Every rule from end to end at one size, and its shares of the floor at other n."""
+    """Tabulates each rule's end-to-end time at one size, and its roofline share at every n."""
     figures = [
         figure
         for figure in results.figures("aggregate")
@@ -97,7 +97,7 @@ def rules(results: Results, n: int, d: int, dtype: str) -> str:
 
 
 def selection(results: Results) -> str:
-    """How long one thread decides, beside how long it measures the distances of short vectors."""
+    """Tabulates single-thread selection times next to the distance times for short vectors."""
     facts = results.selection["machine"]
     figures = results.selection["figures"]
     times: dict[str, dict[int, float]] = {}
@@ -114,7 +114,7 @@ def selection(results: Results) -> str:
 
 
 def peers(results: Results) -> str:
-    """How many times as long as byzccl each peer takes, on the same vectors in the same process."""
+    """Tabulates each peer's time as a multiple of byzccl's, for the same vectors and process."""
     figures = results.figures("peer")
     rows = []
     for rule in values(figures, "rule"):

@@ -2,7 +2,7 @@
 """Prints the tables of docs/internals/scaling.md, draws its picture, or gives all figures as JSON.
 
     python -m benchmarks.scaling
-    python -m benchmarks.scaling --cluster 4 2 25    # nodes of 4 GPUs and 2 cards of 25 GB/s
+    python -m benchmarks.scaling --cluster 4 2 25    # nodes of 4 GPUs and 2 NICs of 25 GB/s
     python -m benchmarks.scaling --picture docs/images/scaling.png
 
 The page also says how the model works, and how far to trust it.
@@ -38,7 +38,7 @@ def main() -> None:
     if options.message is not None:
         clusters = tuple(replace(one, message=options.message * US) for one in clusters)
     if options.picture:
-        from benchmarks.scaling.picture import draw  # needs the package, built
+        from benchmarks.scaling.picture import draw  # This needs the built package.
 
         draw(clusters, options.picture)
     elif options.json:

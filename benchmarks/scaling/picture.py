@@ -23,7 +23,7 @@ SIZES = [10 ** (k / 4) for k in range(5 * 4, 12 * 4 + 1)]
 
 
 def draw_lines(axes: Axes, cluster: Cluster, x: Sequence[float], jobs: Sequence[Job]) -> None:
-    """Dashed where there are more vectors than are accepted."""
+    """Draws one line per algorithm, dotted where byzccl does not accept that many vectors."""
     sums = [nccl_default(cluster, job) for job in jobs]
     for algorithm in OVER_NODES if jobs[-1].far else IN_NODE:
         y = [seconds(cluster, algorithm, job) / s for job, s in zip(jobs, sums, strict=True)]

@@ -27,13 +27,13 @@ GB = 1e9
 
 @dataclass(frozen=True)
 class Cluster:
-    """Nodes of H100 or H200 behind NVSwitch."""
+    """A cluster of H100 or H200 nodes with NVSwitch."""
 
     name: str
-    gpus: int  # of a node
-    cards: int  # of a node, for the network
-    card: float  # bytes a second of a card, each way
-    message: float = 0.06e-3  # a processor's seconds for a small message between hosts
+    gpus: int  # GPUs per node
+    cards: int  # NICs per node
+    card: float  # bytes per second of one NIC, in each direction
+    message: float = 0.06e-3  # CPU seconds for a small message between hosts
 
     def job(self, n: int, d: int) -> Job:
         return Job(n, ELEMENT * d, self.gpus)
@@ -41,11 +41,10 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Duration:
-    """Seconds by what takes them. Of what runs side by side, the later one here has only what it
-    adds."""
+    """Seconds by cause. Where causes overlap, the later field holds only the time that it adds."""
 
-    bytes: float = 0  # on their way
-    latency: float = 0  # what messages and kernels take whatever their size
+    bytes: float = 0  # data transfer
+    latency: float = 0  # the fixed costs of messages and kernels
     computing: float = 0  # distances and the result, on the device
 
     @property
@@ -65,14 +64,15 @@ CLUSTERS: tuple[Cluster, ...] = (
     Cluster("Ethernet", 8, 1, 5 * GB),
 )
 
-# Bytes a second that a GPU sends to the others of its node, and gets meanwhile.
+# Bytes per second that a GPU sends to the other GPUs of its node, while it receives as many.
 NCCL_PEERS = 369 * GB
 KERNEL_PEERS = 320 * 2**30
-# busbw of NCCL's default sum, in one node and over two: switches add.
+# The busbw of NCCL's default sum, which reduces in the switches, on one node and on two.
 SWITCH_SUM, TWO_NODES_SUM = 480 * GB, 470 * GB
 
-# NCCL's own estimates for its sums: microseconds to start, for a step in the node and for one
-# between nodes; then the share of the rate that a protocol reaches in one node and over several.
+# NCCL's own estimates for its sums: microseconds for the start, for a step within a node and for a
+# step between nodes; then the share of the bandwidth that a protocol reaches on one node and on
+# several.
 Protocol = tuple[float, float, float, float, float]
 RING: tuple[Protocol, ...] = (
     (6.6, 0.6, 2.7, 0.38, 0.095), (14, 1.9, 4, 0.92, 0.92), (8.4, 3.4, 14, 1, 1),
@@ -82,19 +82,22 @@ TREE: tuple[Protocol, ...] = (
 )  # fmt: skip
 SWITCH_START, SWITCH_STEP = 25, 20.9
 
-ROUND = 180 * US  # the way of a small message between hosts
-# A group of NCCL's messages: the host's work, the start, the way, and each further message.
+ROUND = 180 * US  # the latency of a small message between hosts
+# The costs of an NCCL group: host work, launch, latency within and between nodes, and each message.
 GROUP, START, NEAR, FAR, POST = 45 * US, 8.4 * US, 3.4 * US, 14 * US, 1 * US
-KERNEL = 7.8 * US  # a kernel that meets its peers
+KERNEL = 7.8 * US  # a kernel launch with a barrier among the ranks
 
-HEAD_PARTS = 8  # kHeadParts of ring_sum.cpp
+HEAD_PARTS = 8  # kHeadParts in csrc/collective/ring_sum.cpp
 
-MEMORY, OPERATIONS = 4.3e12, 33.5e12  # bytes, and float32 operations, a second of a device
+MEMORY, OPERATIONS = 4.3e12, 33.5e12  # a device's bytes and float32 operations per second
 
 
 def through_card(cluster: Cluster, hop: Hop) -> float:
-    """Bytes that the busiest card of a node sends. Ranks share the cards of their node; a ring
-    leaves it by one of them, and NCCL has a ring for each."""
+    """Returns the bytes that the busiest NIC of a node sends.
+
+    Ranks share their node's NICs. A ring leaves the node through one NIC, and NCCL runs one ring
+    per NIC.
+    """
     if not hop.far:
         return 0
     senders = cluster.gpus if hop.to in ("all", "neighbour on the rail") else 1
@@ -103,7 +106,7 @@ def through_card(cluster: Cluster, hop: Hop) -> float:
 
 
 def moving(cluster: Cluster, hop: Hop, peers: float = NCCL_PEERS) -> float:
-    """Seconds of the bytes alone, at `peers` bytes a second inside a node."""
+    """Returns the transfer time without latency, at `peers` bytes per second within a node."""
     inside = (hop.near if hop.to == "all" else hop.near + hop.far) * hop.bytes / peers
     return max(inside, through_card(cluster, hop) / cluster.card) if hop.far else inside
 
@@ -121,7 +124,7 @@ def nccl_ring(cluster: Cluster, job: Job) -> float:
 
 
 def nccl_default(cluster: Cluster, job: Job) -> float:
-    """Seconds of NCCL's sum as it comes: the fastest of ring, tree and sums in the switch."""
+    """Seconds of NCCL's default sum: the fastest of ring, tree and in-switch reduction."""
     (hop,) = nccl_ring_sum(job)
     levels = math.log2(job.nodes)
     wire = moving(cluster, hop)
@@ -136,7 +139,7 @@ def nccl_default(cluster: Cluster, job: Job) -> float:
 
 
 def over_nccl(cluster: Cluster, hop: Hop) -> Duration:
-    """A hop that the host starts. It posts messages while others are on their way."""
+    """Models a hop that the host launches. The host posts messages while others are in flight."""
     if hop.what in ("headers", "echoes"):
         return Duration(latency=ROUND + hop.messages * cluster.message)
     parcels = hop.near + hop.far
@@ -144,13 +147,13 @@ def over_nccl(cluster: Cluster, hop: Hop) -> Duration:
         return Duration()
     way = FAR if hop.far else NEAR
     wire = moving(cluster, hop)
-    if hop.to != "all":  # a group for each message
+    if hop.to != "all":  # Each message has its own NCCL group.
         return Duration(wire, START + parcels * way + max(0, hop.messages * GROUP - wire))
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 
 def computing(job: Job, vectors: float) -> tuple[float, float]:
-    """Seconds to measure and to combine n vectors, of which a rank holds `vectors` bytes in all."""
+    """Returns the seconds for distances and for combining, if a rank holds `vectors` bytes."""
     read = vectors / MEMORY
     pairs = (job.n - 1) * vectors / ELEMENT / OPERATIONS if job.distances else 0
     return (max(read, pairs) if job.distances else 0), read
@@ -198,12 +201,13 @@ def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
         measure, _ = computing(job, job.n * SUMMARY)
         sketch = job.bytes / MEMORY
         return moved + Duration(computing=sketch + measure + weigh)
-    whole = algorithm in ("ring", "fused ring")  # a rank holds all columns, not a shard of them
+    whole = algorithm in ("ring", "fused ring")  # A rank holds all columns, not a shard.
     measure, combine = computing(job, job.bytes * (job.n if whole else 1))
-    beside = moved.bytes if fused else moved.total if whole else 0  # what measuring runs beside
+    # The time for which the distance computation overlaps with communication.
+    beside = moved.bytes if fused else moved.total if whole else 0
     if fused and not whole:
-        combine = 0  # each column leaves as soon as it is there
-    # Into memory that peers reach, and back: each copy reads and writes the vector.
+        combine = 0  # Each column is sent as soon as it is computed.
+    # The vector is copied to peer-accessible memory and back. Each copy reads and writes it.
     copies = 4 * job.bytes / MEMORY if algorithm == "fused sharded" else 0
     return moved + Duration(computing=max(0, measure - beside) + combine + copies)
 

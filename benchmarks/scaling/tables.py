@@ -21,7 +21,7 @@ from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job, nccl_r
 
 MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "selection.json"
 MOST_VECTORS, MOST_FUSED = 256, 16
-MOST_LEFT_OUT = 31  # by mda
+MOST_LEFT_OUT = 31  # the largest f of mda
 IN_NODE = (
     "sketched", "sharded", "ring", "fused ring", "fused sharded", "fused sharded, kernel alone",
 )  # fmt: skip
@@ -39,12 +39,12 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def number(value: float) -> str:
-    """Two figures, more before the point."""
+    """Formats a number with two significant digits, or all digits before the point."""
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
 def size(count: float) -> str:
-    """Of so many bytes."""
+    """Formats a number of bytes with its unit."""
     for unit in ("B", "KB", "MB", "GB"):
         if count < 999.5:
             return f"{number(count)} {unit}"
@@ -84,7 +84,7 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
 
 
 def costs(what: str, jobs: Iterable[tuple[str, Cluster, Job]], algorithms: Sequence[str]) -> str:
-    """As multiples of NCCL's default sum, and in brackets of its ring."""
+    """Tabulates times as multiples of NCCL's default sum and, in brackets, of its ring."""
     rows = []
     for name, cluster, job in jobs:
         row = [name, number(1e3 * nccl_default(cluster, job))]
@@ -106,7 +106,7 @@ def in_a_node(cluster: Cluster) -> str:
 
 
 def overview(clusters: Sequence[Cluster]) -> str:
-    """As multiples of NCCL's default sum, for a whole gradient in one call and for one bucket."""
+    """Tabulates multiples of NCCL's default sum, for a whole gradient and for one bucket."""
     first = clusters[0]
     places = [("NVLink", first, first.gpus)] if first.gpus > 1 else []
     places += [(cluster.name, cluster, n) for cluster in clusters for n in RANKS[:3]]
@@ -137,7 +137,7 @@ def by_size(clusters: Iterable[Cluster], n: int = 64) -> str:
 
 
 def where_time_goes(clusters: Sequence[Cluster], n: int = 64) -> str:
-    """Milliseconds of bytes on their way, of latency and of computing."""
+    """Tabulates the milliseconds of transfer, latency and computation."""
     first = clusters[0]
     inside = [("NVLink", first, first.gpus, IN_NODE)] if first.gpus > 1 else []
     places = [*inside, *((cluster.name, cluster, n, OVER_NODES) for cluster in clusters)]
@@ -157,7 +157,7 @@ def where_time_goes(clusters: Sequence[Cluster], n: int = 64) -> str:
 
 
 def sent(cluster: Cluster) -> str:
-    """By one rank, and by the busiest card of a node."""
+    """Tabulates the traffic of one rank, and of the busiest NIC of a node."""
     ranks = (8, 64, 4096)
     rows = []
     for name, algorithm in {"NCCL's ring": nccl_ring_sum, **ALGORITHMS}.items():
@@ -178,7 +178,7 @@ def sent(cluster: Cluster) -> str:
 
 
 def pays_from(cluster: Cluster, n: int, one: str, other: str) -> str:
-    """The size of a vector from which on, or up to which, `one` is faster than `other`."""
+    """Returns the vector size from which, or up to which, `one` is faster than `other`."""
     sizes = [digit * 10**k for k in range(3, 13) for digit in (1, 2, 5)]
     jobs = [Job(n, count, cluster.gpus) for count in sizes]
     slower = [seconds(cluster, one, job) >= seconds(cluster, other, job) for job in jobs]
@@ -211,7 +211,7 @@ def where_it_pays(clusters: Sequence[Cluster]) -> str:
 
 
 def selecting(rule: str, n: int) -> str:
-    """Measured; above that, as n^2 log n: all lines of D are sorted."""
+    """Returns the measured ms, or extrapolates as n^2 log n, since each row of D is sorted."""
     found = {
         figure["n"]: 1e3 * figure["seconds"]
         for figure in json.loads(MEASURED.read_text())["figures"]

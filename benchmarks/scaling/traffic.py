@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""Messages and bytes that one rank sends for an all-reduce, as docs/internals/collectives.md has
-them. tests/cpp/collective/message_count_test.cpp counts them on the real collectives.
+"""Counts the messages and bytes that one rank sends in an all-reduce.
 
-Ranks fill their nodes in order, `gpus` to a node, and all shards are equal.
+The counts follow docs/internals/collectives.md, and tests/cpp/collective/message_count_test.cpp
+checks them on the real collectives. Ranks fill nodes in order, `gpus` per node, and all shards have
+the same size.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ SUMMARY = (2048 + 16) * ELEMENT
 BY_NODE = ", by node"
 """The suffix of an algorithm's name with ranks_per_voter="node"."""
 CHUNK = 32 << 20
-"""Most bytes of a message between devices (chunk_bytes), and least of a ring's segment."""
+"""The largest message between devices (chunk_bytes), and the smallest ring segment, in bytes."""
 
 
 @dataclass(frozen=True)
@@ -28,9 +29,9 @@ class Job:
     """One vector for each of `n` ranks."""
 
     n: int
-    bytes: float  # of a vector
-    gpus: int  # ranks of a node
-    distances: bool = True  # whether the rule needs them; else it has columns
+    bytes: float  # the size of a vector
+    gpus: int  # ranks per node
+    distances: bool = True  # whether the rule is distance-based rather than coordinate-wise
 
     @property
     def nodes(self) -> int:
@@ -47,11 +48,11 @@ class Job:
 
     @property
     def sums(self) -> int:
-        """Bytes that every rank tells every other about its shard: pair sums, or a count."""
+        """Bytes that each rank sends to each other rank about its shard: pair sums or a count."""
         return FLOAT64 * (self.n * (self.n - 1) // 2 if self.distances else 1)
 
     def of_rail(self) -> Job:
-        """Among the ranks i of all nodes, if rank i has part i of its node's sum."""
+        """Returns the job among the i-th ranks of all nodes, which hold part i of the node sums."""
         return Job(self.nodes, self.bytes / (self.near + 1), 1, self.distances)
 
 
@@ -60,9 +61,9 @@ class Hop:
     """The messages that a rank sends before the next hop can begin."""
 
     what: str
-    near: int  # parcels to ranks of its node
-    far: int  # parcels to other nodes
-    bytes: float  # of a parcel
+    near: int  # transfers to ranks of the same node
+    far: int  # transfers to other nodes
+    bytes: float  # the size of one transfer, which is split into messages of at most CHUNK bytes
     to: Literal["all", "neighbour", "neighbour on the rail", "neighbour, by NCCL"] = "all"
 
     @property
@@ -84,7 +85,7 @@ def agree_on_sketches(job: Job) -> list[Hop]:
 
 
 def shards(job: Job) -> list[Hop]:
-    """To and from the owners of shards."""
+    """Returns the hops to and from the owners of the shards."""
     shard = job.bytes / job.n
     return [
         Hop("vectors", job.near, job.far, shard),
@@ -94,7 +95,7 @@ def shards(job: Job) -> list[Hop]:
 
 
 def around(job: Job, parcels: int) -> tuple[int, int]:
-    """Near and far parcels of the last rank of a node, which alone sends to another one."""
+    """Returns the near and far transfers of a node's last rank, whose ring link leaves the node."""
     return (0, parcels) if job.far else (parcels, 0)
 
 
@@ -103,7 +104,7 @@ def sharded(job: Job) -> list[Hop]:
 
 
 def ring(job: Job) -> list[Hop]:
-    together = min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))  # shards of a segment
+    together = min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))  # shards per segment
     segments = math.ceil(job.n / together)
     parcels = around(job, (job.n - 1) * segments)
     return [
@@ -123,12 +124,12 @@ def sketched(job: Job) -> list[Hop]:
 
 
 def fused_sharded(job: Job) -> list[Hop]:
-    """One node alone."""
+    """Returns the hops of the fused sharded kernel, which runs on one node only."""
     return [*agree(job), *shards(job)]
 
 
 def fused_ring(job: Job) -> list[Hop]:
-    """One node alone."""
+    """Returns the hops of the fused ring kernel, which runs on one node only."""
     return [*agree(job), Hop("vectors", job.n - 1, 0, job.bytes, "neighbour")]
 
 

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The cost of a robust step over processes, beside plain Gloo and plain DDP in the same run."""
+"""Measures a robust step over processes against plain Gloo and plain DDP in the same run."""

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The command line: measures and writes JSON, which benchmarks/report turns into tables."""
+"""Measures all-reduces and DDP steps, and writes JSON that benchmarks/report turns into tables."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.Communicator.all_reduce beside Gloo's own all-reduce of the same vector."""
+"""Compares byzccl.Communicator.all_reduce with Gloo's all-reduce of the same vector."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _ELEMENT = 4
 
 
 def least_bytes(n: int, d: int) -> int:
-    """The bytes that a rank sends in a plain all-reduce of d float32: those of 2 (n-1)/n d."""
+    """Returns the bytes that a rank sends in a plain float32 all-reduce: 2 (n-1)/n d elements."""
     return 2 * (n - 1) * d * _ELEMENT // n
 
 
 def processor_floors(busy: list[list[float]], cores: int) -> list[float]:
-    """Seconds [turns] that the work of all ranks takes if no core is ever idle.
+    """Returns the seconds [turns] that the work of all ranks takes if no core is ever idle.
 
-    busy: [n, turns], the processor seconds of each rank, with all its threads and the kernel.
+    `busy` [n, turns] holds each rank's CPU seconds, over all its threads and including system time.
     """
     return [sum(turn) / cores for turn in zip(*busy, strict=True)]
 
@@ -44,7 +44,7 @@ def _counted(case: Callable[[], None], busy: list[float]) -> Callable[[], None]:
 def measure(
     n: int, megabytes: float, rules: list[str], most: int, seconds: float
 ) -> list[dict[str, Any]]:
-    """One figure a case: Gloo's sum first, then each rule."""
+    """Returns one figure per case: Gloo's sum first, then each rule."""
     d = int(megabytes * 1e6) // _ELEMENT
 
     def body(rank: int) -> dict[str, Any]:

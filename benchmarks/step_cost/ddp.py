@@ -28,13 +28,13 @@ _GATHER = "bring together"
 _TAIL = "last bucket"
 _PLAIN = "ddp"
 _BUCKETS = 6
-# The time of an accelerator's passes, in multiples of a plain all-reduce of the gradient.
+# The durations of the simulated passes, as multiples of a plain all-reduce of the gradient.
 _FORWARD, _BACKWARD = 0.5, 1.5
 
 
 @dataclass(frozen=True)
 class Setting:
-    """`accelerator`: layers wait as for an accelerator, and the processor is free meanwhile."""
+    """A benchmark setting. With `accelerator`, the layers sleep and leave the CPU free."""
 
     n: int
     megabytes: float
@@ -43,7 +43,7 @@ class Setting:
 
 
 def pace_of(setting: Setting) -> Pace:
-    """The same on every rank, from a plain all-reduce of the gradient."""
+    """Derives the layers' sleep times from a plain all-reduce. All ranks get the same pace."""
     pace = Pace()
     if not setting.accelerator:
         return pace
@@ -58,7 +58,7 @@ def pace_of(setting: Setting) -> Pace:
 
 
 class _Rank:
-    """One rank's models and what their steps said."""
+    """One rank's models and the timings of their last steps."""
 
     def __init__(self, rank: int, setting: Setting, rules: list[str]) -> None:
         self.pace = pace_of(setting)
@@ -86,12 +86,12 @@ class _Rank:
             self._step(_PLAIN)
 
     def _buckets(self) -> list[int]:
-        """Their elements, in the order in which they become ready."""
+        """Returns the elements of each bucket, in the order in which the buckets become ready."""
         buckets = self.models[_PLAIN].reducer._get_zeros_like_grad_buckets()
         return [bucket.buffer().numel() for bucket in buckets]
 
     def cases(self) -> dict[str, Callable[[], None]]:
-        # DDP begins with one bucket, and cuts it up before its second step.
+        # DDP starts with one bucket and rebuilds its buckets before the second step.
         for name in [*self.models, *self.models]:
             self._step(name)
         n = dist.get_world_size()
@@ -114,7 +114,7 @@ class _Rank:
             model.zero_grad(set_to_none=False)
 
     def told(self, rule: str) -> dict[str, Any]:
-        """Of the last step: what kind of rule it is, and when each phase was at work."""
+        """Returns whether the rule is distance-based, and the last step's phase spans."""
         report = self.robust[rule].report()
         assert report is not None
         return {
@@ -126,7 +126,7 @@ class _Rank:
 def measure(
     setting: Setting, rules: list[str], most: int, seconds: float
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """One figure a case, and the trace of each rule's last step: spans by rank."""
+    """Returns one figure per case, and the spans of each rule's last step by rank."""
 
     def body(rank: int) -> dict[str, Any]:
         this = _Rank(rank, setting, rules)

@@ -15,7 +15,7 @@ ELEMENTS_PER_LAYER = WIDTH * WIDTH
 
 @dataclass
 class Pace:
-    """Seconds for which each layer's forward and backward pass waits, with the processor free."""
+    """The seconds for which each layer sleeps in its forward and in its backward pass."""
 
     forward: float = 0.0
     backward: float = 0.0
@@ -49,10 +49,10 @@ class _Layer(nn.Module):
 
 
 def layers_of(megabytes: float) -> int:
-    """Layers whose float32 gradients are about so large."""
+    """Returns the number of layers whose float32 gradients total about `megabytes`."""
     return max(1, round(megabytes * 1e6 / (4 * ELEMENTS_PER_LAYER)))
 
 
 def make_model(megabytes: float, pace: Pace) -> nn.Module:
-    """Takes [batch, WIDTH]."""
+    """Returns a model whose input has the shape [batch, WIDTH]."""
     return nn.Sequential(*(_Layer(pace) for _ in range(layers_of(megabytes))))

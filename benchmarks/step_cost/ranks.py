@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch._dynamo  # DDP imports it, which is slow: once, before the forks.
+import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
 import torch.multiprocessing
 
@@ -55,11 +55,11 @@ def take_turns(
     seconds: float,
     before: Callable[[], object] = lambda: None,
 ) -> dict[str, list[float]]:
-    """Seconds of each case on this rank, by repetition; `before` each one is off the clock.
+    """Returns this rank's seconds for each case and repetition. The calls of `before` are untimed.
 
-    Every repetition runs all cases, so that what disturbs the machine disturbs them alike. The
-    first one warms up and is left out. Rank 0 ends the turns after `most` of them, or when
-    `seconds` have passed and there are three.
+    Every repetition runs all cases, so that noise affects them equally. The first repetition is a
+    warm-up and is dropped. Rank 0 stops after `most` repetitions, or once `seconds` have passed and
+    at least three are done.
     """
     times: dict[str, list[float]] = {name: [] for name in cases}
     end = time.monotonic() + seconds
@@ -79,10 +79,10 @@ def take_turns(
 
 
 def slowest(times: list[list[float]]) -> list[float]:
-    """Of each repetition the time of the rank that took longest."""
+    """Returns the slowest rank's time for each repetition."""
     return [max(turn) for turn in zip(*times, strict=True)]
 
 
 def median_ratio(times: list[float], base: list[float]) -> float:
-    """Of each repetition the ratio, of those the median."""
+    """Returns the median over the repetitions of times / base."""
     return statistics.median(a / b for a, b in zip(times, base, strict=True))

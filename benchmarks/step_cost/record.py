@@ -25,7 +25,7 @@ def _processor() -> str:
 
 
 def _facts() -> dict[str, str | int]:
-    """Load is that of the last minute: figures of a busy machine are good for ratios only."""
+    """Describes the machine. If the one-minute load is high, only ratios are meaningful."""
     return {
         "processor": _processor(),
         "cores": os.cpu_count() or 0,
@@ -58,7 +58,7 @@ def _commit() -> str:
 
 
 class Record:
-    """Facts about the run, and one figure on each line."""
+    """A run's facts and figures, saved as JSON with one figure per line."""
 
     def __init__(self, path: Path, commit: str | None) -> None:
         self.path = path

@@ -1,15 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Imports that are slow are done once, here, before any test forks its ranks; and what the tests of
-the lab's command line share."""
+"""Imports slow modules once, before any test forks its ranks, and defines shared fixtures."""
 
 import os
 import sys
 from pathlib import Path
 
-# The package in place, unless .ci/test-torch tests the one that it has installed.
+# Test the package in the source tree, unless .ci/test-torch has installed one.
 if os.environ.get("BYZCCL_TESTED") != "installed":
     sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "torch_ext"))
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # benchmarks/
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package `benchmarks`
 
 import pytest
 import torch
@@ -21,16 +20,17 @@ import byzccl.__main__
 
 # Ranks are forked: the parent must not have started threads that a child would wait for.
 torch.set_num_threads(1)
-# The first backward pass starts a thread for each device, and a fork can make none after that. Once
-# a test has used FakeTensorMode, torch counts a device that is not there. So the first one is here.
+# The first backward pass starts one autograd thread per device, after which forked processes cannot
+# run backward passes. FakeTensorMode makes torch count a nonexistent device, so the first backward
+# pass runs here, before any test can use that mode.
 if torch.cuda.device_count() == 0:
     torch.ones(1, requires_grad=True).sum().backward()
 
 
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    """Runs the files that no other process has taken, where .ci/pytest runs two."""
+    """When .ci/pytest runs two processes, runs the files that the other has not claimed."""
     folder = os.environ.get("BYZCCL_TAKEN_FILES")
-    if folder is None or session.testsfailed:  # pytest's own loop reports errors of collection
+    if folder is None or session.testsfailed:  # pytest's own loop reports collection errors
         return None
     files: dict[Path, list[pytest.Item]] = {}
     for item in session.items:
@@ -50,7 +50,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 
 @pytest.fixture
 def call(monkeypatch, capsys):
-    """A command of the lab in this process: gives exit code, standard output and standard error."""
+    """Returns a function that runs a lab command in-process: (exit code, stdout, stderr)."""
 
     def run(*arguments: object) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["byzccl", "lab", *map(str, arguments)])

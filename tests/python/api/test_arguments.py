@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""An argument of a wrong type is an InvalidArgument at every entry, named, without its values."""
+"""Every entry point rejects a wrong type with a short InvalidArgument that names the argument."""
 
 import gc
 import time
@@ -124,7 +124,7 @@ SIX = torch.ones(6)
 TENSOR, RULE = "tensor must be a torch.Tensor", "rule must be text or a byzccl.Rule"
 PREVIOUS = "previous must be a torch.Tensor"
 
-# Calls on a communicator of one's own, with something wrong in them; what is said of it.
+# Calls with a wrong argument on an explicit communicator, each with its expected message.
 ON_ONES_OWN = [
     (lambda c, wrong: c.all_reduce(wrong, "mean"), TENSOR),
     (lambda c, wrong: c.all_reduce(SIX, wrong), RULE),
@@ -139,7 +139,7 @@ ON_ONES_OWN = [
     (lambda c, wrong: c.begin("mean").add(wrong), TENSOR),
     (lambda c, wrong: c.begin("mean").add(SIX, wrong), PREVIOUS),
 ]
-# On the one that all_reduce keeps for the group.
+# The same for the communicator that all_reduce caches for the group.
 ON_THE_GROUPS = [
     (lambda c, wrong: byzccl.all_reduce(wrong, "mean"), TENSOR),
     (lambda c, wrong: byzccl.all_reduce(SIX, wrong), RULE),
@@ -158,7 +158,7 @@ ON_THE_GROUPS = [
 @pytest.mark.parametrize("wrong", [1.5, np.ones(LARGE), [torch.ones(LARGE)], Wide()], ids=type)
 @pytest.mark.parametrize("mistakes", [ON_ONES_OWN, ON_THE_GROUPS], ids=["own", "group"])
 def test_the_other_ranks_are_told(mistakes, wrong):
-    """Soon, in the same words, and the next call works."""
+    """The other ranks promptly get the same message, and the next call works."""
 
     def body(rank):
         communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
@@ -199,7 +199,7 @@ def test_groups_and_options():
         for value in (None, torch.randn(LARGE), Wide()):
             for name in ("algorithm", "chunk_bytes"):
                 if value is None and name == "chunk_bytes":
-                    continue  # the default
+                    continue  # None is the default.
                 refused(
                     lambda name=name, value=value: byzccl.Communicator(**{name: value}),
                     f"{name} must be (text|an integer), got ",

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The forms of release 0.1.0 still have their effect. tests/released checks that they exist."""
+"""The API of release 0.1.0 still works. tests/released checks that its names exist."""
 
 import importlib
 import pickle

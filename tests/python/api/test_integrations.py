@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Without a framework its adapter says so. tests/integrations has them with their frameworks."""
+"""An adapter names its missing framework. tests/integrations tests with the real frameworks."""
 
 import sys
 from importlib import import_module

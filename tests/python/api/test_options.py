@@ -48,7 +48,7 @@ def rows(n: int, d: int = 24) -> torch.Tensor:
 
 
 def seeded(algorithm: str) -> dict:
-    """Sketches of a few elements vary much with the seed."""
+    """Fixes the seed for "sketched", because sketches of short vectors vary widely with it."""
     return {"algorithm": algorithm, "sketch_seed": 1 if algorithm == "sketched" else None}
 
 
@@ -57,7 +57,7 @@ def flat_gradient(net: torch.nn.Module) -> torch.Tensor:
 
 
 def unsharded_gradients(n: int) -> torch.Tensor:
-    """[n, d] The gradient of each rank in the first step of shards.net()."""
+    """Returns each rank's gradient [n, d] in the first step of shards.net()."""
     nets = [shards.net() for _ in range(n)]
     for rank, net in enumerate(nets):
         shards.once(net, rank, 0)
@@ -74,7 +74,7 @@ def test_signatures_show_the_options_with_their_defaults(entry):
 
 
 def test_the_integrations_have_the_default_rule():
-    """Read from their source, because their frameworks need not be installed."""
+    """The test reads the source code, because the frameworks may not be installed."""
     defaults = [
         node.args.defaults[0].value
         for path in (Path(byzccl.__file__).parent / "integrations").glob("*.py")
@@ -262,7 +262,7 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
             net = wrap(shards.net())
             with inject(tamper=lambda gradient: gradient.mul_(64 if rank == n - 1 else 1)):
                 robust = byzccl.robustify(net, **options)
-            for _ in range(12):  # as many as make the watch raise, unless it only warns
+            for _ in range(12):  # enough steps for an enforcing watch to raise
                 net.zero_grad()
                 shards.once(net, rank, 0)
             check(read(net), gradients.mean(0), robust.report())
@@ -297,7 +297,7 @@ def test_robustify_alone_only_warns_of_too_many_suspects():
         for wrap in (DistributedDataParallel, shards.sharded):
             net = wrap(shards.net())
             robust = byzccl.robustify(net)
-            for step in range(20):  # rank 1 is an outlier in ten steps, and then rank 3
+            for step in range(20):  # Rank 1 is an outlier for ten steps, and then rank 3.
                 factor = 1000 if (rank, step // 10) in ((1, 0), (3, 1)) else 1
                 net.zero_grad()
                 (factor * net(shards.batch(rank, step)).square().mean()).backward()
@@ -338,7 +338,7 @@ def test_the_backend_takes_the_options_of_a_communicator():
             dist.all_reduce(own, dist.ReduceOp.AVG, group)
             torch.testing.assert_close(own, x[:3].mean(0))
         group = group_with("mean", integrity="checked" if rank == 0 else "none")
-        with pytest.raises(Exception, match="integrity"):  # so the option reaches the core
+        with pytest.raises(Exception, match="integrity"):  # The option reaches the core.
             dist.all_reduce(torch.ones(4), group=group)
 
     run(4, body)

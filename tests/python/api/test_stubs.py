@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""_C.pyi says what the compiled module is."""
+"""The stub _C.pyi matches the compiled module."""
 
 import ast
 import inspect
@@ -12,7 +12,7 @@ STUB = ast.parse((Path(_C.__file__).parent / "_C.pyi").read_text())
 
 
 def compiled_parameters(function: object) -> list[str]:
-    """Names from pybind11's first line, such as "f(self: X, a: int, b: int = 0) -> None"."""
+    """Returns the names in a pybind11 signature such as "f(self: X, b: int = 0) -> None"."""
     signature = (function.__doc__ or "").splitlines()[0]
     inside = signature[signature.index("(") + 1 : signature.rindex(") ->")]
     return re.findall(r"(?:^|, )(\w+)(?=:)", inside)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The backend "byzccl" of torch.distributed: which calls it makes robust, and what they give."""
+"""Tests which calls the torch.distributed backend "byzccl" makes robust, and their results."""
 
 from datetime import timedelta
 
@@ -17,7 +17,7 @@ RULE = "medoid(f=1)"
 
 
 def rows(d: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """The ranks' tensors; the last one is bad."""
+    """Returns the ranks' tensors. The last one is NaN."""
     x = torch.randn(N, d, generator=torch.Generator().manual_seed(d)).to(dtype)
     x[-1] = torch.nan
     return x
@@ -51,7 +51,7 @@ def test_sums_are_those_of_the_rule(dtype):
 
 
 def test_premultiplied_sums():
-    """Of torch's backends only NCCL has them; FSDP2 asks for them if a divide factor is set."""
+    """Among torch's backends only NCCL has these. FSDP2 uses them if a divide factor is set."""
     x = rows(40)
 
     def body(rank):
@@ -71,7 +71,7 @@ def test_premultiplied_sums():
 
 
 def test_a_call_with_several_tensors_selects_once():
-    """Rank 3 is bad in the first tensor alone, and left out of the second too."""
+    """Rank 3 is faulty only in the first tensor, but is also excluded from the second."""
     first, second = rows(24), torch.arange(8.0) + torch.tensor([[0.0], [1], [2], [3]])
     choice = byzccl.explain(torch.cat([first, second], dim=1), RULE).weights.argmax()
 
@@ -115,7 +115,7 @@ def test_what_is_no_sum_of_floats_is_left_alone():
             (x[rank].clone(), ReduceOp.MAX, x[-1]),
             (x[rank].clone(), ReduceOp.MIN, x[0]),
             (x[rank].clone() + 1, ReduceOp.PRODUCT, (x + 1).prod(0)),
-            (x[rank, :15].clone(), ReduceOp.SUM, x[:, :15].sum(0)),  # of too few elements
+            (x[rank, :15].clone(), ReduceOp.SUM, x[:, :15].sum(0)),  # below min_numel
         ]
         for mine, op, wanted in cases:
             dist.all_reduce(mine, op, group)
@@ -245,7 +245,7 @@ BARRIERS = {
 
 @pytest.mark.parametrize("barrier", BARRIERS)
 def test_a_barrier_waits_for_pending_sums(barrier):
-    """The first sum of a group also connects its ranks, which takes longer than a barrier."""
+    """A group's first sum also connects its ranks, so it takes longer than a barrier."""
     x = rows(100_000)
     wanted = N * byzccl.aggregate(x, RULE)
 
@@ -272,7 +272,8 @@ def test_a_forwarded_call_waits_for_a_pending_sum_of_its_tensors():
         dist.all_gather_into_tensor(whole, part, group=group)
         assert torch.equal(whole, wanted)
 
-        # A callback runs on the thread of the sums, and so must not wait for the next one.
+        # A callback runs on the thread that executes the sums, so it must not wait for the next
+        # sum.
         halves = x[rank].repeat(2).view(2, -1)
         first = dist.all_reduce(halves[0], group=group, async_op=True).get_future()
         second = dist.all_reduce(halves[1], group=group, async_op=True)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How process groups get the backend "byzccl", which of them are robust, and how they end."""
+"""Tests the creation and teardown of "byzccl" process groups, and which of them are robust."""
 
 import os
 import subprocess
@@ -33,7 +33,7 @@ def is_robust(total: torch.Tensor) -> bool:
 
 
 def run_on(folder, backend, body, **given):
-    """As run(), where the default group has that backend."""
+    """Like run(), but the default group uses `backend`."""
 
     def on_backend(rank):
         dist.init_process_group(
@@ -124,7 +124,7 @@ def test_groups_made_of_a_group():
 
 
 def test_a_region_of_coalesced_calls_waits_for_all_of_them():
-    """With a main backend that coalesces, and calls on the other one."""
+    """The main backend coalesces, but the calls go to the other backend."""
     import torch.testing._internal.distributed.fake_pg
 
     def body(rank):
@@ -159,7 +159,7 @@ def test_a_dead_rank_is_named():
         if rank == 2:
             os._exit(1)
         start = time.monotonic()
-        for _ in range(2):  # and again, as the group is lost
+        for _ in range(2):  # The second call fails too, because the group has failed.
             with pytest.raises(byzccl.TransportError) as raised:
                 summed(rank, group)
             assert raised.value.suspects == (2,)
@@ -259,7 +259,7 @@ def test_the_first_sum_is_completed_when_its_group_is_destroyed():
 
 @pytest.mark.parametrize("end", ["destroy", "abort"])
 def test_a_group_ends_whatever_is_under_way(end):
-    """The first call waits for ranks that never make it, and the program gives up."""
+    """Rank 0's first call waits for ranks that never make it, and then the group is destroyed."""
 
     def body(rank):
         group = dist.new_group(backend="byzccl", pg_options=byzccl.Options("median(f=1)"))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which sums the backend "byzccl" takes for gradients, and what it says about the others."""
+"""Tests which sums the backend "byzccl" treats as gradients, and its warnings about the others."""
 
 import contextlib
 import gc

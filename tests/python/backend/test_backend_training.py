@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Models that train over process groups of the backend "byzccl", without a hook of ours."""
+"""Trains models over process groups of the backend "byzccl", without robustify()."""
 
 import pytest
 import torch
@@ -24,7 +24,7 @@ def over_ddp(rule: str | None, model: torch.nn.Module) -> torch.nn.Module:
 
 
 def over_fsdp(rule: str | None, model: torch.nn.Module) -> torch.nn.Module:
-    """The reduce-scatter of sharded gradients."""
+    """Applies the rule to the reduce-scatter of sharded gradients."""
     mesh = init_device_mesh(
         "cpu",
         (N,),
@@ -35,7 +35,7 @@ def over_fsdp(rule: str | None, model: torch.nn.Module) -> torch.nn.Module:
 
 
 def over_hsdp(rule: str | None, model: torch.nn.Module) -> torch.nn.Module:
-    """The all-reduce among replicas."""
+    """Applies the rule to the all-reduce among replicas."""
     options = {} if rule is None else {"dp_replicate": ("byzccl", byzccl.Options(rule))}
     mesh = init_device_mesh(
         "cpu", (N, 1), mesh_dim_names=("dp_replicate", "dp_shard"), backend_override=options
@@ -44,7 +44,7 @@ def over_hsdp(rule: str | None, model: torch.nn.Module) -> torch.nn.Module:
 
 
 def gradients(wrap, rule: str | None, rank: int, bad: int = -1) -> list[torch.Tensor]:
-    """After two steps."""
+    """Returns the gradients of the second step."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.ReLU(), torch.nn.Linear(32, 4))
     wrapped = wrap(rule, model)

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""The c10d backend forwards everything that torch may ask of one.
+"""The c10d backend forwards every virtual method of c10d::Backend.
 
-c10d::Backend grows with every minor version of torch. What a wrapper leaves out does not fail to
-compile: it fails in the programs that need it.
+c10d::Backend grows with every minor version of torch. A wrapper that omits a method still compiles,
+and fails only in the programs that call it.
 """
 
 import re
@@ -23,7 +23,7 @@ def virtuals(header: str) -> set[str]:
 
 
 def compiled() -> set[str]:
-    """The methods of our classes that the library has, whatever the sources say."""
+    """Returns the methods that the compiled library defines for the classes in OURS."""
     library = Path(byzccl.__file__).with_name("libbyzccl_torch.so")
     symbols = subprocess.run(
         ["nm", "--dynamic", "--defined-only", "--demangle", library],
@@ -37,7 +37,7 @@ def compiled() -> set[str]:
 
 def test_no_virtual_of_this_torch_is_left_out():
     known = virtuals((Path(torch.__file__).parent / HEADER).read_text())
-    assert len(known) >= 46  # those of torch 2.11
+    assert len(known) >= 46  # the number in torch 2.11
     assert known - compiled() == set()
 
 

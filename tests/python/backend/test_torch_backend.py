@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Some of PyTorch's own tests of torch.distributed, on the backend "byzccl" with the rule `mean`.
-`make torch-suite` runs all of them."""
+"""Runs some of PyTorch's torch.distributed tests on the backend "byzccl" with the rule `mean`.
+
+`make torch-suite` runs all of them.
+"""
 
 import json
 import os
@@ -27,7 +29,7 @@ NAMES = [
 
 
 def test_torchs_own_tests_pass():
-    package = Path(byzccl.__file__).parents[1]  # the one under test, which may be installed
+    package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
     paths = [str(package), os.environ.get("PYTHONPATH", "")]
     done = subprocess.run(
         [sys.executable, Path(__file__).parents[1] / "support" / "torch_backend.py", *NAMES],

@@ -215,7 +215,7 @@ def test_exchange_in_pieces_selects_once():
     run(5, body)
 
 
-@pytest.mark.parametrize("turn", range(3))  # a race shows in one of many
+@pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["group first", "communicator first", "neither"])
 def test_teardown(order, turn):
     def body(rank):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""integrity="checked" and "audited" among processes: altered messages and liars are found."""
+"""integrity="checked" and "audited" detect altered messages and malicious ranks."""
 
 import hashlib
 import logging
@@ -99,18 +99,18 @@ def test_vectors_that_a_relay_alters_come_from_their_ranks(caplog):
     expected = bits(byzccl.aggregate(torch.stack([vector(r) for r in range(N)]), "mda(f=1)"))
     results = run(N, body)
     assert [found for found, _ in results] == [expected] * N
-    # Rank 3 gets from rank 2 what ranks 0 and 1 have sent.
+    # Rank 2 relays the vectors of ranks 0 and 1 to rank 3.
     for rank in (0, 1):
         assert "the link from rank 2 to rank 3 has altered a message" in results[rank][1], results
 
 
 def sha256(data: bytes) -> bytes:
-    """Its words as a little-endian machine has them."""
+    """Returns the SHA-256 hash with its 32-bit words in little-endian order."""
     return struct.pack("<8I", *struct.unpack(">8I", hashlib.sha256(data).digest()))
 
 
 class Owner:
-    """Keeps to the protocol of a checked mean, but for the results that it sends."""
+    """A malicious shard owner that follows a checked mean's protocol but sends wrong results."""
 
     def __init__(self, liar: Liar) -> None:
         self.liar = liar
@@ -129,7 +129,7 @@ class Owner:
     def deliver(
         self, out: dict[int, bytes], sizes: dict[int, int], objects: bool = False
     ) -> dict[int, bytes]:
-        """A message to each peer of `out`, and one from each of `sizes`."""
+        """Sends a message to each peer in `out`, and receives one from each peer in `sizes`."""
         liar = self.liar
         first = self.deliveries * N
         number = {r: (nonce + first + r) % 2**64 for r, nonce in self.nonces.items()}
@@ -148,13 +148,13 @@ class Owner:
         return came
 
     def tell(self, data: bytes, objects: bool = False) -> list[bytes]:
-        """The same to all. Returns what all have told, by rank."""
+        """Sends `data` to all peers, and returns every rank's message."""
         peers = self.liar.peers
         came = self.deliver(dict.fromkeys(peers, data), dict.fromkeys(peers, len(data)), objects)
         return [came.get(rank, data) for rank in range(N)]
 
     def compare(self, result: list[bytes], objects: bool) -> list[bytes]:
-        """Returns the rows of the table."""
+        """Takes part in the comparison of checksums, and returns the rows of its table."""
         self.liar.send_all(bytes(32), DIGESTS)
         words = {peer: self.liar.receive(peer, 32, DIGESTS) for peer in self.liar.peers}
         all_words = [words.get(rank, bytes(32)) for rank in range(N)]
@@ -165,7 +165,7 @@ class Owner:
         return self.tell(b"".join(told + digests), objects)
 
     def lie(self, results: dict[int, bytes], again: dict[int, bytes]) -> None:
-        """`again`: to those who got another result than rank 1."""
+        """Sends `results`, and then `again` to the peers whose result differs from rank 1's."""
         liar, size = self.liar, COLUMNS // N * 4
         self.meet()
         self.deliver(dict.fromkeys(liar.peers, bytes(size)), dict.fromkeys(liar.peers, size))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Some of the crashes of crashes.py; `make battery` has them all."""
+"""Runs a sample of the cases in crashes.py. `make battery` runs all of them."""
 
 import random
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""An object that is collected gives its descriptors and threads back, though its group lives on."""
+"""A garbage-collected object releases its descriptors and threads while its group lives on."""
 
 import contextlib
 import gc
@@ -16,13 +16,13 @@ from ranks import run
 
 
 def held() -> tuple[int, int]:
-    """Descriptors and threads of this process."""
+    """Returns the numbers of open file descriptors and of threads in this process."""
     gc.collect()
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
 
 
 def settles_at(wanted: tuple[int, int]) -> bool:
-    """Threads end shortly after they were told to."""
+    """Waits up to 10 s for the counts to drop to `wanted`, since threads exit asynchronously."""
     deadline = time.monotonic() + 10
     while any(a > b for a, b in zip(held(), wanted, strict=True)):
         if time.monotonic() > deadline:
@@ -83,7 +83,7 @@ def group_that_is_destroyed():
     dist.destroy_process_group(group)
 
 
-before = [(0, 0)]  # of a rank
+before = [(0, 0)]  # the rank's counts before the tested use
 USES = [
     communicator,
     closed_communicator,
@@ -100,7 +100,7 @@ USES = [
 @pytest.mark.parametrize("use", USES)
 def test_descriptors_come_back(use):
     def body(rank):
-        communicator()  # what a process keeps for all of them
+        communicator()  # This creates the resources that all communicators share.
         before[0] = held()
         for _ in range(3):
             use()
@@ -111,18 +111,18 @@ def test_descriptors_come_back(use):
 
 
 def sockets() -> int:
-    """Those that this process holds open."""
+    """Returns the number of open sockets in this process."""
     gc.collect()
     folder = "/proc/self/fd"
     count = 0
     for name in os.listdir(folder):
-        with contextlib.suppress(OSError):  # that of the listing is gone
+        with contextlib.suppress(OSError):  # The listing's own descriptor is closed by now.
             count += os.readlink(f"{folder}/{name}").startswith("socket:")
     return count
 
 
 def settled_sockets() -> int:
-    """Those that are open once nobody opens any more: a peer's may still be under way."""
+    """Returns the socket count once it is stable, since a peer may still be connecting."""
     counts = [sockets()]
     while len(counts) < 10 or len(set(counts[-10:])) > 1:
         time.sleep(0.02)
@@ -132,7 +132,7 @@ def settled_sockets() -> int:
 
 @pytest.mark.parametrize("names", ["lo", "lo,lo", "lo,lo,lo"])
 def test_a_failure_closes_the_connections_over_every_interface(names, monkeypatch):
-    """Though the communicator lives on."""
+    """The connections close even though the communicator object is still alive."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", names)
     interfaces = names.count(",") + 1
 
@@ -141,7 +141,7 @@ def test_a_failure_closes_the_connections_over_every_interface(names, monkeypatc
         kept.all_reduce(torch.ones(3), "median").wait()
         dist.barrier()
         open_before = settled_sockets()
-        dist.barrier()  # all have counted before the first one closes
+        dist.barrier()  # All ranks count before any rank closes.
         if rank == 1:
             kept.abort("enough")
         with pytest.raises(byzccl.TransportError, match="enough"):
@@ -156,7 +156,7 @@ def test_a_failure_closes_the_connections_over_every_interface(names, monkeypatc
 
 
 def test_all_reduce_keeps_them_for_its_next_call():
-    """The test above can fail."""
+    """Negative control: test_descriptors_come_back is able to detect a leak."""
 
     def body(rank):
         communicator()

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""One rank tells some ranks other headers than others, or lies about what it was told."""
+"""A malicious rank sends different headers to different ranks, or misreports what it received."""
 
 import os
 import time
@@ -15,7 +15,7 @@ from ranks import run
 
 
 def tell(liar: Liar, header_for: Callable[[int, Header], Header]) -> None:
-    """A header to each peer, and to each an account that is true but for what it was told."""
+    """Sends each peer a header, and an account (header report) that is consistent with it."""
     got = liar.headers()
     mine = got[0] | {"rank": BAD}
     for peer in liar.peers:
@@ -62,7 +62,7 @@ def test_rank_that_tells_one_rank_something_else_is_among_the_named(field, algor
 
 @pytest.mark.parametrize("waits", [False, True])
 def test_victim_of_two_headers_is_not_blamed_for_what_it_does_then(waits):
-    """It ends, as a script does on an error, or it is silent: all have agreed before."""
+    """The victim closes its communicator or stays silent, after the ranks agreed on suspects."""
 
     def body(rank):
         if rank == BAD:
@@ -155,7 +155,7 @@ def test_honest_rank_that_is_accused_is_not_named_alone(victims):
             liar.give(peer, liar.account(mine, said))
 
     results = outcomes(lie)
-    suspects = [1, BAD] if len(victims) > 1 else [0, 1, BAD]  # nobody confirms what rank 0 says
+    suspects = [1, BAD] if len(victims) > 1 else [0, 1, BAD]  # nobody confirms rank 0's report
     assert results[0][0]["is"] == "lost", results
     for calls in results:
         assert calls[0]["is"] == "done" or calls[0]["suspects"] == suspects, results

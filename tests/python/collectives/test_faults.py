@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A rank that dies or falls silent: the others name it in time, and a new group works."""
+"""When a rank dies or hangs, the others identify it in time, and a new group works."""
 
 import signal
 import time
@@ -14,13 +14,13 @@ from ranks import free_port, join_world, run
 N = 4
 # A killed rank is noticed at once, whatever the timeout; a stopped one only by the timeout.
 TIMEOUT = {signal.SIGKILL: timedelta(seconds=6), signal.SIGSTOP: timedelta(seconds=2)}
-GRACE = 7.0  # seconds past the timeout: a stopped host of the store costs 5
+GRACE = 7.0  # seconds beyond the timeout; a stopped store host adds 5
 SIGNALS = [signal.SIGKILL, signal.SIGSTOP]
 MOMENTS = ["before", "between adds", "before finish", "under way"]
 
 
 def act(communicator, moment: str, rule: str, stop) -> None:
-    """One exchange of two tensors; calls stop() at the given moment, or just ahead of it."""
+    """Runs one exchange of two tensors, and calls stop() at or just before the given moment."""
     tensors = [torch.ones(200_000), torch.ones(1000)]
     if moment == "before":
         stop()
@@ -30,7 +30,7 @@ def act(communicator, moment: str, rule: str, stop) -> None:
         stop()
     exchange.add(tensors[1])
     if moment in ("before finish", "under way"):
-        time.sleep(0.2)  # lets the adds go through
+        time.sleep(0.2)  # This lets the buckets complete.
         stop()
     exchange.finish().wait()
 
@@ -51,14 +51,14 @@ def names_the_lost_rank(lost: int, tcp: bool, algorithm: str, moment: str, numbe
 
         def stop():
             if rank == lost and moment == "under way":
-                countdown.extend(range(N))  # it still sends the finish's header to each peer
+                countdown.extend(range(N))  # It still sends finish()'s header to each peer.
             elif rank == lost:
                 signal.raise_signal(number)
 
         with pytest.raises(byzccl.TransportError) as caught:
             act(communicator, moment, "krum(f=0)", stop)
         elapsed = time.monotonic() - start
-        # Without the store each rank says what it saw itself, and that may be a victim.
+        # Without the store, each rank reports its own observation, which may blame a healthy rank.
         if not tcp:
             assert caught.value.suspects == (lost,), str(caught.value)
         assert all(f"rank {rank}" in str(caught.value) for rank in caught.value.suspects)
@@ -124,7 +124,7 @@ def test_abort_carries_its_reason():
 def test_dropping_an_exchange_that_is_under_way():
     def body(rank):
         communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
-        communicator.all_reduce(torch.ones(1), "mean").wait()  # all have met
+        communicator.all_reduce(torch.ones(1), "mean").wait()  # All ranks are connected.
         exchange = communicator.begin("median")
         if rank != 0:
             exchange.add(torch.ones(100_000))

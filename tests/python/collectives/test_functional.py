@@ -22,7 +22,7 @@ def expected(n: int, rule, change=lambda x: x) -> torch.Tensor:
 
 
 def exchanges() -> int:
-    """How many this rank has made so far; makes one more."""
+    """Returns this rank's number of exchanges so far, by making one more."""
     return byzccl.all_reduce(torch.ones(1), "mean", async_op=True).report().step
 
 
@@ -95,7 +95,7 @@ def test_opcheck():
 
 
 def test_compiled_in_one_graph():
-    """Equal calls stay two, one whose result is not used is made, and rules may be dataclasses."""
+    """Identical calls are not merged, unused calls are kept, and rules may be dataclasses."""
 
     def body(rank):
         def step(x):
@@ -129,10 +129,10 @@ def test_compiled_in_one_graph():
 
 
 def test_compiled_by_inductor():
-    """Without arithmetic in between: inductor's own kernels would take long to compile."""
+    """The graph has no arithmetic, because Inductor's own kernels are slow to compile."""
 
     def body(rank):
-        torch._inductor.config.compile_threads = 1  # no pool of processes in a forked rank
+        torch._inductor.config.compile_threads = 1  # no process pool in a forked rank
 
         def step(x, stack):
             first = functional.all_reduce(x, "median")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Calls that a training repeats leave nothing on Python's heap, however small."""
+"""The calls that a training loop repeats leak no Python objects."""
 
 import itertools
 import logging
@@ -49,7 +49,7 @@ def new_communicator(rank):
 @pytest.mark.parametrize("prepare", [all_reduce, training_step, healing, new_communicator])
 def test_repeated_calls_leave_no_objects(prepare):
     def body(rank):
-        logging.disable()  # pytest keeps all records
+        logging.disable()  # pytest would keep every log record.
         call = prepare(rank)
         counts = []
         for _ in range(4):
@@ -59,6 +59,6 @@ def test_repeated_calls_leave_no_objects(prepare):
         return counts
 
     for counts in run(3, body, limit=120):
-        # Caches fill up at first, and now and then; a leak shows in every round.
+        # Caches grow at first and occasionally later, whereas a leak shows in every round.
         growth = [after - before for before, after in itertools.pairwise(counts)]
         assert min(growth) < CALLS / 2, counts

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Communicators whose process was forked, that have failed, or that only their work refers to."""
+"""Tests a communicator's lifetime: after a fork, after a failure, and while work is pending."""
 
 import os
 import re
@@ -111,7 +111,7 @@ def test_an_exchange_keeps_its_communicator():
 
 
 def test_a_connection_that_a_peer_closes_does_not_end_the_process():
-    """As it would in a C++ program, where nobody but us ignores SIGPIPE."""
+    """The communicator must ignore SIGPIPE, because a C++ program does not do so by default."""
 
     def ignores_sigpipe() -> bool:
         status = Path("/proc/self/status").read_text()

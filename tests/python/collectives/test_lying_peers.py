@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Messages that are short, long, out of turn or noise: the others name who sent them, and live."""
+"""The other ranks blame the sender of short, long, out-of-order or random messages."""
 
 import os
 
@@ -31,7 +31,7 @@ def payload_of(liar: Liar, data: bytes, raw: bool) -> None:
 @pytest.mark.parametrize("size", [0, 1, 25_001, PIECE])
 def test_payload_of_another_size_is_data(size, algorithm):
     results = outcomes(lambda liar: payload_of(liar, os.urandom(size), True), algorithm=algorithm)
-    witness = 3 if algorithm == "ring" else None  # nobody else gets payload from it
+    witness = 3 if algorithm == "ring" else None  # Only rank 3 receives its payload.
     check_named(results, "rank 2 broke the protocol: it sent ", witness)
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ranks that meet: a rank that keeps the others from it is named in time, and no key is left."""
+"""Rendezvous: a rank that blocks it is identified in time, and no key remains in the store."""
 
 import contextlib
 import os
@@ -24,7 +24,7 @@ SLACK = 8.0  # seconds past the timeout, for a busy machine
 
 
 def fails_to_meet(seconds: float) -> byzccl.TransportError:
-    """The error that the constructor raises, by about the timeout at the latest."""
+    """Returns the constructor's error, which must be raised within the timeout plus SLACK."""
     start = time.monotonic()
     with pytest.raises(byzccl.TransportError) as caught:
         byzccl.Communicator(timeout=timedelta(seconds=seconds))
@@ -41,7 +41,7 @@ def reduces(rank: int, n: int, **options) -> None:
 
 @contextlib.contextmanager
 def few_descriptors(free: int):
-    """This process may open `free` more."""
+    """Limits this process to `free` more file descriptors."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     probe = os.open("/dev/null", os.O_RDONLY)
     os.close(probe)
@@ -62,7 +62,7 @@ def few_descriptors(free: int):
 def test_a_rank_that_is_lost_while_it_connects_is_named(number, lost):
     def body(rank):
         dist.barrier()
-        if rank == lost:  # it has come, and waits for the others, who are late
+        if rank == lost:  # This rank joins and is lost while it waits for the others.
             threading.Timer(0.3, os.kill, (os.getpid(), number)).start()
         else:
             await_loss(lost)
@@ -93,7 +93,7 @@ def meets_without_the_host(rank: int, number: signal.Signals) -> byzccl.Transpor
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_the_host_of_the_store_is_named_though_it_never_came(number):
-    """init_process_group lets rank 0 host the store, so every rank knows it beforehand."""
+    """With init_process_group, rank 0 hosts the store, so every rank knows the host in advance."""
 
     def body(rank):
         error = meets_without_the_host(rank, number)
@@ -107,13 +107,13 @@ def test_the_host_of_the_store_is_named_though_it_never_came(number):
 
 
 def join_with_a_store(rank: int, port: int) -> None:
-    """Three ranks, the first of which hosts a store that they give to torch."""
+    """Joins a group of three ranks over an explicit store, which rank 0 hosts."""
     store = dist.TCPStore("127.0.0.1", port, is_master=rank == 0, wait_for_workers=False)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
 
 
 def test_nobody_is_named_if_the_store_was_given_and_its_host_never_came():
-    """The ranks learn from the host itself who it is, and it has not come."""
+    """The ranks learn the host's rank from the host itself, which never joined."""
     port = free_port()
 
     def body(rank):
@@ -127,7 +127,7 @@ def test_nobody_is_named_if_the_store_was_given_and_its_host_never_came():
 
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
 def test_who_hosts_the_store_of_a_group(tcp):
-    """Rank 0 of the world, by its number in the group; nobody if it is a file, or torchrun's."""
+    """The host is global rank 0, given as a group rank; -1 for a file or torchrun's store."""
 
     def body(rank):
         groups = [dist.group.WORLD, dist.new_group([0, 2]), dist.new_group([1, 2])]
@@ -148,7 +148,7 @@ def test_the_host_of_a_store_that_was_given_is_named_once_all_have_come(number):
     def body(rank):
         join_with_a_store(rank, port)
         dist.barrier()
-        if rank == 2:  # comes, and then connects to nobody
+        if rank == 2:  # This rank announces itself but never connects.
             prefix = f"byzccl/{dist.group.WORLD.group_name}/0"
             c10d._get_process_group_store(dist.group.WORLD).set(f"{prefix}/come/2", "cpu")
             return
@@ -199,7 +199,7 @@ def test_a_rank_that_has_no_such_interface_is_named():
 
 
 def test_a_restart_on_the_store_of_a_failed_setup_is_told_the_remedy(monkeypatch):
-    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # or torch itself would read old addresses
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
     def join(rank, prefix="job"):
         store = dist.PrefixStore(prefix, dist.TCPStore("127.0.0.1", port))
@@ -265,7 +265,7 @@ def test_no_key_is_left_on_the_store(tcp):
 
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
 def test_lazy_connections_blame_nobody_else(tcp):
-    """Rank 0, which hosts the store, dies before anybody has sent it anything."""
+    """Rank 0, which hosts any TCP store, dies before it has received a message."""
 
     def body(rank):
         communicator = byzccl.Communicator(timeout=timedelta(seconds=5))
@@ -293,12 +293,12 @@ def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(dela
         if rank == 2:
             os._exit(1)
         if rank != 0:
-            time.sleep(2)  # rank 0 has its verdict by then, and would be gone
+            time.sleep(2)  # By now rank 0 has identified the failed rank and could exit.
         with pytest.raises(byzccl.TransportError) as caught:
             communicator.all_reduce(torch.ones(2), "mean").wait()
         assert caught.value.suspects == (2,), str(caught.value)
         if rank == 0:
-            os._exit(0)  # nothing that runs at the end of a program runs
+            os._exit(0)  # This skips all exit handlers.
 
     run(4, body, lost={0, 2}, tcp=True)
 
@@ -309,7 +309,7 @@ def test_a_signal_ends_the_wait_and_the_others_are_told():
             raise KeyboardInterrupt
 
         if rank == 2:
-            time.sleep(2)  # comes too late to a meeting that rank 1 has left
+            time.sleep(2)  # This rank joins after rank 1 has left the rendezvous.
             return fails_to_meet(30).suspects
         if rank == 0:
             error = fails_to_meet(30)

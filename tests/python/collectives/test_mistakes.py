@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A mistake on one rank is an error on every rank, soon, and the next call works."""
+"""A usage error on one rank promptly raises on every rank, and the next call works."""
 
 import gc
 import time

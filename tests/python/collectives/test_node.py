@@ -29,7 +29,7 @@ def vector(rank: int, step: int, dtype: torch.dtype = torch.float32) -> torch.Te
 
 
 def exchange(node: byzccl.Node, steps: range, q: int, timeout: float = 20.0) -> list[list[int]]:
-    """Publishes and collects each step; the ranks of each quorum."""
+    """Publishes and collects in each step, and returns the ranks of each quorum."""
     heard = []
     for step in steps:
         mine = vector(node.rank, step, node.dtype)
@@ -88,7 +88,7 @@ def test_vectors_outlive_the_node() -> None:
 
 
 def test_a_vector_that_is_not_copied_stays_until_it_has_left() -> None:
-    """Memory of numpy, which a thread of the node lets go of with the interpreter's lock alone."""
+    """The memory belongs to NumPy, so the node's thread must hold the GIL to release it."""
     count = 100_000
 
     def body(rank: int) -> None:
@@ -113,7 +113,7 @@ def test_a_vector_that_is_not_copied_stays_until_it_has_left() -> None:
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
 @pytest.mark.parametrize("big", [False, True], ids=["short", "long"])
 def test_one_lost_rank_costs_its_vote_alone(number: signal.Signals, big: bool) -> None:
-    """Long vectors stay on their way to a stopped rank; nobody waits for them."""
+    """Long vectors to a stopped rank stay in flight, and no rank waits for them."""
 
     def body(rank: int) -> list[list[int]]:
         node = byzccl.Node(count=COUNT, timeout=timedelta(seconds=20))
@@ -142,7 +142,7 @@ def test_one_lost_rank_costs_its_vote_alone(number: signal.Signals, big: bool) -
             assert caught.value.timed_out
             assert node.gone() == {}
             assert not node.flush(0.2)
-        # The others leave together: who closes is gone for the rest.
+        # The survivors synchronize before they close, because a closed node counts as gone.
         node.publish(2, 0, vector(rank, 0), [peer for peer in range(3) if peer != rank])
         node.collect(2, 0, 3, 20.0, sources=[0, 1, 2], own=vector(rank, 0))
         node.flush(1.0)  # rank 3 does not answer
@@ -162,7 +162,7 @@ def test_a_stopped_rank_that_goes_on_is_told_where() -> None:
     def body(rank: int) -> int:
         node = byzccl.Node(count=COUNT)
         if rank == 0:
-            await_events("ahead")  # the others run ahead of it; it only listens
+            await_events("ahead")  # The others run ahead; this rank only collects.
             jumps = 0
             step = 0
             while step < 40:
@@ -195,7 +195,7 @@ def test_a_stopped_rank_that_goes_on_is_told_where() -> None:
 
 
 def test_a_deadline_is_the_callers_alone() -> None:
-    """A wait of Gloo that runs out of time would close the connections to all ranks."""
+    """A timeout inside Gloo would close the connections to all ranks."""
 
     def body(rank: int) -> None:
         with byzccl.Node(count=COUNT) as node:
@@ -273,7 +273,7 @@ def test_ranks_whose_vectors_differ_are_told_so() -> None:
             dist.barrier()
             return str(caught.value)
 
-    # The rank that is cut off first is not told, and waits.
+    # The rank that is disconnected first may get no reason, and times out.
     told = [f"it sent a vector of {COUNT + 1 - r} elements, ours have {COUNT + r}" for r in (0, 1)]
     said = run(2, body)
     assert told[0] in said[0] or told[1] in said[1]

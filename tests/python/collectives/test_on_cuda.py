@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""CUDA tensors as far as no GPU is needed: tensors that claim to lie on one.
+"""Tests CUDA code paths without a GPU, with tensors that only claim to be on one.
 
-What needs a GPU is in gpu/.
+The tests that need a GPU are in tests/python/gpu/.
 """
 
 import copy
@@ -25,7 +25,7 @@ WITH_CUDA = _C.build_info()["cuda"] > 0
 
 
 def pretended(x: torch.Tensor) -> torch.Tensor:
-    """A tensor of x's memory and shape that says that it is on a GPU. Nobody may touch it."""
+    """Returns a tensor over x's memory that claims to be on a GPU. Its data must not be used."""
     storage = torch._C._construct_storage_from_data_pointer(
         x.data_ptr(), torch.device("cuda", 0), x.numel() * x.element_size()
     )
@@ -80,7 +80,7 @@ def test_ranks_on_different_devices_are_told():
             byzccl.Communicator(device="cpu" if rank == 1 else "cuda:0")
         assert time.monotonic() - start < 10
         x = torch.full((5,), float(rank))
-        byzccl.all_reduce(x, "mean")  # the next ones meet
+        byzccl.all_reduce(x, "mean")  # The next rendezvous succeeds.
         assert torch.equal(x, torch.ones(5))
 
     run(3, body)
@@ -176,8 +176,10 @@ int cuGetProcAddress_v2(const char* name, void** found, int version, long flags,
 
 
 def test_build_info_loads_and_starts_nothing(tmp_path):
-    """Torch's own libraries serve ours: one copy of each, beside torch. And CUDA is not started,
-    after which no forked process could use it: this driver would tell."""
+    """byzccl shares torch's CUDA libraries, and build_info() does not initialize CUDA.
+
+    Forked processes could not use CUDA after that. The fake driver prints "started" in cuInit.
+    """
     (tmp_path / "driver.c").write_text(DRIVER)
     made = ["cc", "-shared", "-fPIC", "-o", tmp_path / "libcuda.so.1", tmp_path / "driver.c"]
     subprocess.run(made, check=True)

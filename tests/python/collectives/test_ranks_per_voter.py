@@ -95,7 +95,7 @@ def test_node_follows_torchrun():
 def test_without_torchrun_node_follows_the_host_names():
     def body(rank):
         os.environ.pop("LOCAL_WORLD_SIZE", None)
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # so that nobody looks the names up
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # This avoids resolving the host names.
         if not on_host("aaabbb"[rank]):
             return False
         check_node(rank, 3)
@@ -182,7 +182,7 @@ def test_buffers_and_replicas_are_compared_rank_by_rank():
                 ddp, "median", ranks_per_voter=2, robust_buffers=robust_buffers
             )
             norm = ddp.module.norm
-            norm.momentum = 0  # the forward pass leaves the statistics as they were agreed
+            norm.momentum = 0  # The forward pass keeps the agreed statistics.
             norm.running_mean.fill_(1e9 if robust_buffers and rank == 0 else 2)
             ddp(replicas.batch(rank, 0)).sum().backward()
             assert norm.running_mean.eq(2).all()

@@ -206,7 +206,7 @@ def test_buffers_and_replica_checks_take_exact_medians():
         ddp = replicas.model()
         robust = byzccl.robustify(ddp, algorithm="sketched", robust_buffers=True)
         norm = ddp.module.norm
-        norm.momentum = 0  # the forward pass leaves the statistics as they were agreed
+        norm.momentum = 0  # The forward pass keeps the agreed statistics.
         norm.running_mean.fill_([1.0, 2.0, 1e9][rank])
         ddp(replicas.batch(rank, 0)).sum().backward()
         assert norm.running_mean.eq(2).all()

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The rank that is named when the store goes, and the fate of a host of it that gives up."""
+"""Tests which rank is blamed when the store is lost, and how the store's host aborts."""
 
 import os
 import signal
@@ -26,7 +26,7 @@ def met(algorithm: str = "sharded", timeout: timedelta = TIMEOUT) -> byzccl.Comm
 
 
 def seconds_to_give_up(reason: str) -> float:
-    """Meets the others, gives up, and closes: how long that took to let them read why."""
+    """Connects, aborts, and returns how long close() waits for the others to read the reason."""
     communicator = met()
     communicator.abort(reason)
     start = time.monotonic()
@@ -37,7 +37,7 @@ def seconds_to_give_up(reason: str) -> float:
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("number", GONE, ids=lambda s: s.name)
 def test_all_name_the_host_though_they_wait_for_each_other(number, algorithm):
-    """Rank 3 looks late: it finds the connections of those closed that failed before it."""
+    """Rank 3 is late, so it also finds the connections to already failed survivors closed."""
 
     def body(rank):
         communicator = met(algorithm, TIMEOUT if number == signal.SIGKILL else timedelta(seconds=2))
@@ -64,9 +64,9 @@ def test_an_abort_of_the_host_is_heard_before_it_ends():
     def body(rank):
         if rank == 0:
             assert seconds_to_give_up("the disk is full") < 8
-            os._exit(0)  # the store goes with it
+            os._exit(0)  # The store exits with this process.
         communicator = met()
-        time.sleep(1.0)  # nobody has looked yet
+        time.sleep(1.0)  # No rank has read the reason yet.
         with pytest.raises(
             byzccl.TransportError, match="rank 0 gave up: the disk is full"
         ) as caught:
@@ -90,7 +90,7 @@ def test_a_host_that_gives_up_does_not_wait_for_ranks_that_never_look():
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 def test_a_rank_that_is_stopped_before_the_call_is_named_with_one_that_is_killed(algorithm):
-    """And one that lives, but is at something else, is not."""
+    """A rank that is alive but busy with other work is not blamed."""
     stopped, killed, busy = 1, 3, 4
 
     def body(rank):

@@ -19,7 +19,7 @@ SECONDS = timedelta(seconds=20)
 
 
 def side_by_side(body, threads: int = 8) -> None:
-    """Calls body() on each thread; raises what the first of them raised."""
+    """Calls body() on several threads at once, and re-raises the first exception."""
     failures: list[BaseException] = []
 
     def guarded() -> None:
@@ -39,7 +39,7 @@ def side_by_side(body, threads: int = 8) -> None:
 
 @pytest.fixture(autouse=True)
 def _hurry():
-    """Threads change places as often as can be."""
+    """Makes Python switch threads as often as possible."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
@@ -62,7 +62,7 @@ def test_calls():
 
 
 def test_messages_push_nobody_off_a_processor():
-    """Else ranks that share processors keep each other from writing (gloo_backend.cpp)."""
+    """Gloo's threads use SCHED_BATCH, so they preempt no writer (see gloo_backend.cpp)."""
 
     def body(rank):
         before = set(os.listdir("/proc/self/task"))
@@ -70,7 +70,7 @@ def test_messages_push_nobody_off_a_processor():
         started = set(os.listdir("/proc/self/task")) - before
         policies = []
         for thread in started:
-            with contextlib.suppress(ProcessLookupError):  # a query of the store has ended
+            with contextlib.suppress(ProcessLookupError):  # A store query's thread has ended.
                 policies.append(os.sched_getscheduler(int(thread)))
         assert os.SCHED_BATCH in policies
         assert os.sched_getscheduler(0) == os.SCHED_OTHER
@@ -98,8 +98,8 @@ def test_waits_for_one_reduction():
 
 
 def test_reports_that_are_read_late_by_several():
-    """As on a CUDA device, where they gather unread."""
-    steps = 30  # every 64 steps they are read
+    """Reports accumulate unread, as they do on a CUDA device."""
+    steps = 30  # Reports are read automatically every 64 steps.
 
     def body(rank):
         ddp = model()

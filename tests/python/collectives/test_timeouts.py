@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How long ranks wait: the group's own timeout, or what a call says."""
+"""Tests timeouts, which come from the process group or from the call."""
 
 import contextlib
 import math
@@ -27,7 +27,7 @@ LATE = 1
 
 @contextlib.contextmanager
 def alone():
-    """A group of one rank, in this process, which must be a fork."""
+    """Creates a single-rank group in this process, which must be a forked child."""
     dist.init_process_group(
         "gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=GROUPS_OWN
     )
@@ -59,7 +59,7 @@ def test_what_a_timeout_means():
         with alone() as group:
             for said, meant in MEANINGS:
                 assert timeouts.resolve(said, group) == meant, said
-                if meant >= FIVE:  # else it may be over before the ranks have met
+                if meant >= FIVE:  # A shorter timeout may expire during the rendezvous.
                     byzccl.Communicator(timeout=said).close()
 
     run(1, body, init=False)
@@ -137,13 +137,13 @@ def test_a_private_name_that_torch_lacks_is_not_taken_for_a_default(monkeypatch)
 
 
 def uses(timeout):
-    """Each makes a first call, and then one that rank LATE comes late to."""
+    """Returns one generator per API. Each makes two calls, and rank LATE misses the second."""
     x = torch.ones(2)
 
     def with_ddp():
         ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
         byzccl.ddp.robustify(ddp, "mean", timeout=timeout)
-        ddp(x).sum().backward()  # after it DDP itself agrees on buckets, with the group's timeout
+        ddp(x).sum().backward()  # Next, DDP rebuilds its buckets under the group's timeout.
         yield ddp(x).sum().backward()
         yield ddp(x).sum().backward()
 
@@ -177,7 +177,7 @@ LATE_CASES = [
 
 @pytest.mark.parametrize(("which", "short_one"), LATE_CASES)
 def test_a_late_rank_is_named_after_the_timeout(which, short_one):
-    """Whichever of the two is the short one."""
+    """The short timeout is either the group's or the call's."""
     short, long = timedelta(seconds=1), timedelta(seconds=60)
     own = short_one == "of_the_call"
 
@@ -202,7 +202,7 @@ def test_calls_of_one_timeout_share_a_communicator():
         for timeout in (5, 5.0, FIVE, None, None, timedelta(seconds=30)):
             byzccl.all_reduce(x, "mean", timeout=timeout)
             functional.all_reduce(x, "mean", timeout=timeout)
-        assert len(collectives._cache[dist.group.WORLD]) == 2  # the group has 30 seconds
+        assert len(collectives._cache[dist.group.WORLD]) == 2  # The group's timeout is 30 seconds.
         byzccl.forget()
 
     run(2, body)

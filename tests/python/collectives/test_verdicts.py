@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Several ranks lost at once, and what may stand on the store: all survivors name all of them."""
+"""All survivors agree on the lost ranks, even with several losses or bad entries in the store."""
 
 import os
 import signal
@@ -108,7 +108,7 @@ def test_a_reason_with_control_characters():
 
 
 def board_of(communicator: int = 0):
-    """The store under the communicator that this group made as its `communicator`-th."""
+    """Returns the store, with the key prefix of the group's `communicator`-th communicator."""
     group = dist.group.WORLD
     return dist.PrefixStore(
         f"byzccl/{group.group_name}/{communicator}", dist.distributed_c10d._get_default_store()
@@ -116,7 +116,7 @@ def board_of(communicator: int = 0):
 
 
 def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch):
-    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # or torch itself would read old addresses
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
     def suspects_if(dead: int) -> list[tuple[int, ...] | None]:
         def body(rank):
@@ -140,7 +140,7 @@ def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch
 
 
 def test_a_false_verdict_is_contested():
-    """Rank 2 says at once that rank 1 is gone, and leaves; rank 3 is the one that died."""
+    """Rank 2 writes a verdict that blames rank 1, but rank 3 is the one that dies."""
 
     def body(rank):
         communicator = byzccl.Communicator(timeout=TIMEOUT)

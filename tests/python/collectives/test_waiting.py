@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""While a rank waits for others: interrupts, warnings, and how long it has waited for whom."""
+"""Tests a rank that waits for others: interrupts, straggler warnings and reported waits."""
 
 import logging
 import os
@@ -42,7 +42,7 @@ def test_an_interrupt_ends_the_waiting_and_not_the_reduction(call):
                 byzccl.all_reduce(x, "mean")
                 assert torch.equal(x, torch.full((1000,), 0.5))
             y = torch.full((1000,), float(rank))
-            byzccl.all_reduce(y, "mean")  # what was interrupted comes before it
+            byzccl.all_reduce(y, "mean")  # The interrupted call completes before this one.
             assert torch.equal(x, torch.full((1000,), 0.5)) and torch.equal(x, y)
             return
         pending = communicator.all_reduce(x, "mean")
@@ -85,7 +85,7 @@ def test_a_handler_that_raises_is_heard():
 
 @pytest.mark.parametrize("call", ["all_reduce", "reduce", "begin"])
 def test_what_a_handler_raises_when_a_call_was_made_is_no_second_call(call, monkeypatch):
-    """It comes between the core's return and the handle: the others have the call, and no more."""
+    """The exception comes after the core's call but before the handle exists."""
 
     class Preempted(Exception):
         pass

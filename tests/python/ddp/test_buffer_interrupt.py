@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Signal handlers that raise in a forward pass that exchanges buffers: the exchange completes
-first, and a forward pass that is made again makes no second one."""
+"""Tests signal handlers that raise in a forward pass that exchanges buffers.
+
+The exchange completes first, and repeating the forward pass does not start a second exchange.
+"""
 
 import itertools
 import signal
@@ -40,7 +42,7 @@ def steps(
     numbers: range,
     forward: Callable[[int], torch.Tensor] | None = None,
 ) -> list[torch.Tensor]:
-    """The gradients of all steps, and the buffers as the ranks agree on them at the end."""
+    """Returns the gradients of all steps, followed by the final agreed buffers."""
     seen = []
     for step in numbers:
         ddp.zero_grad()
@@ -80,7 +82,7 @@ def test_a_handler_that_raises_while_buffers_are_exchanged(kind, tmp_path):
 
 
 def raising_at(event: int) -> tuple[Callable[..., Any], list[str]]:
-    """A tracer that raises Preempted at the `event`th line of byzccl, and where it did."""
+    """Returns a tracer that raises Preempted at byzccl's `event`-th line, and a list of where."""
     lines = itertools.count()
     where: list[str] = []
 
@@ -96,7 +98,7 @@ def raising_at(event: int) -> tuple[Callable[..., Any], list[str]]:
 
 
 def test_an_exception_at_any_line_of_the_package():
-    """As a handler's would come, one line of each forward pass after the other, to the last."""
+    """Each forward pass is interrupted one line later than the last, as by a signal handler."""
 
     def body(rank):
         ddp = robustified()
@@ -143,7 +145,7 @@ def test_signals_at_any_moment_of_many_forward_passes():
                 return output
             except Preempted:
                 handled.append(step)
-                torch.set_grad_enabled(True)  # torch.no_grad() may not have come to its end
+                torch.set_grad_enabled(True)  # torch.no_grad() may not have exited.
                 return ddp(batch(rank, step))
 
         return handled, steps(ddp, rank, range(1, 60), interrupted if rank == 0 else None)
@@ -154,7 +156,7 @@ def test_signals_at_any_moment_of_many_forward_passes():
 
 
 def test_a_rank_that_waits_for_buffers_hears_of_the_signal_soon_after():
-    """When the late rank has come, not when the timeout has run out."""
+    """The exception is raised when the straggler arrives, not after the timeout."""
 
     def body(rank):
         ddp = robustified()

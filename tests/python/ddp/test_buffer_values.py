@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Buffers of every dtype through a median: what ranks share stays as it is."""
+"""The median of buffers preserves the values that ranks share, for every dtype."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ BAD = 0  # the rank that DDP trusts
 
 
 class Odd(torch.nn.Module):
-    """Buffers of many dtypes and values, and a step that alters none."""
+    """A model with buffers of many dtypes and values, which its forward pass does not modify."""
 
     def __init__(self):
         super().__init__()
@@ -60,7 +60,7 @@ def test_buffers_that_all_ranks_share_stay_bit_for_bit(n):
 
 
 def bits(tensor):
-    """NaN is one value, whatever its bits."""
+    """Returns the tensor's bytes, with all NaNs mapped to the same bit pattern."""
     flat = (
         torch.where(tensor != tensor, torch.nan, tensor) if tensor.is_floating_point() else tensor
     )
@@ -81,7 +81,7 @@ def test_one_rank_of_many_cannot_change_what_the_others_share(n):
             if ours.dtype.itemsize == 1 and ours.is_floating_point():
                 ours, theirs = ours.float(), theirs.float()
             same = (ours == theirs) | (theirs != theirs)
-            if rank == BAD:  # it had other ones, and learns the largest but for the last bits
+            if rank == BAD:  # It had other values, and recovers the largest only approximately.
                 same |= torch.isclose(ours.to(torch.complex128), theirs.to(torch.complex128), 0.02)
             assert same.all(), (name, rank, ours)
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""robust_buffers: one rank's bad buffers reach no replica, in the modes that DDP has."""
+"""With robust_buffers, one rank's bad buffers reach no replica in any DDP mode."""
 
 import copy
 import io
@@ -97,7 +97,7 @@ def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(mode, bad_step):
 
 
 def test_without_it_rank_0_is_trusted():
-    """The test above can fail."""
+    """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
 
     def body(rank):
         ddp = net()
@@ -112,7 +112,7 @@ def test_without_it_rank_0_is_trusted():
 
 @pytest.mark.parametrize("by", [1.0, 1e30, -1e30, float("inf")])
 def test_a_rank_that_alters_its_buffers_changes_little(by):
-    """Each statistic stays between those of the honest ranks; the count is theirs."""
+    """Each statistic stays within the honest ranks' range, and the batch count equals theirs."""
 
     def body(rank):
         ddp = net()

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl guards the gradient of every trainable parameter, or says that it does not."""
+"""byzccl protects the gradient of every trainable parameter, or reports that it does not."""
 
 import gc
 import re

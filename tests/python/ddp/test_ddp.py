@@ -79,7 +79,7 @@ def test_state_dict(tmp_path):
             other.load_state_dict({**state, "version": 99})
         with pytest.raises(byzccl.InvalidArgument, match="3 ranks"):
             other.load_state_dict({**state, "excluded": [0, 0, 0]})
-        unused = {"layers.0.weight": {"previous": torch.zeros(1)}}  # of another rule and model
+        unused = {"layers.0.weight": {"previous": torch.zeros(1)}}  # from another rule and model
         other.load_state_dict({**state, "parameters": unused})
         for wrong, said in (
             (None, "state must be a dict from state_dict.., got None"),
@@ -173,7 +173,7 @@ def test_a_rank_that_leaves_the_backward_pass_is_named():
         else:
             with pytest.raises(RuntimeError, match="rank 1"):
                 ddp(batch(rank, 3)).sum().backward()
-            # Rank 1 drops its exchange, and then its communicator. Either may be heard of first.
+            # Rank 1 drops its exchange and then its communicator. Either event may arrive first.
             dropped = "rank 1 refused: the exchange was dropped" in str(robust.error)
             assert dropped or robust.error.suspects == (1,)
 
@@ -211,7 +211,7 @@ def test_exchange_overlaps_with_backward():
                 time.sleep(0.01)
             received.append(communicator.bytes_received - before)
 
-        # The first layer's bias is in the bucket that leaves last.
+        # The first layer's bias is in the bucket that is sent last.
         ddp.module.norm.bias.register_hook(wait_for_some)
         ddp(batch(rank, 2)).sum().backward()
         total = communicator.bytes_received - before
@@ -223,7 +223,7 @@ def test_exchange_overlaps_with_backward():
 
 
 def test_reports_that_are_read_late():
-    """As on a CUDA device, where reading one waits."""
+    """Reports are read lazily, as on a CUDA device, where reading one synchronizes."""
     n, steps, slander = 4, 70, 2
 
     def body(rank):
@@ -239,7 +239,7 @@ def test_reports_that_are_read_late():
         for _ in range(steps):
             train(ddp, rank, 1)
             most = max(most, robust._hook.unread)
-        assert most == 63  # at 64 they are read
+        assert most == 63  # They are read once 64 have accumulated.
         assert robust.report().step == steps - 1 and robust._hook.unread == 0
         assert robust.excluded == tuple(steps * (r == slander) for r in range(n))
         train(ddp, rank, 1)
@@ -284,7 +284,7 @@ def test_what_the_hook_cannot_see_is_refused():
     run(2, body)
 
 
-@pytest.mark.parametrize("turn", range(3))  # a race shows in one of many
+@pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["model first", "group first"])
 def test_teardown(order, turn):
     def body(rank):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""DDP under torch.compile, cut at the buckets by DDPOptimizer or whole."""
+"""Tests DDP under torch.compile, with and without DDPOptimizer's graph splits."""
 
 from datetime import timedelta
 
@@ -13,7 +13,7 @@ import byzccl
 from ranks import run
 
 SECONDS = timedelta(seconds=60)
-WIDTH = 520  # a layer is more than 1 MB: DDPOptimizer takes no smaller bucket
+WIDTH = 520  # A layer must exceed 1 MB, DDPOptimizer's smallest bucket.
 STEPS = 3
 
 
@@ -33,7 +33,7 @@ def model() -> DistributedDataParallel:
 
 
 def train(module: torch.nn.Module, rank: int) -> list[torch.Tensor]:
-    """The gradients after some steps."""
+    """Returns the gradients after STEPS steps."""
     for step in range(STEPS):
         module.zero_grad()
         generator = torch.Generator().manual_seed(100 * step + rank)
@@ -46,7 +46,7 @@ def train(module: torch.nn.Module, rank: int) -> list[torch.Tensor]:
     [
         ("aot_eager", True, 2),
         ("aot_eager", False, 1),
-        ("inductor", True, 2),  # once: it compiles C++ for half a minute
+        ("inductor", True, 2),  # only one case, because it compiles C++ for half a minute
     ],
 )
 def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):
@@ -55,7 +55,7 @@ def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):
     def body(rank):
         torch._dynamo.config.optimize_ddp = optimize_ddp
         torch._inductor.config.compile_threads = 1
-        # They would be kept outside of tmp_path, and cost more than so few kernels save by them.
+        # Precompiled headers are stored outside tmp_path, and cost more than they save here.
         torch._inductor.config.cpp_cache_precompile_headers = False
         plain = train(model(), rank)
         counter = torch._dynamo.testing.CompileCounterWithBackend(backend)

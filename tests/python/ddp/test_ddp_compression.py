@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Gradients that travel as bfloat16 or float16: what is compared, what returns, what it costs."""
+"""Tests gradient compression to bfloat16 or float16: selection, results and bytes sent."""
 
 from datetime import timedelta
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Copies of a robustified DDP by copy, pickle or torch say that they are not connected."""
+"""Copies of a robustified DDP made by copy, pickle or torch report that they are not connected."""
 
 import copy
 import io
@@ -49,7 +49,7 @@ def refused(ddp):
     return ddp
 
 
-# A shallow copy shares its parameters with the original, whose Reducer works beside its own.
+# A shallow copy shares its parameters with the original, so both Reducers run.
 CASES = [(how, options) for how in COPIES for options in OPTIONS if how != "copy"]
 
 
@@ -70,7 +70,7 @@ def test_a_copy_refuses_to_be_trained_until_it_is_robustified(how, options):
         robust = byzccl.ddp.robustify(twin, "krum(f=0)")
         with pytest.raises(byzccl.InvalidArgument, match="communication hook already"):
             byzccl.ddp.robustify(twin, "mean")
-        if how == "copy":  # of the same parameters
+        if how == "copy":  # It shares the original's parameters.
             once(twin, rank, 3)
             assert robust.report().rule == "krum(f=0)"
             return gradients(twin)
@@ -138,7 +138,7 @@ def test_the_handle_is_copied_as_not_connected():
 
 
 def test_a_copy_that_is_not_of_the_original_has_torchs_own_rules():
-    """A hook of another kind stays one that DDP takes no second of."""
+    """A foreign communication hook is not replaced, since DDP allows only one hook."""
 
     def body(rank):
         from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook

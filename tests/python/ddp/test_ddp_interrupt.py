@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Signal handlers that raise (Ctrl-C, preemption, timers): the step completes first, as with plain
-DDP, and all ranks go on together."""
+"""Tests signal handlers that raise (Ctrl-C, preemption, timers).
+
+As with plain DDP, the step completes first, and all ranks continue together.
+"""
 
 import itertools
 import signal
@@ -36,7 +38,7 @@ def robustified(
 
 
 def go_on(ddp: DistributedDataParallel, rank: int) -> list[torch.Tensor]:
-    """The gradients of the step so far and of two more, and the parameters."""
+    """Returns the current gradients, those of two more steps, and the final parameters."""
     halfway = gradients(ddp)
     return [halfway, *train(ddp, rank, 2), *[p.detach() for p in ddp.parameters()]]
 
@@ -125,7 +127,7 @@ def test_a_handler_that_raises_in_the_forward_pass():
 
 
 def test_signals_at_any_moment_of_many_steps():
-    """An exception of a handler anywhere in backward() leaves the step whole."""
+    """The step completes wherever in backward() a signal handler raises."""
     steps = 60
 
     def body(rank):
@@ -144,7 +146,7 @@ def test_signals_at_any_moment_of_many_steps():
                     signal.setitimer(signal.ITIMER_REAL, 0)
                 except Preempted:
                     handled.append(step)
-                # Before backward() began: the others still count on it.
+                # If the signal came before backward() began, the other ranks still wait for it.
                 if ddp.module.last.bias.grad is None:
                     loss.backward()
             else:
@@ -158,7 +160,7 @@ def test_signals_at_any_moment_of_many_steps():
 
 
 def frames_of_the_package(action: Callable[[], None]) -> tuple[int, list[str]]:
-    """How many Python frames ran in this thread, and those of byzccl."""
+    """Returns the number of profile events on this thread, and the byzccl functions that ran."""
     package = str(Path(byzccl.__file__).parent)
     frames = []
     sys.setprofile(lambda frame, event, argument: frames.append(frame.f_code))
@@ -182,13 +184,13 @@ def test_no_python_runs_in_the_hook(rule):
         tampered, _ = robustified(rule, tamper=lambda gradient: None)
         loss = tampered(batch(rank, 2)).square().mean()
         _, ours = frames_of_the_package(loss.backward)
-        assert ours == []  # a tamper is the caller's
+        assert ours == []  # The tamper function is the caller's code.
 
     run(N, body)
 
 
 def test_a_tamper_that_raises_in_the_shadow_of_a_rank_that_has_joined():
-    """There is no backward pass: it comes when the futures are waited for."""
+    """A joined rank has no backward pass, so the error is raised when it waits for the futures."""
 
     def body(rank):
         failing = []

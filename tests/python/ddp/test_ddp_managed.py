@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""robustify judges a model by what DDP manages, whatever the default device is."""
+"""robustify checks only the parameters that DDP manages, and ignores the default device."""
 
 import pytest
 import torch
@@ -57,7 +57,7 @@ def test_sparse_embeddings_that_ddp_manages():
         ddp = DistributedDataParallel(net)
         with pytest.raises(byzccl.InvalidArgument, match=r"sparse=True: words\.weight"):
             byzccl.ddp.robustify(ddp, "median")
-        net.words.requires_grad_(False)  # too late: the Reducer has it
+        net.words.requires_grad_(False)  # too late: the Reducer already manages it
         with pytest.raises(byzccl.InvalidArgument, match="rebuild DDP"):
             byzccl.ddp.robustify(ddp, "median")
 
@@ -66,7 +66,7 @@ def test_sparse_embeddings_that_ddp_manages():
 
 @pytest.mark.parametrize("default", ["meta", "cuda"])
 def test_another_default_device(default):
-    """As in `with torch.device("meta")` around the making of a model, or set_default_device."""
+    """Programs change it with `with torch.device("meta")` or torch.set_default_device."""
 
     def body(rank):
         torch.manual_seed(3)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The modes of DDP: with rule mean each is plain DDP, and with krum one selection a reduction."""
+"""In every DDP mode, `mean` matches plain DDP, and `krum` selects once per reduction."""
 
 from datetime import timedelta
 
@@ -48,7 +48,7 @@ def looking_in_between(ddp, rank, step):
     with torch.no_grad():
         ddp(batch(rank, step + 70))
     ddp.train()
-    ddp(batch(rank, step + 80))  # and without a backward pass
+    ddp(batch(rank, step + 80))  # with gradients enabled, but no backward pass
     once(ddp, rank, step)
 
 
@@ -62,7 +62,7 @@ UNUSED = {"find_unused_parameters": True}
 VIEW = {"gradient_as_bucket_view": True}
 STATIC = {"static_graph": True}
 SKIPPED = UNUSED | {"skip_all_reduce_unused_params": True, "bucket_cap_mb": 0.002}
-# Options of the model, what a step does, and the reductions of a step.
+# Each mode has the model's options, a step function, and the number of reductions per step.
 MODES = {
     "default": ({}, once, 1),
     "one_bucket": ({"bucket_cap_mb": 25}, once, 1),
@@ -88,7 +88,7 @@ MODES = {
 }
 
 
-RING = ["default", "two_dtypes", "static_graph"]  # a mode and an algorithm do not meet elsewhere
+RING = ["default", "two_dtypes", "static_graph"]  # Other modes do not depend on the algorithm.
 CASES = [(mode, "sharded") for mode in MODES] + [(mode, "ring") for mode in RING]
 
 

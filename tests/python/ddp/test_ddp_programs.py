@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""DDP among what programs put around it: Join, scalers, several models and groups, the compiler."""
+"""Tests DDP together with Join, gradient scalers, several models and several groups."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -21,15 +21,14 @@ Program = Callable[[int, str | None], Any]
 
 
 def robustified(ddp: DistributedDataParallel, rule: str | None) -> DistributedDataParallel:
-    """With None plain DDP."""
+    """Robustifies `ddp`, or leaves it plain if `rule` is None."""
     if rule is not None:
         byzccl.ddp.robustify(ddp, rule, timeout=SECONDS)
     return ddp
 
 
 def compare(n: int, program: Program, limit: float = 30.0) -> None:
-    """program(rank, rule) gives tensors: those of `mean` are plain DDP's, and those of krum are
-    the same on every rank."""
+    """Checks that program(rank, rule) matches plain DDP for mean, and all ranks agree for krum."""
 
     def body(rank):
         plain = program(rank, None)
@@ -145,8 +144,11 @@ def test_a_scaler_skips_the_step_of_the_mean_when_one_rank_overflows():
 
 
 def test_detailed_debugging_over_a_group_made_before():
-    """Over one made after, as by TORCH_DISTRIBUTED_DEBUG=DETAIL, plain DDP itself ends the process
-    in torch 2.11."""
+    """The group must be created before the debug level is set to DETAIL.
+
+    With a later group, as under TORCH_DISTRIBUTED_DEBUG=DETAIL, even plain DDP crashes in torch
+    2.11.
+    """
 
     def program(rank, rule):
         dist.set_debug_level(dist.DebugLevel.DETAIL)

@@ -17,7 +17,7 @@ TOKENS = [12, 9, 14, 10, 11]
 
 
 def linear() -> torch.nn.Module:
-    """Without BatchNorm, whose statistics are those of one rank's samples."""
+    """Returns a model without BatchNorm, whose statistics would depend on the rank's samples."""
     torch.manual_seed(4)
     return torch.nn.Sequential(
         torch.nn.Linear(WIDTH, WIDTH), torch.nn.Tanh(), torch.nn.Linear(WIDTH, 3)
@@ -35,7 +35,7 @@ def test_weighted_gradients_are_those_of_all_samples_together():
         expected = gradients(alone)
         ddp = DistributedDataParallel(linear(), **SMALL_BUCKETS)
         robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", timeout=SECONDS, weights=1)
-        for _ in range(2):  # buckets are rebuilt after the first
+        for _ in range(2):  # Buckets are rebuilt after the first step.
             ddp.zero_grad()
             robust.weights = TOKENS[rank]
             ddp(samples(rank)).square().mean().backward()

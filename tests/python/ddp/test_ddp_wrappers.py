@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Wrappers that compilers and trainers put around a DDP: the one inside is robustified."""
+"""robustify finds the DDP inside the wrappers of compilers and trainers."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ from ranks import run
 
 
 class FabricModule(torch.nn.Module):
-    """As Lightning Fabric's: the module twice, wrapped and not."""
+    """Mimics Lightning Fabric's module, which holds the model both wrapped and unwrapped."""
 
     def __init__(self, ddp):
         super().__init__()
@@ -22,7 +22,7 @@ class FabricModule(torch.nn.Module):
 
 
 class NotSetUp:
-    """As a strategy before its model is there."""
+    """Mimics a Lightning strategy whose model is not set up yet."""
 
     @property
     def model(self):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Momentum of each rank under DDP."""
+"""Tests per-rank momentum under DDP."""
 
 from datetime import timedelta
 
@@ -35,7 +35,7 @@ def test_each_rank_sends_the_mean_of_its_last_gradients(middle):
         if middle == torch.bfloat16:
             close = {"rtol": 2e-2, "atol": 2e-4}
         momenta: list[torch.Tensor] = []
-        for step in range(4):  # the buckets are rebuilt after the first
+        for step in range(4):  # Buckets are rebuilt after the first step.
             new = [gradient(r, step, middle, r == step) for r in range(N)]
             before = momenta or new
             momenta = [BETA * m + (1 - BETA) * g for m, g in zip(before, new, strict=True)]
@@ -54,7 +54,7 @@ def test_small_changes_add_up_behind_few_bits():
         for size in [1.0] + [2.0] * 231:
             ddp.zero_grad()
             ddp(torch.full((1, 1), size, dtype=torch.bfloat16)).sum().backward()
-        # 2 - 0.997^231; a bfloat16 near 1 cannot grow by 0.003.
+        # The exact value is 2 - 0.997^231. In bfloat16, a value near 1 could not grow by 0.003.
         assert 1.45 < layer.weight.grad.item() < 1.55
 
     run(2, body)
@@ -95,7 +95,7 @@ def test_a_checkpoint_has_it(tmp_path):
         without = byzccl.ddp.robustify(model(), "mean", timeout=SECONDS)
         without.load_state_dict(state)
         assert without.state_dict()["momentum"] == {}
-        del state["momentum"]  # as saved before there was any
+        del state["momentum"]  # as in a checkpoint from before momentum existed
         other.load_state_dict(state)
         for wrong, said in (
             ([], "momentum must be a dict"),

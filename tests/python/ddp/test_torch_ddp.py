@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""PyTorch's own DDP tests pass when every DDP is robustified under `mean`.
+"""PyTorch's own DDP tests pass when every DDP is robustified with `mean`.
 
-All of torch 2.11's distributed_test that build a DDP and need no GPU, but for two that register a
-hook of their own, which DDP takes one of: test_accumulate_gradients_no_sync_allreduce_hook and
+These are all tests in torch 2.11's distributed_test that build a DDP and need no GPU, except two
+that register their own hook, since DDP allows only one:
+test_accumulate_gradients_no_sync_allreduce_hook and
 test_accumulate_gradients_no_sync_allreduce_with_then_hook.
 """
 
@@ -32,7 +33,7 @@ NAMES = [
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     program = Path(__file__).parents[1] / "support" / "torch_ddp.py"
-    package = Path(byzccl.__file__).parents[1]  # the one under test, which may be installed
+    package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
     environment = os.environ | {
         "BACKEND": "gloo",
         "WORLD_SIZE": "3",
@@ -53,4 +54,4 @@ def results(tmp_path_factory):
 @pytest.mark.parametrize("name", NAMES)
 def test_of_pytorch(results, name):
     assert isinstance(results[name], int), results[name]
-    assert results[name] > 0  # of them robustified
+    assert results[name] > 0  # the number of DDP models that were robustified

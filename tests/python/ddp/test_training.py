@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Training under attack: the mean breaks, the rules do not, and they name the right ranks."""
+"""Under attack the mean fails to train, while the robust rules train and exclude the attackers."""
 
 import numpy as np
 import pytest
@@ -23,7 +23,7 @@ SETTINGS = DemoSettings(steps=50, batch=128, lr=0.02, model="mlp", evaluations=1
 
 
 def blobs(side: int = 8, spread: float = 2.0) -> Dataset:
-    """Pictures that are one of ten random ones plus noise: a task that is learnt in seconds."""
+    """Returns a quickly learned task: each image is one of ten random images plus noise."""
     random = np.random.default_rng(3)
     centres = random.standard_normal((CLASSES, side, side))
 
@@ -37,7 +37,7 @@ def blobs(side: int = 8, spread: float = 2.0) -> Dataset:
 
 @pytest.fixture(scope="module")
 def results() -> dict[tuple[str, bool], DemoResult]:
-    """Every rule without and under the attack, by name."""
+    """Maps (rule name, attacked) to the result of one training."""
     found = {}
     with team(SETTINGS, blobs()) as workers:
         for name in [BASELINE, *ROBUST]:

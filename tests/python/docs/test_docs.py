@@ -24,7 +24,7 @@ from pages import FOLDERS, PAGES, ROOT, blocks, each_page, sources, spans
 
 
 def commands(text: str) -> Iterator[list[str]]:
-    """Each `make ..` and `python -m byzccl ..` of a page, as words."""
+    """Yields each `make ...` and `python -m byzccl ...` command of a page, split into words."""
     shown = "".join(blocks(text, "", "bash")).replace("\\\n", " ")
     for line in [*shown.split("\n"), *spans(text)]:
         for one in re.findall(
@@ -95,7 +95,7 @@ def test_options_and_symbols_exist(page):
         for name in symbol[1:].split("."):
             if name in ("hpp", "git"):
                 break
-            if found is byzccl.integrations:  # its modules need frameworks: by name alone
+            if found is byzccl.integrations:  # These need frameworks, so check only file names.
                 assert list(Path(found.__file__).parent.glob(f"{name}*")), f"byzccl{symbol}"
                 break
             assert hasattr(found, name), f"byzccl{symbol}"
@@ -104,7 +104,7 @@ def test_options_and_symbols_exist(page):
 
 @each_page
 def test_examples_give_what_is_written(page):
-    """The blocks of a page are one session."""
+    """All examples of a page run in one doctest session."""
     shown = "\n".join(block for block in blocks(page.read_text(), "python") if ">>>" in block)
     example = doctest.DocTestParser().get_doctest(shown, {}, page.name, str(page), 0)
     flags = doctest.NORMALIZE_WHITESPACE

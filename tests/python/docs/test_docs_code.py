@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Pages quote files: a fenced block that names one has its lines, in their order.
+"""A fenced block that names a file must quote that file's lines, in order.
 
     ```cpp docs/examples/nodes.cpp
     byzccl::Node node(transport, kCount, byzccl::DType::kFloat32);
@@ -7,8 +7,8 @@
     node.flush(deadline);
     ```
 
-Lines between which nothing is left out lie side by side in the file, at any depth of indentation;
-`...` stands for lines that are left out.
+Consecutive lines of the block must be consecutive in the file, at any indentation. `...` stands for
+omitted lines.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def quotes(page: str, text: str) -> list[Quote]:
 
 
 def find_fault(code: str, source: str) -> str:
-    """The first piece of `code` that does not come next in `source`; "" if all do."""
+    """Returns the first piece of `code` that is missing or out of order in `source`, or ""."""
     lines = source.splitlines()
     at = 0
     for piece in re.split(r"^\s*\.\.\.\n", code, flags=re.MULTILINE):

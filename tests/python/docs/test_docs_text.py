@@ -60,7 +60,7 @@ def test_files_exist(page):
 
 @each_page
 def test_lines_are_short(page):
-    """Prose to 120 columns; rows of tables to 160, targets of links left out."""
+    """Prose may have 120 columns and table rows 160, not counting link targets."""
     for line in prose(page.read_text()).split("\n"):
         seen = re.sub(r"\]\([^)]*\)", "]", line)
         assert len(seen) <= (160 if line.startswith("|") else 120), line

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The Python programs of docs/examples, as torchrun starts them."""
+"""Runs the Python programs in docs/examples with the environment that torchrun sets."""
 
 import io
 import os
@@ -41,7 +41,7 @@ def test_ddp():
     said = output_of("ddp.py")
     loss, *excluded = map(float, re.findall(r"[\d.]+", said))
     assert loss < 0.01
-    assert excluded[4] == 100, said  # the rank with wrong gradients, in each step
+    assert excluded[4] == 100, said  # The rank with wrong gradients is excluded in every step.
 
 
 def test_train_gpt_survives_a_faulty_rank_and_names_it():
@@ -69,8 +69,8 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
             for rank in (0, 4)
         ]
 
-    (steps,) = ranks.run(1, show, init=False)  # it starts threads
-    assert steps == [list(range(30)), [0, 1, 2]]  # then rank 4 is ignored
+    (steps,) = ranks.run(1, show, init=False)  # A fork keeps its threads out of pytest.
+    assert steps == [list(range(30)), [0, 1, 2]]  # Rank 4 is ignored after step 2.
     first, *lines = Path("byzccl.prom").read_text().splitlines()
     assert first == "# TYPE byzccl_times_farther gauge" and len(lines) == RANKS
     assert all(

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""check_replicas among real processes: who has drifted is named, and gets the majority's bits."""
+"""check_replicas identifies the ranks that have drifted and restores the majority's values."""
 
 import os
 import signal
@@ -38,7 +38,7 @@ def trained() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
 
 
 def bits(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[list[int]]:
-    """All that is compared, as bytes."""
+    """Returns the bytes of every tensor that check_replicas compares."""
     tensors = [part.tensor.contiguous().view(-1) for part in parts_of(model, optimizer)]
     return [tensor.view(torch.uint8).tolist() for tensor in tensors]
 
@@ -96,7 +96,7 @@ def test_a_tie_names_the_camps():
         ) as told:
             byzccl.check_replicas(model)
         assert told.value.camps == ((0, 2), (1, 3)) and told.value.drifts == ()
-        model[2].weight.data[0] = rank  # each its own
+        model[2].weight.data[0] = rank  # Now every rank differs.
         with pytest.raises(byzccl.DriftError) as told:
             byzccl.check_replicas(model)
         assert told.value.camps == ((0,), (1,), (2,), (3,))
@@ -153,7 +153,7 @@ class Odd(torch.nn.Module):
 
 
 def test_every_kind_of_tensor(monkeypatch):
-    monkeypatch.setattr(drift, "_PIECE", 12)  # several pieces each
+    monkeypatch.setattr(drift, "_PIECE", 12)  # This splits tensors into several pieces.
 
     def body(rank):
         model = Odd()
@@ -164,7 +164,7 @@ def test_every_kind_of_tensor(monkeypatch):
                 if value.numel():
                     value.view(-1)[-1:].zero_() if value.is_contiguous() else value[0].fill_(-0.0)
         (found,) = byzccl.check_replicas(model)
-        assert found == Drift(1, "torch_bool", len(right) - 2)  # the mask ends with a zero anyway
+        assert found == Drift(1, "torch_bool", len(right) - 2)  # The mask already ends with a zero.
         for name, value in model.state_dict().items():
             wanted = right[name].contiguous().view(-1).view(torch.uint8)
             assert torch.equal(value.contiguous().view(-1).view(torch.uint8), wanted), name
@@ -174,7 +174,7 @@ def test_every_kind_of_tensor(monkeypatch):
 
 
 def test_a_rank_that_sends_wrong_values_has_one_vote():
-    """Its digests are those of most ranks, what it sends to be copied is not."""
+    """Rank 0's checksums match the majority's, but it sends wrong values for the repair."""
 
     def body(rank):
         model, _ = trained()
@@ -214,7 +214,7 @@ def test_values_that_change_on_the_way_are_found_out():
 def test_replicas_of_other_kinds_are_a_mismatch():
     def body(rank):
         model, optimizer = trained()
-        if rank == 1:  # as where a rank was replaced
+        if rank == 1:  # as if the rank had been replaced
             optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
         with pytest.raises(byzccl.MismatchError, match=r"on ranks 0, 2; \d+ on rank 1\. An optim"):
             byzccl.check_replicas(model, optimizer)
@@ -244,7 +244,7 @@ def test_a_lost_rank_is_named():
 
 
 def test_replicas_of_a_shard():
-    """Of a DTensor, as HSDP has: ranks 0 and 2 hold one half, ranks 1 and 3 the other."""
+    """As under HSDP, ranks 0 and 2 hold one half of a DTensor, and ranks 1 and 3 the other."""
 
     def body(rank):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Robust.check_replicas: the replicas of a DDP are compared every so many steps, and only then."""
+"""Robust.check_replicas compares the replicas of a DDP at the given interval, and only then."""
 
 import copy
 import math
@@ -34,7 +34,7 @@ def robustified(ddp: DistributedDataParallel) -> byzccl.ddp.Robust:
 
 
 def counted() -> list[tuple[Drift, ...]]:
-    """The findings of each check from now on, in this process."""
+    """Returns a list that receives the result of each later check in this process."""
     found = []
     check = drift.check
 
@@ -60,7 +60,7 @@ def test_every_so_many_steps(caplog):
         assert robust.check_replicas(optimizer, every=3) == ()
         counts = []
         for step in range(8):
-            if rank == 0:  # alone, and so without a check
+            if rank == 0:  # Only this rank evaluates, so no check may run.
                 with torch.no_grad():
                     ddp.eval()(batch(0, 99))
                 ddp.train()
@@ -104,7 +104,7 @@ def test_an_error_leaves_the_forward_pass_on_every_rank():
 
 
 def test_ignored_parameters_and_uneven_inputs():
-    """Ranks that have joined take no steps: their replicas are not to be compared until the end."""
+    """Ranks that have joined take no steps, so replicas must not be compared until Join ends."""
 
     def body(rank):
         net = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 1))
@@ -214,8 +214,7 @@ def raising_once_at_each_line(reached: set[str]) -> Callable[..., Any]:
 
 
 def test_an_exception_at_any_line_of_a_check():
-    """As a signal's handler would raise it, on the rank that drifts: the forward pass is made
-    again, and the check goes on where it was."""
+    """A simulated signal interrupts the drifting rank, and the next forward pass resumes."""
 
     def body(rank):
         ddp = DistributedDataParallel(torch.nn.Linear(2, 1))

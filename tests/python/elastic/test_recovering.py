@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Runs the snippets of docs/guide/recovering.md: a group goes on without the lost ranks."""
+"""Runs the snippets of docs/guide/recovering.md, in which a group continues without lost ranks."""
 
 import os
 import re
@@ -20,7 +20,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "guide" / "recovering.md"
 
 @pytest.fixture(scope="module")
 def page():
-    """The names that the snippets define, run in the order of the page."""
+    """Runs the page's snippets in order and returns the names that they define."""
     snippets = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     names: dict = {}
     for snippet in snippets:
@@ -47,7 +47,7 @@ def test_survivors_reduce_in_a_smaller_group(page):
         x = torch.full((10,), float(rank))
         assert page["reduce_without_the_lost"](x, "mean", smaller) is smaller
         assert torch.allclose(x, torch.full((10,), 7 / 3))
-        dist.barrier(smaller)  # rank 0's store stays until all are done
+        dist.barrier(smaller)  # This keeps rank 0's store alive until all are done.
 
     run(5, body, lost={1, 2}, limit=60)
 
@@ -64,7 +64,7 @@ def test_who_is_named_ends(page):
 
 def test_a_rank_that_was_late_comes_back(page):
     def body(rank):
-        # Each keeps the communicator of this timeout under the group.
+        # Each rank caches a communicator with this timeout for the group.
         group = dist.new_group([0, 1, 2], timeout=timedelta(seconds=2))
         x = torch.full((10,), float(rank))
         byzccl.all_reduce(x, "mean", group)
@@ -72,7 +72,7 @@ def test_a_rank_that_was_late_comes_back(page):
             time.sleep(4)
         with pytest.raises(byzccl.TransportError):
             byzccl.all_reduce(x, "mean", group)
-        dist.barrier()  # of the other group, whose timeout is longer
+        dist.barrier()  # on the default group, whose timeout is longer
         x = torch.full((10,), float(rank))
         page["reduce_again"](x, "median", group)
         assert torch.equal(x, torch.ones(10))

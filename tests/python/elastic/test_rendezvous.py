@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Processes that are lost, started anew, and train on with the others."""
+"""Processes that are killed and restarted rejoin the others and continue training."""
 
 import os
 import signal
@@ -19,14 +19,14 @@ from byzccl._elastic.replica_parts import parts_of
 from ranks import await_events, await_loss, hosted_store, mark, run
 
 TIMEOUT = timedelta(seconds=20)
-STEPS = 10  # in the last group
+STEPS = 10  # steps to take in the last group
 
 
 class End(NamedTuple):
     parameters: torch.Tensor
     state: torch.Tensor
     steps: list[int]
-    """Where each group began."""
+    """The step at which each group started."""
     groups: list[tuple[int, ...]]
 
 
@@ -41,7 +41,7 @@ def store_at(port: int) -> dist.Store:
 def train(
     port, rank, size, groups=1, seed=0, *, before_backward=nothing, least=1, timeout=TIMEOUT
 ) -> End:
-    """Until STEPS after so many groups have been formed."""
+    """Trains until `groups` groups have formed and the last one has taken STEPS steps."""
     torch.manual_seed(seed)
     model = torch.nn.Sequential(torch.nn.Linear(20, 30), torch.nn.Tanh(), torch.nn.Linear(30, 2))
     optimizer = torch.optim.Adam(model.parameters())
@@ -101,7 +101,7 @@ def test_of_two_that_were_killed_one_comes_back():
                 return train(port, process, size, 2, before_backward=dies)
             await_loss(0)
             await_loss(3)
-            return train(port, 0, size, seed=7)  # it begins with another model
+            return train(port, 0, size, seed=7)  # It restarts with a different model.
 
         ends = run(size + 1, body, lost={0, 3}, init=False, limit=60)
     ends = [ends[process] for process in (1, 2, 4, 5, 6, 7)]
@@ -161,7 +161,7 @@ def test_a_process_that_was_only_late_comes_back():
 
 
 def test_a_loss_while_ddp_itself_needs_all_ranks():
-    """The others form a new group without the one that is lost."""
+    """The others form a new group without the lost rank."""
     size = 5
     with hosted_store() as port:
 
@@ -183,7 +183,7 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one():
             if process < size:
                 dies = kill_at(0) if process == 3 else nothing
                 return train(port, process, size, 2, before_backward=dies, least=size)
-            time.sleep(3)  # for longer than others would wait
+            time.sleep(3)  # longer than the others would wait without `least`
             return train(port, 3, size, least=size)
 
         ends = run(size + 1, body, lost={3}, init=False, limit=60)
@@ -192,7 +192,7 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one():
 
 
 def small_replica(steps: int = 0) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
-    """Its head never gets a gradient, and so the optimizer has no state for it."""
+    """Returns a replica whose head never gets a gradient, and so has no optimizer state."""
     torch.manual_seed(0)
     model = torch.nn.ModuleDict({"body": torch.nn.Linear(4, 1), "head": torch.nn.Linear(4, 1)})
     optimizer = torch.optim.AdamW(model.parameters())
@@ -217,7 +217,7 @@ def values(model, optimizer) -> list:
     ids=str,
 )
 def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
-    """The other processes restart. Survivor 0 calls at once, and the rest a while after all."""
+    """The other processes restart. In the case (7, 7, 7), survivors 1 and 2 rejoin late."""
     size, restarted = 5, range(len(steps), 5)
 
     def body(process):
@@ -270,7 +270,7 @@ def test_a_process_that_dies_while_the_group_connects_comes_back():
     size = 3
 
     def fail_to_connect(*arguments, **options):
-        """As init_process_group does after the timeout: it has used up the group's name."""
+        """Fails like init_process_group after a timeout, which uses up the group's name."""
         patch.stop()
         dist.distributed_c10d._world.group_count += 1
         raise RuntimeError("Gloo connectFullMesh failed")
@@ -331,7 +331,7 @@ def test_a_process_comes_back_after_the_store_has_paused():
             if (process, step) == (1, 4):
                 os.kill(host_pid, signal.SIGSTOP)
             if step == 5:
-                time.sleep(1.1)  # so that every rank looks for newcomers in this step
+                time.sleep(1.1)  # Every rank then polls for joining processes in this step.
             if (process, step) == (1, 6):
                 os.kill(host_pid, signal.SIGCONT)
                 mark("resumed")
@@ -350,7 +350,7 @@ def test_nothing_is_formed_of_half_of_the_ranks():
 
         def body(rank):
             rendezvous = byzccl.Rendezvous(store_at(port), rank, 4, timedelta(seconds=1))
-            # The other one may have given up a while before.
+            # The other process may already have given up.
             with pytest.raises(byzccl.TransportError, match=r"it heard nothing: ([01], )?2, 3"):
                 rendezvous.join(torch.nn.Linear(2, 2))
 

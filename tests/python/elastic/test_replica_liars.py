@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Replicas are compared and healed while one rank lies: it has one vote, and no more."""
+"""A malicious rank has only one vote when replicas are compared and repaired."""
 
 from collections.abc import Callable
 from unittest import mock
@@ -30,7 +30,7 @@ STEP = 40
 
 
 def lying(lie: Lie, is_liar: bool):
-    """The liar keeps to the protocol, but puts `lie` of its input into every reduction."""
+    """Makes the malicious rank follow the protocol but send lie(input) in every reduction."""
     reduce = ReductionSequence.reduce
 
     def false(exchanges, tensor, rule, land):
@@ -122,8 +122,10 @@ def test_a_rank_whose_word_is_spoiled_still_refuses_the_values_of_other_tensors(
 
 
 def test_bits_that_most_ranks_do_not_hold_are_not_taken():
-    """The right ranks are only half of all, so the liar can move the median. As that is not written
-    at all, it does not matter whether the liar could give it the right digest."""
+    """Only half of the ranks send correct values, so the malicious rank can move the median.
+
+    That median is never written, so it does not matter whether its checksum could be forged.
+    """
 
     def body(rank):
         model, _ = replica(rank == NEW)
@@ -166,7 +168,7 @@ def test_a_liar_chooses_neither_the_step_nor_the_replica_of_one_that_joins(name)
 
 
 def test_nor_does_a_rank_that_alters_what_it_combines_or_relays():
-    """In `sharded` these small vectors would all be the shard of one rank, the last."""
+    """Under `sharded`, the last rank would own all of these small vectors."""
 
     def body(rank):
         with inject(deceit="tamper" if rank == N - 1 else "none"):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Each fault of soak.py once; `make soak` goes on for half an hour."""
+"""Injects each fault of soak.py once. `make soak` runs for half an hour."""
 
 import pytest
 import soak
@@ -35,7 +35,7 @@ def test_growth_is_found(name, each_period, found):
     periods = []
     for period in range(60):
         rows = [dict(first), dict(first)]
-        rows[0]["keys on the store"] += period % 7  # keys come and go
+        rows[0]["keys on the store"] += period % 7  # The number of keys fluctuates.
         rows[1][name] += each_period * period
         periods.append([list(row.values()) for row in rows])
     said = growth(periods)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""robustify(survive=True): ranks are lost, and the others train on as if they had never been."""
+"""With survive=True, training continues as if the lost ranks had stopped participating."""
 
 import functools
 import gc
@@ -85,7 +85,7 @@ def test_whenever_a_rank_dies_the_others_stay_replicas(rule, scores, options):
         )
         optimizer = torch.optim.Adam(net.parameters())
         for step in range(60):
-            if rank == 1 and step == 2:  # DDP itself needs all ranks until then
+            if rank == 1 and step == 2:  # DDP itself needs all ranks before this step.
                 moment = random.random() / 5
                 threading.Timer(moment, os.kill, (os.getpid(), signal.SIGKILL)).start()
             if rank == 1 and step == 50:  # a fast machine gets here before the timer fires
@@ -104,7 +104,7 @@ def test_whenever_a_rank_dies_the_others_stay_replicas(rule, scores, options):
 
 
 def test_whichever_message_a_rank_dies_at_in_the_last_steps():
-    """Some may have the result and end, while others only learn of the loss."""
+    """Some ranks may get the result and exit, while others see only the failure."""
     n = 6
 
     def body(rank, before_message):
@@ -196,7 +196,7 @@ def test_too_few_for_the_rule_may_go_on_with_another():
             if step == 3 and rank == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
             if step == 3:
-                for _ in range(2):  # as long as the rule stays
+                for _ in range(2):  # The error repeats until the rule is changed.
                     with pytest.raises(RuntimeError, match="QuorumLostError: krum needs"):
                         loss_of(ddp, rank, step).backward()
                     assert type(robust.error) is byzccl.QuorumLostError

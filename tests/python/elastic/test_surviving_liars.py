@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""survive=True among liars: the others name them, repeat the step without them, and train on."""
+"""With survive=True, ranks evict a malicious rank, repeat the step and continue training."""
 
 from datetime import timedelta
 from typing import Any
@@ -14,12 +14,12 @@ from ranks import run
 
 TIMEOUT = timedelta(seconds=8)
 N, BAD = 6, 2
-STEPS, FIRST_LIE = 6, 3  # DDP itself needs all ranks until then
+STEPS, FIRST_LIE = 6, 3  # DDP itself needs all ranks before FIRST_LIE.
 SHARD = 1024  # columns
 
 
 class WrongOwner:
-    """Doubles what its rank has combined for all, before any other rank gets it."""
+    """A malicious owner that doubles its reduced shard before sending it to the other ranks."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -66,7 +66,7 @@ def train(rank: int, rule: str) -> dict[str, Any]:
 
 
 def expected(rule: str) -> torch.Tensor:
-    """The weight if the liar had no say from its first lie on."""
+    """Returns the final weight when the malicious rank is excluded from step FIRST_LIE on."""
     net = model()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     for step in range(STEPS):
@@ -96,7 +96,7 @@ def test_an_owner_that_alters_its_shard_is_left_behind(rule):
 
 
 def test_a_rank_that_alters_its_messages_takes_one_honest_rank_along():
-    """Nobody can tell which end of the link it was."""
+    """The other ranks cannot determine which end of the link is at fault."""
 
     def vector(rank: int, call: int) -> torch.Tensor:
         return torch.randn(N * SHARD, generator=torch.Generator().manual_seed(10 * call + rank))

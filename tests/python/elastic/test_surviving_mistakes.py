@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""survive=True: a rank is lost around a call that fails, or before DDP can do without it."""
+"""Tests survive=True when a rank is lost during a failing call, or in DDP's first steps."""
 
 import os
 import signal
@@ -46,7 +46,7 @@ def test_a_rank_that_refused_a_call_does_not_bring_its_next_vector_to_it(wrong, 
 
 @pytest.mark.parametrize("measured", [False, True])
 def test_a_model_stays_in_step_with_a_rank_that_refused_one(measured):
-    """A step that is measured makes two calls."""
+    """A step with measure_every makes two calls."""
 
     def body(rank):
         ddp = DistributedDataParallel(model(), broadcast_buffers=False)

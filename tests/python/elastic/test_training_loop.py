@@ -61,7 +61,7 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
 
         def on_join(robust, step):
             groups.append((step, rendezvous.ranks, robust.rule))
-            assert jobs.own_rank() == rank  # which keys the momentum
+            assert jobs.own_rank() == rank  # The momentum is stored under this rank.
 
         store = dist.TCPStore("127.0.0.1", port)
         rendezvous.train(
@@ -149,7 +149,7 @@ def test_a_failure_that_returns_in_every_group_ends_the_loop():
 
 
 def test_failures_between_which_the_job_trains_do_not_add_up():
-    """A process returns after each step of the others, and dies before it completes one."""
+    """A process rejoins after each of the others' steps, and dies before it completes one."""
     _, optimizer = replica()
     progress, groups = Progress(optimizer, None), []
     loop = Loop(SimpleNamespace(ranks=(0, 1)), optimizer, progress, None, None, None)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.robustify of models under fully_shard, among real processes."""
+"""Tests byzccl.robustify on models under fully_shard, across real processes."""
 
 import os
 from functools import partial
@@ -27,7 +27,7 @@ def test_with_mean_a_step_equals_fsdps_own():
 
 
 def local_gradients(model: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """[n, d] the gradients that the ranks have on their own, for each parameter group."""
+    """Returns the ranks' unreduced gradients [n, d] for each parameter group."""
     stacks = {}
     for name, layers in {"0": [0], "2": [2], "": [3]}.items():
         local = torch.cat([p.grad.flatten() for i in layers for p in model[i].parameters()])
@@ -55,7 +55,7 @@ def test_each_parameter_group_is_a_vote_of_each_rank():
         expected = torch.cat([byzccl.aggregate(stacks[name], rule) for name in ("0", "2", "")])
         torch.testing.assert_close(gradients(model), expected, rtol=0, atol=0)
         assert sum(robust.excluded) == 3 * 4
-        assert robust.report().d >= stacks["0"].size(1)  # FSDP fills up uneven shards
+        assert robust.report().d >= stacks["0"].size(1)  # FSDP pads uneven shards.
         return robust.state_dict()
 
     states = run(5, body)
@@ -82,7 +82,7 @@ def test_what_takes_the_place_of_a_sum_is_as_large():
 
 @pytest.mark.parametrize("rule", ["mean", "krum(f=1)"])
 def test_training_with_an_attacker(rule):
-    """One rank of five sends its gradient upside down, and ten times as long."""
+    """One of five ranks sends its gradient multiplied by -10."""
 
     def body(rank):
         model = sharded()
@@ -200,7 +200,7 @@ def test_refusals():
 
 @pytest.mark.parametrize("whole", [True, False])
 def test_compiled(whole):
-    """The whole model, or layer by layer, as large models are."""
+    """Compiles the whole model, or each layer as is usual for large models."""
 
     def body(rank):
         model = net()
@@ -234,7 +234,7 @@ def test_integrity_changes_no_bits(algorithm):
 
 
 def test_a_rank_that_alters_results_is_named():
-    """Of so small a gradient the last rank combines all."""
+    """The gradient is so small that the last rank owns all of it."""
 
     def body(rank):
         model = sharded()

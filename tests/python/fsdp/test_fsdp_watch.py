@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which rank or replica is bad, as a training run under FSDP2 or HSDP says it."""
+"""The watch identifies the faulty rank or replica in training under FSDP2 and HSDP."""
 
 import logging
 import math
@@ -26,7 +26,7 @@ REPLICAS, SHARDS = 3, 2
 
 
 def robustified(rank, *, replicated, rule=RULE, tamper=None):
-    """Of five ranks the third is bad, of three replicas the last by one of its two ranks."""
+    """Under FSDP, rank 2 of five is faulty. Under HSDP, one rank of the last replica is."""
     names = ("replicate", "shard")
     mesh = init_device_mesh("cpu", (REPLICAS, SHARDS), mesh_dim_names=names) if replicated else None
     model = sharded(mesh=mesh)
@@ -71,7 +71,7 @@ def test_steps_are_counted_whichever_forward_is_called(hooked):
 
     def body(rank):
         inner = net()
-        inner[2] = Recomputed(inner[2], reentrant=True)  # its inner backward pass is no step
+        inner[2] = Recomputed(inner[2], reentrant=True)  # Its inner backward pass is not a step.
         task = torch.nn.ModuleDict({"net": sharded(inner)})
         inner.run = inner.forward
         register_fsdp_forward_method(inner, "run")
@@ -93,7 +93,7 @@ def test_steps_are_counted_whichever_forward_is_called(hooked):
 
 
 def test_the_module_whose_gradient_is_not_finite():
-    """Padded for five ranks, the parameter group of the layer "2" has 100 numbers."""
+    """With padding for five ranks, the parameter group of layer "2" has 100 elements."""
 
     def body(rank):
         def spoil(gradient):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""HSDP: replicas as votes, each judged whole though its shards lie on several ranks."""
+"""Under HSDP each replica is one voter, although its shards are spread over several ranks."""
 
 import os
 from unittest import mock
@@ -45,7 +45,7 @@ def test_by_the_hook_where_fsdp_knows_nothing_of_replicas():
 
 
 def votes(steps: int) -> torch.Tensor:
-    """[n, d] the mean gradient of the two ranks of each replica."""
+    """Returns each replica's gradient [n, d], the mean over its two ranks."""
     rows = []
     for replica in range(dist.get_world_size() // 2):
         row = []
@@ -58,7 +58,7 @@ def votes(steps: int) -> torch.Tensor:
 
 
 def test_a_replica_is_judged_whole():
-    """One selection a step, though the model has three parameter groups, each on two ranks."""
+    """Each step has one selection, although three parameter groups each span two ranks."""
     rule = "krum(f=0)"
 
     def body(rank):
@@ -75,7 +75,7 @@ def test_a_replica_is_judged_whole():
 
     results = run(6, body)
     assert all(distances == results[0][0] for distances, _ in results)
-    for rank in range(2, 6):  # replicas have the same bits
+    for rank in range(2, 6):  # The replicas are bitwise identical.
         assert results[rank][1] == results[rank % 2][1]
 
 
@@ -91,7 +91,7 @@ def test_a_bad_rank_makes_its_replica_bad():
 
 
 def test_replicate_without_shards():
-    """torch's successor of DDP, which is made of FSDP."""
+    """Tests torch's FSDP-based successor to DDP."""
 
     def body(rank):
         plain, model = replicate(net()), replicate(net())
@@ -153,7 +153,7 @@ def test_gradients_that_cannot_wait_are_selected_by_parameter_group(caplog):
 
 
 def test_manual_finalization():
-    """Of torch 2.15: what is reduced at the end is reduced outside of a backward pass."""
+    """With torch 2.15's manual finalization, the last reductions run outside a backward pass."""
     if not hasattr(FSDPModule, "set_manual_backward_finalization"):
         pytest.skip(f"torch {torch.__version__} has no manual finalization")
 
@@ -175,8 +175,10 @@ def test_manual_finalization():
 
 
 def test_the_stream_is_recorded_that_reads_the_buffer():
-    """Else torch before 2.15 gives the memory to the next reduction while this one still reads it.
-    The delay itself is in tests/python/gpu/test_fsdp_gpu.py."""
+    """Without record_stream, torch before 2.15 reuses memory that this reduction still reads.
+
+    tests/python/gpu/test_fsdp_gpu.py tests this with a real delay.
+    """
     selections = mock.Mock()
     buffer = mock.Mock(is_cuda=True)
     buffer.record_stream.side_effect = lambda stream: selections.begin.assert_not_called()
@@ -220,9 +222,9 @@ def test_integrity_changes_no_bits(algorithm):
 
 
 def test_a_rank_that_alters_results_is_named_on_all_replicas():
-    """Also by the ranks that hold the other shards, and get nothing from it.
+    """Ranks that hold other shards and receive nothing from the faulty rank also blame it.
 
-    Of so small a gradient the last replica combines all.
+    The gradient is so small that the last replica owns all of it.
     """
 
     def body(rank):
@@ -242,7 +244,7 @@ def test_a_rank_that_alters_results_is_named_on_all_replicas():
 
 
 def test_a_rank_that_dies_is_named_by_the_other_replicas():
-    """The ranks of its own replica may hear of it from FSDP."""
+    """The other rank of its replica may get the error from FSDP instead."""
 
     def body(rank):
         model = sharded(mesh=mesh_of(3, 2), reshard_after_forward=False)

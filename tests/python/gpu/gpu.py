@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Marks and runs tests on a GPU. Without one they are skipped, so that none seems to pass."""
+"""Marks and runs GPU tests. Without a GPU they are skipped rather than passed."""
 
 import os
 from collections.abc import Callable
@@ -11,7 +11,8 @@ import torch
 from byzccl import _C
 from ranks import run
 
-if torch.cuda.device_count() == 0:  # asks NVML: a parent that starts CUDA could not fork
+# Device_count() uses NVML. A parent that initialized CUDA could not fork.
+if torch.cuda.device_count() == 0:
     MISSING = "needs a GPU"
 elif _C.build_info()["cuda"] == 0:
     MISSING = "needs a byzccl built with CUDA"
@@ -26,15 +27,15 @@ NEEDS_NCCL = pytest.mark.skipif(
 
 
 def by_itself(body: Callable[[], Any], limit: float = 60.0) -> None:
-    """Runs in a process of its own, in which CUDA starts afresh."""
+    """Runs `body` in a separate process, which initializes CUDA itself."""
     run(1, lambda _: body(), init=False, limit=limit)
 
 
 def on_gpus(n: int, body: Callable[[int], Any], limit: float = 60.0, **options: Any) -> list[Any]:
-    """As ranks.run, with a current device each. Ranks may share a GPU.
+    """Like ranks.run, but sets each rank's current device. Ranks may share a GPU.
 
-    NCCL refuses two ranks of one host on one GPU: each says that it is a host of its own, and they
-    talk over loopback.
+    NCCL rejects two ranks of one host on the same GPU, so each rank claims to be a separate host
+    and they communicate over loopback.
     """
 
     def rank_body(rank: int) -> Any:

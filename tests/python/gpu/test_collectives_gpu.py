@@ -21,13 +21,13 @@ SECONDS = timedelta(seconds=30)
 
 
 def vector(rank: int, d: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """The same on every rank, on the CPU."""
+    """Returns the given rank's vector on the CPU. Every rank can compute it."""
     return torch.randn(d, generator=torch.Generator().manual_seed(rank)).to(dtype)
 
 
 @pytest.mark.parametrize("n", [1, 4])
 def test_bits_are_those_of_aggregate(n):
-    """Of the GPU's aggregate; where no distance is rounded, of the CPU's as well."""
+    """Results match aggregate on the GPU, and on the CPU for rules that use no distances."""
 
     def body(rank):
         sizes, dtypes = (0, 1, 3, 5000, 1_000_003), (torch.float32, torch.bfloat16)
@@ -50,7 +50,7 @@ def test_bits_are_those_of_aggregate(n):
 
 @pytest.mark.parametrize("integrity", ["checked", "audited"])
 def test_checks_change_no_bit(integrity):
-    """The digests that each device takes fit those of its peers."""
+    """The checksums computed on each device match those of its peers."""
 
     def body(rank):
         for algorithm in ("sharded", "ring"):
@@ -83,7 +83,7 @@ def test_the_other_calls():
         group.all_reduce(apart[:, 0], "median").wait()
         assert torch.equal(apart[:, 0], wanted) and not apart[:, 1].any()
 
-        sizes = (10, 70_000, 1, 3000)  # in pieces, and one selection
+        sizes = (10, 70_000, 1, 3000)  # several buckets, one selection
 
         def pieces(of: int) -> list[torch.Tensor]:
             return [vector(10 * of + i, size) for i, size in enumerate(sizes)]
@@ -100,12 +100,12 @@ def test_the_other_calls():
 
 
 def test_it_takes_the_order_of_streams():
-    """Before: the work enqueued on the current stream. After wait(): the stream that waits."""
+    """The reduction follows the current stream's work, and the stream of wait() follows it."""
 
     def body(rank):
         d = 300_000
         wanted = byzccl.aggregate(torch.stack([vector(r, d) for r in range(3)]), "median").cuda()
-        byzccl.all_reduce(torch.zeros(3, device="cuda"), "median")  # meets the others
+        byzccl.all_reduce(torch.zeros(3, device="cuda"), "median")  # This sets up the communicator.
         source = vector(rank, d).cuda()
         torch.cuda.synchronize()
         side = torch.cuda.Stream()
@@ -116,7 +116,7 @@ def test_it_takes_the_order_of_streams():
             pending = byzccl.all_reduce(x, "median", async_op=True)
         pending.wait()  # on the default stream
         out = x.clone()
-        del x  # its memory belongs to the side stream, which has not waited
+        del x  # Its memory belongs to the side stream, which has not waited.
         with torch.cuda.stream(side):
             torch.full((d,), 7.0, device="cuda")
         assert torch.equal(out, wanted)
@@ -127,12 +127,12 @@ def test_it_takes_the_order_of_streams():
 def test_the_host_does_not_wait_for_the_device():
     def body(rank):
         x = vector(rank, 100_000).cuda()
-        for _ in range(2):  # connects, and loads the kernels
+        for _ in range(2):  # This connects the ranks and loads the kernels.
             byzccl.all_reduce(x, "median")
         torch.cuda.synchronize()
         dist.barrier()
         torch.cuda.set_sync_debug_mode("error")
-        torch.cuda._sleep(4_000_000_000)  # cycles: two seconds or so
+        torch.cuda._sleep(4_000_000_000)  # about two seconds of cycles
         start = time.monotonic()
         pending = byzccl.all_reduce(x, "median", async_op=True)
         pending.wait()
@@ -146,22 +146,25 @@ def test_the_host_does_not_wait_for_the_device():
 
 
 def test_a_graph_is_captured_while_a_reduction_is_under_way():
-    """In torch's mode no other thread may ask events, as the communicator's does; and a call that
-    the capture refuses does not let go of tensors that are still in use."""
+    """The capture succeeds, and a call that it rejects does not release tensors still in use.
+
+    By default, torch's capture mode forbids other threads, such as the communicator's, to query
+    events.
+    """
 
     def body(rank):
         x, y = vector(rank, 100_000).cuda(), torch.ones(1000, device="cuda")
         wanted = byzccl.aggregate(torch.stack([vector(r, 100_000) for r in range(2)]), "mean")
         group = byzccl.Communicator(device="cuda", timeout=SECONDS)
-        group.all_reduce(y.clone(), "mean").wait()  # meets the other, and loads the kernels
+        group.all_reduce(y.clone(), "mean").wait()  # This connects the ranks and loads the kernels.
         graph, side, z = torch.cuda.CUDAGraph(), torch.cuda.Stream(), torch.zeros_like(y)
         torch.cuda.synchronize()
         dist.barrier()
-        torch.cuda._sleep(2_000_000_000)  # cycles: a second or so
+        torch.cuda._sleep(2_000_000_000)  # about one second of cycles
         pending = group.all_reduce(x, "mean")
         pending.wait()
         with torch.cuda.stream(side):
-            graph.capture_begin()  # torch.cuda.graph() would wait for the device first
+            graph.capture_begin()  # torch.cuda.graph() would synchronize first.
             torch.add(y, 1, out=z)
             time.sleep(0.2)
             with pytest.raises(byzccl.InvalidArgument, match="no CUDA graph captures"):
@@ -188,7 +191,7 @@ def test_tensors_that_are_dropped_under_way():
             pending = group.all_reduce(x, "median")
             dropped = group.all_reduce(source.clone(), "mean")
             del dropped
-            torch.full((d,), float(turn), device="cuda")  # would take freed memory
+            torch.full((d,), float(turn), device="cuda")  # This would reuse freed memory.
             pending.wait()
             assert torch.equal(x, wanted)
 

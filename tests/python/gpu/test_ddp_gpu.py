@@ -24,7 +24,7 @@ def net() -> Net:
 
 
 def local_gradients(rank: int, step: int, model: torch.nn.Module) -> torch.Tensor:
-    """Of the model as it is, without any reduction."""
+    """Returns a rank's unreduced gradients for the model's current parameters."""
     alone = net()
     alone.load_state_dict(model.state_dict())
     alone(batch(rank, step).cuda()).square().mean().backward()
@@ -79,14 +79,14 @@ def test_modes():
 
 def test_no_step_waits_for_the_device():
     def body(rank):
-        # DDP's own broadcast of buffers waits, over a group of Gloo's.
+        # DDP's own buffer broadcast over a Gloo group would synchronize.
         ddp = DistributedDataParallel(net(), broadcast_buffers=False, **SMALL_BUCKETS)
         robust = byzccl.ddp.robustify(ddp, "krum(f=0)", timeout=SECONDS)
         x = batch(rank, 0).cuda()
         for _ in range(3):
             ddp(x).square().mean().backward()
         torch.cuda.synchronize()
-        torch.cuda._sleep(4_000_000_000)  # cycles: two seconds or so
+        torch.cuda._sleep(4_000_000_000)  # about two seconds of cycles
         start = time.monotonic()
         for _ in range(3):
             ddp(x).square().mean().backward()
@@ -107,7 +107,7 @@ def test_counts_of_many_steps_are_kept():
         with byzccl.attack.inject(tamper=flip if rank == 2 else None):
             robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", timeout=SECONDS)
         x = batch(rank, 0).cuda()
-        for _ in range(100):  # more reports than may lie unread
+        for _ in range(100):  # more reports than may stay unread
             ddp.zero_grad()
             ddp(x).square().mean().backward()
         assert robust.excluded == (0, 0, 100, 0)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Gradients of fully_shard on a GPU."""
+"""Tests the gradients of fully_shard on a GPU."""
 
 import torch
 from torch.distributed.device_mesh import init_device_mesh
@@ -34,8 +34,10 @@ def step(rank: int, cycles: int) -> torch.Tensor:
 
 
 def test_a_reduction_that_lags_keeps_its_memory():
-    """Up to torch 2.14 FSDP frees the buffer of a layer while its conversion has not begun, and the
-    next layer would write over it."""
+    """Up to torch 2.14, FSDP frees a layer's buffer before its dtype conversion has started.
+
+    The next layer would then overwrite it.
+    """
 
     def body(rank):
         torch.testing.assert_close(step(rank, 50_000_000), step(rank, 0), rtol=0, atol=0)

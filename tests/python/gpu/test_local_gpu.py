@@ -32,7 +32,7 @@ N = 11
 
 
 def stack(d: int, dtype: torch.dtype = torch.float32, seed: int = 7) -> torch.Tensor:
-    """[N, d] on the CPU: vectors around a common one, the last two far away."""
+    """Returns [N, d] vectors on the CPU, of which the last two are outliers."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(N, d, generator=generator)
     x[-2:] += 30 * torch.arange(1.0, 3.0)[:, None]
@@ -96,13 +96,13 @@ def test_nothing_synchronises():
 
     def body():
         x = stack(10_000).cuda()
-        for rule in (*DISTANCE_RULES, *COLUMN_RULES):  # loads the kernels, which may wait
+        for rule in (*DISTANCE_RULES, *COLUMN_RULES):  # Loading the kernels may synchronize.
             byzccl.aggregate(x, rule)
         byzccl.explain(x, "krum(f=2)").weights  # noqa: B018
         torch.cuda.synchronize()
         torch.cuda.set_sync_debug_mode("error")
         try:
-            torch.cuda._sleep(2_000_000_000)  # cycles: a second or so
+            torch.cuda._sleep(2_000_000_000)  # about one second of cycles
             start = time.monotonic()
             for rule in (*DISTANCE_RULES, *COLUMN_RULES):
                 byzccl.aggregate(x, rule)
@@ -121,16 +121,17 @@ def test_nothing_synchronises():
 def test_it_is_the_current_stream():
     def body():
         x, wanted = stack(100_000), byzccl.aggregate(stack(100_000), "median")
-        pinned = x.pin_memory()  # a copy from other memory waits for the stream
+        pinned = x.pin_memory()  # A copy from pageable memory would synchronize.
         side, device = torch.cuda.Stream(), torch.empty(N, 100_000, device="cuda")
         torch.cuda.synchronize()
         with torch.cuda.stream(side):
-            torch.cuda._sleep(2_000_000_000)  # cycles: a second or so
+            torch.cuda._sleep(2_000_000_000)  # about one second of cycles
             device.copy_(pinned, non_blocking=True)
             out = byzccl.aggregate(device, "median")
             report = byzccl.explain(device, "krum(f=2)")
         assert torch.cuda.current_stream().query() and not side.query()
-        assert report.excluded == byzccl.explain(x, "krum(f=2)").excluded  # from another stream
+        # The report is read from another stream.
+        assert report.excluded == byzccl.explain(x, "krum(f=2)").excluded
         assert torch.equal(out.cpu(), wanted)
 
     by_itself(body)
@@ -162,7 +163,7 @@ def test_a_graph_captures_a_previous_output():
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
             out = byzccl.aggregate(x, rule, previous=previous)
-        for value in (0.25, float("nan")):  # whether it is finite is found out in each replay
+        for value in (0.25, float("nan")):  # Each replay checks whether it is finite.
             previous.fill_(value)
             graph.replay()
             assert torch.equal(out, byzccl.aggregate(x, rule, previous=previous)), value
@@ -181,7 +182,7 @@ def test_memory_is_torchs_own():
         assert torch.cuda.memory_allocated() == held
         count = "allocation.all.allocated"
         assert after[count] - before[count] > 2  # scratch, besides the result
-        assert after["num_device_alloc"] == before["num_device_alloc"]  # out of the cache
+        assert after["num_device_alloc"] == before["num_device_alloc"]  # All came from the cache.
 
     by_itself(body)
 

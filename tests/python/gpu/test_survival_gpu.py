@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ranks with models on GPUs are lost, and the others train on as if they had never been."""
+"""Training on GPUs continues as if the lost ranks had stopped participating."""
 
 import os
 import signal
@@ -74,7 +74,7 @@ def test_a_group_formed_by_a_rendezvous_trains_on_gpus():
         store = torch.distributed.TCPStore("127.0.0.1", port, is_master=False)
         rendezvous = byzccl.Rendezvous(store, rank, n, TIMEOUT)
         net = model("cuda")
-        if rank == 1:  # what it holds is outvoted
+        if rank == 1:  # This rank's parameters are outvoted.
             with torch.no_grad():
                 net[0].weight.zero_()
         assert rendezvous.join(net, None, 0) == 0

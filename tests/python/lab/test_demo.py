@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The command line, end to end, with settings that take seconds."""
+"""Tests the demo and rules commands end to end, with settings that take seconds."""
 
 import json
 import os
@@ -20,7 +20,7 @@ WORKERS, BYZANTINE, STEPS = 7, 2, 6
 
 
 def start(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """The command in a process of its own, as a user runs it."""
+    """Runs the command in a separate process, as a user does."""
     return subprocess.run(
         [sys.executable, "-m", "byzccl", *arguments],
         env=os.environ | {"PYTHONPATH": str(PACKAGE)},
@@ -33,13 +33,13 @@ def start(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def call(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    """The command in this process, which is quicker: gives its exit code and what it printed."""
+    """Returns a function that runs the command in-process, and returns exit code and output."""
 
     def run(*arguments: str) -> tuple[int, str]:
         monkeypatch.setattr(sys, "argv", ["byzccl", *arguments])
         try:
             code = main()
-        except SystemExit as stop:  # argparse's own mistakes
+        except SystemExit as stop:  # argparse exits on usage errors.
             code = int(stop.code or 0)
         captured = capsys.readouterr()
         return code, captured.out + captured.err
@@ -58,7 +58,7 @@ def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Accuracy on the test pictures" in done.stderr
     assert f"{len(RULES) * len(ATTACKS)} runs" in done.stderr
-    assert "honest replicas parted in" in " ".join(done.stderr.split())  # lines are cut
+    assert "honest replicas parted in" in " ".join(done.stderr.split())  # Lines are wrapped.
     assert json.loads(done.stdout) == json.loads((folder / "results.json").read_text())
     return folder
 
@@ -87,7 +87,7 @@ def test_the_results_agree_with_themselves(content):
         assert len(run["losses"]) == STEPS
         if run["attack"] != "tamper(scale=5)":
             assert run["replicas_identical"]
-        elif run["rule"] == "mean":  # a relay that lies tells every rank something else
+        elif run["rule"] == "mean":  # A malicious relay gives ranks different vectors.
             assert not run["replicas_identical"]
         if run["rule"].startswith(("mean", "median")):
             assert run["weights"] == []
@@ -104,7 +104,7 @@ def test_the_results_agree_with_themselves(content):
 
 
 def test_all_ranks_that_were_asked_for_lie(content):
-    """Also where the rule is written for fewer."""
+    """This holds even if the rule's f is smaller."""
     assert [run["byzantine"] for run in content["runs"]] == [[5, 6]] * len(content["runs"])
 
 
@@ -128,7 +128,7 @@ def test_fewer_attackers_are_told():
     ],
 )
 def test_a_missing_package_is_named(module, arguments, message, tmp_path):
-    """Whether it is installed here or not."""
+    """The test hides the package, so it works whether or not the package is installed."""
     hidden = tmp_path / "sitecustomize.py"
     hidden.write_text(f"import sys\nsys.modules[{module!r}] = None\n")
     done = subprocess.run(

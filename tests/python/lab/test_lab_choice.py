@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Hyper-parameters chosen against the worst attack."""
+"""Tests the choice of hyperparameters against the worst attack."""
 
 import json
 import sys
@@ -15,13 +15,13 @@ from lab_results import add
 
 @pytest.fixture
 def store(tmp_path):
-    """The best under no attack is worst under its worst; another rule has another best."""
+    """Returns a store in which the best setting without an attack is the worst under attack."""
     with Store(tmp_path / "results.sqlite") as made:
         for seed, more in ((1, -0.02), (2, 0.02)):
             for rule, lr, momentum, calm, attacked in (
                 ("krum", 0.1, 0.0, 0.80, 0.60),
                 ("krum", 0.5, 0.0, 0.95, 0.20),
-                ("krum", 0.1, 0.9, 0.70, 0.65),  # its worst is the largest
+                ("krum", 0.1, 0.9, 0.70, 0.65),  # It has the best worst case.
                 ("mda", 0.1, 0.0, 0.60, 0.90),
                 ("mda", 0.5, 0.0, 0.70, 0.75),
             ):
@@ -44,7 +44,7 @@ def test_the_largest_minimum_over_attacks(store):
 
 
 def test_some_fields_only(store):
-    """Fields that are not chosen over tell settings apart."""
+    """Fields that are not being chosen distinguish separate settings."""
     found = choice.choose(store, ["lr"])
     assert [(c.setting["rule"], c.setting["momentum"], c.chosen["lr"]) for c in found] == [
         ("krum", 0.0, 0.1), ("mda", 0.0, 0.5)

@@ -9,7 +9,7 @@ from byzccl.lab import code_version
 
 
 def counted() -> set[str]:
-    """The Python files of the package that decide what a run gives."""
+    """Returns the package's Python files that can affect a run's result."""
     names = (path.relative_to(code_version.PACKAGE) for path in code_version.PACKAGE.rglob("*.py"))
     return {
         str(name)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl lab`: run, sweep, plan, list, choose, and what they say of mistakes."""
+"""Tests `python -m byzccl lab`: run, sweep, plan, list, choose, and their error reports."""
 
 import contextlib
 import json
@@ -85,7 +85,7 @@ def test_a_toml_file_asks_for_the_same_as_flags(call, out, tmp_path):
     by_flags = json.loads(call("plan", *SWEEP, "--out", out, "--json")[1])
     keys = {run["key"] for run in content["runs"]}
     assert {run["key"] for run in by_flags["runs"]} < keys
-    # Flags count before the file.
+    # Flags override the file.
     fewer = json.loads(call("plan", "--config", path, "--seed", "2", "--json")[1])
     assert len(fewer["runs"]) == 5
     assert {run["key"] for run in fewer["runs"]} < keys
@@ -136,7 +136,7 @@ def test_runs_beside_one_another_give_what_they_give_alone(call, out):
 
 @contextlib.contextmanager
 def started(*arguments: str, progress: Path):
-    """The command in a forked process, its own and its runs' only trace being `progress`."""
+    """Runs the command in a forked process that writes its stderr to `progress`."""
 
     def live() -> None:
         os.dup2(os.open(progress, os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
@@ -173,9 +173,9 @@ def test_a_killed_sweep_goes_on_without_a_lost_or_doubled_run(call, out, tmp_pat
             until(lambda wanted=wanted: len(finished()) >= wanted)
             process.kill()
         now = finished()
-        assert before.items() <= now.items()  # nothing that was done was touched
+        assert before.items() <= now.items()  # Finished runs are unchanged.
         before = now
-    # Its runs die with it; the system needs a moment for that.
+    # The sweep's runs die with it, but that takes a moment.
     with Store(out / "results.sqlite") as store:
         until(lambda: not any(store.running(row) for row in store.rows()))
         before = finished()

@@ -84,11 +84,11 @@ def test_a_pickle_is_not_read(tmp_path):
     [
         b"",
         b"\0\0\x08",
-        b"\0\0\x09\x01\0\0\0\x01\0",  # another type
-        b"\0\0\x08\x03\0\0",  # sizes cut off
-        b"\0\0\x08\x01\0\0\0\x05abc",  # data cut off
-        b"\0\0\x08\x01\xff\xff\xff\xffabc",  # a size beyond all memory
-        b"\0\0\x08\x01\0\0\0\x02abc",  # more than it says
+        b"\0\0\x09\x01\0\0\0\x01\0",  # wrong element type
+        b"\0\0\x08\x03\0\0",  # truncated sizes
+        b"\0\0\x08\x01\0\0\0\x05abc",  # truncated data
+        b"\0\0\x08\x01\xff\xff\xff\xffabc",  # a size larger than any memory
+        b"\0\0\x08\x01\0\0\0\x02abc",  # more data than the header declares
     ],
 )
 @pytest.mark.parametrize("packed", [True, False])
@@ -133,7 +133,7 @@ def test_synthetic_data_is_the_same_every_time_and_can_be_learned():
     assert np.bincount(first.train_labels).tolist() == [400] * 10
     assert abs(first.train_images.mean()) < 0.1
     assert first.train_images.dtype == np.float32
-    # The nearest class mean, taken from the training pictures, knows most test pictures.
+    # A nearest-mean classifier, fitted to the training images, gets most test images right.
     means = np.stack([first.train_images[first.train_labels == c].mean(0) for c in range(10)])
     gaps = ((first.test_images[:, None] - means[None]) ** 2).sum((2, 3, 4))
     assert 0.85 < (gaps.argmin(1) == first.test_labels).mean() < 0.999
@@ -203,12 +203,12 @@ def test_models_fit_the_pictures(name, side, channels, classes):
         assert built(torch.zeros(2, channels, side, side)).shape == (2, classes)
         assert torch.equal(vector(built.parameters()), vector(again.parameters()))
         assert not torch.equal(vector(built.parameters()), vector(other.parameters()))
-    assert not list(built.buffers())  # nothing travels but parameters
+    assert not list(built.buffers())  # Only parameters are exchanged.
 
 
 def test_resnet18_is_the_published_size():
     count = sum(p.numel() for p in model.build("resnet18", 32, 1, channels=3).parameters())
-    assert count == 11_173_962  # as with BatchNorm, whose weights GroupNorm has as well
+    assert count == 11_173_962  # the same as with BatchNorm, since GroupNorm has as many weights
 
 
 def test_a_model_that_does_not_fit_is_told():

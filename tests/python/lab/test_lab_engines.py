@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Schedules, faults and bounds of the simulated engine; what a record replays."""
+"""Tests the simulated engine's schedules, faults and bounds, and the replay of recorded runs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_together_is_one_by_one_up_to_rounding() -> None:
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_a_record_replays_to_the_bit(name: str) -> None:
-    """Also on another clock: what was heard decides, not when."""
+    """The replay may have other delays, because only the set of received messages matters."""
     e = replace(ASYNCHRONOUS[name], exact=True, steps=12)
     first = run(e)
     assert first.failed is None
@@ -66,7 +66,7 @@ def test_a_record_replays_to_the_bit(name: str) -> None:
 
 
 def test_a_simulated_run_takes_as_long_as_its_training() -> None:
-    """And not until the last timer, which nobody waits for any more."""
+    """The time excludes timers that are still pending when training ends."""
     outcome = run(BYZSGD)
     assert 0 < outcome.seconds == outcome.curve[-1][1]
 
@@ -76,7 +76,7 @@ SCHEDULES = int(os.environ.get("BYZCCL_SCHEDULES", "120"))
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_quorums_hold_under_any_schedule(name: str) -> None:
-    """Every answer that is used came from distinct nodes, as many as were asked for."""
+    """Every quorum consists of exactly the requested number of distinct nodes."""
     e = replace(ASYNCHRONOUS[name], steps=4, model="logistic", batch=1, evaluations=1)
     for seed in range(SCHEDULES // len(ASYNCHRONOUS)):
         outcome = run(replace(e, seed=seed))
@@ -103,7 +103,7 @@ def test_a_faulty_node_stops_nobody(name: str, fault: str) -> None:
 @pytest.mark.parametrize("fault", ["silent", "crash(step=2)", "slow(seconds=1)"])
 @pytest.mark.parametrize("system", ["parameter_server", "byzsgd", "gossip"])
 def test_who_waits_for_all_goes_on_without_the_faulty(system: str, fault: str) -> None:
-    """Up to f nodes may stay silent: those who wait for all give them the timeout, no more."""
+    """Up to f nodes may be silent. A node that waits for all continues after the timeout."""
     e = replace(
         BYZSGD, system=system, quorum=None, server_quorum=None, attack=fault, server_attack=fault,
         timeout=5.0, servers=5 if system == "byzsgd" else 1, rule="trimmed_mean",
@@ -148,7 +148,7 @@ def test_contraction_keeps_the_servers_together() -> None:
 
 
 def test_filters_turn_down_a_server_that_lies() -> None:
-    """One server a step, and none of the liar's models: training goes on as without it."""
+    """Workers read one server per step and reject the malicious one, so accuracy is kept."""
     e = replace(SMALL, system="byzsgd", servers=5, byzantine_servers=1, filters=True, steps=40,
                 attack="none", lr=0.2)  # fmt: skip
     good = run(replace(e, server_attack="none"))

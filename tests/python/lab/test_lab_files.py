@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The experiment files from which `make fuzz` starts, among them those that have shown a bug."""
+"""Tests the experiment files that seed `make fuzz`, including those that exposed a bug."""
 
 import re
 from pathlib import Path

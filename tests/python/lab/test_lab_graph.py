@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Graphs of gossip: degrees, weights, and gaps that are known in closed form."""
+"""Tests gossip graphs: degrees, weights, and spectral gaps that are known in closed form."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_degrees() -> None:
     assert degrees("ring", 9) == {2}
     assert degrees("torus", 12) == {4}
     assert degrees("random(degree=5,seed=7)", 12) == {5}
-    assert degrees("random(degree=198,seed=0)", 200) == {198}  # drawn as the edges that it lacks
+    assert degrees("random(degree=198,seed=0)", 200) == {198}  # drawn as its complement
     assert degrees("random(degree=11,seed=0)", 12) == {11}
     assert degrees("two_cliques", 12) == {6}
     assert degrees("dumbbell", 12) == {5, 6}
@@ -72,7 +72,7 @@ def test_from_a_file(tmp_path: Path) -> None:
     [
         ("torus", 10, "a, b >= 3, got n = 10"),
         ("random(degree=3,seed=1)", 7, "n = 7, degree = 3"),
-        ("random(degree=1,seed=1)", 8, "degree >= 2"),  # else drawn for ever
+        ("random(degree=1,seed=1)", 8, "degree >= 2"),  # Otherwise drawing would never end.
         ("random(degree=2,seed=-1)", 8, "seed >= 0, got -1"),
         ("random(degree=2)", 8, "seed is missing"),
         ("rung", 8, 'unknown graph "rung"'),

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""ByzSGD by torchrun over three hosts, one of which is cut off in the middle."""
+"""Runs ByzSGD with torchrun on three hosts, one of which is disconnected mid-run."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_host_that_is_cut_off(tmp_path: Path) -> None:
 def check(world: Hosts, out: Path) -> None:
     programs = [start(world, host, out) for host in range(len(PROCESSES))]
     try:
-        # A model of 650 numbers goes from each of 4 servers to 5 nodes elsewhere, in every step.
+        # In every step, each of 4 servers sends a model of 650 floats to 5 remote nodes.
         step = 4 * 5 * 650 * 4
         wait_until(lambda: world.bytes_from(0) > STEPS // 4 * step, 240, programs)
         world.cut_off(CUT)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The lab's text and files, as users type and save them."""
+"""Tests the lab's parsing of text and files as users type and save them."""
 
 import gzip
 import json

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The mistakes that the lab's command line refuses, and the examples of its page."""
+"""Tests the usage errors of the lab's command line, and the examples in its guide."""
 
 import re
 import shlex
@@ -109,8 +109,10 @@ DOCS = Path(__file__).parents[3] / "docs" / "guide" / "lab.md"
 
 
 def test_the_examples_of_the_docs_can_be_planned(call, tmp_path, monkeypatch):
-    """Each command as it stands there, but that runs and sweeps are planned and not done. So all
-    recipes are run, quickly."""
+    """Runs each documented command, except that runs and sweeps are only planned.
+
+    Recipes do run, in their quick form.
+    """
     text = DOCS.read_text()
     (config,) = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
     (tmp_path / "sweep.toml").write_text(config)
@@ -129,7 +131,7 @@ def test_the_examples_of_the_docs_can_be_planned(call, tmp_path, monkeypatch):
 def test_none_is_nothing_where_a_field_may_be_empty():
     assert fields.value_of("f", "none") is None
     assert fields.value_of("quorum", "3") == 3
-    assert fields.value_of("server_attack", "none") == "none"  # an attack like any other
+    assert fields.value_of("server_attack", "none") == "none"  # Here "none" is an attack's name.
     assert fields.value_of("attack", "none") == "none"
     assert fields.value_of("lr", 1) == 1.0
     with pytest.raises(ValueError, match="workers must be an integer"):

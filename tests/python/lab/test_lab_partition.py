@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""How the pictures are dealt out to workers."""
+"""Tests how the training images are partitioned among workers."""
 
 import numpy as np
 import pytest
@@ -32,14 +32,14 @@ def test_the_seed_decides(text):
     first, again, other = (split(LABELS, 12, text, seed) for seed in (3, 3, 4))
     assert all(map(np.array_equal, first, again))
     alike = all(map(np.array_equal, first, other))
-    # Nothing is drawn where parts are cut from the sorted pictures.
+    # Partitions that only cut the sorted images use no randomness.
     assert alike == (text in ("extreme", "gamma( similarity = 0 )"))
 
 
 @pytest.mark.parametrize("text", ["iid", "gamma(similarity=0.3)", "extreme"])
 def test_equal_parts(text):
     sizes = [len(part) for part in split(LABELS, 7, text, 1)]
-    assert max(sizes) - min(sizes) <= 2  # of two cuts, one each
+    assert max(sizes) - min(sizes) <= 2  # Each of two splits may add one.
 
 
 def test_skew_grows_as_alpha_falls():
@@ -58,13 +58,13 @@ def test_skew_falls_with_similarity():
     ]
     assert skews == sorted(skews, reverse=True)
     assert skews[0] == skew(LABELS, split(LABELS, 10, "extreme", 9))
-    # Half of it alike halves the distance, but for what is drawn.
+    # A similarity of 0.5 halves the skew, up to sampling noise.
     half = skew(LABELS, split(LABELS, 10, "gamma(similarity=0.5)", 2))
     assert abs(half - 0.5 * skews[0]) < 0.06
 
 
 def test_gamma_is_mixed_at_random():
-    """Also where the file is sorted: the alike part must have every label."""
+    """The IID share must contain every label even if the data set is sorted."""
     labels = np.sort(LABELS)
     for part in split(labels, 4, "gamma(similarity=0.2)", 1):
         assert len(np.unique(labels[part])) == 10

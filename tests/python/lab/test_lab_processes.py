@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The same nodes as processes: one result with the simulation, and runs that survive a kill."""
+"""The process engine matches the simulation, and its runs survive killed nodes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_both_engines_give_the_same_bits(name: str) -> None:
     assert real.node_spread == simulated.node_spread
     assert real.heard == simulated.heard
     assert real.excluded == simulated.excluded
-    if e.system not in ("sharded", "ring"):  # where the communicator counts its headers, too
+    if e.system not in ("sharded", "ring"):  # Their communicators also count headers.
         assert real.bytes_sent == simulated.bytes_sent
 
 
@@ -81,7 +81,7 @@ def test_what_an_asynchronous_run_heard_replays() -> None:
 
 @pytest.mark.parametrize("system", ["parameter_server", "byzsgd", "gossip"])
 def test_killed_nodes_cost_their_vote(system: str) -> None:
-    """Killed in the middle, without a word; those who wait for all learn of it at once."""
+    """Nodes die mid-run without notice, and nodes that wait for all detect it at once."""
     e = replace(
         BYZSGD if system == "byzsgd" else SMALL, system=system, attack="crash(step=3)",
         timeout=60.0, rule="trimmed_mean",
@@ -110,7 +110,7 @@ def test_an_all_reduce_that_loses_a_node_names_it() -> None:
 
 
 def test_a_replicated_server_that_is_killed_is_not_missed() -> None:
-    """Without attacks: the other four go on."""
+    """Without any other attack, the four remaining servers continue."""
     e = replace(BYZSGD, server_attack="crash(step=2)", attack="none", byzantine=0, f=1)
     outcome = run(e)
     assert outcome.failed is None and len(outcome.spread) == e.steps

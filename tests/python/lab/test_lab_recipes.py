@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The recipes: every run is possible, and the tables say what the runs gave."""
+"""Every run of every recipe is valid, and the recipes' tables reflect the results."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_every_run_is_possible(name: str) -> None:
 
 
 def made_up(recipe: str) -> list[Result]:
-    """A result for every run, whose accuracy is told by its seed and rule."""
+    """Returns a fake result for every run, with an accuracy that depends on its seed."""
     results = []
     for e in RECIPES[recipe].experiments(False):
         accuracy = 0.7 + 0.05 * e.seed

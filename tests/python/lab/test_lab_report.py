@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The page of all results: what is on it, and that a browser shows and sorts it."""
+"""Tests the contents of the HTML report, and that a browser displays and sorts it."""
 
 import json
 import re
@@ -23,7 +23,7 @@ BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-c
 
 
 class Page(HTMLParser):
-    """The contents of the page: links, pictures, tables with their cells."""
+    """Parses a page into its links, images and table cells."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ def page(made) -> Page:
 
 
 def table(page: Page, *head: str) -> list[dict[str, str]]:
-    """The rows of the one table that has these heads."""
+    """Returns the rows of the only table that has these column headings."""
     (found,) = [t for t in page.tables if set(head) <= set(t[0])]
     return [dict(zip(found[0], row, strict=True)) for row in found[1:]]
 
@@ -130,7 +130,7 @@ def test_the_page_says_what_was_chosen(page, made):
 def test_who_was_left_out(page):
     rows = [r for r in table(page, "Byzantine (%)") if r["system"] == "parameter_server"]
     assert {row["rule"] for row in rows} == {"krum"}
-    # Nodes 1 to 5 are the workers; 5 was left out always, 1 every other time.
+    # Nodes 1 to 5 are the workers. Node 5 was excluded in every step, and node 1 in half of them.
     assert {(r["byzantine"], r["Byzantine (%)"], r["honest (%)"]) for r in rows} == {
         ("1", "100", "12"), ("2", "50", "17")
     }  # fmt: skip
@@ -162,7 +162,7 @@ def test_heat_maps_take_the_least_over_attacks(tmp_path):
 
 
 def test_the_best_is_among_those_that_met_most_attacks(tmp_path):
-    """Not plain SGD, which nobody attacked."""
+    """Plain SGD, which was never attacked, must not count as the best."""
     with filled(tmp_path / "r.sqlite") as store:
         maps = heat.over_comparisons(comparisons(done(store)))
     (best,) = [one for one in maps if one.title.endswith("the best of all")]
@@ -175,7 +175,7 @@ def test_of_equal_settings_the_newest_code_counts(tmp_path):
         add(store, 0.2, code="old", rule="mean")
         add(store, 0.9, code="new", rule="mean")
         assert [r.accuracy for r in done(store)] == [0.9]
-        # A failure that another code has mended is no trouble any more.
+        # A failure is no longer listed once a later version of the code has fixed it.
         key = store.claim(asdict(Experiment()), "old", ENVIRONMENT)
         store.fail(key, "no")
         assert tables.troubles(store.rows()) is not None
@@ -225,7 +225,7 @@ addEventListener("load", () => {
 
 
 def opened(path: Path, tmp_path: Path) -> tuple[str, list[str]]:
-    """The page's DOM once it has settled, and what it wrote to the console."""
+    """Returns the page's DOM after loading, and its console messages."""
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser is None:
         pytest.skip("no Chromium here: apt-get install chromium-headless-shell")
@@ -263,7 +263,7 @@ def test_a_browser_shows_the_page_and_sorts_its_tables(made, tmp_path):
 
 
 def test_an_error_on_the_console_would_be_seen(tmp_path):
-    """The test above could not fail otherwise."""
+    """Negative control: the console check of the previous test is able to fail."""
     page = tmp_path / "wrong.html"
     page.write_text("<!doctype html><title>x</title><script>no_such_function();</script>")
     _, console = opened(page, tmp_path)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The store of results: kills, other writers, claims."""
+"""Tests the result store under kills, concurrent writers and competing claims."""
 
 import contextlib
 import dataclasses
@@ -25,7 +25,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def in_child(work, *arguments) -> int:
-    """Runs it in a process of its own and returns how that ended."""
+    """Runs `work` in a child process and returns its exit code."""
     child = FORK.Process(target=work, args=arguments)
     child.start()
     child.join(180)
@@ -90,7 +90,7 @@ def test_a_run_that_is_done_is_not_begun_again_unless_asked(path):
         store.finish(key := store.claim(SETTINGS, "c", {}), OUTCOME)
         assert store.claim(SETTINGS, "c", {}) is None
         assert store.claim(SETTINGS, "c", {}, again=True) == key
-        assert store.row(key).state == "done"  # until there is another outcome
+        assert store.row(key).state == "done"  # until the new outcome is stored
         store.finish(key, OUTCOME | {"accuracy": 0.6})
         assert store.row(key).outcome["accuracy"] == 0.6
         assert len(store.of_settings(SETTINGS)) == 1
@@ -167,7 +167,7 @@ def write_many(path: Path, first: int) -> None:
 
 
 def test_several_writers_at_once(path):
-    """From the very making of the file."""
+    """The writers also race to create the file."""
     children = [FORK.Process(target=write_many, args=(path, 25 * k)) for k in range(4)]
     for child in children:
         child.start()
@@ -203,7 +203,7 @@ def test_many_race_for_one_run(path):
 
 
 def test_kills_while_writing_leave_whole_rows(path):
-    """Killed at any moment, the store opens, and what finish() returned from is there."""
+    """After a kill at any moment, the store opens and has every run that finish() stored."""
     for turn in range(5):
         ours, theirs = FORK.Pipe(duplex=False)
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Each system of the lab against a few lines that say what it is, over vectors alone."""
+"""Compares each system of the lab with a short reference implementation on plain vectors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Models = list[dict[int, torch.Tensor]]
 
 
 def run(**fields: Any) -> tuple[Models, Outcome, Setup]:
-    """The observed models after each step."""
+    """Returns the observed models after each step, the outcome and the setup."""
     e = checked(Experiment(**{**SMALL, **fields}))
     simulation = Simulation(e, lambda step, accuracy: None, None)
     models: Models = []
@@ -46,7 +46,7 @@ def run(**fields: Any) -> tuple[Models, Outcome, Setup]:
 
 
 class Workers:
-    """The gradients of all honest workers and what the attack makes of them, step by step."""
+    """Computes the honest workers' gradients and the attack's vectors, step by step."""
 
     def __init__(self, setup: Setup) -> None:
         self.e = setup.e
@@ -55,7 +55,7 @@ class Workers:
         self.memory = [torch.zeros_like(setup.start) for _ in self.honest]
 
     def rows(self, models: list[torch.Tensor], step: int) -> torch.Tensor:
-        """[workers, d]: of worker k at models[k]."""
+        """Returns the vectors [workers, d]. Honest worker k computes its gradient at models[k]."""
         e = self.e
         for k, learner in enumerate(self.learners):
             found = learner.gradient(Gradient(models[k], step))
@@ -74,7 +74,7 @@ def close(a: torch.Tensor, b: torch.Tensor) -> None:
 @pytest.mark.parametrize("rule", ["mda(f=2)", "trimmed_mean(f=2)", "nnm(f=2)+krum(f=2)"])
 @pytest.mark.parametrize("system", ["parameter_server", "ring", "sharded"])
 def test_one_model(system: str, rule: str) -> None:
-    """With one model, on a server or everywhere: model -= lr * rule(gradients)."""
+    """A single model, on a server or on every node, follows model -= lr * rule(gradients)."""
     models, outcome, setup = run(system=system, rule=rule, schedule="linear")
     e, workers, model = setup.e, Workers(setup), setup.start
     for step in range(e.steps):
@@ -86,7 +86,7 @@ def test_one_model(system: str, rule: str) -> None:
 
 
 def test_byzsgd() -> None:
-    """Workers take medians of models, servers the rule of gradients, medians every T steps."""
+    """Workers use the median model. Servers apply the rule, and take a median every T steps."""
     models, outcome, setup = run(
         system="byzsgd", servers=5, byzantine_servers=1, rule="mda(f=2)", gather_every=3,
         server_attack="gaussian(sigma=5)",
@@ -110,7 +110,7 @@ def test_byzsgd() -> None:
 @pytest.mark.parametrize("rule", ["metropolis", "self_clip(tau=0.05)", "self_clip", "monna"])
 @pytest.mark.parametrize("graph", ["complete", "two_cliques", "random(degree=4,seed=3)"])
 def test_gossip(graph: str, rule: str) -> None:
-    """Own step, then a mix with the neighbours: each rule as its paper writes it."""
+    """Each node takes a step and then mixes with its neighbours, as the rule's paper defines."""
     models, outcome, setup = run(system="gossip", graph=graph, rule=rule, workers=8, byzantine=1)
     workers, held = Workers(setup), [setup.start] * 7
     found = parse(graph, 8)
@@ -133,7 +133,7 @@ def mixed(
     node: int, halves: list[torch.Tensor], others: tuple[int, ...], w: np.ndarray, rule: str
 ) -> torch.Tensor:
     own = halves[node]
-    if rule == "monna":  # the mean of the own and all but the f farthest neighbours
+    if rule == "monna":  # the mean of this node and all but its f farthest neighbours
         near = sorted(others, key=lambda k: float((halves[k] - own).norm()))[: len(others) - 1]
         return torch.stack([own, *(halves[k] for k in near)]).mean(0)
     norms = {k: float((halves[k] - own).norm()) for k in others}
@@ -150,7 +150,7 @@ def mixed(
 
 
 def test_learn() -> None:
-    """Gradients, rounds of agreement on them, then models: all by one rule."""
+    """One rule aggregates the gradients, the agreement rounds on them, and then the models."""
     rule = "trimmed_mean(f=2)"
     models, _, setup = run(system="gossip", learn=True, rule=rule, momentum=0.0, steps=4)
     workers, held = Workers(setup), [setup.start] * 5
@@ -169,7 +169,7 @@ def test_learn() -> None:
 
 
 def test_local_steps_are_federated_averaging() -> None:
-    """With the mean: the average of what k steps of SGD make of the model at each worker."""
+    """With the mean, the model is the average of the workers' models after k SGD steps."""
     models, _, setup = run(
         system="parameter_server", rule="mean", byzantine=0, local_steps=3, momentum=0.0, steps=3
     )
@@ -191,25 +191,25 @@ def test_local_steps_are_federated_averaging() -> None:
 
 
 def test_relays_that_tamper_part_the_replicas_of_a_ring() -> None:
-    """A vector is altered for whom it reaches through the liar (docs/reference/attacks.md)."""
+    """A vector is altered if it passes the malicious relay (docs/reference/attacks.md)."""
     models, outcome, _ = run(
         system="ring", rule="median(f=1)", attack="tamper", workers=6, byzantine=1
     )
     assert outcome.spread[-1] > 0
-    # Node 5 lies: it and its left neighbour see all vectors right, as if nobody lied.
+    # Node 5 is malicious. It and its left neighbour receive all vectors unaltered.
     honest, _, _ = run(system="ring", rule="median(f=1)", attack="none", workers=6, byzantine=1)
     close(models[1][4], honest[1][4])
     assert not torch.allclose(models[1][0], honest[1][0])
 
 
 def test_dissensus_keeps_nodes_apart() -> None:
-    """Told to each neighbour on its own, it undoes the step of plain gossip towards the others."""
+    """The attack tailors a vector to each neighbour that cancels its step towards the others."""
     shape: dict[str, Any] = {
         "system": "gossip", "rule": "metropolis", "workers": 8, "byzantine": 2, "lr": 0.0,
         "graph": "complete",
     }  # fmt: skip
     models, _, setup = run(**shape, attack="dissensus(scale=1)", steps=2)
-    # All start alike and nothing is learned: there is nothing to undo.
+    # All nodes start equal and do not learn, so there is nothing to cancel.
     for seen in models:
         assert all(torch.equal(model, setup.start) for model in seen.values())
     learning, outcome, _ = run(**{**shape, "lr": 0.1}, attack="dissensus(scale=1)")
@@ -221,7 +221,7 @@ def test_dissensus_keeps_nodes_apart() -> None:
 @pytest.mark.parametrize("attack", ["optimal_alie", "optimal_ipm", "fang_krum", "fang_trim"])
 @pytest.mark.parametrize("system", ["parameter_server", "sharded"])
 def test_attacks_that_know_the_rule(system: str, attack: str) -> None:
-    """They are asked for every step, with the rule that their vectors will meet."""
+    """These attacks are crafted in every step, for the rule that will aggregate their vectors."""
     rule = "trimmed_mean(f=2)"
     models, _, setup = run(system=system, rule=rule, attack=attack)
     workers, model = Workers(setup), setup.start

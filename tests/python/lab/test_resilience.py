@@ -25,7 +25,7 @@ def test_every_rule_stays_within_its_bound(n, f):
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_bounds_hold_for_single_numbers(seed, monkeypatch):
-    """Where most rules do worst: in more dimensions honest vectors deviate in different ones."""
+    """Most rules do worst in one dimension, where all honest vectors deviate on one axis."""
     monkeypatch.setattr(matrix, "COLUMNS", 1)
     cells = matrix.cells(matrix.rules(), [(3, 1), (5, 2), (7, 2), (13, 6)], seed)
     assert [cell for cell in cells if not cell.holds] == []
@@ -33,7 +33,7 @@ def test_bounds_hold_for_single_numbers(seed, monkeypatch):
 
 @pytest.mark.parametrize("rule", [rule for rule in matrix.rules() if rule != "mean"])
 def test_the_plain_mean_in_place_of_a_rule_is_noticed(rule):
-    """The bounds are near enough for that, and not only under NaN."""
+    """The bounds are tight enough to reject the plain mean, and not only under NaN."""
     name = matrix.with_f(rule, 11, 2)
     cells = matrix.cells(["mean"], [(11, 2)])
     beyond = {cell.kind for cell in cells if cell.distance > bound(name, 11, 2)}
@@ -41,14 +41,14 @@ def test_the_plain_mean_in_place_of_a_rule_is_noticed(rule):
 
 
 def test_caf_stays_far_within_its_bound():
-    """Its page says how far. The proven bound is too wide to notice a change for the worse."""
+    """The docs state this tighter limit. The proven bound is too loose to catch a regression."""
     cells = matrix.cells(["caf"])
     assert {(cell.n, cell.f) for cell in cells} == set(matrix.SIZES)
     assert all(cell.distance <= 2 * trimmed_mean(cell.n, cell.f) for cell in cells)
 
 
 def test_bounds_are_reached():
-    """Where this holds, no smaller bound would."""
+    """A bound that is reached cannot be improved."""
     reached = {
         cell.rule
         for cell in matrix.cells(matrix.rules(), [(3, 1)])

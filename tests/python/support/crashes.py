@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""Real processes that crash in the middle of a collective, in many ways and at many moments.
+"""Crashes real processes in the middle of a collective, in many ways and at many moments.
 
-    python tests/python/support/crashes.py                  # all of them; `make battery`
-    python tests/python/support/crashes.py --cases 100:200  # these
+    python tests/python/support/crashes.py                  # all cases; `make battery`
+    python tests/python/support/crashes.py --cases 100:200  # a range of cases
 
-Each call of the others must end within three time limits, with the right result or an error that
-leads to the rank. The cases take the levels of `integrity` in turn, under `sharded` and `sketched`.
+Each call on the other ranks must end within three timeouts, with the correct result or an error
+that identifies the crashed rank. The cases cycle through the `integrity` levels, under `sharded`
+and `sketched`.
 """
 
 from __future__ import annotations
@@ -48,10 +49,10 @@ def _raise() -> None:
 
 
 def _shut(how: int) -> None:
-    """Ends the connections to other ranks; the store is a file."""
+    """Shuts down the connections to other ranks. The store is a file, so it is unaffected."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(int(name))) as connection:
-            connection.getpeername()  # raises where it only listens
+            connection.getpeername()  # This raises for a listening socket.
             connection.shutdown(how)
 
 
@@ -70,14 +71,14 @@ class Case(NamedTuple):
     n: int
     victim: int
     moment: int
-    """Of MOMENTS that are spread over the messages of the victim."""
+    """The index among MOMENTS points that are spread evenly over the victim's messages."""
     way: str
     integrity: str
     algorithm: str = "sharded"
 
 
 def all_cases() -> list[Case]:
-    """Of the three victims of each size, moment and way, each has another level.
+    """Returns all cases. Each size, moment and way has three victims, one per integrity level.
 
     Under `sketched`, which has no audits, each size, moment and way has one victim.
     """
@@ -96,7 +97,7 @@ def all_cases() -> list[Case]:
 
 
 def _vector(rank: int, call: int) -> torch.Tensor:
-    """Rank 0 is so far from the others that sketches, too, leave it out."""
+    """Returns a rank's input. Rank 0 is a large enough outlier that sketches also exclude it."""
     x = torch.randn(1000, generator=torch.Generator().manual_seed(100 * call + rank))
     return 10 * x if rank == 0 else x
 
@@ -106,7 +107,7 @@ def _right(n: int, call: int) -> torch.Tensor:
 
 
 def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
-    """The result of each call and its seconds; behind the last good one the error."""
+    """Returns each call's result and seconds. The first error ends the list."""
     ends: list[tuple[object, float]] = []
     for call in range(CALLS):
         x = _vector(communicator.rank, call)
@@ -124,7 +125,7 @@ def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
 
 @functools.cache
 def _messages(n: int, integrity: str, algorithm: str) -> int:
-    """That a rank sends if nothing happens, not even an audit: so every moment comes."""
+    """Counts a rank's messages in a run without faults or audits, so every moment is reached."""
 
     def body(rank: int) -> int:
         sent = [0]
@@ -139,7 +140,7 @@ def _messages(n: int, integrity: str, algorithm: str) -> int:
 
 
 def play(case: Case) -> str:
-    """How the other ranks ended. Raises AssertionError where that breaks a promise."""
+    """Runs a case and describes the survivors' outcome. Asserts that all guarantees hold."""
     strikes_at = _messages(case.n, case.integrity, case.algorithm) * case.moment // MOMENTS
 
     def strike(number: int) -> None:
@@ -166,7 +167,7 @@ def play(case: Case) -> str:
                     assert case.victim in end.suspects, f"{case}: rank {rank} got {end}"
                 assert f"rank {case.victim} " in str(end), f"{case}: rank {rank} got {end}"
             else:
-                error = 1e-6 if case.algorithm == "sketched" else 0  # it adds in another order
+                error = 1e-6 if case.algorithm == "sketched" else 0  # Its summation order differs.
                 is_right = torch.allclose(end, _right(case.n, call), rtol=0, atol=error)
                 assert is_right, f"{case}: call {call} on {rank}"
     assert len(said) < 2, f"{case}: {said}"

@@ -12,13 +12,13 @@ from byzccl.lab.experiment import Experiment
 
 
 def experiments(path: Path) -> list[Experiment]:
-    """The first ones of each table: all of them differ in the same values."""
+    """Returns the first ten experiments of each table, as a sample of its combinations."""
     tables = fields.tables(fields.read_toml(path), {})
     return [checked(one) for table in tables for one in fields.combinations(table)[:10]]
 
 
 def expect_experiments_or_a_clear_error(path: Path) -> None:
-    """Its experiments can be run and kept by the store, or an error names the file or a field."""
+    """Asserts that the file gives valid, storable experiments or names the cause of its error."""
     try:
         json.dumps([asdict(one) for one in experiments(path)], allow_nan=False)
     except ValueError as error:

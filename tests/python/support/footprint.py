@@ -20,7 +20,7 @@ SIZES = {
     "threads": (0, 2, 0),
     "keys on the store": (0, 16, 0),
 }
-"""By how much each may grow over a run: a share, a number, and a number for each period.
+"""The allowed growth over a run: a fraction, a constant, and an amount per period.
 
 Each new group has new threads. Torch and Python keep small records of them after they have ended.
 They also touch new pages of glibc's arenas, so resident memory shows only large leaks.
@@ -42,7 +42,7 @@ class Heap(ctypes.Structure):
 
 
 def allocated_bytes() -> int:
-    """By malloc, in all threads. It needs glibc 2.33."""
+    """Returns the bytes allocated by malloc in all threads. It needs glibc 2.33."""
     mallinfo2 = LIBC.mallinfo2
     mallinfo2.restype = Heap
     heap = mallinfo2()
@@ -50,7 +50,7 @@ def allocated_bytes() -> int:
 
 
 def python_objects() -> int:
-    """The blocks on Python's heap, without garbage and the names in its cache of methods."""
+    """Counts the blocks on Python's heap, after clearing garbage and the method cache."""
     gc.collect()
     (sys._clear_internal_caches if sys.version_info >= (3, 13) else sys._clear_type_cache)()
     blocks = sys.getallocatedblocks()
@@ -59,8 +59,8 @@ def python_objects() -> int:
 
 
 def sizes(store: dist.Store) -> list[int]:
-    """SIZES of this process."""
-    objects = python_objects()  # first, as that frees garbage
+    """Returns this process's value for each entry of SIZES."""
+    objects = python_objects()  # This comes first, because it frees garbage.
     with open("/proc/self/statm") as statm:
         resident = int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     files, threads = (len(os.listdir(f"/proc/self/{name}")) for name in ("fd", "task"))
@@ -68,9 +68,9 @@ def sizes(store: dist.Store) -> list[int]:
 
 
 def growth(periods: Sequence[Sequence[Sequence[int]]]) -> str:
-    """Says which size has grown over [periods, ranks, SIZES]; empty if none has.
+    """Describes the first size in [periods, ranks, SIZES] that has grown, or returns "".
 
-    What leaks never comes back: so the least of the last third is compared with that of the first.
+    A leak is never released, so the minimum of the last third is compared with that of the first.
     """
     third = len(periods) // 3
     if third == 0:

@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The launcher of the lab's processes as a fork of the one that tests: to start Python anew and
-import torch takes longer than the runs."""
+"""Forks the lab's launcher from the test process, because importing torch again is slow."""
 
 import os
 import sys
@@ -12,7 +11,7 @@ from byzccl.lab.engines import launcher
 
 
 class Forked:
-    """In place of subprocess.Popen."""
+    """A replacement for subprocess.Popen."""
 
     def __init__(self, command: list[str], **_: Any) -> None:
         assert command[1:] == ["-m", launcher.__name__]

@@ -55,7 +55,7 @@ class Hosts:
         ip("link", "del", f"{self.tag}b", check=False)
 
     def cut_off(self, host: int) -> None:
-        """Nothing reaches it or leaves it any more, and nobody is told."""
+        """Takes the host's link down without notifying any process."""
         ip("link", "set", f"{self.tag}v{host}", "down")
 
     def bytes_from(self, host: int) -> int:

@@ -6,7 +6,7 @@ import signal
 import threading
 from collections.abc import Callable
 
-SOON = 0.3  # seconds until a signal: the rank that gets it waits for another one by then
+SOON = 0.3  # seconds until the signal, by when its rank is waiting for another rank
 
 
 class Preempted(Exception):
@@ -17,7 +17,8 @@ def preempt(signal_number: int, frame: object) -> None:
     raise Preempted("the machine is needed")
 
 
-# The signal, its handler, what that raises, and what this is once it went through a tamper.
+# Each entry has the signal, its handler, the exception that the handler raises, and the exception
+# that backward() raises if the handler runs inside a tamper function.
 SIGNALS = {
     "interrupt": (signal.SIGINT, signal.default_int_handler, KeyboardInterrupt, KeyboardInterrupt),
     "termination": (signal.SIGTERM, preempt, Preempted, RuntimeError),
@@ -26,7 +27,7 @@ SIGNALS = {
 
 
 def send_soon(kind: str, then: Callable[[], None] = lambda: None) -> None:
-    """A thread sends it to this process, and calls `then`."""
+    """After SOON seconds, a thread sends the signal to this process and calls `then`."""
     number, handler, *_ = SIGNALS[kind]
     signal.signal(number, handler)
 

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""Flags of small runs of the lab."""
+"""Command-line flags for small lab runs."""
 
 SMALL = {"data": "synthetic", "model": "logistic", "workers": "5", "byzantine": "1", "steps": "3",
          "evaluations": "1", "batch": "4"}  # fmt: skip
 
 
 def quick(**other: str) -> list[str]:
-    """Flags of a small run; several values with blanks between."""
+    """Returns the flags of a small run. Spaces separate several values for one flag."""
     return [word for name, values in (SMALL | other).items()
             for word in (f"--{name}", *values.split())]  # fmt: skip
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Results as if they had been run, for the tests of pages and tables of results."""
+"""Fake results for the tests of the lab's reports and tables."""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -13,7 +13,7 @@ ENVIRONMENT = {"byzccl": "1", "torch": "2", "python": "3", "machine": "x86_64", 
 
 
 def add(store: Store, accuracy: float, code: str = "c", **settings: Any) -> None:
-    """A run that is done. An accuracy below 0: one that ended early."""
+    """Stores a finished run. A negative accuracy marks a run that ended early."""
     experiment = Experiment(**({"steps": 10, "workers": 5, "byzantine": 1} | settings))
     early = accuracy < 0
     reached = max(accuracy, 0.0)
@@ -30,7 +30,7 @@ def add(store: Store, accuracy: float, code: str = "c", **settings: Any) -> None
 
 
 def filled(path: Path) -> Store:
-    """Rules by attacks by f by partition over three seeds, other systems, and some trouble."""
+    """Returns a store with a grid of runs over three seeds, other systems, and some failures."""
     store = Store(path)
     for seed in (1, 2, 3):
         for f in (1, 2):
@@ -43,7 +43,7 @@ def filled(path: Path) -> Store:
                     add(store, accuracy - worse + 0.01 * seed, rule=rule, attack=attack, seed=seed,
                         byzantine=f, partition=partition)  # fmt: skip
         for lr, accuracy in ((0.05, 0.5), (0.2, 0.7)):
-            for attack, less in (("none", 0.0), ("<b>&\"x'", 0.2)):  # what HTML must not take
+            for attack, less in (("none", 0.0), ("<b>&\"x'", 0.2)):  # HTML must escape this name.
                 add(store, accuracy - less, rule="median", attack=attack, seed=seed, lr=lr)
         add(store, 0.8, system="gossip", rule="mean", graph="ring", delays=0.1, seed=seed)
         add(store, 0.9, system="sharded", rule="mean", engine="processes", seed=seed)

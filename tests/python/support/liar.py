@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A rank that speaks the protocol of docs/internals/collectives.md itself, and lies on demand."""
+"""A scriptable malicious rank that implements the protocol of docs/internals/collectives.md."""
 
 import contextlib
 import struct
@@ -38,14 +38,14 @@ def pack(header: Header) -> bytes:
 
 
 class _Backend:
-    """Stands for the core: takes what the communicator has connected, and starts nothing."""
+    """Replaces the core: it keeps the connected Gloo backend and starts no threads."""
 
     def __init__(self, met: tuple[Any, ...], *_: Any) -> None:
         self.gloo = met[0]
 
 
 class Liar:
-    """The end of one rank, with the library's tags and frames, or without them."""
+    """One rank's endpoint, which sends messages with or without the library's framing."""
 
     def __init__(self, timeout: timedelta) -> None:
         with mock.patch.object(byzccl.communicator._C, "Communicator", _Backend):
@@ -64,7 +64,7 @@ class Liar:
         return number
 
     def send_raw(self, peer: int, data: bytes, channel: int, tag: int | None = None) -> None:
-        """Bytes as they are, in the place of the next piece of the channel."""
+        """Sends unframed bytes in place of the channel's next piece."""
         if tag is None:
             tag = (channel << 28) + self._next(self._sent, peer, channel)
         whole = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0)
@@ -73,13 +73,13 @@ class Liar:
             self._kept.append((tensor, self.gloo.send([tensor], peer, tag)))
 
     def send(self, peer: int, data: bytes, channel: int, **lies: int) -> None:
-        """A whole message; `lies` replace what its frame says of number, bytes, sender, .."""
+        """Sends a whole message. `lies` override its frame's fields: from, to, number, bytes."""
         for at in range(0, len(data) - PIECE + 1, PIECE):
             self.send_raw(peer, data[at : at + PIECE], channel)
         self.send_closing(peer, data, channel, **lies)
 
     def send_closing(self, peer: int, data: bytes, channel: int, **lies: int) -> None:
-        """The piece that ends the message, whatever went before it."""
+        """Sends the message's closing piece, regardless of which pieces were sent before."""
         pieces = len(data) // PIECE
         number = self._sent.get((peer, channel), 0)
         said = {"from": self.rank, "to": peer, "number": number, "bytes": len(data)} | lies
@@ -116,7 +116,7 @@ class Liar:
         return {peer: parse(self.receive(peer, HEADER_BYTES, HEADERS)) for peer in self.peers}
 
     def header(self) -> Header:
-        """An honest rank's header: as the others, but for its rank."""
+        """Receives the peers' headers and returns the one that an honest rank would send."""
         return next(iter(self.headers().values())) | {"rank": self.rank}
 
     def tell_all(self, header: Header) -> None:
@@ -131,11 +131,11 @@ class Liar:
             self.receive(peer, self.n * HEADER_BYTES, ACCOUNTS)
 
     def account(self, mine: Header, got: dict[int, Header]) -> list[bytes]:
-        """An honest rank's account of the headers that it got and of its own."""
+        """Returns an honest rank's account: its own header and those that it received."""
         return [pack(mine if rank == self.rank else got[rank]) for rank in range(self.n)]
 
     def give(self, peer: int, account: list[bytes]) -> None:
-        """The echo of an account, and the account where the echo has a 1."""
+        """Sends the account's echo, followed by the account itself if the echo contains a 1."""
         mine = parse(account[self.rank])
         echo = bytes(account[r] != pack(mine | {"rank": r}) for r in range(self.n))
         self.send(peer, echo, ECHOES)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Three honest ranks and a liar, and what becomes of the honest."""
+"""Runs three honest ranks with one malicious rank, and checks the honest ranks' outcomes."""
 
 import hashlib
 import time
@@ -45,21 +45,21 @@ def honest(rank: int, columns: int, algorithm: str, calls: int) -> list[Outcome]
 def outcomes(
     lie: Callable[[Liar], None], columns: int = 100_000, algorithm: str = "sharded", calls: int = 1
 ) -> list[list[Outcome]]:
-    """The outcomes of each honest rank's calls; each rank ends as a process should."""
+    """Returns the outcomes of each honest rank's calls. These ranks must exit normally."""
 
     def body(rank: int) -> Any:
         if rank != BAD:
             return honest(rank, columns, algorithm, calls)
         liar = Liar(TIMEOUT)
         lie(liar)
-        time.sleep(60)  # it is there to the end, and silent
+        time.sleep(60)  # The malicious rank stays connected but silent.
 
     results = run(N, body, lost={BAD}, limit=40)
     return [results[rank] for rank in HONEST]
 
 
 def check_named(results: list[list[Outcome]], says: str = "", witness: int | None = None) -> None:
-    """All name the liar at the first call, with the witness if one rank alone saw the lie."""
+    """Asserts that the first call blames BAD, and also `witness` if only that rank saw the lie."""
     suspects = sorted({BAD, BAD if witness is None else witness})
     for calls in results:
         assert calls[0]["is"] == "lost", results

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A small model that ranks train, and how it ends if some of them had no say from a step on."""
+"""A small model, and its expected parameters if some ranks are lost during training."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def loss_of(net: torch.nn.Module, rank: int, step: int) -> torch.Tensor:
 
 
 def expected(n: int, lost: tuple[int, ...], at: int, device: str = "cpu") -> list[torch.Tensor]:
-    """The parameters after all steps, if `lost` had no say from step `at` on."""
+    """Returns the final parameters when the ranks in `lost` are excluded from step `at` on."""
     net = model(device)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     for step in range(STEPS):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The digest of a message, as csrc/integrity/digest.hpp defines it, in plain integers."""
+"""A pure-Python reference for the message checksum defined in csrc/integrity/digest.hpp."""
 
 import struct
 

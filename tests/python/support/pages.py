@@ -17,7 +17,7 @@ each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.rel
 
 
 def blocks(text: str, *languages: str) -> list[str]:
-    """Fenced blocks; of some languages, if given."""
+    """Returns the fenced blocks, restricted to `languages` if any are given."""
     return [body for _, kind, body in FENCE.findall(text) if not languages or kind in languages]
 
 

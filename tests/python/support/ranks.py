@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Ranks as forked processes: torch is imported once, and a test takes a fraction of a second."""
+"""Runs ranks as forked processes, so torch is imported only once and tests start quickly."""
 
 import contextlib
 import faulthandler
@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch._dynamo  # DDP imports it, which is slow: once, before the forks.
+import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 
 
 def free_port() -> int:
-    """Below those that the system gives to connections: it stays free until somebody listens."""
+    """Returns a free port below the ephemeral range, so no outgoing connection can take it."""
     while True:
         port = random.SystemRandom().randrange(15_000, 32_000)
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -40,9 +40,9 @@ def _host_store(port: int) -> dist.Store:
 
 @contextlib.contextmanager
 def hosted_store(host: Callable[[int], dist.Store] = _host_store) -> Iterator[int]:
-    """The port of a store that a process of its own hosts.
+    """Hosts a store in a separate process and yields its port.
 
-    In this process its thread might hold a lock when a rank is forked, and that rank would hang.
+    In this process, the store's thread could hold a lock during a fork, which would hang the rank.
     """
     port = free_port()
     heard, told = os.pipe()
@@ -78,7 +78,7 @@ _folder = Path()
 
 
 def mark(event: str) -> None:
-    """Marks an event; ranks that await it go on."""
+    """Marks an event, which releases the ranks that await it."""
     (_folder / event).touch()
 
 
@@ -98,10 +98,11 @@ def await_loss(rank: int) -> None:
 def _run_body(
     rank: int, n: int, body: Callable[[int], Any], where: str | None, lost: Collection[int]
 ) -> Any:
-    """Gloo fails on a rank that is still connecting when another one ends or dies.
+    """Runs `body`, with the synchronization that Gloo needs at the start and the end.
 
-    So no rank begins before all have joined the world, and a rank that ends with more groups than
-    it began with waits for the others. Any other rank ends at once: byzccl must tolerate that.
+    Gloo fails on a rank that is still connecting when another one exits. Therefore no rank starts
+    before all have joined, and a rank that has created groups waits for the others before it exits.
+    Any other rank exits at once, which byzccl must tolerate.
     """
     if where is not None:
         join_world(rank, n, where)
@@ -118,8 +119,7 @@ def _run_body(
 def _child(rank: int, work: Callable[[], Any], folder: Path) -> None:
     global _folder
     _folder = folder
-    # The parent's objects are no garbage here, and looking through them would copy each of their
-    # pages.
+    # The garbage collector would otherwise scan the parent's objects and so copy all their pages.
     gc.freeze()
     status = 1
     try:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A model that DDP can be tried on in all its modes, and training that tells every gradient."""
+"""A model for testing all DDP modes, and a training loop that returns every gradient."""
 
 from collections.abc import Callable
 from typing import Any
@@ -41,7 +41,7 @@ class Net(torch.nn.Module):
 
 
 def model(**options: Any) -> DistributedDataParallel:
-    """The same parameters on every rank, and several buckets unless the options say otherwise."""
+    """Returns a DDP with the same parameters on every rank and, by default, several buckets."""
     torch.manual_seed(3)
     net = Net(middle=options.pop("middle", torch.float32), reentrant=options.pop("reentrant", None))
     return DistributedDataParallel(net, **{**SMALL_BUCKETS, **options})
@@ -52,7 +52,7 @@ def batch(rank: int, step: int) -> torch.Tensor:
 
 
 def gradients(ddp: torch.nn.Module) -> torch.Tensor:
-    """All of them, as float64: no bit is lost."""
+    """Returns all gradients as one float64 vector, which loses no precision."""
     grads = [p.grad for p in ddp.parameters() if p.grad is not None]
     return torch.cat([g.flatten().double() for g in grads])
 
@@ -67,7 +67,7 @@ def once(ddp: DistributedDataParallel, rank: int, step: int) -> None:
 def train(
     ddp: DistributedDataParallel, rank: int, steps: int, backward: Backward = once
 ) -> list[torch.Tensor]:
-    """The gradients of every step, which `backward` makes."""
+    """Trains with `backward` and returns the gradients of every step."""
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     seen = []
     for step in range(steps):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The ways in which people use fully_shard, each against FSDP's own mean."""
+"""Common ways to use fully_shard, each compared with FSDP's own mean."""
 
 from typing import Any, NamedTuple
 
@@ -52,14 +52,14 @@ class Recomputed(torch.nn.Module):
 class Mode(NamedTuple):
     backward: Backward = once
     options: dict[str, Any] = {}  # noqa: RUF012
-    """Of fully_shard."""
+    """Keyword arguments for fully_shard."""
     tolerance: float = 1e-5
-    """Of means that are taken in another order."""
+    """The tolerance for a mean that is summed in a different order."""
     frozen: bool = False
     reentrant: bool | None = None
     """If given, a layer is recomputed in the backward pass."""
     sums: bool = False
-    """torch takes sums instead of means, and divides by itself."""
+    """Whether torch reduces with a sum and then divides, instead of reducing with a mean."""
 
 
 def dtypes(tolerance: float = 1e-5, **given: torch.dtype) -> Mode:
@@ -106,7 +106,7 @@ def model_of(mode: Mode, mesh: DeviceMesh | None) -> torch.nn.Module:
 def compare(
     name: str, rank: int, mesh: DeviceMesh | None = None, shards: DeviceMesh | None = None
 ) -> None:
-    """With `mean` each step equals FSDP's own. `shards`: what fully_shard gets of the mesh."""
+    """Asserts that `mean` matches FSDP. If given, `shards` is the submesh for fully_shard."""
     mode = MODES[name]
     plain = train(model_of(mode, mesh), rank, 2, mode.backward)
     model = model_of(mode, mesh if shards is None else shards)

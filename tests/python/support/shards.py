@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Models that fully_shard is applied to, and what a step of theirs gives."""
+"""Models for fully_shard, and helpers that train them and read their gradients."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +13,7 @@ Backward = Callable[[torch.nn.Module, int, int], None]
 
 
 def net() -> torch.nn.Sequential:
-    """The same on every rank. Two or four ranks cannot share the rows of any layer evenly."""
+    """Returns the same model on every rank. No layer shards evenly over two or four ranks."""
     torch.manual_seed(3)
     return torch.nn.Sequential(
         torch.nn.Linear(WIDTH, 9), torch.nn.Tanh(), torch.nn.Linear(9, 7), torch.nn.Linear(7, 3)
@@ -21,7 +21,7 @@ def net() -> torch.nn.Sequential:
 
 
 def sharded(model: torch.nn.Sequential | None = None, **options: Any) -> torch.nn.Module:
-    """Of two parameter groups besides the root's, which has what is left."""
+    """Shards the model into two parameter groups plus the root's, which holds the rest."""
     model = net() if model is None else model
     for layer in (model[0], model[2]):
         fully_shard(layer, **options)
@@ -42,7 +42,7 @@ def shards(model: torch.nn.Module) -> list[torch.Tensor | None]:
 
 
 def gradients(model: torch.nn.Module) -> torch.Tensor:
-    """All of them as a vector, gathered from all ranks."""
+    """Returns all gradients as one vector, gathered from all ranks."""
     grads = [p.grad for p in model.parameters()]
     return torch.cat([g.full_tensor().flatten() for g in grads])
 

@@ -1,15 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Small training steps for hours, with a fault every now and then: nothing may grow.
+"""Runs small training steps for hours with periodic faults, and checks that nothing leaks.
 
     python tests/python/support/soak.py                                 # `make soak`
     python tests/python/support/soak.py --minutes 600 --steps 10000000  # a night
     python tests/python/support/soak.py --integrity none                # the default is "audited"
     python tests/python/support/soak.py --kills 200                     # docs/examples/recover.py
 
-In each period one rank, which a seed draws, goes wrong in one of many ways. If the others lose it,
-they train on without it until it is back: a process that was killed is started anew. The lower half
-of the ranks is never killed. Their memory, descriptors and threads, and the keys on the store, must
-stay as they are.
+In each period, one randomly chosen rank suffers one of several faults. If it is lost, the others
+continue training until it rejoins; a killed process is restarted. The lower half of the ranks is
+never killed. Their memory, descriptors and threads, and the keys in the store, must not grow.
 
 With --kills the job is the example of the recovery guide instead, and its processes are killed at
 random moments. No step may be lost or applied twice.
@@ -37,7 +36,7 @@ from typing import IO
 from unittest import mock
 
 import torch
-import torch._dynamo  # Optimizers import it, which is slow: once, before the forks.
+import torch._dynamo  # Optimizers import this slow module. Import it once, before forking.
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
@@ -57,7 +56,7 @@ class Model(torch.nn.Module):
         self.layers = torch.nn.Sequential(
             torch.nn.Linear(30, 50), torch.nn.Tanh(), torch.nn.Linear(50, 3)
         )
-        # A process that comes back gets them from the others, as all of the model.
+        # These counters are buffers, so that a restarted process receives them with the model.
         self.register_buffer("periods", torch.tensor(0))
         self.register_buffer("faults", torch.tensor(0))
 
@@ -81,9 +80,9 @@ class Trainer:
         self.step = 0
         self.over = False
         self.kept = kept
-        """A line for each period: SIZES of the ranks that are never killed. A list would grow."""
+        """A file with the SIZES of the never-killed ranks per period. A list would leak."""
 
-    # The ways in which a rank goes wrong, before a backward pass.
+    # The faults, which are injected before a backward pass.
 
     def sends_nan(self) -> None:
         self.factor = float("nan")
@@ -113,7 +112,7 @@ class Trainer:
             raise RuntimeError("the disk is full")
 
     def fault(self) -> tuple[int, str, int]:
-        """The rank, what befalls it, and before which step of this period."""
+        """Returns this period's faulty rank, its fault, and the step before which it occurs."""
         period = int(self.model.periods)
         draw = random.Random(1000 * self.options.seed + period)
         ways = self.options.faults
@@ -136,13 +135,14 @@ class Trainer:
                 while not self.over and not self.rendezvous.waiting:
                     self.take_step(ddp, robust)
             except byzccl.SuspectError:
-                raise  # one rank at a time goes wrong, and the rule tolerates that
+                raise  # Only one rank is faulty at a time, which the rule must tolerate.
             except RuntimeError as error:
                 print(f"rank {self.rank} meets the others again: {error}", flush=True)
         if self.rank == 0:
             self.kept.seek(0)
             periods = [json.loads(line) for line in self.kept]
-            grown = growth(periods[len(self.options.faults) :])  # once each fault has happened
+            # Skip the periods in which each fault first occurs.
+            grown = growth(periods[len(self.options.faults) :])
             if grown:
                 raise SystemExit(f"soak: {grown}")
 
@@ -161,7 +161,7 @@ class Trainer:
             self.end_period(robust, way)
 
     def end_period(self, robust: byzccl.ddp.Robust, way: str) -> None:
-        """If all ranks are there; otherwise they go on until the lost one is back."""
+        """Ends the period if all ranks are present. Otherwise it lasts until they are."""
         robust.check_replicas(self.optimizer, heal=way == "holds_other_parameters")
         seconds = int(time.monotonic() - self.start)
         own = torch.tensor([*sizes(self.store), seconds])
@@ -191,7 +191,7 @@ WAYS = (
 
 
 def start(rank: int, port: int, options: argparse.Namespace) -> int:
-    """Its process."""
+    """Forks the rank's process and returns its pid."""
 
     def train() -> None:
         with tempfile.TemporaryFile("w+") as kept:
@@ -223,7 +223,7 @@ def fork(work: Callable[[], None]) -> int:
 
 
 def supervise(port: int, options: argparse.Namespace) -> int:
-    """Starts all ranks, and each that is killed anew, until they end. Returns 1 if one fails."""
+    """Runs all ranks to their end, restarting killed ones. Returns 1 if a rank fails."""
     end = time.monotonic() + 60 * options.minutes + 2 * TIMEOUT.total_seconds()
     running = {start(rank, port, options): rank for rank in range(options.ranks)}
     while running:

@@ -4,7 +4,7 @@
     python tests/python/support/stalls.py --longest 0.2 python -m pytest tests/python/ddp
 
 A test that passes only if its ranks keep pace with each other then fails far more often. A thread
-is held by ptrace, which sends no signal, so tests can still stop and continue their own ranks.
+is paused by ptrace, which sends no signal, so tests can still stop and continue their own ranks.
 """
 
 import argparse
@@ -34,7 +34,7 @@ _ptrace.restype = ctypes.c_long
 class Stall:
     until: float
     signal: int | None = None
-    """None until the thread has stopped. Then the signal that it was about to get, or 0."""
+    """None until the thread has stopped, then its pending signal or 0."""
 
 
 def threads_below(pid: int) -> list[list[int]]:
@@ -70,7 +70,7 @@ def stall(pid: int, longest: float, rate: float) -> tuple[int, int]:
                         return os.waitstatus_to_exitcode(status), count
                     held.pop(thread, None)
                 elif thread in held:
-                    is_signal = status >> 16 == 0  # else an event of ptrace
+                    is_signal = status >> 16 == 0  # Otherwise it is a ptrace event.
                     held[thread].signal = os.WSTOPSIG(status) if is_signal else 0
         now = time.monotonic()
         for thread, one in list(held.items()):
@@ -97,7 +97,8 @@ def main() -> int:
         parser.error("a command is missing")
     if not Path("/proc/thread-self/children").exists():
         sys.exit("cannot stall: this kernel does not list the children of a process")
-    ignored = (signal.SIGPIPE, signal.SIGXFSZ)  # by Python, and the command would inherit that
+    # Python ignores these signals, and the command would inherit that.
+    ignored = (signal.SIGPIPE, signal.SIGXFSZ)
     pid = os.posix_spawnp(given.command[0], given.command, os.environ, setsigdef=ignored)
     code, count = stall(pid, given.longest, given.rate)
     print(f"{count} stalls of up to {given.longest:g} s")

@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""Runs PyTorch's own tests of torch.distributed, which its wheel brings, on the backend "byzccl":
-every group around Gloo, with the rule `mean` for each sum.
+"""Runs the torch.distributed tests from PyTorch's wheel on the backend "byzccl".
 
-A program of its own, like torch_ddp.py. `python torch_backend.py NAME ...` prints {name: outcome}
-as JSON: "passed", "skipped: ..." as torch says it, "left out: ..." as we do, or the error, which
-makes the exit status 1. Without names it runs all. BYZCCL_BACKEND=gloo is for comparison.
+Every group wraps Gloo and applies the rule `mean` to each sum. Like torch_ddp.py, this is a
+separate program. `python torch_backend.py NAME ...` prints {name: outcome} as JSON. An outcome is
+"passed", "skipped: ..." (by torch), "left out: ..." (by LEFT_OUT), or an error, which makes the
+exit status 1. Without names, all tests run. Set BYZCCL_BACKEND=gloo for a comparison.
 """
 
 import json
@@ -20,9 +20,9 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-# We can do all that Gloo can: torch decides by this name which tests it skips.
+# torch chooses the tests to skip by this name, and byzccl supports everything that Gloo does.
 os.environ["BACKEND"] = "gloo"
-os.environ.setdefault("WORLD_SIZE", "8")  # fewer skip every test of groups
+os.environ.setdefault("WORLD_SIZE", "8")  # With fewer ranks, all subgroup tests are skipped.
 os.environ["TEMP_DIR"] = tempfile.mkdtemp()
 from torch.testing._internal.common_distributed import TEST_SKIPS
 from torch.testing._internal.distributed import distributed_test
@@ -43,18 +43,18 @@ LEFT_OUT = {
     "test_monitored_barrier_wait_all_ranks": _GLOO_ONLY,
 }
 NAMED_GLOO = "test_accumulate_gradients_no_sync"
-"""These make a model only if the backend has one of three names."""
+"""Tests with this prefix build a model only for three known backend names."""
 
 
 class Case(distributed_test.TestDistBackend, TESTS):
-    """Where a rank is given, its methods are the tests themselves."""
+    """A test case whose methods run directly in this process once `rank` is set."""
 
 
 def outcome_on(name: str, store: str) -> Callable[[int], str]:
-    """The test as one rank sees it, and what came of it."""
+    """Returns a function that runs the test on one rank and returns its outcome."""
 
     def body(rank: int) -> str:
-        # In the tests it is the backend that runs.
+        # Inside the tests, BACKEND must name the backend that actually runs.
         distributed_test.BACKEND = "gloo" if name.startswith(NAMED_GLOO) else BACKEND
         # Groups that the tests make without options are robust, too.
         options = byzccl.Options("mean", min_numel=1) if BACKEND == "byzccl" else None
@@ -70,7 +70,7 @@ def outcome_on(name: str, store: str) -> Callable[[int], str]:
         torch.manual_seed(0)
         case = Case(name)
         case.rank = rank
-        # As torch's own runner does: Gloo fails on a rank that still connects when another ends.
+        # Like torch's runner, wait here: Gloo fails if a rank exits while another is connecting.
         case._barrier(timeout=60)
         try:
             getattr(case, name)()

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
-"""Runs PyTorch's own DDP tests, which its wheel brings, with every DDP robustified under `mean`.
+"""Runs the DDP tests from PyTorch's wheel, with every DDP robustified with `mean`.
 
-A program of its own, as they change settings of torch for good, and ask the environment for
-BACKEND, WORLD_SIZE and TEMP_DIR. `python torch_ddp.py NAME ...` prints {name: what came of it} as
-JSON.
+This is a separate program, because the tests change torch's settings permanently and read BACKEND,
+WORLD_SIZE and TEMP_DIR from the environment. `python torch_ddp.py NAME ...` prints {name: outcome}
+as JSON.
 """
 
 import json
@@ -20,11 +20,11 @@ from ranks import run
 
 
 class Case(distributed_test.TestDistBackend, distributed_test.DistributedTest._DistTestBase):
-    """Where a rank is given, its methods are the tests themselves."""
+    """A test case whose methods run directly in this process once `rank` is set."""
 
 
 def robustified(name: str) -> Callable[[int], int]:
-    """The test as one rank sees it; how many DDPs it has robustified."""
+    """Returns a function that runs the test on one rank and counts the robustified DDPs."""
 
     def body(rank: int) -> int:
         count = 0

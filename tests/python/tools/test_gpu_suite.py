@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The suite for GPUs when its steps fail, hang or cannot start; no step needs a GPU."""
+"""Tests the GPU suite with steps that fail, hang or cannot start. No test needs a GPU."""
 
 import json
 import subprocess
@@ -26,7 +26,7 @@ def execute(script: str, record: Record, most: float = 10) -> tuple[int | None, 
 
 
 def test_a_step_that_is_stopped_leaves_nothing_behind(record, tmp_path):
-    """Not the ranks that it started either, and what it said is there."""
+    """The step's child processes are killed too, and its output is kept."""
     go, alive = tmp_path / "go", tmp_path / "alive"
     child = f"(until [ -e {go} ]; do sleep 0.05; done; touch {alive}) &"
     status, seconds, text = execute(f"echo one; {child} sleep 30", record, most=1)
@@ -47,7 +47,7 @@ def test_a_program_that_cannot_start_is_a_failed_step(record, tmp_path):
 
 
 def make_programs(folder: Path) -> None:
-    """The programs of a bundle, as scripts: one hangs, one fails, the others pass."""
+    """Creates a fake bundle of scripts: one hangs, one fails, and the others pass."""
     (folder / "bin").mkdir(parents=True)
     (folder / "COMMIT").write_text("abc\n")
     bodies = {build.ALL_REDUCE: "exit 3", "golden_bits_gpu": "sleep 60 & sleep 60"}
@@ -76,7 +76,7 @@ def test_all_steps_are_taken_whatever_becomes_of_some(tmp_path, monkeypatch, cap
 
 
 def test_each_gpu_has_a_rank_and_nccl_adds_with_and_without_switches(tmp_path, monkeypatch, capsys):
-    """And what an all-reduce reached beside its goal is in the table."""
+    """The printed table also shows each all-reduce's result next to its goal."""
     make_programs(tmp_path / "bundle")
     figure = {"step": "all_reduce", "algorithm": "fused", "nvls": False, "n": 4, "d": 16777216}
     figure |= {"dtype": "float32", "seconds": 2e-4, "ratio": 1.05, "met": True}
@@ -106,7 +106,7 @@ def steps_of(out: Path) -> list[dict[str, str]]:
 
 
 def test_what_tells_most_comes_first(tmp_path, monkeypatch):
-    """Tests, the sanitizer's first tools, NCCL at one rank, at two, figures; then the long runs."""
+    """The order is tests, two sanitizer tools, NCCL with 1 and 2 ranks, figures, long runs."""
     make_programs(tmp_path / "bundle")
     bundle, out = tmp_path / "bundle", tmp_path / "out"
     (bundle / "bin" / "golden_bits_gpu").write_text("#!/bin/bash\n")
@@ -139,7 +139,7 @@ def test_what_tells_most_comes_first(tmp_path, monkeypatch):
 
 
 def test_a_stage_builds_what_it_needs_and_no_more(tmp_path, monkeypatch):
-    """The first answer does not wait for the programs of the last stages."""
+    """The first stage does not wait for the programs of later stages to build."""
     asked: list[object] = []
     monkeypatch.setattr(build, "configure", lambda *_, **__: asked.append("configure"))
     monkeypatch.setattr(build, "build", lambda targets: asked.append(targets))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The bytes on real connections against the page's formulas, and the command that compares them."""
+"""Compares the bytes on real connections with the documented formulas, and tests the command."""
 
 import pytest
 import torch

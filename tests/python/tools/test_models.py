@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The protocols of the fused all-reduces, in every order in which few ranks can act."""
+"""Model-checks the fused all-reduce protocols over all interleavings of a few ranks."""
 
 import os
 import shutil

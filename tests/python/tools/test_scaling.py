@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""The model of large clusters: its traffic is that of the collectives, and the page has its tables.
+"""The scaling model's traffic matches the collectives, and the docs contain its tables.
 
-tests/cpp/collective/message_count_test.cpp counts what tests/counted_traffic.json says.
+tests/cpp/collective/message_count_test.cpp checks the counts in tests/counted_traffic.json.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ COUNTED = json.loads((TESTS / "counted_traffic.json").read_text())
 
 @pytest.mark.parametrize("counted", COUNTED, ids=lambda c: f"{c['algorithm']}-{c['n']}-{c['d']}")
 def test_a_rank_sends_what_was_counted(counted: dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # counted between hosts
+    monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # The counts use the chunk size for CPU tensors.
     n = counted["n"]
     gpus = counted.get("ranks_per_voter", n)
     job = Job(n, 4 * counted["d"], gpus, distances=counted["rule"] != "median")
@@ -51,7 +51,7 @@ def test_a_shared_card_carries_about_what_it_carries_in_a_plain_sum(algorithm: s
 def test_nccl_takes_about_as_long_as_others_have_measured(
     mebibytes: int, measured_us: float
 ) -> None:
-    """Probably on 8 H100 (vLLM's pull request 42324)."""
+    """The measurements come from vLLM's pull request 42324, probably on 8 H100 GPUs."""
     took = 1e6 * nccl_default(CLUSTERS[0], Job(8, mebibytes * 2**20, 8))
     assert 0.7 < took / measured_us < 1.3
 
@@ -62,7 +62,7 @@ def test_bytes_take_longer_for_more_of_them_and_latency_does_not(algorithm: str)
         n = cluster.gpus * (1 if algorithm.startswith("fused") else 4)
         short, long = (duration(cluster, algorithm, cluster.job(n, d)) for d in (10**4, 10**6))
         assert 0 < short.bytes < long.bytes
-        assert short.latency >= long.latency > 0  # the host's work hides behind more bytes
+        assert short.latency >= long.latency > 0  # A longer transfer hides more of the host's work.
 
 
 def test_the_page_has_the_tables() -> None:

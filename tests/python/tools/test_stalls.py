@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""stalls.py holds the processes below a command, and keeps their signals and the exit code."""
+"""stalls.py pauses a command's descendants, and preserves their signals and the exit code."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ import pytest
 
 STALLS = Path(__file__).parents[1] / "support" / "stalls.py"
 
-# The child sends itself signals until its parent has seen it held 30 times.
+# The child sends itself signals until its parent has seen it paused 30 times.
 PROGRAM = """
 import mmap, os, signal, sys, time
 enough = mmap.mmap(-1, 1)

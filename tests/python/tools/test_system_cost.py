@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""The formulas of what a system sends, against what is counted, and the page's table of both.
+"""Compares each system's traffic formula with the counted bytes and the documented table.
 
-That both engines count alike is test_lab_processes' to say.
+test_lab_processes.py checks that both engines count the same bytes.
 """
 
 from __future__ import annotations
