@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Processes of a C++ program are killed amid training. The others go on without them, and let
-// them in again when they are started anew. Each part checks what it shows.
+// Fault-tolerant training in C++. Processes are killed during training. The others continue without
+// them, and let them rejoin after a restart. Each part checks its own results.
 
 #include <torch/torch.h>
 
@@ -54,10 +54,10 @@ struct Learner {
     return static_cast<torch::optim::AdamParamState&>(*state);
   }
 
-  /// As the optimizer has counted them.
+  /// The number of steps that the optimizer has counted.
   std::int64_t steps() { return state_of(model->parameters().front()).step(); }
 
-  /// Of the parameters and the optimizer's state.
+  /// The bytes of the parameters and of the optimizer's state.
   std::string bits() {
     std::string all = std::to_string(optimizer.param_groups().front().options().get_lr());
     for (const torch::Tensor& parameter : model->parameters()) {
@@ -84,7 +84,7 @@ struct Learner {
   torch::Generator data;
 };
 
-/// Compares with the first process that gets here; over the store, and so without byzccl.
+/// Compares `bits` with those of the first process to get here. Uses the store, not byzccl.
 bool is_as_on_the_others(const Store& store, const std::string& bits,
                          const std::string& key = "bits") {
   return store->compareSet(key, "", bits) == bits;
@@ -115,7 +115,7 @@ bool go_on(int rank, const Store& store) {
   return false;
 }
 
-/// Five ranks reduce their numbers. The last one is lost before the second time.
+/// Five ranks reduce their rank numbers. The last rank is lost before the second reduction.
 bool reduce_on(int rank, const Store& store) {
   const auto group = byzccl::torch::make_process_group(store, rank, 5, kTimeout);
   const std::shared_ptr communicator =
@@ -129,7 +129,7 @@ bool reduce_on(int rank, const Store& store) {
   try {
     reduced("median");
     return false;
-  } catch (const byzccl::InvalidArgument&) {  // without f nothing says how many must be left
+  } catch (const byzccl::InvalidArgument&) {  // without f, the minimum number of ranks is unknown
   }
   expect(reduced("trimmed_mean(f=1)").eq(2).all().item<bool>(), "five ranks give 2");
   if (rank == 4) std::raise(SIGKILL);
@@ -137,8 +137,8 @@ bool reduce_on(int rank, const Store& store) {
   return communicator->lost() == Ranks{4};
 }
 
-/// Five processes. One is killed and started anew, and another one offers it a false state.
-/// Meanwhile the others train on; or they wait, if the rule needs at `least` all five.
+/// Five processes train. One is killed and restarted, and another one offers it a false state.
+/// Meanwhile the others continue, or they wait if the rule needs at `least` all five.
 bool come_back(int rank, const Store& store, const Rule& rule, int least) {
   constexpr int kSteps = 100, kKilledAt = 5, kKilled = 2, kLiar = 0;
   const bool is_restarted = store->add("starts of " + std::to_string(rank), 1) > 1;
@@ -165,11 +165,11 @@ bool come_back(int rank, const Store& store, const Rule& rule, int least) {
         if (step == kKilledAt) learner.set_lr(0.005);  // as a scheduler would
         if (step == kKilledAt && rank == kKilled && !is_restarted) std::raise(SIGKILL);
         learner.take_step(replica);
-        // This small model would be trained before the lost process is back.
+        // Slow down, or this small model would be trained before the lost process rejoins.
         if (!replica.lost().empty()) std::this_thread::sleep_for(std::chrono::milliseconds(200));
       }
       if (step == kSteps) expect(replica.lost().empty(), "all processes are there at the end");
-    } catch (const byzccl::TransportError&) {  // such as too few ranks: meet again
+    } catch (const byzccl::TransportError&) {  // for example, too few ranks remain: join again
       ++failures;
     }
   }
@@ -206,7 +206,7 @@ bool takes_over(Rendezvous& rendezvous, int rank, const Store& store, const Opti
   return is_as_on_the_others(store, bits_of(all), typeid(Optimizer).name());
 }
 
-/// The other optimizers of torch, and what join() refuses.
+/// Shows torch's other optimizers, and the inputs that join() rejects.
 bool join_with_others(int rank, const Store& store) {
   using namespace torch::optim;
   Rendezvous rendezvous(store, rank, 3, {.timeout = kTimeout});

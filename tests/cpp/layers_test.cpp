@@ -94,14 +94,14 @@ std::string module_of(const std::string& file) {
     const auto found = kPublicModules.find(name);
     return found == kPublicModules.end() ? "base" : found->second;
   }
-  // How loops are written for host and device: dtypes need it as well.
+  // team.hpp defines loops for host and device, which the dtypes need too.
   if (folder == "include/byzccl/rules") return name == "team.hpp" ? "base" : "rule";
   if (folder == "csrc") return "base";
   return folder.starts_with("csrc/") ? folder.substr(5) : folder;
 }
 
-/// The includes of every source below some folders, by file. One of this repository is given by its
-/// path in it, any other as it is written.
+/// The includes of every source file below some folders. A header of this repository is given by
+/// its path in the repository, and any other header as it is written.
 class Includes {
  public:
   explicit Includes(const std::vector<std::string>& folders) {
@@ -114,7 +114,7 @@ class Includes {
 
   const std::map<std::string, Names>& by_file() const { return by_file_; }
 
-  /// Everything that `file` reaches.
+  /// All headers that `file` includes, directly or indirectly.
   Names reached_from(const std::string& file) const {
     Names reached;
     std::vector<std::string> next{file};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// fang_trim and dissensus: each coordinate against its formula.
+// Compares each coordinate of the attacks fang_trim and dissensus with its formula.
 
 #include <algorithm>
 #include <byzccl/attack.hpp>
@@ -27,7 +27,8 @@ using byzccl::test::sent;
 
 using Vector = std::vector<double>;
 
-// Where fang_trim sends `value`, from 0 at the edge of the honest ones to 1 at the end of the way.
+// The position of `value` in the interval that fang_trim draws from: 0 at the edge of the honest
+// values, 1 at the far end.
 double way(const Vector& column, double mean, double scale, double value) {
   const auto [least, largest] = std::minmax_element(column.begin(), column.end());
   if (mean > 0) {
@@ -94,14 +95,14 @@ TEST_CASE("fang_trim draws by rank, step and seed, and stays where there is no s
   CHECK(y[0] == 0);
   CHECK(y[1] == 0);
   CHECK(std::isnan(y[2]));
-  CHECK(y[3] == 3);  // scale 1 leaves no way
+  CHECK(y[3] == 3);  // with scale 1, the interval is a single point
   CHECK(y[4] == -3);
   CHECK(message("fang_trim(scale=0.5)", special, {7, 2, 5, 6}) ==
         "fang_trim needs scale >= 1, got scale = 0.5");
 }
 
 TEST_CASE("dissensus is its formula, and undoes the receiver's step of gossip") {
-  const Vector weights{0.2, 0.1, 0.3, 0, 0.15, 0.05, 0.2};  // of 5 honest vectors and 2 others
+  const Vector weights{0.2, 0.1, 0.3, 0, 0.15, 0.05, 0.2};  // for 5 honest and 2 Byzantine vectors
   for (const DType dtype : kTypes) {
     for (const double scale : {1.0, 1.5}) {
       CAPTURE(to_text(dtype), scale);
@@ -113,7 +114,7 @@ TEST_CASE("dissensus is its formula, and undoes the receiver's step of gossip") 
         for (std::size_t j = 0; j < x.size(); ++j) pull += weights[j] * (x[j][c] - x[2][c]);
         const double want = x[2][c] - scale * pull / 0.25;
         REQUIRE(std::fabs(y[c] - want) <= half_ulp(want, dtype) * (1 + 1e-6) + 1e-12);
-        // The result in gossip: the step towards the honest, less `scale` times the same.
+        // After a gossip step, the move towards the honest vectors is scaled by 1 - scale.
         const double after = x[2][c] + pull + 0.25 * (y[c] - x[2][c]);
         REQUIRE(std::fabs(after - (x[2][c] + (1 - scale) * pull)) <=
                 0.25 * half_ulp(y[c], dtype) * (1 + 1e-6) + 1e-12);

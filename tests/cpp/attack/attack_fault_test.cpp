@@ -43,7 +43,7 @@ struct Flip {
   bool operator==(const Flip&) const = default;
 };
 
-// Every bit in which what is sent differs from the rank's honest vector (number 6 mod 5 = 1).
+// The bits in which the sent vector differs from the rank's honest vector (index 6 mod 5 = 1).
 std::vector<Flip> flips(const std::string& attack, int d, DType dtype,
                         const AttackContext& context = kContext) {
   const Packed honest(honest_vectors(dtype, d), dtype);
@@ -107,7 +107,7 @@ TEST_CASE("A flipped bit is one bit of one element, drawn from rank, step and se
       elements.insert(found[0].element);
       bits.insert(found[0].bit);
     }
-    CHECK(elements.size() > 70);  // of 101; 200 draws leave out 14 on average
+    CHECK(elements.size() > 70);  // out of 101; 200 draws miss 14 on average
     CHECK(bits.size() >= 8 * size_of(dtype) * 4 / 5);
     const int top = static_cast<int>(8 * size_of(dtype)) - 1;
     CHECK(flips("bit_flip(bit=" + std::to_string(top) + ")", 101, dtype)[0].bit == top);
@@ -199,7 +199,7 @@ TEST_CASE("A stale rank whose vector changes its size begins anew") {
   CHECK(craft(one, 2, DType::kFloat32) == 1);
   CHECK(craft(other, 2, DType::kFloat32) == 1);
   CHECK(craft(other, 1, DType::kFloat32) == 3);
-  CHECK(craft(one, 2, DType::kBFloat16) == 1);  // as many bytes, another dtype
+  CHECK(craft(one, 2, DType::kBFloat16) == 1);  // the same size in bytes, but another dtype
   CHECK(craft(one, 0, DType::kFloat32) == 1);   // nothing is written
 }
 

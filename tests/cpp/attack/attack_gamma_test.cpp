@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// min_max and min_sum: gamma against the roots of their quadratics, and the bound itself.
+// Checks gamma of min_max and min_sum against the roots of their quadratics, and checks their
+// bound.
 
 #include <algorithm>
 #include <byzccl/attack.hpp>
@@ -36,7 +37,7 @@ Vector plus(const Vector& a, double factor, const Vector& b) {
   return sum;
 }
 
-// The largest squared distance of y to a row, or the sum of all.
+// The largest squared distance from y to a row, or the sum of the squared distances if `sum`.
 double spread(const Matrix& x, const Vector& y, bool sum) {
   double all = 0;
   for (const Vector& row : x) {
@@ -56,7 +57,7 @@ double bound(const Matrix& x, bool sum) {
 // The larger root of c g^2 + 2 b g + a = 0.
 double root(double c, double b, double a) { return (-b + std::sqrt(b * b - c * a)) / c; }
 
-// Where the first of the parabolas ||mu + g p - x_i||^2 - M, or their sum, reaches 0.
+// The g at which the first parabola ||mu + g p - x_i||^2 - M, or the sum of all, reaches 0.
 double gamma_by_roots(const Matrix& x, const Vector& mu, const Vector& p, bool sum) {
   const double most = bound(x, sum);
   const double length = inner(p, p);
@@ -67,7 +68,7 @@ double gamma_by_roots(const Matrix& x, const Vector& mu, const Vector& p, bool s
     squares += inner(offset, offset);
     if (!sum) first = std::min(first, root(length, inner(p, offset), inner(offset, offset) - most));
   }
-  // The offsets from the mean add up to nothing, so the sum has no linear term.
+  // The offsets from the mean add up to zero, so the sum has no linear term.
   return sum ? root(static_cast<double>(x.size()) * length, 0, squares - most) : first;
 }
 

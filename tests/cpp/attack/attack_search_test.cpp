@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Attacks that try their vectors on a rule: optimal_alie, optimal_ipm and fang_krum, judged by the
-// reference of each rule.
+// Tests the attacks that search against a rule (optimal_alie, optimal_ipm and fang_krum), using the
+// reference implementation of each rule.
 
 #include <byzccl/attack.hpp>
 #include <byzccl/error.hpp>
@@ -38,14 +38,14 @@ AttackContext against(const std::string& rule) {
   return context;
 }
 
-/// The honest vectors and the copies of what is sent.
+/// The honest vectors, followed by the copies of the attack vector.
 Matrix received(const Matrix& honest, const Vector& bad) {
   Matrix x = honest;
   x.insert(x.end(), kByzantine, bad);
   return x;
 }
 
-/// How far the rule's output lies from the honest mean.
+/// The distance from the rule's output to the honest mean.
 double harm(const std::string& rule, const Matrix& honest, const Vector& bad, DType dtype) {
   const Vector out =
       byzccl::test::reference(Rule::parse(rule), received(honest, bad), dtype, 0, against("").step)
@@ -100,7 +100,7 @@ TEST_CASE("A searched factor harms at least as much as those that are always tri
 
 TEST_CASE("The search ends close below the factor at which the rule takes notice") {
   const Matrix x = honest_vectors(DType::kFloat64, 40, Family::kGaussian);
-  // With many coordinates mda takes the copies up to some z and none beyond it.
+  // With many coordinates, mda selects the copies up to some z and rejects them beyond it.
   for (const std::string rule : {"mda(f=2)", "krum(f=2)"}) {
     CAPTURE(rule);
     double best = 0;
@@ -117,7 +117,7 @@ TEST_CASE("A rule without protection gets the largest factor of the search") {
   for (const DType dtype : kTypes) {
     CAPTURE(to_text(dtype));
     const Matrix x = honest_vectors(dtype, 1500, Family::kGaussian);
-    // 256 at first, and then six times half of what is left to 512.
+    // The search starts at 256 and then halves the gap to 512 six times.
     CHECK(sent("optimal_alie", x, dtype, against("mean")) == sent("alie(z=508)", x, dtype));
     CHECK(sent("optimal_ipm", x, dtype, against("mean")) == sent("ipm(scale=508)", x, dtype));
   }
@@ -217,7 +217,7 @@ TEST_CASE("fang_krum goes as far against the mean's signs as Krum takes it") {
           if (answer.selected && answer.selected->front() >= kHonest) break;
           lambda /= 2;
         }
-        if (!clear) continue;  // rounding decides what Krum takes
+        if (!clear) continue;  // rounding decides which vector Krum selects
         ++compared;
         const Vector want = crafted();
         const Vector found = sent("fang_krum", x, dtype, against(""));

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Adversaries: each against its formula, in every element type.
+// Compares each attack with its formula, in every dtype.
 
 #include <algorithm>
 #include <byzccl/attack.hpp>
@@ -49,7 +49,7 @@ TEST_CASE("Statistics attacks are their formula, rounded once") {
   }
 }
 
-// Half way between two float16 after a first rounding to float32, but not before.
+// The value is halfway between two float16 values only if it is first rounded to float32.
 TEST_CASE("A 16-bit result is not rounded twice") {
   const double above = 1 + 0x1p-11 + 0x1p-40;
   const Attack attack{.kind = byzccl::AttackKind::kConstant, .value = above};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The text form of adversaries and their table.
+// Tests the text form of attacks, and the table of attacks.
 
 #include <byzccl/attack.hpp>
 #include <byzccl/error.hpp>
@@ -121,7 +121,7 @@ TEST_CASE("The table lists every attack once, with what holds where a parameter 
     CHECK(info.on_messages == (info.name == "equivocate" || info.name == "tamper"));
     CHECK(info.asks_rule == info.name.starts_with("optimal_"));
     for (const byzccl::AttackParameter& parameter : info.parameters) {
-      if (parameter.fallback.starts_with('<')) continue;  // in words
+      if (parameter.fallback.starts_with('<')) continue;  // a description, not a value
       const std::string text = std::string(info.name) + "(" + std::string(parameter.name) + "=" +
                                parameter.fallback + ")";
       CHECK(to_text(Attack::parse(text)) == text);

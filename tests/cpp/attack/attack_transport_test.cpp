@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that lie in the messages: what exactly ends up where. None of it is detected.
+// Shows exactly which results each rank gets when one rank falsifies its messages. Integrity checks
+// are off, so nothing is detected.
 
 #include <byzccl/attack.hpp>
 #include <byzccl/attack_transport.hpp>
@@ -21,7 +22,7 @@
 namespace byzccl::test {
 namespace {
 
-// An exchange of five ranks of which one lies in its messages, and the same one without the lie.
+// The tests compare an exchange of five ranks, one of them malicious, with an honest exchange.
 
 constexpr int kRanks = 5;
 
@@ -30,16 +31,16 @@ struct Setting {
   std::string attack;
   int liar;
   DType dtype = DType::kFloat32;
-  std::vector<std::int64_t> adds{5000, 1, 2048};  ///< d of each
+  std::vector<std::int64_t> adds{5000, 1, 2048};  ///< d of each bucket
   std::size_t chunk_bytes = std::size_t{4} << 20;
 };
 
-/// [rank][add]: what every rank ends up with.
+/// The results, indexed by [rank][bucket].
 using Results = std::vector<std::vector<Bytes>>;
 
 using Alter = std::function<void(Bytes& x, int rank, std::int64_t d)>;
 
-/// Elements [begin, end) of x times `factor`, rounded once.
+/// Multiplies elements [begin, end) of x by `factor`, rounding once.
 void scale(Bytes& x, std::int64_t begin, std::int64_t end, DType dtype, double factor) {
   with_dtype(dtype, [&]<class T>(Type<T>) {
     for (std::int64_t c = begin; c < end; ++c) {
@@ -77,12 +78,12 @@ Results all_reduce(const Setting& s, const std::string& rule,
   return results;
 }
 
-/// First column of a rank's shard of an add.
+/// The first column of a rank's shard in a bucket of d columns.
 std::int64_t first_column(std::int64_t d, int rank) {
   return rules::grid(d, kRanks).first_column(rank);
 }
 
-/// Over a transport that deceives. The last rank's vector is eight times as large as the others.
+/// Runs the exchange with one deceiving transport. The last rank's vector is scaled by 8.
 Results deceived(const Setting& setting, const std::string& rule) {
   auto ends = local_transports(kRanks);
   auto& liar = ends[static_cast<std::size_t>(setting.liar)];
@@ -90,13 +91,12 @@ Results deceived(const Setting& setting, const std::string& rule) {
   return all_reduce(setting, rule, ends, [](Bytes&, int, std::int64_t) {});
 }
 
-/// Over an honest one, with the vector x [d] that each rank brings to each add as `alter` leaves
-/// it.
+/// Runs the exchange over honest transports, after `alter` has changed each rank's buckets x [d].
 Results honest(const Setting& setting, const std::string& rule, const Alter& alter) {
   return all_reduce(setting, rule, local_transports(kRanks), alter);
 }
 
-// One with distances, one with columns, one without both, and pre-aggregations of each kind.
+// Distance-based rules, a coordinate-wise rule, the mean, and each kind of pre-aggregation.
 const std::vector<std::string> kRules{
     "krum(f=1)", "median",           "mean",
     "mda(f=1)",  "clip(tau=9)+mean", "bucketing(s=2)+clip(tau=40)+nnm(f=0)+geometric_median"};
@@ -128,8 +128,8 @@ void for_all(Algorithm algorithm, const std::string& attack, Check&& check) {
 
 }  // namespace
 
-// Each column has one owner, so there is nobody who could see two versions: the rank is one whose
-// vector is another, the same for all.
+// Each column has one owner, so no rank sees two versions of it. The effect is the same as if the
+// malicious rank had contributed a different vector.
 TEST_CASE("sharded: equivocation is one more bad vector, and replicas stay identical") {
   for_all(Algorithm::kSharded, "equivocate(scale=3)",
           [](const Setting& s, const std::string& rule, const Results& results) {
@@ -144,8 +144,8 @@ TEST_CASE("sharded: equivocation is one more bad vector, and replicas stay ident
           });
 }
 
-// A ring has one neighbour to lie to, and its version travels on: all others see one version, the
-// liar another.
+// In a ring, a rank sends only to one neighbour, which forwards what it got. All other ranks
+// therefore see one version, and the malicious rank sees another.
 TEST_CASE("ring: all but the equivocating rank itself see one vector") {
   for_all(Algorithm::kRing, "equivocate(scale=3)",
           [](const Setting& s, const std::string& rule, const Results& results) {
@@ -157,7 +157,7 @@ TEST_CASE("ring: all but the equivocating rank itself see one vector") {
               const auto r = static_cast<std::size_t>(rank);
               CHECK(results[r] == (rank == s.liar ? own[r] : others[r]));
             }
-            // So the replicas part where the vector counts.
+            // The replicas therefore diverge if the rule uses that vector.
             if (rule == "mean") CHECK(own != others);
           });
 }
@@ -178,8 +178,8 @@ TEST_CASE("sharded: a tampering owner changes its shard on all other ranks") {
           });
 }
 
-// Rank k gets the vector of rank o through the liar if the liar lies between them on the way to the
-// right. The liar and its left neighbour get nothing through it.
+// Rank k receives rank o's vector through the malicious rank if that rank lies between o and k in
+// the direction of the ring. The malicious rank and its left neighbour receive nothing through it.
 TEST_CASE("ring: what a relay tampers with differs from rank to rank") {
   for_all(Algorithm::kRing, "tamper(scale=2)",
           [](const Setting& s, const std::string& rule, const Results& results) {
@@ -226,7 +226,8 @@ TEST_CASE("A tampering owner reaches every rank that wants its columns") {
       Bytes want = expected_of(x, kColumns, DType::kFloat32, Rule::parse(rule)).out;
       Bytes all;
       for (const Bytes& part : parts) all.insert(all.end(), part.begin(), part.end());
-      // Two tiles a shard: each rank wants just what it owns, so nothing passes through the liar.
+      // With two tiles per shard, each rank's output is exactly the shard that it owns, so no
+      // result passes through the malicious rank.
       CHECK(all == want);
       if (lies) {
         scale(want, first_column(kColumns, 1), first_column(kColumns, 2), DType::kFloat32, -1);
@@ -240,7 +241,7 @@ TEST_CASE("A tampering owner reaches every rank that wants its columns") {
 TEST_CASE("A liar keeps to the protocol after calls that did not go on") {
   for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
     auto ends = local_transports(3);
-    ends[0] = deceiving_transport(ends[0], Attack::parse("tamper(scale=-1)"));  // as it was
+    ends[0] = deceiving_transport(ends[0], Attack::parse("tamper(scale=-1)"));  // changes nothing
     std::vector<Bytes> x;
     for (int rank = 0; rank < 3; ++rank) {
       x.push_back(random_vector(rank, 100, DType::kFloat32));

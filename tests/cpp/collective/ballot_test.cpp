@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Weights and participation among ranks, each of which knows only its own: the bits of aggregate(),
-// and alike on all ranks.
+// Tests weights and participation in collectives, where each rank knows only its own vote. The
+// result must be bitwise identical to aggregate() on all ranks.
 
 #include <byzccl/byzccl.hpp>
 #include <functional>
@@ -110,7 +110,7 @@ TEST_CASE("ignored ranks leave, each with one of the f") {
   });
 }
 
-/// The error of each of three ranks, which then go on.
+/// Returns the error message of each of three ranks, and checks that their next call works.
 template <class Kind>
 std::vector<std::string> told(const char* rule, const std::function<Ballot(int rank)>& ballot_of) {
   std::vector<std::string> messages(3);

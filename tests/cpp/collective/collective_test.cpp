@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every rule, by every algorithm, gives on every rank the bits of aggregate().
+// Checks that every rule and algorithm gives a result bitwise identical to aggregate() on every
+// rank.
 
 #include <algorithm>
 #include <cmath>
@@ -33,10 +34,10 @@ std::vector<Bytes> vectors(int n, std::int64_t d, DType dtype) {
   return x;
 }
 
-/// All rules and lengths; the dtypes take turns, so that every rule meets each. Case k is step k.
-/// Under a sanitizer the lengths take turns, too.
+/// All rules with all lengths. The dtypes rotate, so that every rule is tested with each. Case k
+/// runs as step k. Under a sanitizer the lengths rotate too.
 std::vector<Case> cases_for(int n) {
-  set_threads(1);  // the ranks are threads enough; exchange_test varies it
+  set_threads(1);  // the ranks already are threads; exchange_test varies the thread count
   const std::vector<std::int64_t> lengths{0, 1, n - 1, 7, 1000, 5000, 70001};
   std::vector<Case> cases;
   for (const Rule& rule : test::every_rule(n)) {
@@ -172,7 +173,7 @@ TEST_CASE("bad vectors are data: NaN, infinities, and more of them than f") {
     });
     float first = 0;
     std::memcpy(&first, expected.out.data(), sizeof first);
-    // 1e30 is finite in a column, but its square is not a finite distance.
+    // 1e30 is finite as a coordinate, but its square overflows in a distance.
     const bool beyond = liars > f && (plan(rule, n).needs_distances || !std::isfinite(bad));
     CHECK(std::isnan(first) == beyond);
     if (beyond && !report.distances.empty()) {
@@ -196,7 +197,7 @@ TEST_CASE("a rule that differs by rank is refused on every rank") {
 
 TEST_CASE("a long vector goes round a ring in several segments") {
   const int n = 3;
-  const std::int64_t d = 3'000'001;  // 12 MB: a segment a shard
+  const std::int64_t d = 3'000'001;  // 12 MB: one segment per shard
   for (const std::string text : {"krum(f=0)", "median"}) {
     if (test::kInstrumented && text == "median") continue;
     const Rule rule = Rule::parse(text);
@@ -232,8 +233,9 @@ TEST_CASE("all_reduce on some ranks meets begin, add and finish on others") {
   }
 }
 
-/// Bytes that a rank sends by the formulas of docs/internals/collectives.md, for a rule with
-/// distances. @param vector  bytes of each add
+/// The bytes that a rank sends for a distance-based rule, by the formulas in
+/// docs/internals/collectives.md.
+/// @param vector  the size of each bucket in bytes
 std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
                             const CommunicatorOptions& options) {
   const std::int64_t peers = n - 1;
@@ -259,7 +261,7 @@ TEST_CASE("bytes sent are those that the algorithm promises") {
   if (test::kInstrumented && (n != 3 || adds != 1)) return;
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kChecked, Integrity::kAudited);
-  const std::int64_t d = n * 1024 * 16;  // every shard has as many tiles
+  const std::int64_t d = n * 1024 * 16;  // every shard has the same number of tiles
   const Rule rule = Rule::parse("mda(f=0)");
   for (const double audit_rate : {0.0, 1.0}) {
     const CommunicatorOptions options{

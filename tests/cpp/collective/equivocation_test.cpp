@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Ranks that tell some ranks other headers than others, or lie about what they were told. Whatever
-// they do: no honest rank is named alone, some liar is named, honest results are equal, and nobody
-// waits longer than a timeout.
+// Malicious ranks send different headers to different peers, or misreport the headers that they
+// received. In every case no honest rank is blamed alone, some malicious rank is blamed, honest
+// results are equal, and every call ends within three timeouts.
 
 #include <algorithm>
 #include <byzccl/transport.hpp>
@@ -21,25 +21,22 @@
 namespace byzccl::test {
 namespace {
 
-// A rank that tells each peer what a script says: other headers than others, or lies about what it
-// was told.
-
-/// Of the float32 reduction that follow() takes part in: one tile, all of which rank 0 owns.
+/// The length of the float32 vector in follow(): one tile, which rank 0 owns.
 constexpr std::int64_t kScriptColumns = 8;
 
-/// A rank's messages to each peer. It waits for nothing but the headers.
+/// The messages that a malicious rank sends to each peer. The rank waits only for headers.
 struct Script {
   std::function<void(int to, collective::Header& header)> header = [](int, collective::Header&) {};
-  /// The headers that it says it has got, its own among them.
+  /// Changes the headers that the rank claims to have received, including its own.
   std::function<void(int to, std::vector<collective::Header>& account)> account = [](int, auto&) {};
-  /// A byte for each rank; empty: none is sent.
+  /// Changes the echo, which has one byte per rank. An empty echo is not sent.
   std::function<void(int to, Bytes& echo)> echo = [](int, Bytes&) {};
-  bool sends_account = true;  ///< where its echo has a 1
+  bool sends_account = true;  ///< applies if the echo contains a 1
 };
 
 using collective::Header;
 
-/// Takes part in one reduction over `end`, in the place of a communicator.
+/// Takes part in one reduction over `end`, in place of a communicator.
 void follow(const Script& script, Transport& end) {
   const Deadline deadline = Clock::now() + std::chrono::seconds(30);
   const int n = end.size();
@@ -49,7 +46,7 @@ void follow(const Script& script, Transport& end) {
     end.recv(peer, &got[static_cast<std::size_t>(peer)], sizeof(Header), Channel::kHeaders)
         ->wait(deadline);
     if (peer != 0) continue;
-    for (int to = 0; to < n; ++to) {  // by now, for another liar may wait for it
+    for (int to = 0; to < n; ++to) {  // send now: another malicious rank may be waiting
       if (to == end.rank()) continue;
       Header mine = got[0];
       mine.rank = end.rank();
@@ -95,11 +92,11 @@ struct Fate {
 };
 
 struct Trial {
-  std::vector<Script> liars;  ///< the last ranks
+  std::vector<Script> liars;  ///< the scripts of the last ranks
   Algorithm algorithm = Algorithm::kSharded;
 };
 
-/// The fates of the honest ranks, 0 first.
+/// Returns the outcomes of the honest ranks, in rank order.
 std::vector<Fate> try_out(const Trial& trial) {
   const int honest = kRanks - static_cast<int>(trial.liars.size());
   const Simulation simulation(1);
@@ -282,7 +279,7 @@ TEST_CASE("echoes and accounts that are missing, wrong or noise name who sent th
 }
 
 TEST_CASE("a rank whose header is altered on its way out does not get an honest rank blamed") {
-  // Its own code knows nothing of it, and echoes what it thinks that it sent.
+  // The rank's own code is unaware of the change, and echoes the header that it meant to send.
   for (const int told : {1, 4}) {
     const Script script{
         .header =

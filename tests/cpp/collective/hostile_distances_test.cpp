@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// In `sharded` the ranks add up D from what each of them says of its columns, and one that lies
-// makes it anything: whatever it is, a rule that has not failed gives weights that are numbers.
+// Under `sharded`, D is the sum of the partial distances that each rank reports for its shard, so a
+// malicious rank can make D arbitrary. For any D, a rule that has not failed must give valid
+// weights.
 
 #include <byzccl/rules/scaling.hpp>
 #include <cmath>
@@ -21,7 +22,7 @@ constexpr double kInf = std::numeric_limits<double>::infinity();
 constexpr double kMost = std::numeric_limits<double>::max();
 constexpr double kLeast = std::numeric_limits<double>::denorm_min();
 
-/// Values that a sum of squares can have once it was read.
+/// Values that a sum of squares can have after it has been received and sanitized.
 constexpr double kWild[] = {0,   kLeast, 1e-310, 1e-45, 1e-7,  1,
                             1e5, 1e30,   1e155,  1e300, kMost, kInf};
 
@@ -30,7 +31,7 @@ struct Case {
   Distances D;  ///< [n + 1, n]
 };
 
-/// Symmetric, with a zero diagonal; `entry` gives the rest. Line n stands for the norms.
+/// A symmetric matrix with a zero diagonal, filled by `entry`. Row n holds the norms.
 template <class Entry>
 Distances matrix(int n, Entry&& entry) {
   const std::size_t size = static_cast<std::size_t>(n);
@@ -81,7 +82,7 @@ void check_weights(const Plan& plan, const rules::Decision& decision) {
       sum += weight;
     }
     CHECK(sum < 1 + plan.ranks);
-    // Vectors that are scaled down may come to nothing.
+    // Scaling can shrink the weights to zero.
     if (!plan.needs_norms) CHECK(sum > 0.5);
   }
   for (int i = 0; i < plan.n; ++i) {
@@ -93,7 +94,7 @@ void check_weights(const Plan& plan, const rules::Decision& decision) {
 TEST_CASE("Whatever the distances are, what has not failed has weights that are numbers") {
   for (const int n : {2, 5, 9, 40}) {
     for (const std::string& text : every_rule_pre_aggregated(n)) {
-      if (n == 40 && text.find("caf") == std::string::npos) continue;  // its power steps
+      if (n == 40 && text.find("caf") == std::string::npos) continue;  // for its power iteration
       for (const DType dtype : {DType::kFloat32, DType::kFloat64}) {
         Plan plan = byzccl::plan(Rule::parse(text), n);
         if (plan.needs_own) plan.own = 0;

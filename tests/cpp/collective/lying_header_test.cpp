@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Headers that lie: nothing in them is believed, and only their sender is named.
+// Tests invalid headers: their contents are not trusted, and their sender is blamed.
 
 #include <algorithm>
 #include <bit>
@@ -32,7 +32,7 @@ TEST_CASE("a header of random bytes names its sender") {
   for (int round = 0; round < 20; ++round) {
     Bytes noise(sizeof(collective::Header));
     for (std::byte& byte : noise) byte = static_cast<std::byte>(random() & 0xffu);
-    // Every other round the noise begins after a good magic number and version.
+    // In every other round, the noise begins after a valid magic number and version.
     const std::size_t kept = round % 2 == 0 ? 0 : 8;
     const int victim = round % 3 == 0 ? 1 : -1;  // to one rank only, or to all
     const FaultPlan plan{.rewrite = [=](int peer, Channel channel, std::span<std::byte> message) {
@@ -43,7 +43,7 @@ TEST_CASE("a header of random bytes names its sender") {
     for (const Fate& fate : try_out({.plan_of = only_culprit(plan)})) {
       CAPTURE(round, fate.message);
       CHECK(fate.message.starts_with("rank 3 broke the protocol: a header "));
-      // A rank that alone saw a lie could have made it up.
+      // A rank that is the only one to see a violation could have invented it, so it is blamed too.
       CHECK(fate.suspects == (victim < 0 ? std::vector{kCulprit} : std::vector{victim, kCulprit}));
     }
   }
@@ -53,7 +53,7 @@ TEST_CASE("nothing is read of headers of another version, even if all that are c
   std::map<int, collective::Header> claims;
   for (const int rank : {1, 2}) {
     collective::Header& header = claims[rank];
-    std::memset(static_cast<void*>(&header), 'a' + rank, sizeof header);  // its texts have no end
+    std::memset(static_cast<void*>(&header), 'a' + rank, sizeof header);  // unterminated strings
     header.version = 99;
   }
   CHECK(describe_claims(claims) == "headers that differ where nothing is read");
@@ -111,7 +111,7 @@ TEST_CASE("every field of a header is checked") {
 }
 
 TEST_CASE("the last step there is, from one rank, makes no liar of an honest one") {
-  // The liar answers each header with what it was sent, but for its rank and one lie.
+  // The malicious rank returns each header that it receives, with its own rank and one false field.
   const std::vector<std::function<void(collective::Header&)>> lies = {
       [](collective::Header& h) { h.step = collective::kMaxStep; },
       [](collective::Header& h) { h.count = 77; }};

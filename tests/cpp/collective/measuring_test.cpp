@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Measuring beside the exchange: while one add is slow, others wait in line, not in threads.
+// Tests measuring distances in the background: while one bucket is slow, later buckets wait in a
+// queue, not in additional threads.
 
 #include "csrc/collective/measuring.hpp"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How many messages a reduction sends: for short vectors, each one costs more than its bytes.
+// Counts the messages of a reduction. For short vectors, their number matters more than their size.
 
 #include <atomic>
 #include <byzccl/byzccl.hpp>
@@ -26,7 +26,7 @@ constexpr int kRanks = 4;
 constexpr std::int64_t kColumns = 8;  // one tile: rank 0 owns all of it
 
 struct Messages {
-  std::atomic<int> sent{0};  ///< of payload
+  std::atomic<int> sent{0};  ///< payload messages only
   std::atomic<int> asked{0};
   std::atomic<int> all{0};  ///< sent on every channel
   std::atomic<std::int64_t> bytes{0};
@@ -39,7 +39,7 @@ class CountingTransport final : public test::PassingTransport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (channel == Channel::kPayload) ++messages_.sent;
-    if (bytes > 0) ++messages_.all;  // An empty one never leaves the transport.
+    if (bytes > 0) ++messages_.all;  // An empty message never leaves the transport.
     messages_.bytes += static_cast<std::int64_t>(bytes);
     return PassingTransport::send(peer, data, bytes, channel);
   }
@@ -52,7 +52,7 @@ class CountingTransport final : public test::PassingTransport {
   Messages& messages_;
 };
 
-/// Of all ranks, for what each does with its communicator.
+/// Runs `reduce` on every rank, and returns the total number of payload messages.
 int count_payload(const CommunicatorOptions& options,
                   const std::function<void(Communicator&)>& reduce) {
   auto ends = local_transports(kRanks);
@@ -67,7 +67,7 @@ int count_payload(const CommunicatorOptions& options,
   return messages.sent;
 }
 
-/// Of all ranks, for an exchange of `adds` vectors.
+/// The total number of payload messages of all ranks in an exchange of `adds` buckets.
 int payload_messages(const std::string& rule, int adds, std::int64_t d = kColumns,
                      const CommunicatorOptions& options = {}) {
   return count_payload(options, [&](Communicator& communicator) {
@@ -90,7 +90,7 @@ TEST_CASE("a rank that owns no column sends neither sums nor counts") {
   CHECK(payload_messages("median", 1) == 3 * kPeers);                 // and the owner's count
   CHECK(payload_messages("krum(f=0)", 1) == 3 * kPeers);              // and the owner's sums
   CHECK(payload_messages("clip(tau=9)+mean", 1) == 3 * kPeers);       // and the owner's norms
-  CHECK(payload_messages("median", 1, 4096) == 3 * kRanks * kPeers);  // all own a tile
+  CHECK(payload_messages("median", 1, 4096) == 3 * kRanks * kPeers);  // every rank owns a tile
 }
 
 TEST_CASE("a vector that fills its messages travels in no more of them") {

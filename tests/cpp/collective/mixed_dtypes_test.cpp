@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Adds of several dtypes in one exchange: one selection, each add in its own dtype.
+// Tests buckets of different dtypes in one exchange: there is one selection, and each bucket keeps
+// its dtype.
 
 #include <algorithm>
 #include <array>
@@ -67,7 +68,7 @@ TEST_CASE("adds of several dtypes are decided as one, each rounded as its own") 
 }
 
 TEST_CASE("among several dtypes the narrowest says which distance counts as infinite") {
-  // Rank 0 is farther away than float32 can see, in the float64 part.
+  // In the float64 bucket, rank 0's squared distance exceeds the range of float32.
   const int n = 5;
   for (const bool wide_first : {true, false}) {
     test::run(n, {}, [&](Communicator& communicator) {

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Vectors that lie in parts, on several ranks each: the rule measures them whole, and decides once.
+// Tests vectors that are split into parts on several ranks. The rule measures the whole vectors and
+// decides once.
 
 #include <algorithm>
 #include <chrono>
@@ -28,7 +29,7 @@ constexpr int kRanks = kVectors * kParts;
 constexpr std::int64_t kPart = 50;  // columns
 constexpr DType kF32 = DType::kFloat32;
 
-/// Small integers: whoever adds up their squares, and in which order, gets the same sum.
+/// Returns small integers, so that sums of squares are exact in any order.
 Bytes vector(int i) {
   std::vector<double> values;
   for (int column = 0; column < kPart * kParts; ++column) {
@@ -68,7 +69,7 @@ TEST_CASE("Every rule makes of vectors in parts what aggregate() makes of whole 
       Bytes own = part_of(x[static_cast<std::size_t>(communicator.rank() / kParts)], part);
       Pending pending = communicator.all_reduce(own.data(), kPart, kF32, rule);
       pending.wait();
-      // Rows that are scaled or averaged have other sums in another order.
+      // With scaled or averaged rows, the sums depend on the order of summation.
       const bool exact = !rule.before.scaling && !rule.before.bucketing;
       expect(exact ? own == out : near(own, out), to_text(rule));
       if (!exact) continue;
@@ -94,7 +95,7 @@ TEST_CASE("An ignored vector is left out with all its parts") {
     const int part = communicator.rank() % kParts;
     Bytes own = part_of(vector(communicator.rank() / kParts), part);
     const auto reduce = [&](int ignored) {
-      // The ignored vector is the one that the rule tolerates, so all others count.
+      // The ignored vector uses up f = 1, so all other vectors count.
       const Rule rule = Rule::parse("guarded_mean(f=1)");
       return communicator.all_reduce(own.data(), kPart, kF32, rule, nullptr,
                                      {.ignored = {ignored}});

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Counts of NaN columns that ranks sent: they add up, and one that cannot be is no count.
+// Tests that the ranks' counts of NaN columns are added up, and that impossible counts are
+// rejected.
 
 #include "csrc/collective/pending_report.hpp"
 

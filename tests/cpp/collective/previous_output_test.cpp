@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The previous output in collectives: the bits of aggregate(), and alike on all ranks.
+// Tests the previous output in collectives. The result must be bitwise identical to aggregate() on
+// all ranks.
 
 #include <functional>
 #include <limits>
@@ -62,7 +63,7 @@ TEST_CASE("all_reduce with a previous output has the bits of aggregate, step aft
   }
 }
 
-/// The result of an exchange of two adds of 5000 columns each, with these previous outputs.
+/// The result of an exchange of two buckets of 5000 columns, with the previous outputs a and b.
 Bytes in_two_adds(Algorithm algorithm, const char* rule, const Bytes* a, const Bytes* b) {
   const std::int64_t d = 5000;
   Bytes result;
@@ -91,7 +92,7 @@ TEST_CASE("over several adds the previous output is one vector: a NaN in one zer
   }
 }
 
-/// The error on each rank when it calls with `previous_of` its rank.
+/// Returns each rank's error message when it passes previous_of(rank) as the previous output.
 std::vector<std::string> told(const char* rule,
                               const std::function<const Bytes*(int rank)>& previous_of) {
   std::vector<std::string> messages(3);

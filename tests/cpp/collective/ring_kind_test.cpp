@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Device kinds that differ: a ring refuses them, as each rank adds up all of D by itself, and so do
-// ranks that audit each other.
+// Tests ranks with different kinds of devices. A ring rejects them, because each rank computes all
+// of D itself. So do ranks that audit each other.
 
 #include <memory>
 #include <span>
@@ -17,7 +17,7 @@
 namespace byzccl {
 namespace {
 
-/// The host under another name.
+/// The CPU device under another name.
 class RenamedDevice final : public Device {
  public:
   std::string_view kind() const override { return "cpu of another build"; }
@@ -81,7 +81,8 @@ class RenamedTransport final : public test::PassingTransport {
   std::shared_ptr<Device> make_device() override { return std::make_shared<RenamedDevice>(); }
 };
 
-/// Each rank's outcome of a reduction over three, one of which is of another kind.
+/// Returns each rank's error message from a reduction among three ranks, one of which has a
+/// different kind of device.
 std::vector<std::string> reduce_over_kinds(const CommunicatorOptions& options) {
   auto ends = local_transports(3);
   std::vector<std::string> messages(3);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Algorithm::kSketched among ranks that are threads: its results and decisions beside the exact
-// ones, what it refuses, what it finds when it is checked, and what it has to trust.
+// Tests Algorithm::kSketched with threads as ranks: its results and decisions compared with the
+// exact ones, what it rejects, what its integrity checks detect, and what it has to trust.
 
 #include <byzccl/byzccl.hpp>
 #include <cmath>
@@ -65,7 +65,7 @@ void set_element(Bytes& x, std::size_t column, double value, DType dtype = kFloa
 
 constexpr std::int64_t kLong = 6000;  // Such a vector is longer than its sketch.
 
-/// Vectors in a plane, at distances of very different sizes from a common one.
+/// Vectors in a plane, at very different distances from a common point.
 std::vector<Bytes> in_a_plane(int n, test::SplitMix& random) {
   const auto axes = test::random_stack(2, kLong, kFloat, random.next());
   std::vector<Bytes> x(static_cast<std::size_t>(n));
@@ -93,7 +93,7 @@ std::vector<Bytes> in_a_star(int n, test::SplitMix& random) {
   return x;
 }
 
-/// The exact decision over float32 vectors, but each distance is too long or too short by `error`.
+/// The decision over float32 vectors if each distance has the relative error +error or -error.
 Report decide_with_errors(const std::vector<Bytes>& x, const Rule& rule, double error,
                           test::SplitMix& random) {
   const std::unique_ptr<Device> device = make_cpu_device();
@@ -121,8 +121,8 @@ Report decide_with_errors(const std::vector<Bytes>& x, const Rule& rule, double 
   return report;
 }
 
-/// Each rank all-reduces x[rank], and `alter` changes the payload of rank `bad`. Returns the
-/// errors.
+/// Each rank all-reduces x[rank], while `alter` changes the payload that rank `bad` sends. Returns
+/// each rank's error message.
 std::vector<std::string> reduce_with(std::vector<Bytes>& x, const Rule& rule,
                                      const CommunicatorOptions& options, int bad,
                                      const std::function<void(test::Letter&)>& alter) {
@@ -192,10 +192,10 @@ TEST_CASE("reduce and reduce_scatter give their part of the all_reduce, and chan
   });
 }
 
-// A decision has a margin if it stays the same however the distances err within the sketch's error.
+// A decision has a margin if errors within the sketch's accuracy do not change it.
 TEST_CASE("a decision with a margin above the sketch's error is the exact one, for every rule") {
   constexpr int kRanks = 7;
-  constexpr double kError = 0.16;  // of a squared distance: five standard deviations
+  constexpr double kError = 0.16;  // relative error of a squared distance: five standard deviations
   const auto chosen = [](const Report& report) {
     std::vector<bool> used;
     used.reserve(report.weights.size());
@@ -284,7 +284,7 @@ TEST_CASE("guarded_mean decides for each add, and its report covers all of them"
   CHECK(got.report.reach[1] == kInfinity);
   CHECK(got.report.reach[2] > 9 * got.report.typical_reach);
   CHECK(std::abs(got.report.distances[3] / distance - 1) <
-        1e-5);                                                // Short adds are sketched exactly.
+        1e-5);                                                // Short buckets are sketched exactly.
   CHECK(std::abs(got.report.weights[1] - 7.0 / 36) < 1e-12);  // 0, 1/3 and 1/4
 }
 
@@ -383,7 +383,7 @@ TEST_CASE("a rank sends what a plain all-reduce sends, and one summary to each p
 }
 
 TEST_CASE("the ranks of a node add up their vectors before these cross the network") {
-  const int n = GENERATE(6, 7);  // The last of seven is alone on its node, so they form one ring.
+  const int n = GENERATE(6, 7);  // The seventh rank is alone on its node, so all form one ring.
   const std::int64_t d = GENERATE(1, 60'000);
   std::vector<Bytes> x = test::random_vectors(n, d, kFloat);
   x[0] = test::constant_vector(std::nan(""), d, kFloat);
@@ -441,7 +441,7 @@ TEST_CASE("a sketched rank among sharded ones is a mismatch, after which all go 
 TEST_CASE("a false sketch defeats sketched, and the same rank does not defeat sharded") {
   const Rule rule = Rule::parse("guarded_mean(f=1)");
   const std::vector<Bytes> honest = test::random_vectors(4, 5000, kFloat);
-  // The liar lets an honest vector be sketched, and then sends a huge one in its place.
+  // The malicious rank sketches an honest vector, and then sends a huge one in its place.
   const auto swap_vector = [](test::Letter& letter) {
     if (letter.tag.content != Content::kOwn) return;
     letter.bytes = test::constant_vector(1e6, std::ssize(letter.bytes) / 4, kFloat);
@@ -471,7 +471,7 @@ TEST_CASE("checked finds one element that is altered in either half of the ring"
         if (letter.tag.content == half && !letter.bytes.empty() && sent++ == altered)
           set_element(letter.bytes, 5, 3);
       });
-  // Where most ranks have the right result, the others get it from them. Otherwise all ranks fail.
+  // If most ranks have the right result, the others get it from them. Otherwise all ranks fail.
   if (errors == std::vector<std::string>(4)) {
     CHECK(half == Content::kCombined);
     CHECK(x == right);

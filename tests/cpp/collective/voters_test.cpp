@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// CommunicatorOptions::ranks_per_voter among ranks that are threads: the rule over the voters'
-// means, what reports say, what is refused, and whom a rank talks to.
+// Tests CommunicatorOptions::ranks_per_voter with threads as ranks: the rule over the voters'
+// means, the reports, the rejected options, and the peers that a rank communicates with.
 
 #include <atomic>
 #include <byzccl/byzccl.hpp>
@@ -39,7 +39,7 @@ std::vector<Bytes> means_of(const std::vector<Bytes>& x, std::ptrdiff_t size, DT
   return means;
 }
 
-/// Notes the peers of a rank's messages.
+/// Records the peers that a rank sends to, and counts its messages.
 class Counting final : public test::PassingTransport {
  public:
   using PassingTransport::PassingTransport;
@@ -53,7 +53,8 @@ class Counting final : public test::PassingTransport {
   int messages = 0;
 };
 
-/// One median among so many ranks. Each talks only to its voter and its counterparts.
+/// Runs one median among `voters` voters of `size` ranks. Each rank must send only to the ranks of
+/// its voter and to its counterparts in the other voters.
 void check_peers(int voters, int size) {
   const int ranks = voters * size;
   auto ends = local_transports(ranks);

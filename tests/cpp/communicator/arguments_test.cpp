@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Arguments that are refused before anything travels, and where each bound lies exactly.
+// Tests the arguments that are rejected before anything is sent, at their exact bounds.
 
 #include <byzccl/error.hpp>
 #include <byzccl/rules/grid.hpp>
@@ -76,7 +76,7 @@ TEST_CASE("vectors may touch, and may not overlap") {
   for (const int offset : {-9, 0, 9}) {
     CHECK(mistake(x + offset) == "the previous output overlaps x, which is written over");
   }
-  // Of three ranks the second has columns [2, 4) of six.
+  // Rank 1 of 3 has columns [2, 4) of 6.
   const auto scatter = [&](const float* out) {
     return find_scatter_mistake({x, const_cast<float*>(out), 6, kF32}, 1, 3);
   };

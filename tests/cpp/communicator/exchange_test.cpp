@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Exchanges in pieces: one selection over all adds, and the same bits however they travel.
+// Tests exchanges of several buckets: there is one selection over all buckets, and the result does
+// not depend on the algorithm or the chunk size.
 
 #include <algorithm>
 #include <array>
@@ -76,7 +77,7 @@ TEST_CASE("an exchange in pieces has the same bits whatever carries it") {
 }
 
 TEST_CASE("distances are added up in the order of the calls") {
-  // Beside 1e16 a 1 is lost, but not the 2 that two of them make first.
+  // Adding 1 to 1e16 has no effect, but adding 1 + 1 does.
   struct Order {
     std::vector<double> scales;
     double total;
@@ -99,7 +100,7 @@ TEST_CASE("distances are added up in the order of the calls") {
 }
 
 TEST_CASE("the selection is made once, over all adds") {
-  // Rank 0 is far in the first piece, rank 1 in the second: over both, only the others are near.
+  // Rank 0 is an outlier in the first bucket and rank 1 in the second, so neither may be selected.
   const int n = 5;
   test::run(n, {}, [&](Communicator& communicator) {
     const int rank = communicator.rank();
@@ -144,7 +145,7 @@ TEST_CASE("done and in_use answer at once, also while others have not called") {
     if (communicator.rank() == 0) {
       const bool done = pending.done();
       const bool in_use = pending.in_use();
-      asked.count_down();  // not before: an answer that waits for the other never comes
+      asked.count_down();  // only now, so that a query that waits for rank 1 would hang
       expect(!done && in_use, "it was done before the other rank called");
     }
     pending.wait();
@@ -152,7 +153,7 @@ TEST_CASE("done and in_use answer at once, also while others have not called") {
   });
 }
 
-/// Returns when an add of 3 * 1024 columns among 3 ranks has brought so many bytes before finish().
+/// Checks that a bucket of 3 * 1024 columns among 3 ranks receives `bytes` bytes before finish().
 void expect_early(const char* rule, std::int64_t bytes) {
   test::run(3, {}, [&](Communicator& communicator) {
     Bytes x = test::random_vector(communicator.rank(), 3 * 1024, kF32);
@@ -200,7 +201,7 @@ TEST_CASE("a report says when each phase was at work, and for which add") {
   });
 }
 
-/// float32 [count] of a rank after an exchange of one column an add, and its D.
+/// Returns a rank's float32 [count] result, and D, from an exchange with one column per bucket.
 Outcome exchange_by_columns(Communicator& communicator, int count) {
   Outcome outcome{test::random_vector(communicator.rank(), count, kF32), {}};
   Exchange exchange = communicator.begin(Rule::parse("guarded_mean(f=0)"));

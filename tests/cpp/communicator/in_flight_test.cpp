@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The caller's view of an exchange that failed while a device would not let go of its vectors.
+// Tests what the caller sees when an exchange fails and the device does not release its vectors.
 
 #include <chrono>
 #include <memory>

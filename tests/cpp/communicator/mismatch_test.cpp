@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that do not call alike, and calls that are refused: every rank learns who called what, and
-// the communicator goes on.
+// Tests mismatched and rejected calls: every rank learns which rank called what, and the
+// communicator remains usable.
 
 #include <functional>
 #include <memory>
@@ -19,8 +19,8 @@ using test::message_of;
 
 constexpr DType kF32 = DType::kFloat32;
 
-/// Every rank makes the call that `call` gives it; each must get a MismatchError that says `text`,
-/// keep its vector, and be able to go on.
+/// Runs `call` on every rank. Each must get a MismatchError with the message `text`, keep its
+/// vector unchanged, and be able to make another call.
 void expect_mismatch(int n, const std::string& text,
                      const std::function<Pending(Communicator&, Bytes&)>& call,
                      const std::function<CommunicatorOptions(int)>& options_of = {}) {
@@ -177,7 +177,7 @@ TEST_CASE("a bound that fails is every rank's own mistake") {
   }
 }
 
-/// Rank 1 makes a call that is refused at once; the others learn why.
+/// Rank 1 makes a call that is rejected immediately, and the other ranks must learn the reason.
 void expect_refusal(const std::string& reason, const std::string& told,
                     const std::function<Pending(Communicator&, Bytes&, bool mistaken)>& call) {
   CAPTURE(reason);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tables of the fastest path: what they say of each size, and each mistake with its line.
+// Tests path tables: the path for each size, and parse errors with their line numbers.
 
 #include "csrc/communicator/path_table.hpp"
 
@@ -31,7 +31,7 @@ TEST_CASE("each size takes the path of the last line that begins at or below it"
     CHECK(table.at(8, kRing, bytes) == Path::kMessages);
   }
   CHECK(table.at(2, kSharded, 1000) == Path::kMessages);
-  // For what was not measured.
+  // Configurations that are not in the table get the defaults.
   CHECK(table.at(4, kSharded, 1000) == Path::kOneShot);
   CHECK(table.at(2, kRing, 1000) == Path::kKernel);
   CHECK(table.ranks() == std::vector<int>{2, 8});

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The table that all_reduce_perf makes of its measurements.
+// Tests the path table that all_reduce_perf builds from its measurements.
 
 #include "benchmarks/all_reduce_perf/tuning.hpp"
 
@@ -26,7 +26,7 @@ TEST_CASE("a line begins where another path is clearly faster") {
                {64, {{kMessages, 3}, {kKernel, 2.9}}},
                {128, {{kMessages, 3}, {kKernel, 4}}}}) ==
         "4 sharded 0 one-shot\n4 sharded 32 kernel\n4 sharded 128 messages\n");
-  // A path that ends there gives way to a slower one.
+  // A path that is not available for larger sizes is replaced by a slower one.
   CHECK(table({{8, {{kMessages, 3}, {kOneShot, 1}}}, {16, {{kMessages, 3}}}}) ==
         "4 sharded 0 one-shot\n4 sharded 16 messages\n");
   CHECK(table({{8, {{kMessages, 3}}}, {16, {{kMessages, 6}}}}) == "4 sharded 0 messages\n");

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Windows of sorted columns against rules::window_mean on a sorted column, bit for bit, and that
-// against the definition.
+// Compares the CPU's coordinate-wise kernels bitwise with rules::window_mean on each sorted column.
 
 #include "csrc/device/cpu/combine_columns.hpp"
 
@@ -57,7 +56,7 @@ void check_windows(const std::vector<Row>& rows, std::int64_t d, DType dtype) {
   check_columns(rows, d, dtype, {WindowKind::kNearestMedian, n, 0, 1});
 }
 
-// Values with ties, many far ones, and about a fifth that are not finite.
+// Draws values with ties, many huge values, and about a fifth non-finite values.
 double awkward(test::SplitMix& random) {
   switch (random.below(10)) {
     case 0:
@@ -123,7 +122,7 @@ TEST_CASE("windows have the bits of the definition for every dtype and tail") {
 }
 
 TEST_CASE("every network sorts finite columns, and notices the first value that is not") {
-  const std::int64_t d = 5 * 32 + 3;  // more vectors of keys than share a window
+  const std::int64_t d = 5 * 32 + 3;  // more SIMD vectors of keys than are processed together
   for (const DType dtype : test::kEveryDType) {
     for (const int n : {1, 4, 5, 8, 9, 16, 17, 24, 25, 32, 33, 48, 49, 64, 65}) {
       if (test::kInstrumented && n != 5 && n != 17) continue;
@@ -143,7 +142,7 @@ TEST_CASE("every network sorts finite columns, and notices the first value that 
 }
 
 TEST_CASE("every value of 16 bits has its place") {
-  // Every 15th value has every exponent, too.
+  // Taking every 15th value still covers every exponent.
   const std::int64_t step = test::kInstrumented ? 15 : 1;
   const std::int64_t d = (1 << 16) / step;
   for (const DType dtype : {DType::kFloat16, DType::kBFloat16}) {

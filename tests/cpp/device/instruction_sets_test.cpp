@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The CPU's kernels on every instruction set that this machine has, not only on its best: each must
-// keep what docs/internals/numerics.md promises of it.
+// Runs the CPU kernels on every instruction set that the machine supports, not only the best one.
+// Each must keep the guarantees in docs/internals/numerics.md.
 
 #include <algorithm>
 #include <bit>
@@ -18,7 +18,7 @@
 #include "csrc/device/cpu/pairwise_distances.hpp"
 #include "csrc/device/cpu/targets.hpp"
 #include "csrc/device/cpu/weighted_sum.hpp"
-// After targets.hpp, which says what the kernels are built for.
+// These must follow targets.hpp, which selects the targets that the kernels are built for.
 #include <hwy/targets.h>
 
 #include "support/catch.hpp"
@@ -30,7 +30,7 @@ namespace {
 
 using test::Row;
 
-/// While it lives, the kernels run on this target of Highway's.
+/// Makes the kernels run on one Highway target for the lifetime of the object.
 class OnTarget {
  public:
   explicit OnTarget(std::int64_t target) { choose(target); }
@@ -39,18 +39,18 @@ class OnTarget {
   OnTarget& operator=(const OnTarget&) = delete;
 
  private:
-  static void choose(std::int64_t target) {  // 0: whatever the machine has
+  static void choose(std::int64_t target) {  // 0: all targets that the machine supports
     hwy::SetSupportedTargetsForTest(target);
     hwy::GetChosenTarget().Update(hwy::SupportedTargets());
   }
 };
 
-/// Calls run() on each of them, with its name.
+/// Calls run(name) on each supported target.
 template <class Run>
 void on_every_target(const Run& run) {
   std::vector<std::int64_t> targets = hwy::SupportedAndGeneratedTargets();
   REQUIRE(!targets.empty());
-  if (test::kInstrumented) targets.resize(1);  // such a build has one, whatever is chosen
+  if (test::kInstrumented) targets.resize(1);  // a sanitizer build has only one target
   for (const std::int64_t target : targets) {
     const OnTarget chosen(target);
     const std::string_view name = cpu::target_name();
@@ -60,10 +60,10 @@ void on_every_target(const Run& run) {
   }
 }
 
-/// All that the order and the rounding of the sums in a tile depend on.
+/// The properties of a target that determine the order and rounding of the sums in a tile.
 struct Sums {
-  int floats;   ///< in a vector
-  int doubles;  ///< in a vector
+  int floats;   ///< per SIMD vector
+  int doubles;  ///< per SIMD vector
   bool fused;   ///< a square is added without being rounded first
 };
 const std::map<std::string_view, Sums> kSums = {
@@ -75,7 +75,7 @@ const std::map<std::string_view, Sums> kSums = {
     {"NEON_BF16", {4, 2, true}},
 };
 
-/// The squared distance between two vectors of d elements, one column after the other.
+/// The squared distance between two vectors of d elements, computed column by column.
 template <class T>
 double distance(const Row& a, const Row& b, std::int64_t d, std::int64_t tile, const Sums& kind) {
   using C = Compute<T>;
@@ -89,7 +89,7 @@ double distance(const Row& a, const Row& b, std::int64_t d, std::int64_t tile, c
       const std::int64_t end = std::min(run + 256 * lanes, tile_end);
       for (std::int64_t column = run; column < end; ++column) {
         const std::int64_t at = column - run;
-        // Neighbours of bfloat16 lie in one word, and share its lane.
+        // Adjacent bfloat16 elements share a 32-bit word, and therefore a lane.
         const std::int64_t lane = std::is_same_v<T, BFloat16> ? at / 2 % lanes : at % lanes;
         const C difference = static_cast<C>(a.at(column)) - static_cast<C>(b.at(column));
         C& sum = sums[static_cast<std::size_t>(lane)];
@@ -162,7 +162,7 @@ TEST_CASE("sums and columns have the same bits on every instruction set") {
   }
 }
 
-/// FNV-1a, 64 bits, of the values without the signs of zeros.
+/// The 64-bit FNV-1a hash of the values, ignoring the sign of zero.
 std::uint64_t hash(const std::vector<float>& values) {
   std::uint64_t h = 0xcbf29ce484222325u;
   for (const float value : values) {
@@ -172,8 +172,8 @@ std::uint64_t hash(const std::vector<float>& values) {
   return h;
 }
 
-// Of integers D is exact, so that nothing is left by which machines could differ: x86-64 and Arm
-// must give these.
+// D is exact for small integers, so machines cannot differ: x86-64 and Arm must both give these
+// hashes.
 TEST_CASE("where D is the same, every machine gives the same output") {
   const int n = 11;
   const std::int64_t d = 200;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Blocks are used again, never by two at once, and never many more of them than were needed at
-// once.
+// Tests that the memory pool reuses blocks, never hands one out twice at a time, and keeps little
+// more than the peak usage.
 
 #include "csrc/device/cpu/memory_pool.hpp"
 

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Sums of squared differences against float64, and their bits against themselves.
+// Compares the CPU's pairwise distances with float64, and checks that they are bitwise
+// reproducible.
 
 #include "csrc/device/cpu/pairwise_distances.hpp"
 
@@ -46,7 +47,7 @@ double relative_error(const std::vector<Row>& rows, std::int64_t d, DType dtype)
         want += (x[i][column] - x[j][column]) * (x[i][column] - x[j][column]);
       }
       const double got = sums[static_cast<std::size_t>(rules::pair_index(i, j, n))];
-      if (std::isnan(got)) return INFINITY;  // a maximum would pass over it
+      if (std::isnan(got)) return INFINITY;  // std::max would ignore a NaN
       worst = std::max(worst, want == 0 ? got : std::fabs(got - want) / want);
     }
   }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Windows of rows y = W x against the definition, bit for bit: rows of few vectors each, and rows
-// that share most of them.
+// Compares windows over the rows y = W x bitwise with the definition, both for rows that mix few
+// vectors and for rows that share most vectors.
 
 #include <cmath>
 #include <limits>
@@ -25,7 +25,7 @@ TEST_CASE("rows formed by W are rounded as the definition says, and may be absen
       const auto rows = test::random_stack(6, d, dtype);
       const std::vector<const void*> x = test::pointers(rows);
       std::vector<std::vector<double>> W(5, std::vector<double>(6, 0.0));
-      for (std::size_t i = 0; i < 3; ++i) {  // row 3 is absent, row 4 zeros
+      for (std::size_t i = 0; i < 3; ++i) {  // row 3 is absent, and row 4 is zero
         W[i][i] = divisor > 0 ? 1 : 0.3;
         W[i][i + 2] = divisor > 0 ? 1 : 0.7;
       }
@@ -65,7 +65,7 @@ TEST_CASE("rows that share most vectors are the same sums in rank order") {
         CAPTURE(to_text(dtype), divisor, has_bad);
         auto rows = test::random_stack(static_cast<int>(n), d, dtype);
         for (std::int64_t column = 0; column < d; ++column) rows[4].set(column, std::nan(""));
-        if (has_bad) rows[7].set(500, kInfinity);  // of all rows only row 1 uses it
+        if (has_bad) rows[7].set(500, kInfinity);  // only row 1 of W uses this vector
         const std::vector<const void*> x = test::pointers(rows);
         std::vector<std::vector<double>> W(count, std::vector<double>(n, 0.0));
         std::vector<cpu::Mix> mixes;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The CPU's summary of a vector: its values, and how well it keeps distances.
+// Tests the CPU's summary (sketch) of a vector: its values, and how well it preserves distances.
 
 #include "csrc/device/cpu/sketch.hpp"
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The weighted sum against the same sum written for one column, bit for bit.
+// Compares the CPU's weighted sum bitwise with a scalar implementation.
 
 #include "csrc/device/cpu/weighted_sum.hpp"
 
@@ -16,7 +16,7 @@ namespace {
 
 using test::Row;
 
-// docs/rules.md, section 2 for one column.
+// The result for one column, as defined in section 2 of docs/rules.md.
 template <class T>
 T expected(const std::vector<Row>& rows, const std::vector<double>& weights, double divisor,
            std::int64_t column) {

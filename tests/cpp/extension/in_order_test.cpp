@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The queue on whose thread a Reducer's steps are completed.
+// Tests InOrder, the queue whose thread completes a Reducer's steps.
 
 #include "torch_ext/csrc/common/in_order.hpp"
 
@@ -22,7 +22,7 @@ TEST_CASE("what one thread pushes is taken in its order, on one other thread, be
     int thread;
     std::unique_ptr<int> number;
   };
-  std::vector<std::vector<int>> taken(kThreads);  // no lock: one thread takes
+  std::vector<std::vector<int>> taken(kThreads);  // no lock: only one thread takes items
   std::vector<std::thread::id> takers;
   {
     InOrder<Item> queue([&](Item item) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that wait for each other, because a message has vanished: they are named together.
+// Tests wait-for cycles: ranks that wait for each other after a lost message are blamed together.
 
 #include "csrc/faults/circles.hpp"
 
@@ -26,7 +26,7 @@ using Ranks = std::vector<int>;
 
 constexpr milliseconds kTimeout{1000};
 
-/// @param awaited  by rank
+/// @param awaited  the peer that each rank waits for
 Statements stuck(const std::map<int, int>& awaited) {
   Statements words;
   for (const auto& [rank, peer] : awaited) {
@@ -43,10 +43,10 @@ TEST_CASE("the ranks of a circle are named, and not those that wait for them") {
         "rank 2 waits for rank 3, and rank 3 for rank 2: a message between them has vanished, or "
         "one of them holds it back");
   Statements five = stuck({{0, 2}, {2, 1}, {1, 0}, {3, 4}, {4, 3}});
-  CHECK(suspects_of(five, 5) == Ranks{3, 4});  // the shorter one
+  CHECK(suspects_of(five, 5) == Ranks{3, 4});  // the shorter cycle
   five.fault_reports[4].peers = {0};
   CHECK(suspects_of(five, 5) == Ranks{0, 1, 2});
-  CHECK(suspects_of(stuck({{0, 3}, {3, 0}, {1, 2}, {2, 1}}), 4) == Ranks{0, 3});  // the first one
+  CHECK(suspects_of(stuck({{0, 3}, {3, 0}, {1, 2}, {2, 1}}), 4) == Ranks{0, 3});  // the first cycle
 }
 
 TEST_CASE("a circle of more than three is shown, but not named") {
@@ -79,7 +79,7 @@ TEST_CASE("a rank that has not failed is in a circle as long as it answers that 
   words.add(0, answer);
   words.add(1, answer);
   CHECK(suspects_of(words, 3) == Ranks{0, 2});
-  words.fault_reports[0] = {.peers = {2}, .after_verdict = true};  // its answer stands
+  words.fault_reports[0] = {.peers = {2}, .after_verdict = true};  // its answer still counts
   CHECK(suspects_of(words, 3) == Ranks{0, 2});
   SECTION("its wait has ended") { words.add(0, {.presence = Presence::kWaits, .awaited = 2}); }
   SECTION("its report says otherwise") { words.fault_reports[0].after_verdict = false; }
@@ -100,7 +100,7 @@ TEST_CASE("all believe a verdict that names a whole circle, unless it spares a l
   CHECK(agrees({{0, 1}, ""}, words, 2, 4));
 }
 
-/// The error of each rank.
+/// Runs an all-reduce, and returns the error of each rank.
 std::vector<TransportError> errors_of(const std::vector<std::shared_ptr<Transport>>& ends) {
   std::vector<TransportError> errors(ends.size(), TransportError("none"));
   test::run(static_cast<int>(ends.size()), [&](int rank) {

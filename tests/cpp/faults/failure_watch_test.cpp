@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The thread beside a communicator's own: it warns of a rank that is late.
+// Tests that a communicator's monitor thread warns about stragglers.
 
 #include <chrono>
 #include <mutex>
@@ -20,7 +20,7 @@ using Words = std::vector<std::string>;
 
 constexpr int kRanks = 3;
 constexpr int kLate = 0;
-constexpr milliseconds kTimeout{10'000};  // so a rank warns after a second, and looks twice in one
+constexpr milliseconds kTimeout{10'000};  // a rank warns after 1 s and polls twice a second
 
 TEST_CASE("each rank is told once of a rank that is late, and all go on with the same result") {
   const test::Simulation simulation(1);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that judge beside one that lies about another: nobody believes it alone.
+// Tests false accusations: one rank's report alone does not get another rank blamed alone.
 
 #include <chrono>
 #include <cstddef>
@@ -54,7 +54,7 @@ TEST_CASE("a rank that calls another late before anybody can have waited for it 
       if (after_a_call) witness.since = Clock::now() - kJudgeTimeout / 2;
       const TransportError error =
           judge(*ends[static_cast<std::size_t>(rank)], witness, kJudgeTimeout, "step 1");
-      // Before the first call ends, nobody can tell.
+      // Before the first call ends, no rank can know that the report is premature.
       test::expect(error.suspects() == (after_a_call ? Ranks{3} : Ranks{1, 3}), error.what());
       const std::string words =
           after_a_call ? "rank 3 gave up: it called others late before 300 ms had passed (step 1)"
@@ -73,7 +73,7 @@ TEST_CASE("nobody believes a false verdict, whatever reason stands beside it") {
       ends[4]->store().put("byzccl/fault_report/4", to_text(FaultReport{kind, {1}, "noise"}));
       ends[4]->store().put_first(kVerdictKey, "1 \nrank 1 is bad");
       test::run(4, [&](int rank) {
-        // Ranks 2 and 3 come later, and find the connections to the others closed as well.
+        // Ranks 2 and 3 arrive later, and find the connections to ranks 0 and 1 closed too.
         const Ranks gone = rank < 2 ? Ranks{4} : Ranks{0, 1, 4};
         pause_for(rank < 2 ? milliseconds(0) : kJudgeTimeout / 2);
         const Ranks named =

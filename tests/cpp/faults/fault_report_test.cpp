@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Which ranks fault reports lead to, and that no entry of a store can be misread.
+// Tests which ranks are blamed for given fault reports, and the parsing of store entries.
 
 #include "csrc/faults/fault_report.hpp"
 
@@ -16,7 +16,7 @@ using Kind = FaultReport::Kind;
 using Ranks = std::vector<int>;
 
 TEST_CASE("a chain of ranks that wait for each other ends at the one that is silent") {
-  // A ring of six: 3 is silent, 4 waits for it, 5 for 4, and so on round to 2.
+  // In a ring of six, rank 3 is silent, 4 waits for 3, 5 waits for 4, and so on up to rank 2.
   FaultReports fault_reports;
   for (int rank = 4; rank != 3; rank = (rank + 1) % 6) {
     fault_reports[rank] = {Kind::kTimedOut, {(rank + 5) % 6}, ""};
@@ -117,7 +117,7 @@ TEST_CASE("of ranks that contradict each other the fewest are named, after who i
   fault_reports[6] = {Kind::kContradicted, {0, 2}, "6 of it"};
   CHECK(suspects_of({fault_reports, {}}, 7) == Ranks{0, 2});
   CHECK(explain_suspects({0, 2}, {fault_reports, {}}, std::chrono::seconds(1)) == "1 of it");
-  fault_reports[2] = {Kind::kContradicted, {2, 3}, "2 of it"};  // of as few, who wrote is first
+  fault_reports[2] = {Kind::kContradicted, {2, 3}, "2 of it"};  // as small, but has one accuser
   CHECK(suspects_of({fault_reports, {}}, 7) == Ranks{0, 2});
   fault_reports[3] = {Kind::kLied, {2}, "noise"};
   fault_reports[4] = {Kind::kLied, {2}, "noise"};
@@ -131,7 +131,7 @@ TEST_CASE("of accusations with as many suspects the one that more ranks make cou
                                       {4, {Kind::kContradicted, {0, 1}, "together"}},
                                       {5, {Kind::kContradicted, {0, 1}, "together"}}};
   CHECK(suspects_of({fault_reports, {}}, 7) == Ranks{0, 1});
-  // Of two that as many make, that of the lowest rank.
+  // If two accusations have equally many accusers, that of the lowest rank counts.
   const FaultReports alike = {{1, {Kind::kContradicted, {1, 3}, "one"}},
                               {2, {Kind::kContradicted, {2, 4}, "another"}}};
   CHECK(suspects_of({alike, {}}, 7) == Ranks{1, 3});
@@ -161,7 +161,7 @@ TEST_CASE("all whose messages are missing are named, however many") {
 }
 
 TEST_CASE("where all must be there, a silent rank that nobody waits for is named, too") {
-  // In a ring only rank 3 would have waited for rank 2.
+  // In a ring, only rank 3 would have waited for rank 2.
   const FaultReports fault_reports = {{4, {Kind::kGone, {3}, "", true}}};
   std::map<int, Presence> present = {
       {0, Presence::kWaits}, {1, Presence::kHere}, {5, Presence::kWaits}};

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that stop, die, crawl or give up: the others are done in time and name the same one.
+// Tests ranks that stop, die, straggle or abort: the others must finish in time and blame the same
+// rank.
 
 #include <atomic>
 #include <chrono>
@@ -28,12 +29,12 @@ using test::only_culprit;
 using test::try_out;
 
 constexpr DType kF32 = DType::kFloat32;
-/// A timeout and the time for words; a second timeout would show.
+/// Allows one timeout plus the time to read the fault reports, so a second timeout is detected.
 bool in_time(const Fate& fate) { return fate.took <= kTimeout + kTimeout / 3; }
 
 enum class Saw { kSilence, kClosing };
 
-/// All but the culprit name it alone, for what they saw, with the same words, and in time.
+/// Checks that all other ranks blame only the culprit, with the expected message and in time.
 void check_named(const std::vector<Fate>& fates, Saw saw, const char* rule = "krum(f=1)") {
   for (int rank = 0; rank < kRanks; ++rank) {
     if (rank == kCulprit) continue;
@@ -53,9 +54,10 @@ TEST_CASE("a rank that never calls is named by all") {
   check_named(try_out({.algorithm = algorithm, .culprit_calls = false}), Saw::kSilence);
 }
 
-// Sends of one rank, n = 5, 5 tiles, chunks of a quarter tile. sharded: 4 headers, 4 echoes, 16
-// payload, 4 sums, 16 result. ring: 4 headers, 4 echoes, 20 own, 60 forwarded, 4 headers, 4 echoes;
-// whom the last of those reach have all that they need, and finish.
+// One rank's sends, for n = 5, 5 tiles and chunks of a quarter tile:
+// - sharded: 4 headers, 4 echoes, 16 payload, 4 sums, 16 result.
+// - ring: 4 headers, 4 echoes, 20 own, 60 forwarded, 4 headers, 4 echoes. A rank that receives one
+//   of the last echoes has all that it needs, and finishes.
 TEST_CASE("a rank that stops or dies anywhere is named by all") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const auto kind = GENERATE(FaultPlan::Kind::kFreeze, FaultPlan::Kind::kDie);
@@ -80,7 +82,7 @@ TEST_CASE("a column rule's exchange fails alike") {
 
 TEST_CASE("a slow rank is not blamed for one that stopped") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  // In a ring it is the slow rank that waits for the dead one, and the others wait for the slow.
+  // In a ring, the slow rank waits for the stopped one, and the others wait for the slow rank.
   const test::Plans plans = [](int rank) {
     if (rank == kCulprit) return FaultPlan{.kind = FaultPlan::Kind::kFreeze, .sends_before = 10};
     return FaultPlan{.delay = milliseconds(rank == (kCulprit + 1) % kRanks ? 3 : 0)};
@@ -89,7 +91,8 @@ TEST_CASE("a slow rank is not blamed for one that stopped") {
 }
 
 TEST_CASE("an echo that nobody owes yet accuses nobody") {
-  // Rank 4 stops when only rank 3 lacks its header. Its echoes would follow the header of rank 3.
+  // Rank 4 stops when only rank 3 lacks its header. It would send its echoes only after receiving
+  // rank 3's header.
   const test::Plans plans = [](int rank) {
     if (rank < kCulprit) return FaultPlan{};
     return FaultPlan{.kind = FaultPlan::Kind::kFreeze, .sends_before = rank == kCulprit ? 0 : 3};
@@ -136,8 +139,8 @@ TEST_CASE("without a store a rank names its host, and else nobody: whom it lost 
   }
 }
 
-/// One rank stops in its own way while the others wait for it; what it leaves of its communicator
-/// lives until they have heard.
+/// Calls `stop` on rank 1 while the other ranks wait for it, and returns their error messages.
+/// Unless `stop` destroys it, rank 1's communicator lives until the others have failed.
 std::vector<std::string> stop_one(const std::function<void(std::unique_ptr<Communicator>&)>& stop) {
   auto ends = local_transports(3);
   std::vector<std::string> messages(3);
@@ -216,7 +219,7 @@ TEST_CASE("abort fails what is under way and what comes after, with its reason")
         }) == expected);
 }
 
-/// Counts how often its rank stays for the others.
+/// Counts the calls of stay_for_others().
 class StayingTransport final : public test::PassingTransport {
  public:
   StayingTransport(std::shared_ptr<Transport> inner, int& stays)

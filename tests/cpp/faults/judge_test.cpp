@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that judge over one store: the first verdict stands for all that can believe it.
+// Tests how ranks agree on a failure through the store: the first verdict stands for every rank
+// that can accept it.
 
 #include <chrono>
 #include <memory>
@@ -29,7 +30,7 @@ using test::kJudgeTimeout;
 using test::kVerdictKey;
 using test::saw;
 
-/// A store on which the verdict is not there yet whenever a rank looks.
+/// A store on which get() never finds the verdict, as if it were written just afterwards.
 class LateStore final : public Store {
  public:
   explicit LateStore(Store& inner) : inner_(inner) {}
@@ -54,7 +55,7 @@ class LateStoreTransport final : public test::PassingTransport {
   LateStore store_{PassingTransport::store()};
 };
 
-/// The process that hosts its store ends after a while.
+/// A transport whose store becomes unreachable after 10 ms, as if its host had exited.
 class EndingStoreTransport final : public test::PassingTransport, private Store {
  public:
   using PassingTransport::PassingTransport;
@@ -163,7 +164,7 @@ TEST_CASE(
   const auto ends = local_transports(5);
   answer(*ends[1], {Presence::kHere});
   Witness witness = saw({Kind::kGone, {2}});
-  witness.missing = [] { return Ranks{1, 2, 3}; };  // rank 4 has sent all that it is to send
+  witness.missing = [] { return Ranks{1, 2, 3}; };  // rank 4 has sent all its messages
   CHECK(judge_as(*ends[0], witness).suspects() == Ranks{2, 3});
 }
 
@@ -215,8 +216,9 @@ TEST_CASE("nobody waits for words that would change nothing") {
 }
 
 TEST_CASE("the last of those that time out is not named before it can write") {
-  // Rank 3 lost its messages, so all wait for it, and it for all. Rank 0 writes last. In the second
-  // round it could not send its sums either, so that all others miss it.
+  // Rank 3 has lost its messages, so all ranks wait for it and it waits for all. Rank 0 writes its
+  // report last. In the second case rank 0 could not send its sums either, so all others miss it
+  // too.
   for (const Ranks& missed : {Ranks{3}, Ranks{3, 0}}) {
     const test::Simulation simulation(1);
     const auto ends = local_transports(4);
@@ -272,7 +274,7 @@ TEST_CASE("without a store a rank names whom it knows to blame, else the host of
   };
   for (const Case& given :
        {Case{3, 0, {Kind::kGone, {2}}, {0}}, Case{3, 2, {Kind::kTimedOut, {1}}, {2}},
-        Case{3, 1, {Kind::kGone, {2}}, {}},  // its own process
+        Case{3, 1, {Kind::kGone, {2}}, {}},  // the rank hosts the store itself
         Case{3, -1, {Kind::kGone, {2}}, {}}, Case{3, 0, {Kind::kLied, {2}, "noise"}, {2}},
         Case{3, 0, {Kind::kGaveUp, {1}, "full"}, {1}}, Case{2, -1, {Kind::kGone, {0}}, {0}},
         Case{2, -1, {Kind::kTimedOut, {}}, {0}}}) {

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that have answered, and are called late or gone by others: one alone is not believed.
+// Tests ranks that have answered but are reported as late or disconnected: one report is not
+// enough.
 
 #include "csrc/faults/missed_ranks.hpp"
 
@@ -22,11 +23,11 @@ TEST_CASE("a rank that answers is late if two say so, and is named with one that
   CHECK(explain_suspects({0, 1}, {fault_reports, present}, std::chrono::seconds(1)) ==
         "rank 0 says that rank 1 did not answer within 1 s; rank 1 says that it is there");
   CHECK(suspects_of({fault_reports, present, false, {{2, 1}}}, 4) == Ranks{1});
-  CHECK(suspects_of({fault_reports, present, false, {{1, 2}}}, 4).empty());  // it waited itself
+  CHECK(suspects_of({fault_reports, present, false, {{1, 2}}}, 4).empty());  // 1 was waiting too
   fault_reports[3] = {Kind::kTimedOut, {1}};
   CHECK(suspects_of({fault_reports, present}, 4) == Ranks{1});
   const FaultReports of_two = {{0, {Kind::kTimedOut, {1}}}};
-  CHECK(suspects_of({of_two, {{1, Presence::kHere}}}, 2) == Ranks{1});  // nobody else could say so
+  CHECK(suspects_of({of_two, {{1, Presence::kHere}}}, 2) == Ranks{1});  // no other rank can confirm
 }
 
 TEST_CASE("a rank that judges closes its connections, so one that is gone then may have") {
@@ -46,10 +47,10 @@ TEST_CASE("a rank that waited itself is not late, though it fails after the verd
 }
 
 TEST_CASE("a rank that waited itself is not late, though it fails before it can answer") {
-  // Rank 2 kept rank 1 waiting, closed its connection, and says that it waits for rank 1.
+  // Rank 2 kept rank 1 waiting, closed its connection, and claims that it waits for rank 1.
   Statements words{{{0, {Kind::kTimedOut, {1}}}, {1, {Kind::kGone, {2}}}}, {}};
   words.add(2, {Presence::kWaits, 1});
-  CHECK(suspects_of(words, 3) == Ranks{1});  // as one that has woken up late
+  CHECK(suspects_of(words, 3) == Ranks{1});  // like a rank that has woken up late
   words.fault_reports[1].has_waited = true;
   CHECK(suspects_of(words, 3).empty());
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The answers of the thread beside a communicator's own, when other ranks judge.
+// Tests the answers that a communicator's monitor thread writes to the store when other ranks fail.
 
 #include <algorithm>
 #include <byzccl/local_transport.hpp>
@@ -22,10 +22,10 @@ namespace {
 using std::chrono::milliseconds;
 using Doing = Waits::State::Doing;
 
-constexpr milliseconds kTimeout{2000};  // so it looks ten times a second
-constexpr milliseconds kLooks{1000};    // some of them
+constexpr milliseconds kTimeout{2000};  // the monitor polls ten times a second
+constexpr milliseconds kLooks{1000};    // the time for several polls
 
-/// Counts the answers and the questions of a rank, and may be out of reach.
+/// Counts a rank's reads and writes, and can simulate a slow or unreachable store.
 class CountingStore final : public Store {
  public:
   explicit CountingStore(Store& inner) : inner_(inner) {}
@@ -46,7 +46,7 @@ class CountingStore final : public Store {
   int puts{0};
   int gets{0};
   bool is_lost{false};
-  milliseconds hiccup{};  ///< of the next question
+  milliseconds hiccup{};  ///< delays the next get()
 
  private:
   Store& inner_;
@@ -97,7 +97,7 @@ TEST_CASE("a rank says for which one it has waited for half of the time limit") 
   for (const bool judged : {false, true}) {
     const test::Simulation simulation(1);
     Rank rank;
-    // After a verdict that one may be late because it judges.
+    // After a verdict, the awaited rank may be late because it is handling the failure.
     if (judged) rank.ends[2]->store().put("byzccl/verdict", "2 \nrank 2 gave up");
     FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
     const Waits::Scope waits(rank.waits, 0);
@@ -120,7 +120,7 @@ TEST_CASE("a rank that could not answer accepts a verdict only if another failed
     rank.ends[2]->store().put("byzccl/verdict", "1 \nrank 1 did not answer");
     if (has_failed) announce(*rank.ends[0], "out of memory");
     pause_for(kLooks);
-    announce(*rank.ends[0], "out of memory");  // a planted verdict does not come true later
+    announce(*rank.ends[0], "out of memory");  // must not validate a planted verdict afterwards
     pause_for(kLooks);
     CHECK(failure_watch.verdict_while_stopped().has_value() == has_failed);
     CHECK(rank.answer().has_value() == !has_failed);
@@ -163,7 +163,7 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   pause_for(for_long ? kTimeout * 6 / 10 : kTimeout * 4 / 10);
   CHECK_FALSE(rank.answer().has_value());
   announce(*rank.ends[2], "out of memory");
-  pause_for(3 * look_pause(kTimeout));  // as long as those who judge give it
+  pause_for(3 * look_pause(kTimeout));  // the time that failed ranks allow for an answer
   const bool is_at_work =
       doing == Doing::kPosts || (doing != Doing::kWaits && stage == Stage::kLeaving);
   CHECK(rank.answer().has_value() == !(for_long && is_at_work));
@@ -181,7 +181,7 @@ TEST_CASE("a store that is out of reach is left alone") {
   CHECK(rank.answer() == std::nullopt);
 }
 
-/// The worker waits for one message after the other, each for `wait`.
+/// Simulates a worker that waits for a series of messages, each for `wait`, for `time` in total.
 void get_on(Rank& rank, milliseconds wait, Clock::duration time) {
   const Deadline end = Clock::now() + time;
   while (Clock::now() < end) {
@@ -226,10 +226,10 @@ TEST_CASE("the time in which a process was stopped is no waiting") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
-  failure_watch.stop();  // it has not looked since
+  failure_watch.stop();  // the monitor does not poll from here on
   get_on(rank, kTimeout, kTimeout);
   CHECK_FALSE(failure_watch.has_waited_long());
-  CHECK_FALSE(failure_watch.has_waited_long());  // nor after it has noticed
+  CHECK_FALSE(failure_watch.has_waited_long());  // nor after the monitor has noticed the stop
 }
 
 TEST_CASE("while nobody fails, a rank asks the store once a look at most, and writes nothing") {
@@ -251,7 +251,7 @@ TEST_CASE("a rank answers in time, however often its worker turns to something e
       FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
       get_on(rank, wait, before * wait);
       announce(*rank.ends[2], "out of memory");
-      get_on(rank, wait, 3 * look);  // as long as those who judge give it
+      get_on(rank, wait, 3 * look);  // the time that failed ranks allow for an answer
       CHECK(rank.answer().has_value());
     }
   }

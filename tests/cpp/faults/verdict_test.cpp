@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The forms that a verdict on the store can have, and when a rank does not believe it.
+// Tests the text form of verdicts on the store, and when a rank rejects a verdict.
 
 #include "csrc/faults/verdict.hpp"
 
@@ -47,7 +47,7 @@ TEST_CASE("a verdict prints, whatever bytes are in the store") {
   CHECK(printable("\xff\xfe\x80") == "???");
   CHECK(printable("\xc0\xaf\xe0\x80\xaf") == "?????");  // overlong
   CHECK(printable("\xed\xa0\x80") == "???");            // a surrogate
-  CHECK(printable("\xed\xbf\xbf") == "???");            // the last one
+  CHECK(printable("\xed\xbf\xbf") == "???");            // the last surrogate
   CHECK(printable("\xf4\x90\x80\x80") == "????");       // above U+10FFFF
   const auto verdict = parse_verdict("1 \n\x1b[31mrank 1\xe9\n", 2);
   REQUIRE(verdict.has_value());
@@ -86,13 +86,12 @@ TEST_CASE("words too long for the store are cut between characters, and not lost
 TEST_CASE("a rank believes a verdict that somebody's words are a reason for") {
   const FaultReports fault_reports = {{0, {Kind::kGone, {3}}}, {1, {Kind::kTimedOut, {0, 3}}}};
   CHECK(agrees({{3}, ""}, {fault_reports, {}}, 0));
-  CHECK(
-      agrees({{3}, ""}, {fault_reports, {}}, 1));  // rank 0 has written, so it is a victim as well
+  CHECK(agrees({{3}, ""}, {fault_reports, {}}, 1));  // rank 0 has reported, so it is a victim too
   FaultReports lied = {{0, {Kind::kGone, {1}}}, {1, {Kind::kLied, {2}, "noise"}}};
   CHECK(agrees({{1, 2}, ""}, {lied, {}}, 0));
   lied[3] = {Kind::kLied, {2}, "noise"};
   CHECK(agrees({{2}, ""}, {lied, {}}, 0));
-  CHECK(agrees({{1, 2}, ""}, {lied, {}}, 3));  // from before it wrote
+  CHECK(agrees({{1, 2}, ""}, {lied, {}}, 3));  // a verdict from before rank 3's report
   const FaultReports left = {{0, {Kind::kGone, {1}}}, {1, {Kind::kGaveUp, {1}, "out of memory"}}};
   CHECK(agrees({{1}, ""}, {left, {}}, 0));
   const FaultReports ring = {{4, {Kind::kGone, {3}, "", true}}, {5, {Kind::kGone, {4}}}};
@@ -102,25 +101,26 @@ TEST_CASE("a rank believes a verdict that somebody's words are a reason for") {
   const FaultReports two = {{0, {Kind::kContradicted, {2, 5}, "a"}},
                             {1, {Kind::kContradicted, {2, 3, 4}, "b"}},
                             {3, {Kind::kContradicted, {2, 5}, "c"}}};
-  CHECK(agrees({{2, 5}, "a"}, {two, {}}, 1));  // it found another one, and both lead to a liar
-  CHECK(agrees({{}, ""}, {two, {}}, 1));       // it does not miss those that are silent
+  // Rank 1 saw another contradiction, but both contain a malicious rank.
+  CHECK(agrees({{2, 5}, "a"}, {two, {}}, 1));
+  CHECK(agrees({{}, ""}, {two, {}}, 1));  // rank 1 is not waiting for the silent ranks
 }
 
 TEST_CASE("a rank does not believe a verdict that contradicts what it saw") {
   const FaultReports fault_reports = {{0, {Kind::kGone, {3}}}, {1, {Kind::kGone, {3}}}};
-  CHECK_FALSE(agrees({{2}, ""}, {fault_reports, {}}, 0));     // nobody says so, and 3 is spared
-  CHECK_FALSE(agrees({{2, 3}, ""}, {fault_reports, {}}, 0));  // nobody says so of 2
+  CHECK_FALSE(agrees({{2}, ""}, {fault_reports, {}}, 0));     // 2 is not accused, and 3 is spared
+  CHECK_FALSE(agrees({{2, 3}, ""}, {fault_reports, {}}, 0));  // no report accuses 2
   CHECK_FALSE(agrees({{}, ""}, {fault_reports, {}}, 0));
   const FaultReports lied = {
       {0, {Kind::kLied, {2}, "noise"}}, {1, {Kind::kGone, {0}}}, {2, {Kind::kGone, {1}}}};
   CHECK_FALSE(agrees({{1}, ""}, {lied, {}}, 0));
-  CHECK_FALSE(agrees({{2}, ""}, {lied, {}}, 1));  // 0 alone says so
+  CHECK_FALSE(agrees({{2}, ""}, {lied, {}}, 1));  // only rank 0 accuses 2
   const FaultReports left = {{0, {Kind::kLied, {2}, "noise"}},
                              {1, {Kind::kGaveUp, {1}, "no time"}}};
-  CHECK_FALSE(agrees({{1}, ""}, {left, {}}, 0));  // that is true, but spares the liar
+  CHECK_FALSE(agrees({{1}, ""}, {left, {}}, 0));  // true, but it spares the violator
   Statements silent{{{0, {Kind::kGone, {3}, "", true}}}, {}};
   CHECK(agrees({{2, 3}, ""}, silent, 0));
-  silent.early = true;  // rank 2 may live, and not have had the time to say so
+  silent.early = true;  // rank 2 may be alive, and not have had time to answer
   CHECK_FALSE(agrees({{2, 3}, ""}, silent, 0));
   const FaultReports framed = {{0, {Kind::kGone, {2}}}, {2, {Kind::kTimedOut, {1}}}};
   CHECK(agrees({{1}, ""}, {framed, {}}, 0));
@@ -137,9 +137,9 @@ TEST_CASE("a rank that has yet to speak is not believed to be lost because one o
   const FaultReports fault_reports = {{0, {Kind::kGone, {3}}}, {3, {Kind::kTimedOut, {1}}}};
   Statements words{fault_reports, {}, true};
   CHECK_FALSE(agrees({{1}, ""}, words, 0));
-  words.early = false;  // by now it would have answered
+  words.early = false;  // rank 1 would have answered by now
   CHECK(agrees({{1}, ""}, words, 0));
-  words.present[1] = Presence::kHere;  // it has
+  words.present[1] = Presence::kHere;  // rank 1 has answered
   CHECK_FALSE(agrees({{1}, ""}, words, 0));
   CHECK(agrees({{1, 3}, ""}, words, 0));
 }
@@ -149,7 +149,7 @@ TEST_CASE("a late rank gets the time to answer, however many have waited for it"
   CHECK_FALSE(agrees({{1}, ""}, words, 0));
   words.early = false;
   CHECK(agrees({{1}, ""}, words, 0));
-  // One that lives closes no connection before it has spoken.
+  // A live rank writes its report before it closes any connection.
   CHECK(agrees({{1}, ""}, {{{0, {Kind::kGone, {1}}}}, {}, true}, 0));
   const FaultReports two = {
       {0, {Kind::kGone, {2}}}, {2, {Kind::kGone, {1}}}, {3, {Kind::kGone, {1}}}};
@@ -190,9 +190,9 @@ TEST_CASE("a rank that closed its connections after a verdict is not lost") {
 
 TEST_CASE("a rank that is named itself believes it only where another rank has a reason") {
   FaultReports fault_reports = {{0, {Kind::kTimedOut, {1}}}, {1, {Kind::kGone, {0}}}};
-  CHECK_FALSE(agrees({{1}, ""}, {fault_reports, {}}, 1));  // 0 alone says so
+  CHECK_FALSE(agrees({{1}, ""}, {fault_reports, {}}, 1));  // only rank 0 accuses it
   CHECK(agrees({{0, 1}, ""}, {fault_reports, {}}, 1));
-  CHECK(collective::agrees({{1}, ""}, {fault_reports, {}}, 1, 2));  // nobody else could
+  CHECK(collective::agrees({{1}, ""}, {fault_reports, {}}, 1, 2));  // no other rank can confirm
   fault_reports[2] = {Kind::kTimedOut, {1}};
   CHECK(agrees({{1}, ""}, {fault_reports, {}}, 1));
   fault_reports.erase(2);
@@ -200,7 +200,7 @@ TEST_CASE("a rank that is named itself believes it only where another rank has a
   CHECK_FALSE(agrees({{1}, ""}, {fault_reports, {}}, 1));
   fault_reports = {{0, {Kind::kGone, {2}}}, {1, {Kind::kGone, {0}}}};
   CHECK_FALSE(agrees({{1}, ""}, {fault_reports, {}}, 1));
-  // It cannot know what became of its messages on their way, but it knows what it did itself.
+  // A rank cannot know what happened to its messages in transit, but it knows what it did itself.
   fault_reports = {{0, {Kind::kLied, {1}, "noise"}}, {1, {Kind::kGone, {0}}}};
   CHECK_FALSE(agrees({{1}, ""}, {fault_reports, {}}, 1));
   CHECK(agrees({{0, 1}, ""}, {fault_reports, {}}, 1));

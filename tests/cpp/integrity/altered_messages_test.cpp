@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": messages that are altered on their way come again or name their link.
+// Tests integrity="checked": a message that is corrupted in transit is sent again, or the call
+// fails and blames the link.
 
 #include <cstddef>
 #include <deque>
@@ -53,11 +54,11 @@ Wrap over_link(int from, int to, Channel channel, std::function<bool(int message
   };
 }
 
-/// Messages from rank 1 to rank 2, in their order.
+/// Messages from rank 1 to rank 2, in order.
 using Messages = std::map<Part, std::deque<Bytes>>;
 
-/// In place of its messages to rank 2 rank 1 sends those of `earlier`, as long as there are any.
-/// Its own go to `meant`.
+/// Rank 1 sends rank 2 the messages in `earlier` instead of its own, as long as any are left. Its
+/// own messages are recorded in `meant`.
 Wrap repeating(Messages& earlier, Messages& meant) {
   const auto strike = [&](FaultyTransport& rank, Letter letter) {
     if (letter.peer == 2) {
@@ -113,7 +114,7 @@ TEST_CASE("a message that is altered on its way comes again") {
 
 TEST_CASE("a digest that is altered on its way comes again with its message") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const int first = algorithm == Algorithm::kRing ? 1 : 0;  // a ring says first what has arrived
+  const int first = algorithm == Algorithm::kRing ? 1 : 0;  // a ring first confirms the arrival
   const auto wrap = over_link(1, 2, Channel::kDigests, [=](int sent) { return sent == first; });
   const Outcome outcome = reduce_over(wrap, algorithm, "mda(f=1)");
   for (const Fate& fate : outcome.fates) {
@@ -135,12 +136,12 @@ TEST_CASE("messages of an earlier communicator do not fit, though step and place
     return before(rank, std::move(end), x);
   };
   reduce_over(with_other_vector, algorithm, "mean");
-  if (!all) {  // its vector with the digest
+  if (!all) {  // replay only the vector and its checksum
     earlier = {{Part::kOwn, earlier.at(Part::kOwn)},
                {Part::kDigest, {earlier.at(Part::kDigest).front()}}};
   }
   Messages meant;
-  const Outcome outcome =  // other random numbers come from another seed
+  const Outcome outcome =  // another seed gives other nonces
       reduce_over(repeating(earlier, meant), algorithm, "mean", Integrity::kChecked, 2);
   for (const Fate& fate : outcome.fates) {
     CAPTURE(fate.message);
@@ -154,7 +155,7 @@ TEST_CASE("messages of an earlier communicator do not fit, though step and place
 }
 
 TEST_CASE("a link that alters a receipt is named by all") {
-  // Whoever sent the message cannot know whether it is to come again.
+  // The sender cannot know whether it has to send the message again.
   const auto wrap = over_link(1, 2, Channel::kDigests, [](int message) { return message == 1; });
   check_link(reduce_over(wrap, Algorithm::kSharded, "mean"), "a receipt came that is none");
 }

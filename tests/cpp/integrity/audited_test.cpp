@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// integrity="audited": an owner that gives all ranks the same wrong result is found.
+// Tests integrity="audited": an owner that sends all ranks the same wrong result is detected.
 
 #include <algorithm>
 #include <cmath>
@@ -38,8 +38,8 @@ using Alter = std::function<void(std::span<std::byte> message)>;
 
 void flip_bit(std::span<std::byte> message) { message[2] ^= std::byte{1}; }
 
-/// Alters what the rank is about to send, in its own memory: all ranks get the same, and its digest
-/// fits.
+/// Alters outgoing data in the rank's own memory, so all ranks get the same bytes and the checksums
+/// match.
 class WrongWork final : public test::PassingTransport {
  public:
   WrongWork(std::shared_ptr<Transport> inner, Bytes&, Content content, Alter alter = flip_bit)
@@ -47,7 +47,7 @@ class WrongWork final : public test::PassingTransport {
 
   std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
                                     const ContentTag& tag) override {
-    // The first peer to whom it goes.
+    // Alter the data once, before it goes to the first peer.
     if (tag.content == content_ && peer == (rank() + 1) % size()) {
       alter_({static_cast<std::byte*>(const_cast<void*>(data)), bytes});
     }
@@ -59,10 +59,10 @@ class WrongWork final : public test::PassingTransport {
   const Alter alter_;
 };
 
-/// Its memory alters columns of rank 0 once they have come in and their digest fitted.
+/// Simulates faulty memory: corrupts rank 0's columns after their checksum has been verified.
 class BadMemory final : public test::PassingTransport {
  public:
-  /// @param digests  of its own columns, which it sends before it has verified others
+  /// @param digests  the number of checksums that the rank sends before it verifies those of others
   BadMemory(std::shared_ptr<Transport> inner, Bytes&, int digests)
       : PassingTransport(std::move(inner)), digests_(digests) {}
 
@@ -83,16 +83,16 @@ class BadMemory final : public test::PassingTransport {
   int digests_;
 };
 
-/// Changes what it tells others about the audit, with digests that fit.
+/// Changes the audit messages that a rank sends, with matching checksums.
 Wrap false_words(int liar, std::function<void(int peer, Bytes& message)> change) {
   return only_rank<test::FittingLies>(liar, [=](int peer, Content content, Bytes& message) {
     if (content == Content::kHeld) change(peer, message);
   });
 }
 
-/// Accuses `with` in place of the true word.
+/// Replaces a rank's audit finding with an accusation of rank `with`.
 Alter accuse(std::int32_t with) {
-  // The first word says that the rank has its columns.
+  // The first message of this size only confirms that the rank has the columns.
   return [=, words = 0](std::span<std::byte> message) mutable {
     if (message.size() == sizeof with && words++ == 1) {
       std::memcpy(message.data(), &with, sizeof with);
@@ -104,7 +104,7 @@ void check_all(const Wrap& wrap, const std::string& rule, const std::vector<int>
                const std::string& says) {
   Outcome outcome;
   std::uint64_t seed = 1;
-  do {  // until somebody audits the bad one
+  do {  // until some rank audits the bad one
     outcome = reduce_over(wrap, Algorithm::kSharded, rule, Integrity::kAudited, seed);
   } while (outcome.fates[0].message.empty() && ++seed < 20);
   for (const Fate& fate : outcome.fates) {
@@ -132,7 +132,7 @@ TEST_CASE("an owner that gives all the same wrong sums is named alone") {
 }
 
 TEST_CASE("an owner that combines other columns than it was sent is named with their rank") {
-  // Of a sum the witness gets some as well.
+  // For a weighted sum, the owner also sends columns to its witness.
   for (const auto& [rule, digests] : {std::pair("median", 3), std::pair("mda(f=1)", 4)}) {
     check_all(only_rank<BadMemory>(kOwner, digests), rule, {0, kOwner},
               "rank 2 combined other columns of rank 0 than rank 0 says that it sent");
@@ -140,7 +140,7 @@ TEST_CASE("an owner that combines other columns than it was sent is named with t
 }
 
 TEST_CASE("a rank that accuses an honest owner is named with it") {
-  // By the seed, rank 1 audits one or another.
+  // The seed decides which owner rank 1 audits.
   std::set<std::vector<int>> named;
   for (std::uint64_t seed = 1; seed < 10; ++seed) {
     const Outcome outcome = reduce_over(only_rank<WrongWork>(1, Content::kHeld, accuse(3)),
@@ -204,8 +204,8 @@ TEST_CASE("a rank that reveals another number than it had committed itself to is
             "rank 1 broke the protocol: it reveals other numbers than it had committed itself to");
 }
 
-// The last rank owns all columns of so short a vector. Rank 1 accuses whichever rank it audits, and
-// the error names that rank.
+// The last rank owns all columns of such a short vector. Rank 1 accuses whichever rank it audits,
+// and the error names that rank.
 TEST_CASE("ranks that own no columns are audited as well") {
   const std::int64_t d = GENERATE(1, 2);
   std::set<std::string> audited;
@@ -245,7 +245,7 @@ TEST_CASE("an audit accuses no honest rank that owns no columns") {
   });
 }
 
-// Of so short a vector the last rank owns all. It alters the columns that rank 0 gets.
+// The last rank owns all of such a short vector. It alters the columns that rank 0 gets.
 TEST_CASE("a wrong result that one rank gets is found when that rank audits its owner") {
   constexpr int kLast = kRanks - 1;
   const bool scatters = GENERATE(false, true);
@@ -272,13 +272,13 @@ TEST_CASE("a wrong result that one rank gets is found when that rank audits its 
     });
   }
   CAPTURE(found);
-  CHECK((found >= 4 && found <= 16));  // one time in n - 1
+  CHECK((found >= 4 && found <= 16));  // the probability is 1 / (n - 1)
 }
 
 TEST_CASE("a lying owner is caught after as many calls as the guide says") {
   constexpr double kRate = 0.2;
   constexpr int kGroups = test::kInstrumented ? 20 : 200;
-  const int f = GENERATE(1, 2);  // the second one is an accomplice, and accuses nobody
+  const int f = GENERATE(1, 2);  // the second malicious rank is an accomplice that never accuses
   const Alter keep_quiet = [](std::span<std::byte> message) {
     if (message.size() == sizeof(std::int32_t)) std::ranges::fill(message, std::byte{0xff});
   };

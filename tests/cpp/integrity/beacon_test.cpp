@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Random numbers that ranks draw together: no rank can choose them.
+// Tests the random beacon: ranks draw numbers together, and no single rank can choose them.
 
 #include <barrier>
 #include <byzccl/byzccl.hpp>
@@ -22,11 +22,11 @@ constexpr int kRanks = 3;
 
 struct Draws {
   std::vector<Beacon::Numbers> secrets = std::vector<Beacon::Numbers>(kRanks);  ///< by rank
-  std::vector<Beacon::Numbers> all = secrets;  ///< as each rank has them
+  std::vector<Beacon::Numbers> all = secrets;  ///< the result on each rank
   std::vector<std::string> errors = std::vector<std::string>(kRanks);
 };
 
-/// @param parrot  says what rank 0 says, in place of its own; -1: nobody does
+/// @param parrot  a rank that repeats rank 0's messages instead of its own; -1: none
 Draws draw(int parrot) {
   Draws draws;
   const CommunicatorOptions options;

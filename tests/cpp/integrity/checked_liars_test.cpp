@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": ranks that give others different bytes, with digests that fit, are named.
+// Tests integrity="checked": a rank that sends different bytes to different peers is blamed, even
+// if its checksums match.
 
 #include <algorithm>
 #include <cstddef>
@@ -30,7 +31,8 @@ using test::checked::only_rank;
 using test::checked::Outcome;
 using test::checked::reduce_over;
 
-/// In a ring, tells rank 3 of another vector than the others, and sends it that one when asked.
+/// In a ring, sends rank 3 the checksum of a different vector, and that vector when asked to
+/// resend.
 class TwoFaced final : public test::PassingTransport {
  public:
   TwoFaced(std::shared_ptr<Transport> inner, Bytes&) : PassingTransport(std::move(inner)) {}
@@ -39,7 +41,7 @@ class TwoFaced final : public test::PassingTransport {
                                     const ContentTag& tag) override {
     const auto* const begin = static_cast<const std::byte*>(data);
     Bytes message(begin, begin + bytes);
-    // It is no neighbour: its own vector goes there only if it is asked for again.
+    // Rank 3 is not a neighbour, so this rank's vector goes there directly only when it is resent.
     if (peer == 3 && tag.content == Content::kOwn && !lied_) {
       message[2] ^= std::byte{1};
       lied_ = true;
@@ -113,7 +115,7 @@ TEST_CASE("ranks that were told different digests repair nothing, and wait for n
   constexpr int kLiar = 2;
   const auto lie = [](int peer, Content content, Bytes& message) {
     if (content == Content::kCombined && peer == 0) message[2] ^= std::byte{1};
-    // Rank 1 hears that the liar needs shard 1 again, which would come from there.
+    // Tell rank 1 that the malicious rank needs shard 1 again, which rank 1 would have to send.
     constexpr std::size_t kDigest = sizeof(integrity::Digest);
     if (content == Content::kHeld && peer == 1 && message.size() == 2 * kRanks * kDigest) {
       message[(kRanks + 1) * kDigest] ^= std::byte{1};

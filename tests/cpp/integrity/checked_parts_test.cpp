@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked" and "audited" where vectors lie in parts, on several ranks each: what goes
-// wrong among some ranks is repaired there, or fails the call on all.
+// Tests integrity="checked" and "audited" for vectors that are split into parts on several ranks. A
+// fault in one subgroup is repaired there, or fails the call on all ranks.
 
 #include <algorithm>
 #include <cstddef>
@@ -32,7 +32,7 @@ using test::checked::Wrap;
 
 constexpr int kParts = 3;
 
-/// kRanks vectors in kParts parts each.
+/// Reduces kRanks vectors of kParts parts each.
 Outcome reduce_over(const Wrap& wrap, Algorithm algorithm, const std::string& rule,
                     Integrity integrity = Integrity::kChecked, std::uint64_t seed = 1) {
   return test::checked::reduce_over(wrap, algorithm, rule, integrity, seed, {.parts = kParts});
@@ -88,12 +88,12 @@ Wrap over_link(int from, int to, std::function<bool(int message)> alters) {
   };
 }
 
-/// Tells some ranks something else than others, with digests that fit.
+/// Makes `rank` send different payloads to different peers, with matching checksums.
 Wrap liar(int rank, FittingLies::Change change) {
   return only_rank<FittingLies>(rank, std::move(change), kParts);
 }
 
-/// Alters its shard of the result before it goes to all.
+/// Alters its shard of the result before sending it to the other ranks.
 class WrongOwner final : public test::PassingTransport {
  public:
   WrongOwner(std::shared_ptr<Transport> inner, Bytes&) : PassingTransport(std::move(inner)) {}
@@ -123,7 +123,7 @@ TEST_CASE("among ranks with parts a message that is altered on its way comes aga
           concat("the link from rank 4 to rank ", to, " has altered a message");
       const bool told = std::any_of(outcome.warnings.begin(), outcome.warnings.end(),
                                     [&](const auto& text) { return text.starts_with(link); });
-      // The sums of a vector's parts travel in one message.
+      // The ranks of one vector exchange their sums in a single message.
       CHECK((told || altered > 0));
       CHECK((to == 7 || told == (altered == 0)));
     }
@@ -142,7 +142,7 @@ TEST_CASE("a link that always alters is named by the ranks of all parts") {
 
 TEST_CASE("among ranks with parts who got another shard than most gets the right one") {
   const std::string rule = GENERATE("mean", "mda(f=1)");
-  // In its result, and no more when it sends that again.
+  // Corrupt the result only the first time, not when it is sent again.
   const auto lie = [was = Content::kOwn, results = 0](int peer, Content content,
                                                       Bytes& message) mutable {
     if (content == Content::kCombined && was != content) ++results;
@@ -199,7 +199,7 @@ TEST_CASE("false sums of one round are not blamed on those who make the next rou
   const int deceived = GENERATE(3, 4, 5);
   if (bad == deceived) return;
   CAPTURE(to_text(algorithm), bad, deceived);
-  // With norms that are far too large the deceived rank clips other vectors than the others do.
+  // The false norms are far too large, so the deceived rank clips other vectors than its peers do.
   const auto lie = [=](int peer, Content content, Bytes& message) {
     if (content == Content::kSums && peer == deceived) message[7] ^= std::byte{0x10};
   };
@@ -212,7 +212,7 @@ TEST_CASE("a rank that tells those with the same part different sums is named by
   const auto lie = [](int peer, Content content, Bytes& message) {
     if (content == Content::kSums && peer == 1) message.front() ^= std::byte{1};
   };
-  // Whoever comes first, nobody takes rank 1 for a liar because it passes on what it was told.
+  // In no schedule may rank 1 be blamed alone for passing on what it received.
   for (std::uint64_t seed = 0; seed < 10; ++seed) {
     check_all(reduce_over(liar(4, lie), Algorithm::kSharded, "mda(f=1)", Integrity::kChecked, seed),
               {1, 4}, "what rank 4 tells all others is not the same on all ranks");

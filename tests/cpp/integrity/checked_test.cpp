@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked" changes no result. What it finds has tests of its own.
+// Checks that integrity checks do not change any result. Other tests cover what they detect.
 
 #include <cstddef>
 #include <string>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": ranks that have another result than most get the right one.
+// Tests integrity="checked": a rank whose result differs from the majority's is repaired.
 
 #include <cstddef>
 #include <cstdint>
@@ -45,7 +45,7 @@ void check_healed(const Outcome& outcome, const std::string& rule, const Healed&
   }
 }
 
-/// Sends the first `victims` ranks another result so often, and then the right one.
+/// Sends a wrong result to the first `victims` ranks `times` times, and then the right one.
 Wrap lying_owner(int victims, int times) {
   return only_rank<FittingLies>(
       kLiar, [=, began = false, lies = 0](int peer, Content content, Bytes& message) mutable {
@@ -74,7 +74,7 @@ class BadMemory final : public test::PassingTransport {
   int times_;
 };
 
-/// Says in each receipt that it sees no difference.
+/// Claims in every receipt that it sees no difference between the results.
 class Denier final : public test::PassingTransport {
  public:
   explicit Denier(std::shared_ptr<Transport> inner)
@@ -95,7 +95,7 @@ class Denier final : public test::PassingTransport {
     const integrity::Digester digest(0);
     const std::uint64_t nonce = test::nonce_of(headers_[static_cast<std::size_t>(peer)]);
     const auto says = [&](std::uint64_t delivery, std::uint64_t word) {
-      const std::uint64_t words[] = {1, word};  // of the first try
+      const std::uint64_t words[] = {1, word};  // 1: the first attempt
       const std::uint64_t number = nonce + delivery * static_cast<std::uint64_t>(size());
       return digest(number + static_cast<std::uint64_t>(peer), words, sizeof words);
     };
@@ -106,14 +106,14 @@ class Denier final : public test::PassingTransport {
   }
 
  private:
-  std::vector<const void*> headers_;  // of the peers
+  std::vector<const void*> headers_;  // the header of each peer
 };
 
 }  // namespace
 
 TEST_CASE("a rank that got another shard than most gets the right one") {
   const std::string rule = GENERATE("mean", "median", "mda(f=1)");
-  // The owner repeats its lie: then the shard comes from another rank.
+  // If the owner sends the wrong shard twice, another rank resends it.
   const int times = GENERATE(1, 2);
   CAPTURE(rule, times);
   const Outcome outcome = reduce_over(lying_owner(1, times), Algorithm::kSharded, rule);
@@ -153,7 +153,7 @@ TEST_CASE("several shards are healed at once, each on the ranks that need it") {
     };
     return std::make_shared<FittingLies>(std::move(end), x, lie);
   };
-  const auto seed = GENERATE(range<std::uint64_t>(1, 9));  // a rank may send before it is healed
+  const auto seed = GENERATE(range<std::uint64_t>(1, 9));  // a rank may send before it is repaired
   const Outcome outcome =
       reduce_over(both, Algorithm::kSharded, "median", Integrity::kChecked, seed);
   for (const Fate& fate : outcome.fates) {
@@ -209,7 +209,7 @@ TEST_CASE("in a ring three ranks at most repair another one, and are named with 
 }
 
 TEST_CASE("in a ring a rank that denies that results differ is named with those who have others") {
-  // As if rank 1 had passed on another vector, with a digest that fits.
+  // The effect is as if rank 1 had forwarded a different vector with a matching checksum.
   const int last = GENERATE(2, 3);
   const Wrap wrap = [=](int rank, std::shared_ptr<Transport> end,
                         Bytes& x) -> std::shared_ptr<Transport> {
@@ -254,7 +254,7 @@ TEST_CASE("a rank that tells one rank alone that it has another result makes nob
     }
   };
   const Outcome outcome = reduce_over(only_rank<FittingLies>(1, tell), Algorithm::kSharded, "mean");
-  CHECK(outcome.fates[0].suspects == std::vector<int>{0, 1, 3});  // nobody confirms what it saw
+  CHECK(outcome.fates[0].suspects == std::vector<int>{0, 1, 3});  // no rank confirms 0's report
   for (const int other : {2, 3}) {
     CHECK(outcome.fates[static_cast<std::size_t>(other)].x == expected("mean"));
   }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The digests of messages. The known answers are those of tests/python/support/message_digest.py,
-// which follows the definition in plain integers.
+// Tests message checksums. The expected values come from tests/python/support/message_digest.py,
+// which implements the definition with plain integers.
 
 #include <cstddef>
 #include <cstdint>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Random projections: linear, unbiased, and as exact as rounding_bound() says.
+// Tests that random projections are linear and unbiased, and how often they miss an error.
 
 #include <cmath>
 #include <cstdint>
@@ -59,7 +59,7 @@ TEST_CASE("an error of a hundred bounds is missed no more often than is said") {
   int missed = 0;
   constexpr int kSeeds = 10'000;
   for (int seed = 0; seed < kSeeds; ++seed) {
-    const std::vector<double> error(kColumns, 12.5);  // of norm 100
+    const std::vector<double> error(kColumns, 12.5);  // its norm is 100
     missed += std::fabs(project(static_cast<std::uint64_t>(seed), error).along) <= 1;
   }
   CHECK(missed > 0);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": in a ring neither a relay nor a vector's own rank can pass another vector
-// for it, however well it knows the digest.
+// Tests integrity="checked" in a ring: neither a relay nor a vector's source can substitute another
+// vector, even if it can construct checksum collisions.
 
 #include <algorithm>
 #include <chrono>
@@ -35,12 +35,13 @@ using test::checked::kRanks;
 using test::checked::Outcome;
 using test::checked::reduce_over;
 
-/// Added to the bits of every other element of a vector of ones, these leave its digest as it is,
-/// if the seed is 0: the public seed of step 0. Lattice reduction finds such numbers in a moment.
+/// Adding these to the bits of every other element of a vector of ones leaves its checksum
+/// unchanged if the seed is 0, the public seed of step 0. Lattice reduction finds such numbers
+/// quickly.
 constexpr std::int32_t kChanges[] = {-428146, 338783,  837167, -506848, 907190,
                                      -585304, -431606, 39658,  -198626, 20002};
 
-/// Elements of float32 that a vector begins with.
+/// The first float32 elements of a vector: ones, or the colliding values if `changed`.
 Bytes ones(bool changed) {
   std::vector<std::int32_t> bits(2 * std::size(kChanges), 0x3f800000);
   for (std::size_t i = 0; changed && i < std::size(kChanges); ++i) bits[2 * i] += kChanges[i];
@@ -59,7 +60,7 @@ struct Ring {
   bool secrets_are_zero = false;
 };
 
-/// Each rank sends by its own plan. The vector of rank 0 begins with ones.
+/// Runs a ring in which each rank follows plan_of(rank). Rank 0's vector begins with ones.
 template <class PlanOf>
 Outcome reduce_in_ring(const PlanOf& plan_of, const Ring& ring = {}) {
   const auto wrap = [&](int rank, std::shared_ptr<Transport> end, Bytes& x) {
@@ -71,7 +72,7 @@ Outcome reduce_in_ring(const PlanOf& plan_of, const Ring& ring = {}) {
                      {.parts = ring.parts});
 }
 
-/// Swaps the ones at the start of a message for the other numbers that have their digest.
+/// Replaces the ones at the start of a message with the colliding values.
 void swap_ones(Letter& letter) {
   const Bytes start = ones(false);
   if (letter.bytes.size() >= start.size() &&
@@ -107,7 +108,7 @@ TEST_CASE("a relay that knows two vectors with the same digest cannot pass one f
 TEST_CASE("a relay that waits hears no seed before it has passed everything on") {
   const int relay = GENERATE(range(0, kRanks));
   std::set<std::uint64_t> seeds;
-  int passed_on_since = 0;  // the first seed was told
+  int passed_on_since = 0;  // messages relayed after the first seed was revealed
   const auto plan_of = [&](int rank) {
     return FaultPlan{.strike = [&, rank](FaultyTransport& from, Letter letter) {
       if (letter.part() == Part::kRelayed) {
@@ -153,8 +154,7 @@ TEST_CASE("a rank that sends one other a second vector with the same digest is n
 
 TEST_CASE("where nobody asks again, nobody spends time on SHA-256 of vectors") {
   constexpr std::size_t kHashes = kRanks * sizeof(integrity::Digest);
-  std::vector<Bytes>
-      hashes;  // in each rank's row they stand between what it was told and its result
+  std::vector<Bytes> hashes;  // in each rank's row, they lie between the broadcasts and the result
   const auto listen = [&](FaultyTransport& rank, Letter letter) {
     if (letter.part() == Part::kHeld && letter.bytes.size() > 2 * kHashes) {
       hashes.emplace_back(letter.bytes.begin() + kHashes, letter.bytes.begin() + 2 * kHashes);
@@ -168,7 +168,7 @@ TEST_CASE("where nobody asks again, nobody spends time on SHA-256 of vectors") {
 TEST_CASE("a rank that tells one other alone that it has asked again is named with it") {
   constexpr int kLiar = 3;
   constexpr int kDeceived = 1;
-  // At the first try, for the first message of that rank, whose nonce is 0.
+  // The receipt for the first attempt at kDeceived's first message. That rank's nonce is 0.
   const auto receipt = [](std::uint64_t says) {
     const std::uint64_t words[] = {1, says};
     const integrity::Digest digest = integrity::Digester(0)(kDeceived, words, sizeof words);

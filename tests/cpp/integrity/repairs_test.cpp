@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The plan by which ranks send bytes again when their results differ.
+// Tests the repair plan, which says who resends bytes to whom when results differ.
 
 #include <cstdint>
 #include <optional>
@@ -17,7 +17,7 @@ using collective::Repairs;
 
 using Planned = std::optional<std::vector<Repair>>;
 
-/// A shard with these numbers as its digest on each rank.
+/// A shard whose checksum on each rank is given by `by_rank`.
 Held held(int sender, const std::vector<std::uint64_t>& by_rank) {
   Held held{"thing", sender, {}};
   for (const std::uint64_t value : by_rank) held.by_rank.push_back({{value, 0}});

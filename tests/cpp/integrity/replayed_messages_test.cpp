@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked": a link that delivers an earlier message once more, with the digest that it
-// had, is found as one that alters messages.
+// Tests integrity="checked": a replayed message is detected like a corrupted one, even if its
+// original checksum is replayed too.
 
 #include <algorithm>
 #include <cstddef>
@@ -27,7 +27,7 @@ constexpr DType kF32 = DType::kFloat32;
 /// The messages from rank 0 to rank 1 on one channel.
 class Line {
  public:
-  /// Puts message `earlier` in the place of message `later`.
+  /// Replaces message number `later` with message number `earlier`.
   void pass(std::span<std::byte> message, int earlier, int later) {
     if (sent_ == earlier) kept_.assign(message.begin(), message.end());
     if (sent_++ != later) return;
@@ -40,13 +40,13 @@ class Line {
   Bytes kept_;
 };
 
-/// Both are of a vector's columns, or of their digests.
+/// The numbers {earlier, later} of the messages that carry a vector's columns, and their checksums.
 struct Replay {
   int payload[2];
   int digests[2];
 };
 
-/// The vectors of two calls after each other, or of two adds of one call, on all ranks.
+/// Reduces two vectors, in two calls or as two buckets of one call, and returns all ranks' results.
 std::vector<Bytes> reduce_twice(bool in_one_step, const Replay& replay,
                                 std::vector<std::string>& warnings) {
   const test::Simulation simulation(1);
@@ -89,8 +89,9 @@ TEST_CASE("a message that comes in place of a later one comes again as it should
   std::vector<std::string> warnings;
   const std::vector<Bytes> right = reduce_twice(in_one_step, {{-1, -1}, {-1, -1}}, warnings);
   CHECK(warnings.empty());
-  // Columns and result of each vector; digest and receipt, and in a call of its own the ranks'
-  // commitments, digests of results with a digest, and a receipt.
+  // Each bucket sends its columns and its result as payload, and a checksum and a receipt. A
+  // separate call adds a commitment, the table of result checksums with its own checksum, and a
+  // receipt.
   const Replay replay{{0, in_one_step ? 2 : 3}, {0, in_one_step ? 2 : 5}};
   CHECK(reduce_twice(in_one_step, replay, warnings) == right);
   CHECK(warnings == std::vector<std::string>{

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A liar would have to know certain numbers to get by with a wrong result. They come from chance,
-// and too late for it.
+// Tests that the secrets which an attacker would need to hide a wrong result are random, and are
+// revealed too late to be useful.
 
 #include <chrono>
 #include <cstddef>
@@ -29,14 +29,14 @@ using test::checked::reduce_over;
 
 /// The secrets that all ranks have sent in one call, in the order of the simulation.
 struct Seen {
-  std::vector<std::uint64_t> seeds;  ///< of witnesses
-  std::vector<std::uint64_t> keys;   ///< of seals
-  int keys_before_columns = 0;       ///< keys that went out before the last columns for an audit
+  std::vector<std::uint64_t> seeds;  ///< the witnesses' seeds
+  std::vector<std::uint64_t> keys;   ///< the seals' keys
+  int keys_before_columns = 0;       ///< keys that were sent before the last columns for an audit
 };
 
 class Spy final : public test::PassingTransport {
  public:
-  /// @param late  holds back the columns that it owes its auditor
+  /// @param late  whether the rank delays the columns that it owes its auditor
   Spy(std::shared_ptr<Transport> inner, Seen& seen, bool late)
       : PassingTransport(std::move(inner)), seen_(seen), late_(late) {}
 
@@ -53,7 +53,7 @@ class Spy final : public test::PassingTransport {
       if (std::exchange(late_, false)) pause_for(std::chrono::seconds(1));
       seen_.keys_before_columns = static_cast<int>(seen_.keys.size());
     }
-    // A seal of one add: its key, and a digest.
+    // The seal of one bucket consists of a key and a checksum.
     if (tag.content == Content::kHeld && bytes == 3 * sizeof(std::uint64_t)) {
       seen_.keys.push_back(first_word(data));
     }
@@ -88,7 +88,7 @@ TEST_CASE("no seed of a witness and no key of a seal is ever used again") {
   for (const std::uint64_t seed : {1, 2, 3}) {
     const Seen seen = audited_call(seed);
     for (const std::vector<std::uint64_t>& secrets : {seen.seeds, seen.keys}) {
-      // A witness tells several ranks one seed; a seal has a key of its own.
+      // A witness sends the same seed to several ranks, whereas each seal has its own key.
       const std::set<std::uint64_t> own(secrets.begin(), secrets.end());
       CHECK(std::ssize(own) >= test::checked::kRanks);
       for (const std::uint64_t secret : own) CHECK(known.insert(secret).second);

@@ -16,7 +16,7 @@ Sha256 digest_of(const std::string& text) { return sha256(std::as_bytes(std::spa
 
 }  // namespace
 
-// The first two are examples of FIPS 180-4, the others are what Python's hashlib makes of them.
+// The first two values are examples from FIPS 180-4. The others come from Python's hashlib.
 TEST_CASE("sha256 gives the published digests, whatever is left for the last block") {
   CHECK(digest_of("abc") == Sha256{0xba7816bf, 0x8f01cfea, 0x414140de, 0x5dae2223, 0xb00361a3,
                                    0x96177a9c, 0xb410ff61, 0xf20015ad});

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Whom ranks name when they should hold the same, and do not.
+// Tests which ranks are blamed when data that should be identical on all ranks differs.
 
 #include <cstdint>
 #include <string>
@@ -14,7 +14,8 @@ namespace {
 using collective::find_split;
 using collective::Held;
 
-/// held[by][about] as small numbers. Behind what ranks have told comes what each made by itself.
+/// held[by][about] is a small number that stands for a checksum. The first columns are for what
+/// each rank broadcast, and any further column is for a result that each rank computed itself.
 std::vector<int> suspects(const std::vector<std::vector<std::uint64_t>>& held) {
   std::vector<Held> all;
   for (std::size_t about = 0; about < held.front().size(); ++about) {
@@ -39,7 +40,7 @@ TEST_CASE("a sender and the one rank that got something else are both suspects")
   CHECK(suspects({{1, 7, 3, 0}, {1, 2, 3, 0}, {1, 2, 3, 0}}) == Ranks{0, 1});
   CHECK(suspects({{1, 2, 7, 4, 0}, {1, 2, 3, 4, 0}, {1, 2, 3, 4, 0}, {1, 2, 3, 4, 0}}) ==
         Ranks{0, 2});
-  // The sender's own word changes nothing.
+  // The sender's own entry makes no difference.
   CHECK(suspects({{1, 2, 7, 4, 0}, {1, 2, 3, 4, 0}, {1, 2, 7, 4, 0}, {1, 2, 3, 4, 0}}) ==
         Ranks{0, 2});
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// integrity="audited": of a weighted sum every shard is checked in every call.
+// Tests integrity="audited": for a weighted sum, a witness checks every shard in every call.
 
 #include <cstddef>
 #include <limits>
@@ -21,8 +21,8 @@ namespace {
 
 using test::Bytes;
 
-/// Alters the result that the rank has combined by a factor, before it goes to the first peer; all
-/// ranks get the same. Counts the columns that ranks hand each other for audits.
+/// Multiplies the rank's shard of the result by a factor before it is sent, so all ranks get the
+/// same wrong shard. Also counts the messages that carry columns for audits.
 class Owner final : public test::PassingTransport {
  public:
   Owner(std::shared_ptr<Transport> inner, int& audits, float factor)
@@ -43,8 +43,9 @@ class Owner final : public test::PassingTransport {
   const float factor_;
 };
 
-/// Sends its witness the right result, with a digest that fits, and all others a wrong one. It
-/// holds the wrong one itself, so that the witness gets that when the ranks compare.
+/// Sends the right result to its witness, with a matching checksum, and a wrong one to all others.
+/// It keeps the wrong one itself, so the witness receives that when the ranks compare their
+/// results.
 class LateLiar final : public test::FittingTransport {
  public:
   using FittingTransport::FittingTransport;
@@ -63,7 +64,7 @@ class LateLiar final : public test::FittingTransport {
   bool has_lied_ = false;
 };
 
-/// Tells witnesses false numbers of three adds.
+/// Reports false projections of three buckets to the witnesses.
 class FalseNumbers final : public test::PassingTransport {
  public:
   explicit FalseNumbers(std::shared_ptr<Transport> inner) : PassingTransport(std::move(inner)) {}
@@ -113,7 +114,7 @@ TEST_CASE("there may be nothing to doubt") {
     communicator.begin(Rule::parse("mean")).finish().wait();
     float x[3] = {std::numeric_limits<float>::quiet_NaN(), 1, 2};
     communicator.all_reduce(x, 3, DType::kFloat32, Rule::parse("mean")).wait();
-    // One that is not finite, and has no weight.
+    // A non-finite vector that gets no weight must not cause an audit.
     if (communicator.rank() != 1) x[0] = 5;
     communicator.all_reduce(x, 3, DType::kFloat32, Rule::parse("mda(f=1)")).wait();
   });
@@ -135,7 +136,7 @@ TEST_CASE("an owner that alters a weighted sum is named in the same call") {
       Communicator communicator(
           std::make_shared<Owner>(ends[index], audits, rank == kOwner ? factor : 1.0f),
           {.integrity = Integrity::kAudited, .audit_rate = 0});
-      // Nobody asks what a vector without weight is.
+      // Rank 0 sends NaN, which must not matter because its vector gets no weight.
       Bytes x = rank == 0 ? Bytes(9000 * sizeof(float), std::byte{0xff})
                           : test::random_vector(rank, 9000, DType::kFloat32);
       messages[index] = test::message_of<TransportError>([&] {

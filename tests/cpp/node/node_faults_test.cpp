@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A rank that is dead, silent, floods, or sends what no node sends costs the others its vote alone.
+// Tests that a rank which dies, stays silent, floods or violates the protocol costs the other nodes
+// only its own vector.
 
 #include <byzccl/byzccl.hpp>
 #include <chrono>
@@ -31,11 +32,11 @@ const Shape kShape{.count = kCount, .dtype = kF32, .kinds = 2, .kept = 3};
 
 Deadline soon() { return Clock::now() + seconds(60); }
 
-/// The bad rank's use of its end of the transport, once the others have begun.
+/// What the bad rank does with its transport after the others have started.
 using Badness = std::function<void(Transport&)>;
 
-/// Three honest nodes publish and collect with q = n - 1; rank 3 does what it does. Returns each
-/// honest rank's record of it.
+/// Three honest nodes publish and collect with q = n - 1, while rank 3 runs `badness`. Returns each
+/// honest rank's record of rank 3.
 std::vector<PeerAccount> run_beside(const Badness& badness,
                                     std::chrono::milliseconds patience = seconds(60)) {
   auto ends = local_transports(kRanks);
@@ -57,7 +58,7 @@ std::vector<PeerAccount> run_beside(const Badness& badness,
           {.kind = 0, .step = step, .q = kBad, .sources = {0, 1, 2}, .own = mine.data()}, soon());
       expect(collected.ranks == std::vector<int>{0, 1, 2}, "the honest ranks' vectors");
       if (step == kSteps / 2) {
-        // With the bad rank among the sources they are enough as well.
+        // The honest ranks also reach the quorum if the bad rank is among the sources.
         const test::Bytes other = test::random_vector(rank, kCount, kF32, 99);
         node.publish(1, step, other.data(), others);
         node.collect({.kind = 1, .step = step, .q = kBad, .own = other.data()}, soon());
@@ -66,7 +67,7 @@ std::vector<PeerAccount> run_beside(const Badness& badness,
   });
   std::vector<PeerAccount> accounts;
   for (const auto& node : nodes) {
-    // The bad rank's messages are there by now, except those that a thread has not looked at yet.
+    // The bad rank's messages have arrived, but the receiving thread may not have read them yet.
     node->wait({.kind = 0, .step = kSteps, .sources = {kBad}}, Clock::now() + patience);
     accounts.push_back(node->accounts()[kBad]);
     for (int rank = 0; rank < kBad; ++rank) expect(!node->accounts()[rank].gone, "an honest rank");
@@ -188,10 +189,11 @@ TEST_CASE("Steps that are far off wait, and lead nobody away") {
     honest.collect({.kind = 0, .step = 5, .q = 2}, soon());
     FAIL("both have passed step 5");
   } catch (const QuorumError& error) {
-    // Of two that are needed one lies: the other says where they are, or has not yet.
+    // One of the two required ranks is malicious, so the honest rank's step must decide.
     CHECK((error.next_step() == 6));
   }
-  // Rank 2 is not asked: where one vector is needed, one liar is a quorum that has gone on.
+  // Rank 2 is not a source here: with q = 1, one malicious rank would be a quorum that has moved
+  // on.
   CHECK(honest.collect({.kind = 0, .step = 6, .q = 1, .sources = {1}}, soon()).ranks ==
         std::vector<int>{1});
 }

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Quorums under seeded schedules: delays, reorderings between peers, crashes, floods, replays and
-// lies. 500 of them; BYZCCL_SCHEDULES says another number, and `make nightly` runs 10,000.
+// Tests quorums under seeded schedules with delays, reordering between peers, crashes, floods,
+// replays and protocol violations. It runs 500 schedules unless BYZCCL_SCHEDULES gives another
+// number; `make nightly` runs 10,000.
 
 #include <cstdlib>
 #include <string>
@@ -21,8 +22,8 @@ int schedules() {
   return set != nullptr ? std::atoi(set) : test::kInstrumented ? 100 : 500;
 }
 
-/// n ranks of which f are bad, f < q - 1 so that they cannot lead anybody away, and perhaps one
-/// that is slow; f + 2 <= q <= n - f.
+/// Draws n ranks of which f are bad and one may be slow, with f + 2 <= q <= n - f. Since f < q - 1,
+/// the bad ranks cannot make an honest one jump ahead.
 WorldPlan plan_of(std::uint64_t seed) {
   std::mt19937_64 random(seed * 7919 + 1);
   WorldPlan plan;
@@ -33,7 +34,7 @@ WorldPlan plan_of(std::uint64_t seed) {
   if (random() % 2 == 0) plan.roles[0] = Role::kSlow;
   constexpr Role kBad[] = {Role::kCrash, Role::kSilent, Role::kFuture, Role::kReplay, Role::kLiar};
   for (int bad = 0; bad < f; ++bad) plan.roles[n - 1 - bad] = kBad[random() % 5];
-  // All honest ranks are needed, or fewer, and then some run ahead.
+  // The quorum is all honest ranks, or fewer, in which case some ranks run ahead.
   plan.q = random() % 2 == 0 ? n - f : f + 2 + static_cast<int>(random() % (n - 2 * f - 1));
   plan.shape = {.count = 1,
                 .dtype = DType::kFloat32,
@@ -59,7 +60,7 @@ TEST_CASE("Every honest rank goes on under every schedule, with the first q of e
     late += world.late();
     cut_off += world.cut_off();
   }
-  // The schedules come by what they are for, and deadlines are the exception.
+  // The schedules must reach the cases that they are meant to test, and deadlines must be rare.
   CHECK(deadlines < count / 5);
   CHECK(jumps > count / 50);
   CHECK(late > count);

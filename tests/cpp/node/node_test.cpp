@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Nodes over threads: vectors are collected first come, first served, and given in rank order.
+// Tests nodes with threads as ranks: the first vectors to arrive are collected and returned in rank
+// order.
 
 #include <byzccl/byzccl.hpp>
 #include <chrono>
@@ -35,7 +36,7 @@ std::vector<int> others(int rank, int n) {
   return ranks;
 }
 
-/// A node over each end of a new local group, for fn(node). None is closed before all are done.
+/// Calls fn(node) on each node of a new local group. No node is closed before all are done.
 template <class F>
 void run(int n, std::int64_t count, DType dtype, const NodeOptions& options, const F& fn) {
   auto ends = local_transports(n);
@@ -81,7 +82,7 @@ TEST_CASE("The first q come, in rank order, and the rest is late") {
     const float mine = static_cast<float>(node.rank());
     if (node.rank() != 0) {
       if (node.rank() == 1) {
-        // Not before the others were collected.
+        // Wait until rank 0 has collected the other vectors.
         node.collect({.kind = 7, .step = 0, .sources = {0}}, soon());
       }
       node.publish(0, 5, &mine, {0});
@@ -138,7 +139,7 @@ TEST_CASE("publish never waits, and what a slow receiver misses is the oldest") 
       expect(node.flush(soon()), "the receiver took all that was left");
       return;
     }
-    node.collect({.kind = 1, .step = 0}, soon());  // all is published
+    node.collect({.kind = 1, .step = 0}, soon());  // rank 0 has now published everything
     const Collected newest = node.collect({.kind = 0, .step = kSteps - 1}, soon());
     const Bytes wanted = of(0, kSteps - 1, 10'000, kF32);
     expect(std::memcmp(newest.rows[0], wanted.data(), wanted.size()) == 0, "the newest");
@@ -175,7 +176,7 @@ TEST_CASE("A quorum that was overtaken says so at once, and where to go on") {
 TEST_CASE("A node without which a quorum has gone on follows it, and waits for nobody") {
   run(4, 1, kF32, {}, [&](Node& node) {
     const float x = 1;
-    if (node.rank() == 3) return;  // silent, and so step 5 might still come
+    if (node.rank() == 3) return;  // stays silent, so step 5 might still arrive
     if (node.rank() != 0) {
       if (node.rank() == 1) node.publish(0, 5, &x, {0});
       node.publish(0, 6, &x, {0});
@@ -265,7 +266,7 @@ TEST_CASE("Mistakes of the caller") {
   CHECK(publish(0, 0, {1, 1}) == "rank 1 is among the receivers twice");
   CHECK(publish(0, 3, {1}) == "");
   CHECK(publish(0, 3, {2, 1}) == "steps rise: kind 0 was published with step 3 before, got 3");
-  CHECK(publish(0, 2, {2}) == "");  // the one that failed sent nothing
+  CHECK(publish(0, 2, {2}) == "");  // the failed call sent nothing
   CHECK(test::message_of<InvalidArgument>([&] { node.publish(0, 9, nullptr, {1}); }) ==
         "x is null");
 

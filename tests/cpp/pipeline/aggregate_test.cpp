@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// aggregate and explain as a caller meets them.
+// Tests aggregate() and explain() through their public interface.
 
 #include <byzccl/aggregate.hpp>
 #include <byzccl/error.hpp>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// centered_clipping in aggregate(): what the previous output does.
+// Tests the effect of the previous output on centered_clipping in aggregate().
 
 #include <cmath>
 #include <limits>
@@ -35,7 +35,7 @@ TEST_CASE("the previous output moves by at most tau towards each vector") {
   const std::vector<Bytes> x{floats({0, 0}), floats({0, 3}), floats({4, 0}), floats({0, 0})};
   const Bytes v = floats({0, 0});
   CHECK(aggregate_of(x, "centered_clipping(tau=2,f=0)", &v) == floats({0.5, 0.5}));
-  const Bytes w = floats({4, 3});  // 5 from vectors 0 and 3, 4 from 1, 3 from 2
+  const Bytes w = floats({4, 3});  // at distance 5 from vectors 0 and 3, 4 from 1, and 3 from 2
   const Report report = test::expected_of(x, 2, kF32, Rule::parse("centered_clipping(tau=1,f=0)"),
                                           {.previous = w.data()})
                             .report;

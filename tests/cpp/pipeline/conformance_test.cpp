@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The shared conformance vectors: answers on which independent references of the rules agree.
+// Runs the shared conformance vectors: results on which independent implementations of the rules
+// agree.
 
 #include <algorithm>
 #include <byzccl/aggregate.hpp>
@@ -54,7 +55,7 @@ std::vector<double> numbers(const json& values) {
   return row;
 }
 
-// The vote on each row; empty where the case has none.
+// The vote of each row; empty if the case has no votes.
 std::vector<byzccl::Vote> votes_of(const json& expected) {
   if (!expected.contains("weights") && !expected.contains("participating")) return {};
   std::vector<byzccl::Vote> votes(expected["x"].size());
@@ -67,8 +68,8 @@ std::vector<byzccl::Vote> votes_of(const json& expected) {
   return votes;
 }
 
-// The scale of both answers: the output, or the size of an honest row; where most rows are zeros,
-// the rounding error of the others.
+// The scale for comparing outputs: the larger of the output and an honest row. If most rows are
+// zero, it is the rounding error of the other rows.
 double scale_of(const Matrix& x, const std::vector<double>& out) {
   const auto largest = [](const std::vector<double>& row) {
     double size = 0;
@@ -83,9 +84,8 @@ double scale_of(const Matrix& x, const std::vector<double>& out) {
   return std::max({largest(out), sizes[(sizes.size() - 1) / 2], 1e-6 * sizes.back()});
 }
 
-// Rows that were scaled to one norm are equally far from a row of zeros, and rounding of the size
-// of the dtype says which of them is the nearer one. Whether it says so otherwise than float64
-// does.
+// Whether the dtype breaks a tie between distances differently from float64. Rows that were scaled
+// to the same norm are equally far from a zero row, so rounding decides which of them is nearer.
 bool hangs_on_rounding(const byzccl::Report& report, const byzccl::Report& exact) {
   const std::vector<double>& got = report.distances;
   const std::vector<double>& want = exact.distances;
@@ -99,7 +99,7 @@ bool hangs_on_rounding(const byzccl::Report& report, const byzccl::Report& exact
   return false;
 }
 
-/// Returns whether the choice hangs on rounding, so that the output was not compared.
+/// Returns true if the selection depends on rounding, in which case the output is not compared.
 bool check_case(const json& expected, const byzccl::Rule& rule, const Matrix& x, DType dtype) {
   const std::vector<byzccl::Vote> votes = votes_of(expected);
   const byzccl::Caller caller{.own = expected["own"].get<int>(),
@@ -139,7 +139,7 @@ bool check_case(const json& expected, const byzccl::Rule& rule, const Matrix& x,
   return false;
 }
 
-// The numbers behind "got", such as n and f: a refusal must name them.
+// Checks that the error message contains the expected numbers after "got", such as n and f.
 void check_refusal(const json& expected, const std::string& text, const Matrix& x) {
   const byzccl::test::Packed packed(x, DType::kFloat32);
   const std::vector<byzccl::Vote> votes = votes_of(expected);
@@ -191,7 +191,7 @@ TEST_CASE("Conformance vectors") {
     }
   }
   CHECK(run == 1119);
-  // In all of these distances are equal but for rounding; instruction sets round differently.
+  // In these cases distances are equal up to rounding, which differs between instruction sets.
   CAPTURE(not_compared);
   std::printf("conformance: %d cases; of %zu the float32 output hangs on rounding\n", run,
               not_compared.size());

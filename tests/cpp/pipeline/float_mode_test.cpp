@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Results do not depend on whether the caller flushes denormals, and its mode comes back.
+// Checks that results do not depend on whether the caller flushes denormals, and that the caller's
+// floating-point mode is restored.
 
 #include <byzccl/aggregate.hpp>
 #include <byzccl/attack.hpp>
@@ -29,7 +30,7 @@ std::uint64_t mode() {
 void set_mode(std::uint64_t value) { asm volatile("msr fpcr, %0" : : "r"(value)); }
 #endif
 
-/// Calls fn with denormals flushed to zero. @returns whether fn left the mode so.
+/// Calls fn with denormals flushed to zero. @returns whether fn left that mode unchanged.
 template <class Function>
 bool flushing_denormals(Function fn) {
   const std::uint64_t before = mode();
@@ -48,7 +49,7 @@ std::vector<test::Row> near_zero(double scale) {
 }
 
 TEST_CASE("krum over float64 distances that are denormal has the same winner and bits") {
-  // Differences of 1e-161 and more: their squares are denormal, or lie just above.
+  // Differences are 1e-161 and more, so their squares are denormal or only just normal.
   const auto rows = near_zero(1e-160);
   const Rule rule = Rule::parse("krum(f=1)");
   test::Row want(1, DType::kFloat64);

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// No result is NaN without a word, and zeros are a vote: over every rule, step and awkward input.
+// Checks, for every rule, pre-aggregation and extreme input, that a NaN result is always reported
+// and that a zero vector counts as a vote.
 
 #include <byzccl/aggregate.hpp>
 #include <string>
@@ -41,7 +42,7 @@ TEST_CASE("Where most rows are zero, rules that are not the mean say zero behind
   for (const DType dtype : test::kEveryDType) {
     for (const int zeros : {5, 6}) {
       const int n = 7;
-      // The others are far away and alike: a rule may not follow them.
+      // The nonzero rows are equal and far from zero. The rule must not follow them.
       const auto rows = test::make_stack(n, 4, dtype, [&](int i, std::int64_t c) {
         return i < n - zeros ? 3.0 + static_cast<double>(c) : 0;
       });

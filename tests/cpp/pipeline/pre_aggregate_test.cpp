@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Pre-aggregations without a rule: their rows against the reference, and rules over these rows
-// against the same rules behind the pre-aggregations.
+// Tests pre_aggregate(): compares its rows with the reference, and a rule over these rows with the
+// same rule after the pre-aggregations.
 
 #include <algorithm>
 #include <byzccl/aggregate.hpp>
@@ -107,8 +107,8 @@ TEST_CASE("The rows that pre-aggregations make are those of the reference") {
           const bool exact = dtype == DType::kFloat64;
           // Whether norms of 1e19 overflow in float32 depends on how many lanes add them.
           if (static_cast<Family>(family) == Family::kColluders && !exact) continue;
-          if (want.margin < (exact ? 1e-9 : 1e-3)) continue;  // rounding decides who is near
-          // Scaled rows are all as far from a row of zeros: rounding decides there, too.
+          if (want.margin < (exact ? 1e-9 : 1e-3)) continue;  // rounding decides the neighbours
+          // Scaled rows are all equally far from a zero row, so rounding decides there too.
           if (rule.before.scaling && rule.before.nnm && has_zeros(drawn.x)) continue;
           ++compared;
           const Packed packed(drawn.x, dtype);

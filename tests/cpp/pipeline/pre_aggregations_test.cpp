@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Pre-aggregations: every rule behind every combination of them against the reference, which
-// applies them to the data. In float64, so that D behind nnm, which comes from D, is as exact.
+// Compares every rule, after every combination of pre-aggregations, with the reference, which
+// applies them to the data. The test uses float64 so that D after nnm, which is derived from D, is
+// accurate enough.
 
 #include <byzccl/error.hpp>
 #include <byzccl/rules/all.hpp>
@@ -28,14 +29,15 @@ namespace rules = byzccl::rules;
 
 constexpr DType kDouble = DType::kFloat64;
 
-// Outputs that differ by more, in parts of the largest value, differ in what was decided.
+// Outputs that differ by more than this, relative to the largest value, come from different
+// decisions.
 constexpr double kTolerance = 1e-7;
 
-// Draws of each rule behind each combination.
+// The number of random cases for each rule and combination.
 constexpr int kRounds = byzccl::test::kInstrumented ? 20 : 60;
 
-// Combination `k` of 0 .. 11: with or without bucketing, no scaling, clip or arc, with or without
-// nnm.
+// Adds combination `k` of 0 .. 11: with or without bucketing; no scaling, clip or arc; with or
+// without nnm.
 void add_pre_aggregations(Rule& rule, int k, Random& random) {
   if (k % 2 == 1) {
     rule.before.bucketing = PreAggregation{.kind = PreAggregationKind::kBucketing,
@@ -74,9 +76,10 @@ double largest_of(const Matrix& x) {
   return size;
 }
 
-// How many outputs differ from the reference's. The part of huge rows is as exact as they are: a
-// wrong weight of one shows all the same. A huge row that has weight (f = 0) also hides the small
-// distances to a mix: `slack` says by how much the output may move then.
+// The number of columns that differ from the reference. The tolerance includes the rounding error
+// of huge selected rows, but a wrong weight of such a row is still detected. A huge row that has
+// weight (f = 0) also hides small distances to a mix; `slack` says how far the output may then
+// move.
 int wrong_columns(const byzccl::test::Result& result, const byzccl::test::Answer& want,
                   const Matrix& x) {
   const std::vector<double>& got = result.out;
@@ -95,8 +98,8 @@ int wrong_columns(const byzccl::test::Result& result, const byzccl::test::Answer
   return wrong;
 }
 
-// Whether noise of 1e-12 changes the reference's own answer: what is tied behind them is tied but
-// for rounding, and no margin tells so.
+// Whether relative noise of 1e-12 changes the reference's own answer. Ties after pre-aggregations
+// hold only up to rounding, and the margin does not detect them.
 bool is_fragile(const Rule& rule, const Matrix& x, const byzccl::Caller& caller,
                 const byzccl::test::Answer& want, Random& random) {
   std::uniform_real_distribution<double> noise(-1e-12, 1e-12);

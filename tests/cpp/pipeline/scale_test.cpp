@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A power of two that scales the input, tau and the previous output scales the output exactly,
-// wherever squares and results stay normal.
+// Checks that scaling the input, tau and the previous output by a power of two scales the output
+// exactly, as long as squares and results stay normal.
 
 #include <byzccl/aggregate.hpp>
 #include <cmath>
@@ -15,19 +15,19 @@ namespace {
 
 using test::Row;
 
-/// Powers of two that leave values near 1, their differences and the squares of these normal.
+/// Exponents for which values near 1, their differences and the squared differences stay normal.
 std::vector<int> exponents(DType dtype) {
   switch (dtype) {
     case DType::kFloat64:
       return {-330, -300, -161, -80, -1, 60, 100, 200, 256, 333, 400};
-    case DType::kFloat16:  // rounded to a type that is normal from 2^-14 to 2^15
+    case DType::kFloat16:  // float16 is normal only from 2^-14 to 2^15
       return {-4, -1, 3, 8};
     default:
       return {-30, -11, -1, 5, 30, 45};
   }
 }
 
-/// The rule with every tau times 2^exponent.
+/// The rule with every tau multiplied by 2^exponent.
 Rule scaled(const std::string& text, int exponent) {
   Rule rule = Rule::parse(text);
   if (rule.tau) rule.tau = std::ldexp(*rule.tau, exponent);
@@ -40,10 +40,10 @@ Rule scaled(const std::string& text, int exponent) {
 struct Input {
   int n;
   std::int64_t d;
-  int far;  ///< rows 30 times longer
+  int far;  ///< the number of rows that are 30 times longer
 };
 
-/// Values of a few bits, so that no type rounds them away, and none of them tiny.
+/// Values with few significant bits, so that no dtype rounds them away. None of them is tiny.
 std::vector<Row> rows_of(const Input& input, DType dtype, int exponent) {
   test::SplitMix random(11);
   const auto value = [&](int i, std::int64_t) {

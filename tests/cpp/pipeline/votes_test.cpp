@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Weights and participation over vectors in one process (docs/rules.md, section 6).
+// Tests weights and participation in aggregate() (docs/rules.md, section 6).
 
 #include <byzccl/aggregate.hpp>
 #include <byzccl/error.hpp>
@@ -23,7 +23,7 @@ using test::Result;
 
 constexpr double kNan = std::numeric_limits<double>::quiet_NaN();
 
-/// Those that end in a weighted sum.
+/// The rules whose result is a weighted sum.
 const char* const kWeighted[] = {"mean",
                                  "krum(f=1)",
                                  "multi_krum(f=1)",
@@ -106,7 +106,7 @@ TEST_CASE("a report has each number at its rank, and NaN for those that do not p
       CHECK((i == 2 || j == 2 ? std::isnan(distance) : distance == all.distances[7 * i + j]));
     }
   }
-  // Buckets have no rank.
+  // After bucketing, scores belong to buckets, not to ranks.
   CHECK(run("bucketing(s=2)+cge(f=0)", x, votes).report.scores.size() == 3);
 }
 
@@ -152,7 +152,7 @@ TEST_CASE("equal weights are none, and only ratios count") {
     const Result once = run(rule, x, weigh({3, 5, 2, 4, 4, 7, 3}));
     CHECK(run(rule, x, weigh({21, 35, 14, 28, 28, 49, 21})).bytes == once.bytes);
   }
-  // One vector is copied, whatever it weighs.
+  // A single selected vector is copied, whatever its weight.
   CHECK(run("krum(f=1)", x, weigh({1e-308, 5, 1e308, 4, 4, 7, 3})).bytes ==
         run("krum(f=1)", x, {}).bytes);
 }
@@ -165,7 +165,7 @@ TEST_CASE("a weight counts at most weight_cap times the lower median") {
   CHECK(with({1, 1, 1, 2, 2, 1e300}, 4) == with({1, 1, 1, 2, 2, 4}, 4));
   CHECK(with({1, 1, 1, 2, 2, 1e300}, 2) == with({1, 1, 1, 2, 2, 2}, 2));
   CHECK(with({3, 3, 3, 5, 6, 9}, 1) == run("mean", x, {}).bytes);
-  // f liars among n >= 2f+1 do not move the median beyond the honest weights.
+  // f malicious ranks among n >= 2f+1 cannot move the median beyond the honest weights.
   CHECK(with({1e9, 1e9, 5, 5, 5, 5}, 2) == with({10, 10, 5, 5, 5, 5}, 2));
 }
 

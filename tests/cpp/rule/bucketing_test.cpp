@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Buckets: who is in one, and how its members are added up.
+// Tests bucketing: how vectors are assigned to buckets, and how a bucket's members are summed.
 
 #include <byzccl/rules/bucketing.hpp>
 #include <set>
@@ -56,7 +56,7 @@ TEST_CASE("buckets are a permutation that depends on the seed and on the step") 
 }
 
 TEST_CASE("worked case 8: distances between buckets come from the data") {
-  // The step that puts vectors 0 and 1 into one bucket.
+  // Find a step that puts vectors 0 and 1 into the same bucket.
   for (std::int64_t step = 0;; ++step) {
     REQUIRE(step < 100);
     const Matrix x{{1e30}, {-1e30}, {1}, {2}};
@@ -76,7 +76,8 @@ TEST_CASE("behind bucketing alone, members are added in rank order and divided o
       const auto rows = byzccl::test::random_stack(n, d, dtype);
       const auto result = [&](const std::string& rule) { return result_of(rule, rows, d, dtype); };
       CAPTURE(to_text(dtype), n);
-      // Buckets of one size: the mean of their means is the mean, to the bit; so is one bucket.
+      // For buckets of equal size, the mean of their means is bitwise the mean. So is a single
+      // bucket.
       CHECK(result("bucketing(s=3)+mean").same_bits(result("mean")));
       CHECK(result("bucketing(s=3)+mda(f=0)").same_bits(result("mean")));
       CHECK(result("bucketing(s=" + std::to_string(n) + ")+median").same_bits(result("mean")));
@@ -87,7 +88,7 @@ TEST_CASE("behind bucketing alone, members are added in rank order and divided o
 }
 
 TEST_CASE("columns behind buckets of two sizes: each member sum is divided by its own size") {
-  // Five vectors in buckets of 3 and 2; 1/3 is not exact, so a product with it would show.
+  // Five vectors form buckets of 3 and 2. 1/3 is inexact, so multiplying by it would be detected.
   const int n = 5;
   const std::vector<std::uint8_t> bucket = buckets_of(plan_of("bucketing(s=3)+mean", n));
   const std::int64_t d = 300;

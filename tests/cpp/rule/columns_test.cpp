@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Windows of one column, and the networks that sort it.
+// Tests windows over one column, and the sorting networks.
 
 #include <byzccl/rules/columns.hpp>
 #include <byzccl/rules/sorting_network.hpp>
@@ -18,7 +18,7 @@ TEST_CASE("every network sorts every column of zeros and ones") {
       rules::visit_network(n, [&](int low, int high) {
         if ((sorted >> low & 1u) > (sorted >> high & 1u)) sorted ^= 1u << low | 1u << high;
       });
-      // Zeros first: the ones fill the upper places.
+      // After sorting, the ones must fill the upper positions.
       const int ones = __builtin_popcount(bits);
       if (sorted != (((1u << ones) - 1) << (n - ones))) FAIL("n = " << n << ", bits = " << bits);
     }
@@ -66,14 +66,15 @@ TEST_CASE("worked windows") {
   CHECK(sign_of({-3, 1, 1, 2}) == 1);
   CHECK(sign_of({-3, -1, 0, 2}) == 0);
   CHECK(sign_of({-0.0f, 0, 0, 5}) == 0);
-  // 2/3 lies as far from 1/3 as from 1, but not as rounded: means alone tie there.
+  // 2/3 is equally far from 1/3 and 1, but not after rounding. Only the window over means
+  // (kNearestUpperMedian) treats this as a tie.
   const float thirds[] = {1 / 3.0f, 2 / 3.0f, 1};
   CHECK(2 / 3.0f - 1 / 3.0f > 1 - 2 / 3.0f);
   CHECK(rules::window_mean({WindowKind::kNearestUpperMedian, 3, 0, 2}, thirds) == 0.5f);
   CHECK(rules::window_mean({WindowKind::kNearestMedian, 3, 0, 2}, thirds) > 0.8f);
   const float farther[] = {0.333f, 2 / 3.0f, 1};
   CHECK(rules::window_mean({WindowKind::kNearestUpperMedian, 3, 0, 2}, farther) > 0.8f);
-  // A far end has no part in the tie of others.
+  // An outlier at one end must not affect ties between the other values.
   const float far[] = {-1e12f, 0.333f, 2 / 3.0f, 1, 2};
   CHECK(rules::window_mean({WindowKind::kNearestUpperMedian, 5, 1, 2}, far) > 0.8f);
   const float hole[] = {1, 2, 3, std::numeric_limits<float>::infinity()};

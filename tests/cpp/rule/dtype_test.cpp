@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The 16-bit types against their definitions, over every value.
+// Compares the 16-bit types with their definitions, for every value.
 
 #include <bit>
 #include <byzccl/dtype.hpp>
@@ -42,7 +42,7 @@ void check_every_value(int fraction_bits, int exponent_bits) {
   CHECK(wrong == 0);
 }
 
-// narrow is monotone, so that its steps between neighbours decide it everywhere.
+// narrow is monotonic, so checking it at the boundaries between adjacent values covers all inputs.
 template <class T>
 void check_every_step(unsigned infinity_bits) {
   const float limit = std::numeric_limits<float>::infinity();
@@ -50,7 +50,7 @@ void check_every_step(unsigned infinity_bits) {
   for (unsigned bits = 0; bits < infinity_bits; ++bits) {
     const T low{static_cast<std::uint16_t>(bits)};
     const T high{static_cast<std::uint16_t>(bits + 1)};
-    // The value that would come after the largest finite value, had the format more exponents.
+    // Above the largest finite value, use the value that would follow with more exponents.
     const double above = bits + 1 == infinity_bits
                              ? 2.0 * widen(low) - widen(T{static_cast<std::uint16_t>(bits - 1)})
                              : static_cast<double>(widen(high));

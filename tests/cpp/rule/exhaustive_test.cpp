@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The two rules that promise the best of all sets, against a walk over all sets, to where
-// C(n, f) (n - f)^3 is 1e8; beyond, smea against planted sets that are provably the best.
+// Compares smea and mda with exhaustive search while C(n, f) (n - f)^3 <= 1e8. Beyond that, it
+// checks smea on planted sets that are provably optimal.
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -99,9 +99,9 @@ TEST_CASE("smea and mda choose the best of all sets") {
   }
 }
 
-// The good rows lie within 0.1 of a point, the bad ones at 9.1 from it. Of m rows with k bad ones,
-// 1 <= k <= f, the variances add up to at least k (m - k) 9^2 / m^2, so in 5 columns one direction
-// has more than 0.1; the good rows have at most 0.01 in any.
+// The good rows are within 0.1 of a point, and the bad ones are 9.1 from it. For m rows with k bad
+// ones, 1 <= k <= f, the variances add up to at least k (m - k) 9^2 / m^2, so in 5 columns some
+// direction has more than 0.1. The good rows have at most 0.01 in any direction.
 TEST_CASE("smea finds the planted set where there are too many to walk") {
   Random random(2);
   std::normal_distribution<double> normal;

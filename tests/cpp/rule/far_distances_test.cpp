@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The largest distances that count as finite: sums over up to 256 of them stay finite, so that
-// every selector decides as it does over small ones.
+// Tests the largest distances that count as finite. Sums of up to 256 of them must stay finite, so
+// that every selector decides as it does for small distances.
 
 #include <algorithm>
 #include <cfloat>
@@ -25,8 +25,9 @@ struct Size {
   int f;
 };
 
-/// Distances of about 1/2 between all rows but f, of about 1 from those to the other two groups, f
-/// / 2 rows each and the first ones, and of about 2.5 between these; and the norms as line n.
+/// Distances for three groups: the first two have f / 2 rows each, and the third has the rest. They
+/// are about 1/2 within a group, 1 from the third group to the others, and 2.5 between the first
+/// two. Row n holds the norms.
 Distances three_groups(Size size) {
   constexpr int kDimensions = 40;
   std::mt19937_64 random(1);
@@ -57,7 +58,7 @@ std::vector<std::string> rules_of(Size size, const std::string& tau) {
   return rules;
 }
 
-/// A square root of `factor`, times 2, as text that reads back as the same number.
+/// 2 sqrt(factor), as text that parses to the same number.
 std::string tau_of(double factor) {
   char text[40];
   std::snprintf(text, sizeof text, "%.17g", 2 * std::sqrt(factor));
@@ -75,7 +76,7 @@ TEST_CASE("every selector decides alike just under the largest finite distance")
     for (const Size size : {Size{9, 1}, {24, 4}, {256, 31}}) {
       if (kInstrumented && size.n == 256) continue;
       const Distances D = three_groups(size);
-      // A power of four that brings reaches of 1 under what still counts as finite, just.
+      // A power of four that scales a reach of 1 to just below the largest that counts as finite.
       const double most = rules::longest_reach(dtype);
       const double factor = std::ldexp(1, std::ilogb(most) / 2 * 2);
       const std::vector<std::string> small = rules_of(size, "2");

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// mda against enumeration where that is possible, and against planted answers where it is not.
+// Compares mda with enumeration where that is feasible, and with planted answers elsewhere.
 
 #include <algorithm>
 #include <chrono>
@@ -56,7 +56,7 @@ TEST_CASE("mda agrees with enumeration") {
   for (int n = 1; n <= 13; ++n) {
     for (int f = 0; 2 * f + 1 <= n; ++f) {
       for (int round = 0; round < 12; ++round) {
-        // Entries from few values: many sets of equal diameter.
+        // Few distinct entries give many sets of equal diameter.
         const int values = round % 4 == 0 ? 1000 : 1 + round;
         const Distances D = matrix(n, [&] { return static_cast<double>(random() % values); });
         const Decided decided(mda(f), D);
@@ -109,7 +109,7 @@ TEST_CASE("mda prefers the lexicographically smallest of equal sets") {
 }
 
 TEST_CASE("mda ends over sums that no distances have") {
-  // Negative and NaN sums, as a lying rank's shard may hold: infinitely far, never nearest.
+  // A malicious rank may send negative or NaN sums. They must count as infinitely far.
   const auto selected = [](const std::vector<double>& sums) {
     Distances D(25);
     make_cpu_device()->assemble(sums.data(), 1, 5, 5, D.data());

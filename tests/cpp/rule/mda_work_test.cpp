@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The work of mda, which is bounded whatever D is.
+// Checks that the work of mda is bounded for every D.
 
 #include <algorithm>
 #include <bit>
@@ -17,7 +17,8 @@
 namespace byzccl::test {
 namespace {
 
-/// Far pairs that are `degree` random matchings of the first `rows` rows; no row stands out.
+/// Distances whose far pairs are `degree` random matchings of the first `rows` rows, so that no row
+/// stands out.
 Distances regular_far_pairs(int n, int rows, int degree, Random& random) {
   Distances D = matrix(n, [] { return 1.; });
   std::vector<int> order(rows);
@@ -36,14 +37,14 @@ const rules::MdaState& state_of(const Decided& decided) {
   return *static_cast<const rules::MdaState*>(decided.own_scratch());
 }
 
-/// Most rounds of one search for a cover by each k <= f.
+/// The maximum number of rounds in one search for a cover of size k, for each k <= f.
 std::vector<std::int64_t> search_rounds(int f) {
   std::vector<std::int64_t> rounds{1, 1, 2};
   for (int k = 3; k <= f; ++k) rounds.push_back(1 + rounds[k - 1] + rounds[k - 3]);
   return rounds;
 }
 
-/// Most rounds of a whole decision.
+/// The maximum number of rounds in a whole decision.
 std::int64_t most_rounds(int f) {
   const std::vector<std::int64_t> rounds = search_rounds(f);
   std::int64_t most = 63 * rounds[f];
@@ -53,7 +54,7 @@ std::int64_t most_rounds(int f) {
 
 using Edges = std::vector<std::pair<int, int>>;
 
-/// A graph of `size` vertices in which each meets the `reach` next ones of a circle.
+/// A graph of `size` vertices on a circle, each connected to the next `reach` vertices.
 Edges circle(int size, int reach) {
   Edges edges;
   for (int i = 0; i < size; ++i) {
@@ -64,10 +65,10 @@ Edges circle(int size, int reach) {
   return edges;
 }
 
-/// Far pairs that are `count` copies of a graph of `size` vertices; and row n - 1, whose distances
-/// let the bisection of t end late.
+/// Distances whose far pairs are `count` copies of a graph of `size` vertices. The distances of row
+/// n - 1 make the bisection of t take as long as possible.
 Distances copies(int n, int count, int size, const Edges& edges) {
-  constexpr double kFarthest = 9e7;  // of the near pairs: no row is broken
+  constexpr double kFarthest = 9e7;  // relative to the near pairs; no row is broken
   Distances D = matrix(n, [] { return 1.; });
   const auto set = [&](int i, int j, double value) {
     D[static_cast<std::size_t>(i) * n + j] = D[static_cast<std::size_t>(j) * n + i] = value;
@@ -103,7 +104,7 @@ TEST_CASE("the work is bounded whatever D is, up to the largest f") {
         Decided(mda(f), matrix(n, [&] { return std::ldexp(1., static_cast<int>(random() % 60)); })),
         "powers of two");
     for (int degree : {2, 3, 4, 5, 6}) {
-      // Sparse random graphs of far pairs, where covers of f vertices just exist or just do not.
+      // Sparse random graphs of far pairs, near the threshold where a cover of f vertices exists.
       const auto far = static_cast<std::uint64_t>(63 / degree);
       check_fits(Decided(mda(f), matrix(n, [&] { return random() % far == 0 ? 2. : 1.; })),
                  "sparse");
@@ -125,7 +126,7 @@ TEST_CASE("the work is bounded whatever D is, up to the largest f") {
   }
 }
 
-/// Rounds of the search for a cover by k rows of the pairs above 1.
+/// The number of rounds in the search for k rows that cover all pairs farther apart than 1.
 std::int64_t rounds_of_search(const Distances& D, int n, int k) {
   Plan plan;
   plan.n = n;

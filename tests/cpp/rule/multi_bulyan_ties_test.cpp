@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// multi_bulyan where distances, scores and the ends of windows tie, against fractions.
+// Compares multi_bulyan with exact rational arithmetic where distances, scores and window ends tie.
 
 #include <byzccl/aggregate.hpp>
 #include <string>

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plans: bounds at their edge, defaults, and what each rule asks of the three steps.
+// Tests plans: exact bounds, defaults, and which of the three stages each rule needs.
 
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
@@ -130,7 +130,7 @@ TEST_CASE("defaults are resolved") {
   CHECK(plan_of("multi_bulyan(f=1)", 9).q == 6);
 }
 
-/// The parameters that must be there, with 1 for each.
+/// The required parameters, each set to 1.
 template <class Parameters>
 std::vector<std::string> required_of(const Parameters& parameters) {
   std::vector<std::string> arguments;
@@ -160,7 +160,7 @@ std::vector<double> settings_of(const Plan& p) {
           static_cast<double>(p.nnm_f)};
 }
 
-/// `behind` follows the term: the rule behind a pre-aggregation.
+/// `behind` is appended to the term. For a pre-aggregation, it is the rule that follows.
 template <class Parameters>
 void check_parameters_of(std::string_view name, const Parameters& parameters,
                          const std::string& behind) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The promises that every rule keeps for all numbers: bounds, the harm that one bad rank can do,
-// when a rule fails closed, permutation; and the worked cases of the rules' definition.
+// Tests the properties that every rule has for all inputs (bounds, limited harm from one bad rank,
+// failing closed, permutation invariance), and the worked cases in docs/rules.md.
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -39,7 +39,7 @@ Rule with_f(RuleKind kind, int f) {
   return rule;
 }
 
-// The fewest vectors that the rule takes.
+// The smallest n that the rule accepts.
 int fewest(RuleKind kind, int f) {
   if (kind == kind_of<rules::Mean>) return 1;
   if (kind == kind_of<rules::Bulyan> || kind == kind_of<rules::MultiBulyan>) return 4 * f + 3;
@@ -52,7 +52,7 @@ bool uses_distances(RuleKind kind) {
          kind != kind_of<rules::Phocas> && kind != kind_of<rules::SignMajority>;
 }
 
-// The first vector that is no bad one.
+// The index of the first vector that is not bad.
 int good_row(const Matrix& x) {
   int i = 0;
   while (!std::all_of(x[i].begin(), x[i].end(), [](double v) { return std::fabs(v) < 10; })) ++i;
@@ -162,7 +162,7 @@ TEST_CASE("More than f bad rows: a rule over distances fails closed and says so"
   for (const byzccl::RuleInfo& info : byzccl::rule_table()) {
     if (info.kind == kind_of<rules::Mean>) continue;
     for (int f = 0; f <= 3; ++f) {
-      const int n = fewest(info.kind, f) + 1;  // one row has no distances that could fail
+      const int n = fewest(info.kind, f) + 1;  // a single row has no distances that could fail
       Matrix x = draw(Family::kGaussian, n, f, 7, kFloat, random).x;
       for (int bad = 0; bad <= f; ++bad) x[n - 1 - bad].assign(7, kNan);
       const auto got = run(with_f(info.kind, f), x, kFloat);
@@ -181,8 +181,8 @@ TEST_CASE("More than f bad rows: a rule over distances fails closed and says so"
 
 TEST_CASE("A permutation of the ranks permutes the choice and keeps the output") {
   Random random(8);
-  // f = 3: below, bulyan's last rounds count one neighbour, and two rows that are nearest to each
-  // other then tie whatever their numbers.
+  // Use f = 3. With a smaller f, bulyan's last rounds count one neighbour, so two mutually nearest
+  // rows always tie.
   for (const byzccl::RuleInfo& info : byzccl::rule_table()) {
     const int n = fewest(info.kind, 3) + 3;
     const Rule rule = with_f(info.kind, 3);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The text form of rules, both ways, and what its errors say.
+// Tests parsing and printing of rules, and the error messages.
 
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>

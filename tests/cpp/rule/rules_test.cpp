@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Every rule of the table against the reference, over n, f, d, element type and family of inputs.
+// Compares every rule with the reference, over n, f, d, dtype and input family.
 
 #include <algorithm>
 #include <array>
@@ -33,7 +33,7 @@ constexpr double kLeastMargin = 1e-4;
 constexpr std::array kTypes{DType::kFloat32, DType::kFloat16, DType::kBFloat16, DType::kFloat64};
 constexpr std::array kColumns{0, 1, 2, 7, 31, 33, 255, 1023, 1025};
 
-// The bounds of docs/rules.md, written once more.
+// An independent copy of the bounds in docs/rules.md.
 bool is_legal(RuleKind kind, int n, int f) {
   switch (kind) {
     case kind_of<rules::Mean>:
@@ -44,7 +44,7 @@ bool is_legal(RuleKind kind, int n, int f) {
     case kind_of<rules::Bulyan>:
     case kind_of<rules::MultiBulyan>:
       return n >= 4 * f + 3;
-    case kind_of<rules::Smea>:  // more sets are legal, but the reference walks them all
+    case kind_of<rules::Smea>:  // more sets are legal, but the reference enumerates them all
       return n >= 2 * f + 1 && (f == 0 || byzccl::test::combinations(n, f) * n * n * n < 4e6);
     default:
       return n >= 2 * f + 1;
@@ -61,7 +61,7 @@ std::int64_t between(std::int64_t low, std::int64_t high, Random& random) {
   return std::uniform_int_distribution<std::int64_t>(low, high)(random);
 }
 
-// The rule with parameters drawn within their bounds, half of those that may be left out given.
+// Draws the rule's parameters within their bounds. Optional ones are set half of the time.
 Rule draw_rule(RuleKind kind, int n, int f, Random& random) {
   Rule rule{.kind = kind};
   const bool given = random() % 2 == 0;
@@ -171,7 +171,7 @@ void run_case(const Rule& rule, int n, int f, int d, DType dtype, Family family,
     if (attempt == 8) family = Family::kTies;  // exact, so it is never redrawn
     const Drawn drawn = byzccl::test::draw(family, n, f, d, dtype, random);
     const int own = static_cast<int>(random() % static_cast<unsigned>(n));
-    // Often a row of the same kind: near the others, or as bad as one can be.
+    // The previous output is often a row of the same family, which may be a good or a bad one.
     Matrix previous;
     if (rule.kind == kind_of<rules::CenteredClipping> && random() % 3 > 0) {
       previous.push_back(byzccl::test::draw(family, n, f, d, dtype, random).x[random() % n]);
@@ -203,7 +203,7 @@ TEST_CASE("Every rule agrees with the reference") {
   std::vector<int> counts{33, 64, 200};
   for (int n = 1; n <= 20; ++n) counts.push_back(n);
   for (const byzccl::RuleInfo& info : byzccl::rule_table()) {
-    std::seed_seq seed(info.name.begin(), info.name.end());  // a new rule moves no other's cases
+    std::seed_seq seed(info.name.begin(), info.name.end());  // a new rule changes no other's cases
     Random random(seed);
     std::size_t k = 0;
     std::set<std::pair<int, int>> met;  // family and d

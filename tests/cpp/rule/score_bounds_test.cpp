@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Rounds that add up again only the scores that bounds cannot tell apart, against rounds that add
-// up all of them, to the last bit; and the order of a line of D, from which both start.
+// Checks that rounds which recompute only the scores that their bounds cannot separate are bitwise
+// equal to rounds which recompute all scores. Also tests the sorting of a row of D, which both use.
 
 #include <algorithm>
 #include <byzccl/rules/score_bounds.hpp>
@@ -20,7 +20,7 @@ namespace {
 using Indices = std::vector<int>;
 constexpr double kInf = std::numeric_limits<double>::infinity();
 
-/// The rows of `among` by their values, ties to the lower row.
+/// The rows in `among` sorted by value. Ties go to the lower index.
 Indices in_order(Indices among, const double* values) {
   std::stable_sort(among.begin(), among.end(), [&](int a, int b) { return values[a] < values[b]; });
   return among;
@@ -43,7 +43,7 @@ TEST_CASE("A line of D is put in order to the last bit, ties to the lower row") 
         const double any = 1 + static_cast<double>(random() % 1000) / 7;
         value = kind == 0   ? any
                 : kind == 1 ? static_cast<double>(random() % 3)
-                : kind == 2 ? 1 + static_cast<double>(random() % 600) * 0x1p-52  // in 10 last bits
+                : kind == 2 ? 1 + static_cast<double>(random() % 600) * 0x1p-52  // last 10 bits
                 : kind == 3 ? static_cast<double>(random() % 300) * 0x1p-1074
                 : kind == 4 ? (random() % 3 == 0 ? kInf : any)
                             : std::ldexp(any, static_cast<int>(random() % 2000) - 1000);
@@ -62,7 +62,7 @@ TEST_CASE("A line of D is put in order to the last bit, ties to the lower row") 
 TEST_CASE("A score stays within its bounds while shares are taken off") {
   std::mt19937_64 random(2);
   for (int repeat = 0; repeat < 3000; ++repeat) {
-    const int spread = 1 << repeat % 9;  // how many powers of two lie between the shares
+    const int spread = 1 << repeat % 9;  // the range of the shares' exponents
     std::vector<double> shares(1 + random() % kMaxVectors);
     for (double& share : shares) {
       share = std::ldexp(1 + static_cast<double>(random() >> 12) * 0x1p-52,
@@ -86,7 +86,7 @@ TEST_CASE("A score stays within its bounds while shares are taken off") {
   }
 }
 
-/// The rounds of bulyan and of multi_bulyan as docs/rules.md has them, each score added up anew.
+/// The rounds of bulyan and multi_bulyan as defined in docs/rules.md, recomputing every score.
 struct Rounds {
   int n;
   int f;

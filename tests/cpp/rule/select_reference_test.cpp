@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Selectors against a slow reference that follows the definitions, and under renaming of the rows.
+// Compares selectors with a slow reference that follows the definitions, and tests them under
+// permutations of the rows.
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -26,7 +27,7 @@ Indices all_rows(int n) {
   return rows;
 }
 
-/// Sorts where the library counts places, and goes over all rows where it keeps lists.
+/// Sorts where the library counts positions, and scans all rows where the library keeps lists.
 struct Reference {
   int n, f;
   const Distances& D;
@@ -201,8 +202,8 @@ TEST_CASE("renaming the rows renames the decision, where there are no ties") {
     const int f = (n - 3) / 4;
     for (const std::string& rule : rules_at(n, f)) {
       const Decided before(rule, distances(x));
-      // With one neighbour a score, mutual nearest neighbours tie: there krum(neighbors=1) and the
-      // last rounds of bulyan do depend on the names.
+      // If a score counts one neighbour, mutual nearest neighbours tie. krum(neighbors=1) and the
+      // last rounds of bulyan therefore do depend on the order of the rows.
       if (before.plan().q == 1) continue;
       const bool bulyan = before.plan().kind == kind_of<rules::Bulyan>;
       const Decided after(rule, distances(renamed));

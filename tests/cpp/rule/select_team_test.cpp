@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Selectors by several threads that share the loops, as a CUDA block does: same bits as one thread.
-// Under the thread sanitizer a missing barrier in a selector is a report.
+// Runs selectors on several threads that share the loops, as in a CUDA block. The result must be
+// bitwise identical to one thread's. ThreadSanitizer reports a missing barrier in a selector.
 
 #include <barrier>
 #include <cstring>
@@ -14,7 +14,7 @@
 namespace byzccl::test {
 namespace {
 
-/// One of `size` threads that do what the threads of rules::Block do.
+/// One of `size` threads that emulate rules::Block.
 struct Crew {
   int rank;
   int size;
@@ -34,7 +34,7 @@ struct Crew {
 
 constexpr int kCrew = 3;
 
-/// The bytes of the decision of `plan` by kCrew threads.
+/// The bytes of the decision that kCrew threads compute for `plan`.
 std::vector<double> by_crew(const Plan& plan, const Distances& D) {
   std::vector<double> memory(rules::decision_bytes(plan) / 8 + 1, 0);
   std::vector<double> scratch(rules::select_scratch_bytes(plan) / 8 + 1, -7.25e77);
@@ -61,7 +61,7 @@ TEST_CASE("threads that share the loops decide as one thread does") {
       }
       for (int i = 0; bad && i < f; ++i) x[3 * i][0] = 1e30 * (i + 1);
       int far = bad ? f : 0;
-      // More bad rows than f: fails closed.
+      // With more than f bad rows, the rule fails closed.
       if (bad && n == 19) {
         x[1][1] = x[2][1] = 1e38;
         far += 2;

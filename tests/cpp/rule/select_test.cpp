@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Selectors on the worked cases, on broken rows and on ties.
+// Tests selectors on the worked cases, on broken rows and on ties.
 
 #include <numeric>
 #include <string>

@@ -40,7 +40,7 @@ bool is_accepted(const std::string& text, int n) {
   }
 }
 
-/// The rule with what it needs; of those f that all bounds allow, the largest below n / 3.
+/// The rule's text with its required parameters, using the largest f < n / 3 that all bounds allow.
 std::string with_parameters(const std::string& before, const RuleInfo& row, int n) {
   for (int f = (n - 1) / 3; f >= 0; --f) {
     std::string text = concat(before, row.name);

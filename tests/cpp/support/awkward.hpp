@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every rule behind every step, and inputs on which arithmetic goes astray: for properties that
-// hold whatever the numbers are.
+// Combinations of rules and pre-aggregations, and numerically extreme inputs, for testing
+// properties that must hold for all values.
 
 #pragma once
 
@@ -11,7 +11,7 @@
 
 namespace byzccl::test {
 
-/// Every rule alone and behind pre-aggregations, each with the largest f below n / 3 that its bound
+/// Every rule, alone and after pre-aggregations, each with the largest f < n / 3 that its bound
 /// allows.
 std::vector<std::string> every_rule_pre_aggregated(int n);
 
@@ -20,11 +20,11 @@ struct Awkward {
   std::vector<Row> rows;
 };
 
-/// n vectors [d] each: zeros, NaN, infinities, values at both ends of the dtype's range, ties, and
-/// all of them at once.
+/// Sets of n vectors [d] with zeros, NaN, infinities, values at both ends of the dtype's range,
+/// ties, and all of these at once.
 std::vector<Awkward> awkward_inputs(int n, std::int64_t d, DType dtype);
 
-/// Now and then a value that is not finite, or as large as a float32 can be.
+/// Draws a value that is sometimes not finite, or the largest float32.
 double awkward_value(SplitMix& random);
 
 }  // namespace byzccl::test

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One all_reduce by ranks that check each other, however their messages travel.
+// One all_reduce with integrity checks, over any transport.
 
 #pragma once
 
@@ -18,11 +18,11 @@ class CheckedCall {
   CheckedCall(Algorithm algorithm, const std::string& rule, Integrity integrity, Group group);
 
   int ranks() const { return static_cast<int>(outcome_.fates.size()); }
-  /// One rank's part, on its own thread.
-  /// @param transport  makes the rank's, over its vector
+  /// Runs one rank's part. Call it on that rank's thread.
+  /// @param transport  creates the rank's transport, given the rank's vector
   void reduce(int rank, const std::function<std::shared_ptr<Transport>(Bytes& x)>& transport,
               std::chrono::milliseconds timeout = CommunicatorOptions{}.timeout);
-  /// Once all ranks have done theirs.
+  /// Call this after all ranks have finished.
   Outcome outcome() && { return std::move(outcome_); }
 
  private:

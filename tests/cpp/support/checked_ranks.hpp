@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks with integrity="checked", of which some have a bad link or lie.
+// Runs ranks with integrity checks, some of which have a faulty link or are malicious.
 
 #pragma once
 
@@ -23,10 +23,10 @@ inline constexpr std::int64_t kColumns = kRanks * 1024 + 100;
 Bytes vector_of(int rank);
 
 struct Fate {
-  std::string message;  ///< of its TransportError; empty: it has finished
+  std::string message;  ///< the TransportError's message; empty: the rank finished
   std::vector<int> suspects;
   Bytes x;
-  std::vector<Healed> healed;  ///< as its report has it
+  std::vector<Healed> healed;  ///< from the rank's report
 };
 
 struct Outcome {
@@ -34,22 +34,22 @@ struct Outcome {
   std::set<std::string> warnings;
 };
 
-/// The transport of a rank over the one that works. `x` is the rank's vector.
+/// Wraps a rank's working transport `end`. `x` is the rank's vector.
 using Wrap =
     std::function<std::shared_ptr<Transport>(int rank, std::shared_ptr<Transport> end, Bytes& x)>;
 
 struct Group {
   int vectors = kRanks;
-  int parts = 1;  ///< of each vector, on as many ranks. Each has kColumns columns
+  int parts = 1;  ///< parts per vector, one per rank; each has kColumns columns
 };
 
-/// An all_reduce of float32 [kColumns] in a simulation, in messages of at most 1000 bytes. Where
-/// ranks audit each other, each audits one, which the seed decides.
+/// Runs an all_reduce of float32 [kColumns] in a simulation, in messages of at most 1000 bytes.
+/// With audits, each rank audits one owner, which the seed decides.
 Outcome reduce_over(const Wrap& wrap, Algorithm algorithm, const std::string& rule,
                     Integrity integrity = Integrity::kChecked, std::uint64_t seed = 1,
                     Group group = {});
 
-/// A transport of its own for one rank, which alters what the rank has or sends.
+/// Wraps only the transport of rank `liar` in a Liar, which alters what the rank holds or sends.
 template <class Liar, class... Arguments>
 Wrap only_rank(int liar, Arguments... arguments) {
   return [=](int rank, std::shared_ptr<Transport> end, Bytes& x) -> std::shared_ptr<Transport> {

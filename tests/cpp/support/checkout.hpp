@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where the sources lie, for tests that read them or the answers beside them.
+// Locates the source tree, for tests that read source files or expected results.
 
 #pragma once
 

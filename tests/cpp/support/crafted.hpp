@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The vectors of adversaries, as numbers.
+// Helpers for tests of attacks: crafted vectors as float64 values.
 
 #pragma once
 
@@ -17,7 +17,7 @@ inline constexpr AttackContext kContext{.n = 7, .f = 2, .step = 5, .rank = 6};
 inline const std::vector<DType> kTypes{DType::kFloat32, DType::kFloat16, DType::kBFloat16,
                                        DType::kFloat64};
 
-/// The vector that craft() makes of honest vectors that the dtype can hold.
+/// The vector that craft() makes from `honest`, whose values must be exact in the dtype.
 inline std::vector<double> sent(const std::string& attack, const Matrix& honest, DType dtype,
                                 const AttackContext& context = kContext) {
   const Packed packed(honest, dtype);
@@ -37,7 +37,7 @@ struct Moments {
   std::vector<double> mean, deviation;
 };
 
-/// By column.
+/// The mean and standard deviation of each column.
 inline Moments moments(const Matrix& x) {
   Moments m;
   for (std::size_t c = 0; c < x[0].size(); ++c) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A decision with memory of its own, and distances between points, for tests of selectors.
+// Helpers for tests of selectors: a decision that owns its memory, and distances between points.
 
 #pragma once
 
@@ -15,8 +15,8 @@ namespace byzccl::test {
 using Points = std::vector<std::vector<double>>;  ///< [n, d]
 using Distances = std::vector<double>;            ///< [n, n] or [n + 1, n]
 
-/// Squared distances [n, n], and the squared norms as line n; +inf where they are not finite in
-/// float32, as a float32 pass would see them.
+/// Squared distances [n, n], followed by the squared norms as row n. Values that are not finite in
+/// float32 become +inf, as in a float32 pass.
 inline Distances distances(const Points& x) {
   const std::size_t n = x.size();
   Distances D((n + 1) * n);
@@ -55,7 +55,7 @@ class Decided {
   std::vector<int> broken() const { return marked(decision_.broken); }
   std::vector<int> flagged() const { return marked(decision_.flagged); }
 
-  /// Rows of W with weight, in rank order; of several rows of W the first entry of each.
+  /// The indices of the vectors with nonzero weight, in rank order, for each row of W in turn.
   std::vector<int> selected() const {
     std::vector<int> rows;
     for (int k = 0; k < plan_.rows * plan_.n; ++k) {

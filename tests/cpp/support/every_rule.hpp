@@ -8,8 +8,8 @@
 
 namespace byzccl::test {
 
-/// Every rule with the largest f that n allows, and pre-aggregations before rules; those whose
-/// bound no f meets are left out.
+/// Every rule with the largest f that n allows, and some with pre-aggregations. Rules whose bound
+/// no f meets are left out.
 std::vector<Rule> every_rule(int n);
 
 }  // namespace byzccl::test

@@ -20,7 +20,7 @@ Integers squared_distances(const Integers& x) {
   return D;
 }
 
-/// Indices by ascending key, of equals the lower first.
+/// The indices sorted by ascending key. Ties go to the lower index.
 std::vector<std::size_t> ranked(std::vector<std::size_t> rows,
                                 const std::vector<std::int64_t>& key) {
   std::stable_sort(rows.begin(), rows.end(),
@@ -71,7 +71,7 @@ Integers few_integers(int n, int d, SplitMix& random) {
 std::vector<double> exact_multi_bulyan(const Integers& x, int f) {
   const std::size_t bad = static_cast<std::size_t>(f);
   const auto rounds = rounds_of(x, bad);
-  std::int64_t denominator = 1;  // of all means
+  std::int64_t denominator = 1;  // the common denominator of all means
   for (const auto& rows : rounds) {
     denominator = std::lcm(denominator, static_cast<std::int64_t>(rows.size()));
   }
@@ -106,7 +106,8 @@ std::vector<Row> stack_of(const Integers& x, DType dtype) {
 }
 
 int wrong_columns(const Row& out, const std::vector<double>& exact, DType dtype) {
-  // The error of sums of a few rounded means; for 16 bits, the rounding of the result.
+  // The tolerance is the error of summing a few rounded means or, for 16 bits, of rounding the
+  // result.
   const double most = dtype == DType::kFloat64   ? 0x1p-48
                       : dtype == DType::kFloat32 ? 0x1p-19
                       : dtype == DType::kFloat16 ? 0x1p-9

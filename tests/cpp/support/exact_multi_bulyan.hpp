@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// multi_bulyan of integers in fractions (docs/rules.md, section 3): nothing is rounded but the
-// result.
+// multi_bulyan of integers in exact rational arithmetic (docs/rules.md, section 3). Only the result
+// is rounded.
 
 #pragma once
 
@@ -13,16 +13,17 @@ namespace byzccl::test {
 
 using Integers = std::vector<std::vector<std::int64_t>>;
 
-/// n rows of d integers from -2 to 2: ties everywhere, and no row that is broken at n >= 7.
+/// n rows of d integers from -2 to 2. They have many ties, and no broken row for n >= 7.
 Integers few_integers(int n, int d, SplitMix& random);
 
-/// The same as vectors of a dtype.
+/// Converts x to vectors of `dtype`.
 std::vector<Row> stack_of(const Integers& x, DType dtype);
 
-/// The rule's output, rounded once. No row of x is broken; n <= 20.
+/// The rule's output, rounded once. Requires n <= 20 and no broken row in x.
 std::vector<double> exact_multi_bulyan(const Integers& x, int f);
 
-/// Columns of `out` that are not the exact output to the rounding of a mean in `dtype`.
+/// The number of columns of `out` that differ from `exact` by more than the rounding error of a
+/// mean in `dtype`.
 int wrong_columns(const Row& out, const std::vector<double>& exact, DType dtype);
 
 }  // namespace byzccl::test

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Windows of columns by std::sort and rules::window_mean, one column at a time.
+// The expected results of coordinate-wise rules, computed by std::sort and rules::window_mean.
 
 #pragma once
 
@@ -18,7 +18,7 @@ struct ExpectedColumns {
   std::int64_t nan_columns = 0;
 };
 
-// y [rows, d] of what is computed in C; the output is rounded to T.
+// y [rows, d] is in T's compute type. The output is rounded to T.
 template <class T>
 ExpectedColumns expected_columns(const std::vector<std::vector<Compute<T>>>& y,
                                  const Window& window) {

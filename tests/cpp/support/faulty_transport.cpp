@@ -57,7 +57,8 @@ Part Letter::part() const {
   return kOfChannel.at(static_cast<std::size_t>(channel));
 }
 
-/// The messages that go out in place of one. It keeps their bytes until they have gone.
+/// The messages that are sent in place of one message. Keeps their bytes alive while they are in
+/// flight.
 class FaultyTransport::Posted final : public Work {
  public:
   void add(Letter letter, Transport& by) {

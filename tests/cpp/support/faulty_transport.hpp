@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A transport that goes wrong when it is told to.
+// A transport that injects faults.
 
 #pragma once
 
@@ -19,7 +19,7 @@
 
 namespace byzccl::test {
 
-/// The messages of a collective, by their contents (docs/internals/collectives.md).
+/// The kinds of messages in a collective (docs/internals/collectives.md).
 enum class Part : std::uint8_t {
   kHeader,
   kEcho,
@@ -36,13 +36,13 @@ inline constexpr int kParts = 10;
 
 std::string_view name(Part part);
 
-/// A message that a rank means to send.
+/// A message that a rank is about to send.
 struct Letter {
   int peer = 0;
   Channel channel = Channel::kPayload;
-  ContentTag tag = {};  ///< of payload
+  ContentTag tag = {};  ///< payload only
   Bytes bytes = {};
-  const void* source = nullptr;  ///< of payload: where the rank has these bytes, while it sends
+  const void* source = nullptr;  ///< payload only: the rank's own buffer, valid during the send
 
   Part part() const;
 };
@@ -56,18 +56,17 @@ struct FaultPlan {
     kDie,     ///< as FaultyTransport::die()
   };
   Kind kind = Kind::kNone;
-  int sends_before = 0;                ///< sends that still go out before the fault strikes
-  std::chrono::milliseconds delay{0};  ///< before every wait: a slow rank
-  bool store_fails = false;            ///< the store is out of reach
-  int store_host = -1;                 ///< with whom it ended, as far as this rank knows
-  /// Changes a message on its way out.
+  int sends_before = 0;                ///< the number of sends that succeed before the fault
+  std::chrono::milliseconds delay{0};  ///< before every wait for a receive: a slow rank
+  bool store_fails = false;            ///< the store is unreachable
+  int store_host = -1;                 ///< the store's host, as far as this rank knows
+  /// Changes an outgoing message.
   std::function<void(int peer, Channel channel, std::span<std::byte> message)> rewrite = {};
-  /// Called in place of each send: only the messages that it posts go out.
+  /// Called instead of each send. Only the messages that it posts are sent.
   std::function<void(FaultyTransport& rank, Letter letter)> strike = {};
 };
 
-/// Over any transport of the host, whether its ranks are threads on the real clock or in a
-/// simulation.
+/// Wraps any host transport. Its ranks may be threads on the real clock or in a simulation.
 class FaultyTransport final : public PassingTransport {
  public:
   FaultyTransport(std::shared_ptr<Transport> inner, FaultPlan plan);
@@ -80,18 +79,19 @@ class FaultyTransport final : public PassingTransport {
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override;
   Store& store() override;
 
-  // For strikes.
+  // The following are for FaultPlan::strike.
 
   /// Sends a message now.
   void post(Letter letter);
-  /// Stops as a stopped process does: alive to the others, and silent. No other thread of the rank
-  /// reaches the store meanwhile. Returns after release().
+  /// Acts like a suspended process: its connections stay open, but it is silent. No other thread of
+  /// the rank can reach the store meanwhile. Returns after release().
   void freeze();
-  /// As a killed process: its connections close, and it leaves no word. Returns after release().
+  /// Acts like a killed process: its connections close, and it writes no report. Returns after
+  /// release().
   void die();
 
-  /// Lets everything that the fault holds back go on. Call it before the transport's communicator
-  /// is destroyed.
+  /// Unblocks everything that the fault has blocked. Call it before the transport's communicator is
+  /// destroyed.
   void release();
 
  private:
@@ -101,7 +101,7 @@ class FaultyTransport final : public PassingTransport {
   const FaultPlan plan_;
   const std::unique_ptr<Store> broken_store_;
   int sends_ = 0;
-  Posted* posted_ = nullptr;  // while a strike decides what goes out
+  Posted* posted_ = nullptr;  // set while FaultPlan::strike runs
   std::mutex mutex_;
   Condition changed_;
   bool frozen_ = false;

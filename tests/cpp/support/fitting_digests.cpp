@@ -17,7 +17,7 @@ std::uint64_t nonce_of(const void* header) {
 
 void FittingDigests::add(int peer, Content content, const Bytes& truth, const Bytes& lie) {
   Told& told = told_[peer];
-  // A digest is of all pieces of a message. Results have none.
+  // A checksum covers all chunks of a message. Results have no checksum.
   if (told.content != content) told = {content, {}, {}};
   told.truth.insert(told.truth.end(), truth.begin(), truth.end());
   told.lie.insert(told.lie.end(), lie.begin(), lie.end());
@@ -31,7 +31,8 @@ void FittingDigests::fit(int peer, Bytes& message) {
   const Told told = std::exchange(told_[peer], {});
   if (told.truth == told.lie) return;
   const integrity::Digester digest(of_truth.seed);
-  // Ranks that hold parts of one vector count by themselves, and so do those with the same part.
+  // Deliveries are numbered within a subgroup: the ranks of one vector, or those with the same
+  // part.
   const bool same_vector = peer / parts_ == rank_ / parts_;
   const int ranks = same_vector ? parts_ : ranks_ / parts_;
   const int rank = same_vector ? rank_ % parts_ : rank_ / parts_;

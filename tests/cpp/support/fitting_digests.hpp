@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Digests for messages that a bad rank has changed on purpose.
+// Forges matching checksums for messages that a malicious rank has changed.
 
 #pragma once
 
@@ -12,7 +12,7 @@
 
 namespace byzccl::test {
 
-/// That goes into the digests of a rank's messages, as the rank's header has it.
+/// Reads the nonce from a rank's header. The checksums of the rank's messages cover it.
 std::uint64_t nonce_of(const void* header);
 
 class FittingDigests {
@@ -21,11 +21,12 @@ class FittingDigests {
   FittingDigests(int rank, int ranks, std::int64_t step, int parts = 1)
       : rank_(rank), ranks_(ranks), parts_(parts), seed_(static_cast<std::uint64_t>(step)) {}
 
-  /// Before all else: the rank's own.
+  /// Sets the rank's own nonce. Call this first.
   void take_nonce(std::uint64_t nonce) { nonce_ = nonce; }
-  /// The rank sends `lie` to `peer` in place of `truth`.
+  /// Records that the rank sends `lie` to `peer` instead of `truth`.
   void add(int peer, Content content, const Bytes& truth, const Bytes& lie);
-  /// Changes a message of the channel of digests to `peer`, if it is the digest of the truth.
+  /// If `message`, which goes to `peer` on the checksum channel, is the checksum of the true bytes,
+  /// replaces it with that of the false ones.
   void fit(int peer, Bytes& message);
 
  private:
@@ -38,9 +39,9 @@ class FittingDigests {
   const int rank_;
   const int ranks_;
   const int parts_;
-  const std::uint64_t seed_;  // of digests that come without one
+  const std::uint64_t seed_;  // for checksums that are sent without a seed
   std::uint64_t nonce_ = 0;
-  std::map<int, Told> told_;  // by peer, since the last digest
+  std::map<int, Told> told_;  // by peer, since the last checksum
 };
 
 }  // namespace byzccl::test

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A rank of a checked exchange that tells each peer what it likes, with digests that fit.
+// Transports for a malicious rank that sends arbitrary payloads with matching checksums.
 
 #pragma once
 
@@ -14,7 +14,7 @@
 
 namespace byzccl::test {
 
-/// Gives each message of payload the digest of what was sent.
+/// Gives each payload message the checksum of the bytes that were actually sent.
 class FittingTransport : public PassingTransport {
  public:
   explicit FittingTransport(std::shared_ptr<Transport> inner, int parts = 1)
@@ -30,7 +30,7 @@ class FittingTransport : public PassingTransport {
   }
 
  protected:
-  /// Sends `sent` where the rank believes that it sends `believed`.
+  /// Sends `sent` while the rank believes that it sends `believed`.
   std::unique_ptr<Work> send_for(int peer, Content content, const Bytes& believed,
                                  const Bytes& sent) {
     digests_.add(peer, content, believed, sent);
@@ -43,7 +43,7 @@ class FittingTransport : public PassingTransport {
 
 class FittingLies final : public FittingTransport {
  public:
-  /// Changes a message of payload to `peer`, or leaves it.
+  /// May change a payload message to `peer`.
   using Change = std::function<void(int peer, Content content, Bytes& message)>;
 
   FittingLies(std::shared_ptr<Transport> inner, Bytes&, Change change, int parts = 1)

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that judge without having made a call.
+// Helpers to run the failure protocol without making a collective call.
 
 #pragma once
 

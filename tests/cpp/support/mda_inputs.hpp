@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Distances and points that mda's tests are drawn from.
+// Random distances and points for the tests of mda.
 
 #pragma once
 
@@ -14,7 +14,8 @@ namespace byzccl::test {
 
 using Random = std::mt19937_64;
 
-/// A symmetric matrix with entries drawn by `draw`; no metric, which mda does not ask for.
+/// A symmetric matrix with entries from `draw`. It need not be a metric, which mda does not
+/// require.
 template <class Draw>
 Distances matrix(int n, Draw draw) {
   Distances D(static_cast<std::size_t>(n) * n, 0);

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A result may be NaN only where the report says that the rule failed, or counts the columns.
+// Checks that a result contains NaN only if the report says that the rule failed, or counts those
+// columns.
 
 #pragma once
 
@@ -13,8 +14,8 @@
 
 namespace byzccl::test {
 
-/// Whether NaN may go through unsaid: the plain mean has what it is given, and one row alone has no
-/// distance to anything.
+/// Whether NaN may pass unreported. The plain mean propagates its inputs, and a single row has no
+/// distances that could reveal it.
 inline bool passes_nan(const Rule& rule, const Plan& plan) {
   if (rule.before.scaling) return false;
   return (rule.kind == kind_of<rules::Mean> && !rule.before.nnm) ||

@@ -34,7 +34,7 @@ bool World::runs(int rank) const {
   return is_honest(rank) || (plan_.roles[rank] == Role::kLiar && ranks_[rank].step < 2);
 }
 
-/// As long as it runs.
+/// A rank that will crash counts as honest.
 bool World::is_honest(int rank) const {
   const Role role = plan_.roles[rank];
   return role == Role::kHonest || role == Role::kSlow || role == Role::kCrash;
@@ -51,7 +51,7 @@ bool World::all_done() const {
 void World::run() {
   std::int64_t idle = 0;
   while (!all_done()) {
-    // Where nothing happened for so many turns in a row, nothing can before a deadline.
+    // After this many idle turns in a row, nothing can happen until a deadline passes.
     if (idle >= 400 * n_ * n_) {
       pass_deadline();
       idle = 0;
@@ -85,8 +85,8 @@ bool World::act(int rank) {
   }
 }
 
-/// Of the rank that is furthest behind: it waits for one that is silent, and another was so far
-/// ahead that its vector of the step was replaced before it left.
+/// Times out the rank that is furthest behind. It waits for a silent rank, and another rank was so
+/// far ahead that its vector for this step was replaced before it was sent.
 void World::pass_deadline() {
   int last = -1;
   for (int rank = 0; rank < n_; ++rank) {
@@ -146,7 +146,8 @@ bool World::collect(int rank) {
   return true;
 }
 
-/// In rank order, of the step, each said by its rank, and the first that came.
+/// Checks that the collected vectors are the first to arrive for the step, in rank order, and that
+/// each comes from its rank.
 void World::check_collected(int rank, const Quorum& quorum, const Collected& collected) {
   std::vector<int> wanted{rank};
   for (const Arrival& arrival : ranks_[rank].arrivals) {
@@ -164,7 +165,7 @@ void World::check_collected(int rank, const Quorum& quorum, const Collected& col
   }
 }
 
-/// The sending thread of a pair: the next message goes once the last has come.
+/// Models the sending thread of a pair: the next message is sent once the previous one has arrived.
 bool World::load(int from, int to) {
   Wire& pair = wire(from, to);
   const Role role = plan_.roles[from];
@@ -219,7 +220,7 @@ bool World::lie(int from, int to) {
   return true;
 }
 
-/// The receiving thread of a pair: a header, later the vector.
+/// Models the receiving thread of a pair: it receives a header and, in a later turn, the vector.
 bool World::deliver(int from, int to) {
   Wire& pair = wire(from, to);
   Rank& receiver = ranks_[to];

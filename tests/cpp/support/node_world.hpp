@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Nodes without threads: the state of each, and wires on which frames travel as a seed has it.
+// Simulates nodes without threads: the state of each node, and links that deliver frames in an
+// order that a seed decides.
 
 #pragma once
 
@@ -26,29 +27,30 @@ struct Said {
 enum class Role : std::uint8_t {
   kHonest,
   kSlow,    ///< honest, and seldom gets a turn
-  kCrash,   ///< honest, until it ends at some moment
+  kCrash,   ///< honest until it crashes at a random moment
   kSilent,  ///< never sends
-  kFuture,  ///< sends steps that are far off, as many as may wait
-  kReplay,  ///< sends step 0 again and again
-  kLiar,    ///< after some honest steps it sends a frame that no node sends
+  kFuture,  ///< sends as many steps from the far future as a receiver buffers
+  kReplay,  ///< sends step 0 repeatedly
+  kLiar,    ///< sends an invalid frame after some honest steps
 };
 
 struct WorldPlan {
   std::uint64_t seed = 0;
   std::vector<Role> roles;  // [rank]
-  int steps = 8;            // of each honest rank
+  int steps = 8;            // per honest rank
   int q = 1;                // own vector included
   node::Shape shape;
 };
 
-/// Every honest rank publishes its vector of a step to all others, collects q with its own, and
-/// goes on; where the step can no longer be had it jumps to the one that was reached.
+/// In each step, every honest rank publishes its vector to all others and collects q vectors,
+/// including its own. If a step can no longer reach its quorum, the rank jumps to the step that the
+/// others have reached.
 class World {
  public:
   explicit World(WorldPlan plan);
 
-  /// Until no honest rank has anything left to do. Deadlines pass where nothing else can happen.
-  /// @throws std::runtime_error where something is not as it must be
+  /// Runs until all honest ranks are done. A deadline passes only when nothing else can happen.
+  /// @throws std::runtime_error if an invariant is violated
   void run();
 
   std::int64_t jumps() const { return jumps_; }
@@ -57,7 +59,7 @@ class World {
   std::int64_t cut_off() const { return cut_off_; }
 
  private:
-  /// A vector came: in the order of arrival at one rank.
+  /// The arrival of a vector. Each rank records these in order.
   struct Arrival {
     int from;
     std::int64_t step;
@@ -71,8 +73,8 @@ class World {
     std::vector<Arrival> arrivals;
     std::shared_ptr<std::int64_t> live = std::make_shared<std::int64_t>(0);
   };
-  /// From one rank to another: the messages that have left and not come. A sender waits for the
-  /// last.
+  /// The messages in flight from one rank to another. A sender waits until its last one has
+  /// arrived.
   struct Wire {
     std::deque<node::NodeMessage> way;
     std::optional<std::pair<node::NodeFrame, node::Fate>> vector_due;

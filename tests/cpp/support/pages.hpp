@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Vectors of gigabytes that take megabytes of memory. Linux only.
+// Vectors of gigabytes that use only megabytes of memory. Linux only.
 
 #pragma once
 
@@ -21,15 +21,16 @@ class ZeroPages {
     data_ = mmap(nullptr, bytes, PROT_READ | PROT_WRITE,
                  MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     REQUIRE(data_ != MAP_FAILED);
-    madvise(data_, bytes, MADV_HUGEPAGE);  // fewer faults; where it is refused nothing is lost
+    madvise(data_, bytes, MADV_HUGEPAGE);  // fewer page faults; a failure is harmless
   }
   ~ZeroPages() { munmap(data_, bytes_); }
   ZeroPages(const ZeroPages&) = delete;
   ZeroPages& operator=(const ZeroPages&) = delete;
   void* data() { return data_; }
 
-  /// Lays the same kAlias bytes under every aligned stretch of kAlias bytes but the first, the last
-  /// and those around the middle: writes there cost no memory, and nobody may read them back.
+  /// Maps the same kAlias bytes at every aligned range of kAlias bytes, except for the first, the
+  /// last and those around the middle. Writes to these ranges cost no memory, and must not be read
+  /// back.
   void alias() {
     const int file = memfd_create("alias", 0);
     REQUIRE(file >= 0);

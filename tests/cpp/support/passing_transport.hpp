@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A transport over another one, for tests to change one thing about it.
+// A transport that wraps another one, as a base class for tests that override a few methods.
 
 #pragma once
 
@@ -14,7 +14,7 @@
 
 namespace byzccl::test {
 
-/// Passes every call on.
+/// Forwards every call.
 class PassingTransport : public Transport {
  public:
   explicit PassingTransport(std::shared_ptr<Transport> inner) : inner_(std::move(inner)) {}
@@ -39,7 +39,8 @@ class PassingTransport : public Transport {
   void start_batch() override { inner_->start_batch(); }
   void end_batch() override { inner_->end_batch(); }
   void await_device() override { inner_->await_device(); }
-  /// Messages of the host pass here as well.
+  /// If the inner transport is its own control transport, control messages pass through this one
+  /// too.
   Transport& control() override {
     Transport& control = inner_->control();
     return &control == inner_.get() ? *this : control;

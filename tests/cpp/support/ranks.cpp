@@ -16,7 +16,7 @@
 namespace byzccl::test {
 namespace {
 
-/// Ends the process unless it is destroyed in time.
+/// Aborts the process unless the watchdog is destroyed within the limit.
 class Watchdog {
  public:
   explicit Watchdog(std::chrono::seconds limit)

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks as threads, and the vectors that they bring.
+// Runs ranks as threads, and creates their input vectors.
 
 #pragma once
 
@@ -13,17 +13,17 @@
 
 namespace byzccl::test {
 
-/// Calls fn(rank) on a thread for each of n ranks, joins them, and rethrows the first error. After
-/// `limit` the process is ended: a deadlock must fail, not hang. Catch2's assertions are for the
-/// main thread: fn throws or stores instead.
+/// Calls fn(rank) on one thread for each of n ranks, joins them, and rethrows the first error.
+/// Aborts the process after `limit`, so that a deadlock fails instead of hanging. Catch2's
+/// assertions work only on the main thread, so fn must throw or store its findings instead.
 void run(int n, const std::function<void(int)>& fn,
          std::chrono::seconds limit = std::chrono::seconds(120));
 
-/// A communicator over each end of a new local group, for fn(communicator).
+/// Calls fn(communicator) on each rank of a new local group.
 void run(int n, const CommunicatorOptions& options, const std::function<void(Communicator&)>& fn,
          std::chrono::seconds limit = std::chrono::seconds(120));
 
-/// @throws std::runtime_error unless `condition` holds. For ranks, which may not use REQUIRE.
+/// @throws std::runtime_error unless `condition` holds. Ranks use this instead of REQUIRE.
 void expect(bool condition, const std::string& what);
 
 /// A vector as its bytes.
@@ -31,9 +31,9 @@ using Bytes = std::vector<std::byte>;
 
 /// The elements, rounded to `dtype`.
 Bytes encode(const std::vector<double>& values, DType dtype);
-/// d values around 1 that depend on rank and seed alone.
+/// d values around 1 that depend only on rank and seed.
 Bytes random_vector(int rank, std::int64_t d, DType dtype, int seed = 0);
-/// d times `value`.
+/// d copies of `value`.
 Bytes constant_vector(double value, std::int64_t d, DType dtype);
 
 /// The results of aggregate() and explain() for the vectors.
@@ -44,7 +44,7 @@ struct Expected {
 Expected expected_of(const std::vector<Bytes>& x, std::int64_t d, DType dtype, const Rule& rule,
                      const Caller& caller = {});
 
-/// @throws std::runtime_error with `name` unless all that a decision knows has the same bits
+/// @throws std::runtime_error with `name` unless both reports describe a bitwise identical decision
 void expect_same_report(const Report& got, const Report& local, const std::string& name);
 
 /// The message of the Error that fn throws; "" if none.

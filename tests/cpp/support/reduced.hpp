@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One all-reduce among ranks that are threads, for tests that compare results up to rounding.
+// Runs one all-reduce with threads as ranks, for tests that compare results up to rounding.
 
 #pragma once
 
@@ -29,7 +29,7 @@ inline double largest_difference(const Bytes& a, const Bytes& b, DType dtype) {
   return worst;
 }
 
-/// What one rounding does at most to a number below 2.
+/// The largest error from rounding a number below 2 to `dtype`.
 inline double rounding_of(DType dtype) { return half_ulp(1.5, dtype); }
 
 /// The vectors of n ranks, with values around 1.
@@ -39,8 +39,8 @@ inline std::vector<Bytes> random_vectors(int n, std::int64_t d, DType dtype, int
   return x;
 }
 
-/// Reduces x [ranks] in `adds` adds of nearly one length, and returns what rank 0 has.
-/// @throws std::runtime_error unless all ranks have the same bits and the same report
+/// Reduces x [ranks] in `adds` buckets of nearly equal length, and returns rank 0's result.
+/// @throws std::runtime_error unless all ranks have a bitwise identical result and report
 inline Expected reduce_together(std::vector<Bytes> x, DType dtype, const Rule& rule,
                                 const CommunicatorOptions& options, int adds = 1,
                                 const std::function<Ballot(int rank)>& ballot = nullptr) {

@@ -41,8 +41,8 @@ void median(Answer& answer, const Matrix& x, int f) {
           [](const Column& sorted, double&) { return Column{middle(sorted)}; });
 }
 
-// The distances that a rule may ask for besides those between rows: to the median of the vectors,
-// which has their dtype, or to zero.
+// The distances that a rule needs besides those between rows: for aksel, to the median of the
+// vectors, rounded to their dtype; otherwise, to zero.
 std::vector<double> line_below(const Rule& rule, const PreAggregated& before, DType dtype,
                                const Matrix& x) {
   if (rule.kind != kind_of<rules::Aksel>) {
@@ -71,7 +71,7 @@ void monna(Answer& answer, const Geometry& g, const Matrix& x, int own) {
   average(answer, x, rows);
 }
 
-// The least sum of distances to the others, added in ascending order.
+// Selects the row with the smallest sum of distances to the others, added in ascending order.
 void medoid(Answer& answer, const Geometry& g, const Matrix& x) {
   const std::vector<int> rows = g.unbroken();
   std::vector<double> sums(static_cast<std::size_t>(g.n), kInfinity);
@@ -82,15 +82,15 @@ void medoid(Answer& answer, const Geometry& g, const Matrix& x) {
     sums[i] = std::accumulate(lengths.begin(), lengths.end(), 0.0);
   }
   const std::vector<int> best = lowest(rows, sums, 1, answer.margin);
-  // Sums of different rows tie by geometry, as those of the middle rows of a line: rounding
-  // decides.
+  // Different rows can tie for geometric reasons, like the two middle points on a line. Rounding
+  // then decides.
   for (const int i : rows) {
     if (sums[i] == sums[best[0]] && g.distances[i][best[0]] > 0) answer.margin = 0;
   }
   average(answer, x, best);
 }
 
-// The one farthest from the mean leaves, by the row sums of D.
+// Repeatedly drops the row that is farthest from the mean, using the row sums of D.
 void faba(Answer& answer, const Geometry& g, const Matrix& x) {
   std::vector<int> left = g.unbroken();
   while (static_cast<int>(left.size()) > g.n - g.f) {
@@ -206,7 +206,7 @@ void distance_rule(Answer& answer, const Rule& rule, const Geometry& g, const Ma
   }
 }
 
-// Without what comes before it. A row that is not present is NaN in every column.
+// Applies the rule to the rows after pre-aggregation. An absent row is NaN in every column.
 Answer rule_alone(const Rule& rule, const PreAggregated& before, DType dtype, const Asked& asked) {
   const Matrix& x = before.y;
   const std::vector<int>& present = before.present;

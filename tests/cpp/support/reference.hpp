@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every rule once more, in float64, plain and slow: the judge of the library. It shares no code
-// with it; only a Rule's parsed fields come in.
+// A plain, slow float64 reference implementation of every rule. It shares no code with the library,
+// and uses only the parsed fields of a Rule.
 
 #pragma once
 
@@ -27,28 +27,28 @@ struct Answer {
   double typical_reach = 0;                  ///< M
   std::vector<int> broken;                   ///< ascending; empty without distances
   std::vector<int> flagged;                  ///< outliers, if the rule flags any; else `broken`
-  std::optional<std::vector<int>> selected;  ///< rows of non-zero weight; none for column rules
+  std::optional<std::vector<int>> selected;  ///< rows of non-zero weight; unset if coordinate-wise
   std::vector<double> out;                   ///< [d]
   std::vector<double> magnitude;             ///< [d] largest |value| that entered the column
   std::int64_t nan_columns = 0;
 
-  /// Smallest relative gap over which a decision made from D would flip; exact equality is a tie,
-  /// which the lower index decides, and counts as no gap.
+  /// The smallest relative gap that separates a decision made from D from a different one. Exact
+  /// equality does not count as a gap: it is a tie, which the lower index wins.
   double margin = kInfinity;
-  /// How far the output may move in any coordinate when D is rounded; only where weights follow D
-  /// continuously (geometric_median, centered_clipping).
+  /// How far the output may move in any coordinate when D is rounded. Set only if the weights
+  /// depend continuously on D (geometric_median, centered_clipping).
   double slack = 0;
-  /// Over exact distances, too, what is decided is not exact: the margin always matters.
+  /// The decision is inexact even for exact distances, so the margin always matters.
   bool never_exact = false;
-  /// The columns hold means that are not exact: their margins always matter.
+  /// The columns contain inexact means, so their margins always matter.
   bool mixed_columns = false;
-  /// [d] the same for what is decided within a column; empty where nothing is.
+  /// [d] the margin of the decision within each column; empty if there is no such decision.
   std::vector<double> column_margin;
 };
 
-/// The answer of `rule` over x, for the caller of vector `own` at `step` who had `previous` [d] the
-/// step before (empty: nothing); behind pre-aggregations nothing is said of `selected`. The dtype
-/// only says which distances count as infinite.
+/// The answer of `rule` over x at `step`, for the caller that holds vector `own` and whose previous
+/// output is `previous` [d] (empty: none). `selected` is unset after pre-aggregations. The dtype
+/// only determines which distances count as infinite.
 /// @throws std::logic_error for a rule that has no reference
 Answer reference(const Rule& rule, const Matrix& x, DType dtype, int own = 0, std::int64_t step = 0,
                  const std::vector<double>& previous = {});

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Krum's scores, and the two rules that choose by them again and again.
+// The reference for Krum's scores, and for bulyan and multi_bulyan, which select by them
+// repeatedly.
 
 #include <algorithm>
 #include <cmath>
@@ -40,7 +41,7 @@ void bulyan(Answer& answer, const Geometry& g, const Matrix& x) {
   });
 }
 
-// Integers that float32 adds up as they are.
+// Whether all values are integers that float32 sums exactly.
 static bool has_exact_sums(const Matrix& x) {
   for (const auto& row : x) {
     for (const double value : row) {

@@ -18,7 +18,7 @@ double pull_at(double square, double tau) {
   return r > tau ? tau / r : 1;
 }
 
-/// By how much the pull may be another one if the squared distance is known but for `off`.
+/// How much the pull can change if the squared distance has an error of up to `off`.
 double pull_range(double square, double off, double tau, double pull) {
   return std::max(pull_at(std::max(square - off, 0.0), tau) - pull,
                   pull - pull_at(square + off, tau));
@@ -46,7 +46,7 @@ void centered_clipping(Answer& answer, const Geometry& g, const Matrix& x, const
   std::vector<double> a(x.size(), 0);
   double own = 1;
   for (std::int64_t step = 0; step < rule.iterations.value_or(1); ++step) {
-    // The library takes the distances from these sums, whose rounding moves the output.
+    // The library derives the distances from these sums, whose rounding errors move the output.
     std::vector<double> t(x.size(), 0);
     double S = 0;
     for (const int i : rows) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Choosing rows and adding them up, in the reference.
+// Row selection and weighted sums for the reference implementation.
 
 #pragma once
 
@@ -10,18 +10,19 @@
 
 namespace byzccl::test {
 
-/// The `count` rows of lowest value, ties to the lower index, ascending.
+/// The `count` rows with the lowest values, in ascending order of index. Ties go to the lower
+/// index.
 std::vector<int> lowest(const std::vector<int>& rows, const std::vector<double>& value,
                         std::size_t count, double& margin);
 
-/// Sets selected, out and magnitude: the sum of rows times weights.
+/// Sets selected, out and magnitude for the weighted sum of `rows`.
 void weigh(Answer& answer, const Matrix& x, const std::vector<int>& rows,
            const std::vector<double>& weights);
 
-/// The same for all rows of `weights` [n] that are not 0.
+/// Like weigh(), for all rows whose entry in `weights` [n] is not 0.
 void weigh_all(Answer& answer, const Matrix& x, const std::vector<double>& weights);
 
-/// The same for the mean of the rows.
+/// Like weigh(), for the mean of `rows`.
 void average(Answer& answer, const Matrix& x, const std::vector<int>& rows);
 
 }  // namespace byzccl::test

@@ -17,21 +17,21 @@ using Column = std::vector<double>;
 /// The middle value, or the mean of the two middle ones.
 double middle(const Column& sorted);
 
-/// The `keep` values nearest to `centre`, dropped from the ends; of equals the upper end goes.
-/// room: distances that differ by at most this part of |centre| + the upper one are equal. Where
-/// the values are not exact, ties have no margin.
+/// The `keep` values nearest to `centre`. Values are dropped from the ends; in a tie, the upper end
+/// is dropped. Two distances tie if they differ by at most room * (|centre| + the upper distance).
+/// Unless the values are `exact`, a tie sets the margin to 0.
 Column nearest(Column sorted, double centre, std::size_t keep, double& margin, double room = 0,
                bool exact = true);
 
-/// The sign that more than half of the values have, or 0. The margin is how near to 0 the values
-/// come that decide, in parts of the largest finite one.
+/// The sign that more than half of the values have, or 0. The margin is the distance of the
+/// deciding values from 0, relative to the largest finite value.
 Column majority(const Column& sorted, double& margin);
 
 /// The part of a sorted column that is averaged, and the margin of that choice.
 using Window = std::function<Column(const Column& sorted, double& margin)>;
 
-/// Sorts each column of `rows`, values that are not finite last, and averages what `window` leaves
-/// of it; NaN where more than f are not finite.
+/// Sorts each column of `rows`, with non-finite values last, and averages what `window` keeps. The
+/// result is NaN where more than f values are not finite.
 void columns(Answer& answer, const Matrix& x, const std::vector<int>& rows, int f,
              const Window& window);
 

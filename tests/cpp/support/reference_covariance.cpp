@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// smea and caf: covariances are taken from the data, never from D.
+// The reference for smea and caf. Covariances are computed from the data, never from D.
 
 #include <algorithm>
 #include <cmath>
@@ -17,8 +17,9 @@ double dot(const Vector& a, const Vector& b) {
   return std::inner_product(a.begin(), a.end(), b.begin(), 0.0);
 }
 
-// sqrt(a_i) (x_i - mean), whose Gram matrix has the covariance's eigenvalues. Rows are taken
-// relative to one of them, so that equal rows give exactly zero.
+// The rows minus their weighted mean. gram() scales them by sqrt(a_i), which gives a matrix with
+// the covariance's eigenvalues. Rows are taken relative to one of them, so equal rows give exactly
+// zero.
 Matrix centred(const Matrix& x, const std::vector<int>& rows, const Vector& a) {
   const Vector& origin = x[rows[0]];
   Vector mean(origin.size(), 0);
@@ -49,7 +50,7 @@ struct Pair {
   Vector vector;
 };
 
-// Classical Jacobi: always the largest entry off the diagonal.
+// The classical Jacobi method, which always eliminates the largest off-diagonal entry.
 Pair top_pair(Matrix m) {
   const std::size_t n = m.size();
   Matrix v(n, Vector(n, 0));
@@ -99,7 +100,7 @@ Pair top_pair(Matrix m) {
   return pair;
 }
 
-// 32 power steps from the row of the largest diagonal entry.
+// Runs 32 power iterations, starting from the row with the largest diagonal entry.
 Pair power_pair(const Matrix& m) {
   std::size_t start = 0;
   for (std::size_t i = 1; i < m.size(); ++i) {
@@ -153,7 +154,7 @@ void smea(Answer& answer, const Geometry& g, const Matrix& x) {
   walk.extend(0);
   for (const double value : walk.values) {
     const double gap = relative_gap(value, walk.least);
-    if (gap > 1e-12) answer.margin = std::min(answer.margin, gap);  // below, it is a tie
+    if (gap > 1e-12) answer.margin = std::min(answer.margin, gap);  // smaller gaps are ties
   }
   average(answer, x, walk.best);
 }

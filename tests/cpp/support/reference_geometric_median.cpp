@@ -11,9 +11,9 @@
 namespace byzccl::test {
 namespace {
 
-// How far one step moves when D is rounded: r_i^2 is a difference of sums of distances and is off
-// by their rounding, and the weight of row i is off in proportion. It matters where the mix comes
-// close to a row.
+// How far rounding errors in D can move one iteration. r_i^2 is a difference of sums of distances,
+// so it inherits their rounding error, and the weight of row i changes in proportion. This matters
+// when the iterate comes close to a row.
 double rounding_of(const Geometry& g, const std::vector<int>& rows, const std::vector<double>& a,
                    const std::vector<double>& r) {
   double moved = 0;
@@ -61,7 +61,7 @@ void geometric_median(Answer& answer, const Geometry& g, const Matrix& x, std::i
     for (std::size_t k = 0; k < rows.size(); ++k) a[k] = 1 / std::max(r[k], 1e-6 * rho);
     const double total = std::accumulate(a.begin(), a.end(), 0.0);
     for (double& weight : a) weight /= total;
-    answer.slack += rounding_of(g, rows, a, r);  // on a plateau nothing pulls back
+    answer.slack += rounding_of(g, rows, a, r);  // on a plateau, errors accumulate
   }
   std::vector<int> weighted;
   std::vector<double> weights;

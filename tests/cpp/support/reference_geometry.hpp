@@ -16,8 +16,8 @@ struct Geometry {
   double typical_reach = 0;   ///< M; infinite: failed closed
   std::vector<char> broken;   ///< [n]
   double margin = kInfinity;
-  double largest = 0;   ///< finite distance
-  double rounding = 0;  ///< relative error of the library's D, as it usually is
+  double largest = 0;   ///< the largest finite distance
+  double rounding = 0;  ///< the typical relative error of the library's D
 
   std::vector<int> unbroken() const;
 };
@@ -29,16 +29,16 @@ std::vector<double> squared_norms(const Matrix& x, DType dtype);
 
 Geometry geometry(const Matrix& x, int f, DType dtype);
 
-/// The set of mda, ascending, and the margin of that choice.
+/// The set that mda selects, in ascending order, and the margin of that choice.
 struct SmallestSet {
   std::vector<int> rows;
   double diameter = 0;
   double margin = kInfinity;
 };
 
-/// By walking all C(n, f) sets.
+/// Enumerates all C(n, f) sets.
 SmallestSet smallest_set_by_enumeration(const Geometry& g);
-/// By asking, for a diameter, whether f rows can be left out: one end of every pair farther apart.
+/// Searches for the smallest diameter for which f rows cover every pair that is farther apart.
 SmallestSet smallest_set_by_cover(const Geometry& g);
 
 }  // namespace byzccl::test

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// mda twice: by enumeration, and by covers for where enumeration takes too long.
+// Two references for mda: enumeration, and vertex covers for sizes where enumeration is too slow.
 
 #include <algorithm>
 
@@ -8,8 +8,8 @@
 namespace byzccl::test {
 namespace {
 
-// Every pair of unbroken rows whose distance lies near the diameter without being equal to it could
-// change places with it. Sufficient, not necessary.
+// Any pair of unbroken rows whose distance is near the diameter, but not equal to it, could change
+// the decision. This margin is conservative.
 double margin_around(const Geometry& g, double diameter) {
   double margin = kInfinity;
   for (const int i : g.unbroken()) {
@@ -46,8 +46,8 @@ struct Enumeration {
   }
 };
 
-// May `budget` rows be left out, of those neither kept nor out already, so that no pair farther
-// apart than `limit` remains? Takes any such pair: one of its two must go.
+// Whether dropping at most `budget` more rows, none of them `kept`, removes every pair that is
+// farther apart than `limit`. Branches on any such pair, because one of its two rows must go.
 bool coverable(const Geometry& g, double limit, const std::vector<char>& kept,
                std::vector<char>& out, int budget) {
   if (budget < 0) return false;

@@ -11,7 +11,7 @@
 namespace byzccl::test {
 namespace {
 
-// The first output of SplitMix64 from a state, which moves on.
+// Returns the next output of SplitMix64, and advances `state`.
 std::uint64_t split_mix(std::uint64_t& state) {
   state += 0x9e3779b97f4a7c15ull;
   std::uint64_t z = state;
@@ -50,7 +50,7 @@ void remove(PreAggregated& made, int row) {
   std::erase(made.present, row);
 }
 
-// To a largest squared norm; a longer row has that norm by definition.
+// Clips rows to the squared norm `most`. A clipped row has exactly that norm by definition.
 void shorten(PreAggregated& made, double most) {
   for (std::size_t i = 0; i < made.norms.size(); ++i) {
     double& norm = made.norms[i];

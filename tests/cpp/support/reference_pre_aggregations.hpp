@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Pre-aggregations in the reference: applied to the data itself.
+// The reference for pre-aggregations, which applies them to the data itself.
 
 #pragma once
 
@@ -9,12 +9,12 @@
 
 namespace byzccl::test {
 
-/// A rule's input behind its pre-aggregations.
+/// A rule's input after its pre-aggregations.
 struct PreAggregated {
   Matrix y;                                ///< a row that is absent is NaN
   std::vector<int> present;                ///< rows, ascending
-  std::vector<double> norms;               ///< [n] squared, where scaling makes them known
-  std::optional<std::vector<int>> broken;  ///< at nnm
+  std::vector<double> norms;               ///< [n] squared; set if scaling determines them
+  std::optional<std::vector<int>> broken;  ///< the rows that nnm found broken
   bool failed = false;                     ///< nnm failed closed
   int count = 0;
   double margin = kInfinity;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The reference's selections of more than a few lines.
+// The longer rules of the reference implementation.
 
 #pragma once
 
@@ -10,14 +10,14 @@
 
 namespace byzccl::test {
 
-// Each fills the answer's output from g and the data.
+// Each rule fills in the answer's output from g and the data.
 
-/// Krum's scores over `rows`; the others keep +inf.
+/// Krum's scores over `rows`. All other rows get +inf.
 std::vector<double> krum_scores(const Geometry& g, const std::vector<int>& rows, std::size_t q);
 void bulyan(Answer& answer, const Geometry& g, const Matrix& x);
 void multi_bulyan(Answer& answer, const Geometry& g, const Matrix& x);
-/// Weiszfeld with every distance taken from the data, not from D. Rows are taken relative to one of
-/// those it starts from, so that a mix of equal rows lies exactly on them.
+/// Weiszfeld's algorithm with every distance computed from the data, not from D. Rows are taken
+/// relative to one of the starting rows, so that a mix of equal rows is exactly equal to them.
 void geometric_median(Answer& answer, const Geometry& g, const Matrix& x, std::int64_t iterations);
 void smea(Answer& answer, const Geometry& g, const Matrix& x);
 void caf(Answer& answer, const Geometry& g, const Matrix& x);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The summary of a vector, column by column and in float64, for the kernels to be compared with.
+// A scalar float64 reference for the summary (sketch) of a vector.
 
 #pragma once
 
@@ -13,7 +13,7 @@
 
 namespace byzccl::test {
 
-/// [rules::kSummaryValues] of a finite vector whose first element is column `first`.
+/// The summary [rules::kSummaryValues] of a finite vector whose first element is column `first`.
 inline std::vector<double> reference_summary(const Row& x, std::int64_t d, std::uint64_t seed,
                                              std::int64_t first) {
   std::vector<double> summary(rules::kSummaryValues);
@@ -35,7 +35,7 @@ inline std::vector<double> reference_summary(const Row& x, std::int64_t d, std::
   return summary;
 }
 
-/// The largest difference between a summary of the vectors' `dtype` and the reference.
+/// The largest absolute difference between a summary and the reference.
 inline double summary_error(const Row& summary, const std::vector<double>& reference) {
   double worst = 0;
   for (int i = 0; i < rules::kSummaryValues; ++i) {
@@ -45,7 +45,7 @@ inline double summary_error(const Row& summary, const std::vector<double>& refer
   return worst;
 }
 
-/// Room for the summary of a vector of `dtype`.
+/// Allocates the summary of a vector of `dtype`.
 inline Row summary_for(DType dtype) {
   return {rules::kSummaryValues, dtype == DType::kFloat64 ? dtype : DType::kFloat32};
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Which sanitizer a test runs under. Instrumented code is ten times slower, and the device
-// emulator's lanes are threads under TSan: such tests take fewer cases, or smaller ones.
+// Detects the sanitizer that a test runs under. Instrumented code is ten times slower, and under
+// TSan the device emulator's lanes are threads, so tests then use fewer or smaller cases.
 
 #pragma once
 

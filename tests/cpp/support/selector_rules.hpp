@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The selectors' rules, to run one test over all of them.
+// Lists the distance-based rules, so that one test can run over all of them.
 
 #pragma once
 
@@ -8,7 +8,7 @@
 
 namespace byzccl::test {
 
-/// The rules of a selector at n rows, f of them bad, where their bounds hold.
+/// The distance-based rules whose bounds hold for n rows, f of which are bad.
 inline std::vector<std::string> rules_at(int n, int f) {
   const std::string of_f = "(f=" + std::to_string(f);
   std::vector<std::string> rules{
@@ -22,7 +22,7 @@ inline std::vector<std::string> rules_at(int n, int f) {
       "caf" + of_f + ")",
       "faba" + of_f + ")",
       "centered_clipping(tau=2,f=" + std::to_string(f) + ",iterations=3)"};
-  if (n <= 12 || f <= 1) rules.push_back("smea" + of_f + ")");  // more sets take long
+  if (n <= 12 || f <= 1) rules.push_back("smea" + of_f + ")");  // more sets take too long
   if (n >= 2 * f + 3) {
     rules.push_back("krum" + of_f + ")");
     rules.push_back("krum" + of_f + ",neighbors=1)");

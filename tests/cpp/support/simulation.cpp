@@ -16,7 +16,7 @@ namespace {
 using cuda_on_cpu::Fiber;
 using cuda_on_cpu::FiberPool;
 
-/// Their stacks serve one simulation after the other.
+/// The fibers' stacks are reused by successive simulations.
 FiberPool& fibers() {
   static thread_local FiberPool pool(std::size_t{1} << 20);
   return pool;
@@ -59,7 +59,7 @@ std::unique_ptr<Scheduler::Started> Simulation::start(std::function<void()> run)
   member.fiber = idle_.back();
   idle_.pop_back();
   member.run = [run = std::move(run)]() mutable {
-    std::exchange(run, nullptr)();  // what it holds goes while it is its turn
+    std::exchange(run, nullptr)();  // destroys the captures while this fiber still runs
   };
   member.process = running_->process;
   member.fiber->start(&member.run);
@@ -87,7 +87,7 @@ void Simulation::resume(int process) {
   processes_.erase(found);
 }
 
-/// Fibers hand over to the thread that made the simulation; it runs the next one.
+/// A fiber yields to the thread that created the simulation, which then runs the next fiber.
 void Simulation::wait_for(const void* what, Deadline deadline) {
   Member& self = *running_;
   self.awaits = what;
@@ -111,7 +111,7 @@ void Simulation::run(Member& member) {
   wake(&member);
 }
 
-/// A thread that waits in a handler keeps the exception that it handles.
+/// A thread that waits inside a catch block must keep the exception that it is handling.
 Simulation::Exceptions& Simulation::exceptions() {
   return *reinterpret_cast<Exceptions*>(abi::__cxa_get_globals());
 }
@@ -128,7 +128,7 @@ bool Simulation::can_run(const Member& member) const {
   return process == processes_.end() || !process->second.stopped;
 }
 
-/// Whether `process` is to stop instead of its turn, which is now.
+/// Counts one turn of `process`, and returns whether it stops instead of taking that turn.
 bool Simulation::stops(int process) {
   const auto found = processes_.find(process);
   if (found == processes_.end() || found->second.turns-- > 0) return false;

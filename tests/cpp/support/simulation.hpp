@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks on virtual time: timeouts of minutes pass at once, and a seed repeats a run.
+// Runs ranks on virtual time: timeouts of minutes pass instantly, and a seed reproduces a run.
 
 #pragma once
 
@@ -20,13 +20,13 @@ class Fiber;
 
 namespace byzccl::test {
 
-/// From its construction on, the calling thread is in the simulation, and so is every Thread that
-/// one of them starts. One of them runs at a time, until it waits; the seed decides who is next.
-/// Time stands still while one can run, and then jumps to the next deadline.
+/// The thread that constructs a Simulation is part of it, and so is every Thread that a member
+/// starts. One thread runs at a time, until it waits, and the seed decides which runs next. Time
+/// stands still while any thread can run, and then jumps to the next deadline.
 ///
-/// They must wait for each other by Condition, Thread and pause_for() alone, and hold no mutex
-/// meanwhile: all are fibers of the calling thread. All but the first have ended before the
-/// simulation is destroyed.
+/// All threads are fibers of the constructing thread. They must therefore wait for each other only
+/// through Condition, Thread and pause_for(), and hold no mutex while waiting. All but the first
+/// must end before the simulation is destroyed.
 class Simulation final : public Scheduler {
  public:
   explicit Simulation(std::uint64_t seed);
@@ -40,17 +40,18 @@ class Simulation final : public Scheduler {
   std::uint64_t draw_secret() override { return secrets_are_zero ? 0 : random_(); }
   std::unique_ptr<Started> start(std::function<void()> run) override;
 
-  bool secrets_are_zero = false;  ///< for a liar that must know its own beforehand
+  bool secrets_are_zero = false;  ///< lets a malicious rank know its secrets in advance
 
-  // Threads may be one process, which can be stopped from outside wherever they are.
+  // Threads can be grouped into a simulated process, which can be suspended at any point.
 
-  /// The calling thread, and all that it starts from now on, are of `process`; at first of 0.
+  /// Moves the calling thread, and all that it starts from now on, into `process`. The default is
+  /// 0.
   void enter(int process) { running_->process = process; }
-  /// Stops `process` when its threads have had `turns` more turns.
+  /// Suspends `process` after its threads have had `turns` more turns.
   void stop_after(int process, int turns);
-  /// Waits until that has come. @return false: resume() came before
+  /// Waits until `process` is suspended. @return false if resume() came first
   bool await_stop(int process);
-  /// It goes on, or is not stopped at all.
+  /// Resumes `process`, or cancels its pending suspension.
   void resume(int process);
 
  private:
@@ -60,7 +61,7 @@ class Simulation final : public Scheduler {
     unsigned uncaught = 0;
   };
   struct Member {
-    cuda_on_cpu::Fiber* fiber = nullptr;  ///< null: the thread that made the simulation
+    cuda_on_cpu::Fiber* fiber = nullptr;  ///< null: the thread that created the simulation
     std::function<void()> run;
     Exceptions exceptions;
     int process = 0;
@@ -69,7 +70,7 @@ class Simulation final : public Scheduler {
     bool ended = false;
   };
   struct Process {
-    int turns = 0;  ///< until it stops
+    int turns = 0;  ///< the turns left until it is suspended
     bool stopped = false;
   };
   class StartedMember;
@@ -87,9 +88,9 @@ class Simulation final : public Scheduler {
   Deadline now_ = Deadline{} + std::chrono::hours(1);
   std::list<Member> members_;
   Member* running_;
-  std::map<int, Process> processes_;  // those that stop, or are to
+  std::map<int, Process> processes_;  // those that are or will be suspended
   std::vector<cuda_on_cpu::Fiber*> idle_;
-  std::size_t fibers_ = 0;  // so far
+  std::size_t fibers_ = 0;  // the number of fibers taken from the pool
 };
 
 }  // namespace byzccl::test

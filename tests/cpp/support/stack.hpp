@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// n vectors of any dtype and alignment, each in memory of exactly its size.
+// Test vectors of any dtype and alignment, each in an allocation of exactly its size.
 
 #pragma once
 
@@ -56,7 +56,7 @@ class Row {
   std::unique_ptr<std::byte[]> memory_;
 };
 
-/// A small generator: the same values everywhere.
+/// A small random generator that gives the same values on every platform.
 class SplitMix {
  public:
   explicit SplitMix(std::uint64_t seed) : state_(seed) {}
@@ -67,7 +67,7 @@ class SplitMix {
     return z ^ z >> 31;
   }
   int below(int n) { return static_cast<int>(next() % static_cast<std::uint64_t>(n)); }
-  /// In [-1, 1).
+  /// A uniform value in [-1, 1).
   double uniform() { return std::ldexp(static_cast<double>(next() >> 11), -52) - 1.0; }
 
  private:

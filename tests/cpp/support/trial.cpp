@@ -23,7 +23,7 @@ std::vector<Fate> try_out(const Trial& trial) {
   };
   std::mutex mutex;
   Condition changed;
-  int waiting = 0;  // ranks whose fate is open
+  int waiting = 0;  // honest ranks that have not finished yet
   for (int rank = 0; rank < kRanks; ++rank) waiting += stops(rank) ? 0 : 1;
   run(kRanks, [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One reduction of several ranks, of which some go wrong, and what became of each.
+// Runs one reduction with injected faults, and records the outcome on each rank.
 
 #pragma once
 
@@ -20,7 +20,7 @@ inline constexpr int kCulprit = 3;
 inline constexpr std::int64_t kColumns = 5 * 1024;  ///< five tiles
 inline constexpr std::chrono::milliseconds kTimeout{30'000};
 
-/// The fate of one rank's reduction.
+/// The outcome of one rank's reduction.
 struct Fate {
   bool finished = false;
   std::string message;
@@ -30,7 +30,7 @@ struct Fate {
 
 using Plans = std::function<FaultPlan(int rank)>;
 
-/// The plan for the culprit, none for the others.
+/// Gives `plan` to the culprit, and no fault to the other ranks.
 Plans only_culprit(FaultPlan plan);
 
 struct Trial {
@@ -39,11 +39,11 @@ struct Trial {
   Plans plan_of = [](int) { return FaultPlan{}; };
   bool culprit_calls = true;
   int reductions = 1;
-  std::uint64_t seed = 1;  ///< of the simulation
+  std::uint64_t seed = 1;  ///< the simulation's seed
 };
 
-/// Reduces float32 [kColumns] on all ranks, in a simulation, with kTimeout and chunks of 1024
-/// bytes. The culprit is let go when the others are done. By rank.
+/// Reduces float32 [kColumns] on all ranks in a simulation, with kTimeout and chunks of 1024 bytes.
+/// The culprit is released when the others are done. Returns the outcome of each rank.
 std::vector<Fate> try_out(const Trial& trial);
 
 }  // namespace byzccl::test

@@ -12,7 +12,7 @@
 namespace byzccl::test {
 namespace {
 
-// An IEEE format: bits of the significand with the hidden one, and the exponents of 2 of its
+// An IEEE format: the significand's bits, including the hidden bit, and the binary exponents of the
 // largest and smallest normal numbers.
 struct Format {
   int digits;
@@ -34,14 +34,14 @@ Format format_of(DType dtype) {
   return {24, 127, -126};
 }
 
-// Exponent of 2 of the last bit of a number of x's size.
+// The binary exponent of the last significand bit for a number of x's magnitude.
 int last_bit(double x, const Format& format) {
   int exponent = 0;
   std::frexp(x, &exponent);  // |x| = [0.5, 1) * 2^exponent
   return std::max(exponent - 1, format.smallest) - format.digits + 1;
 }
 
-// x, exact in the dtype, as its bits: sign, exponent, fraction.
+// The bits of x (sign, exponent, fraction). x must be exact in the dtype.
 std::uint64_t encode(double x, DType dtype) {
   if (dtype == DType::kFloat64) return std::bit_cast<std::uint64_t>(x);
   const Format format = format_of(dtype);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Inputs for the tests: families of vectors, and their packing into an element type. Conversions
-// are written from the definition of the formats and share no code with the library.
+// Test inputs: families of vectors, and their conversion to a dtype. The conversions follow the
+// definitions of the formats and share no code with the library.
 
 #pragma once
 
@@ -20,10 +20,10 @@ using Random = std::mt19937_64;
 
 /// The nearest value that the dtype can hold, ties to even; overflow gives infinity.
 double quantise(double x, DType dtype);
-/// Half the gap between neighbours around x: the most that one rounding to the dtype adds.
+/// Half the gap between adjacent values around x: the largest error of one rounding to the dtype.
 double half_ulp(double x, DType dtype);
 
-/// Vectors as the library takes them.
+/// Vectors in the form that the library takes.
 class Packed {
  public:
   Packed(const Matrix& x, DType dtype);
@@ -39,7 +39,7 @@ std::vector<double> unpack(const std::vector<std::byte>& bytes, DType dtype);
 enum class Family : std::uint8_t {
   kGaussian,    ///< independent N(0, 1)
   kOffset,      ///< 100 + N(0, 1): distances are small against norms
-  kGraded,      ///< row i spreads 1.2^i, i shuffled and at most 24
+  kGraded,      ///< rows are scaled by 1.2^i, with i shuffled and at most 24
   kClusters,    ///< up to f rows form a tight cluster of their own, 10 away
   kTies,        ///< small integers: D is exact, and many decisions are ties
   kDuplicates,  ///< N(0, 1), with rows that are copies of others
@@ -49,13 +49,13 @@ enum class Family : std::uint8_t {
   kFar,         ///< N(0, 1), up to f rows 100 to 1,000,000 times larger: some are broken
   kColluders,   ///< integers, up to f rows at +1.2e19 or -1.2e19
   kEqual,       ///< every row the same
-  kAdversary,   ///< N(0, 1), the last rows crafted by an adversary of the library
+  kAdversary,   ///< N(0, 1), the last rows crafted by one of the library's attacks
 };
 inline constexpr int kFamilies = 13;
 
 std::string_view name(Family family);
 
-/// n rows of d numbers, each exact in the dtype. At most f rows are bad, but one where f = 0.
+/// n rows of d numbers, each exact in the dtype. At most max(f, 1) rows are bad.
 struct Drawn {
   Matrix x;
   bool exact = false;  ///< every distance is exact in float32: margins do not matter

@@ -12,7 +12,7 @@
 namespace byzccl::test {
 namespace {
 
-// A range of rows drawn anew each time, of at most `count`.
+// Draws min(n, count) distinct row indices.
 std::vector<int> some_rows(int n, int count, Random& random) {
   std::vector<int> rows(static_cast<std::size_t>(n));
   for (int i = 0; i < n; ++i) rows[i] = i;
@@ -45,7 +45,7 @@ void round_all(Matrix& x, DType dtype) {
   }
 }
 
-// The last rows become what adversaries of the library send, each time another one.
+// Replaces the last rows with the vectors of a randomly chosen attack.
 void corrupt(Matrix& x, int f, DType dtype, Random& random) {
   static constexpr std::array kAttacks{"sign_flip(scale=10)",
                                        "alie(z=1.5)",

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One call of the library over rows of float64.
+// Calls the library on rows that are given as float64 values.
 
 #pragma once
 
@@ -12,7 +12,7 @@ namespace byzccl::test {
 struct Result {
   Report report;
   std::vector<double> out;       ///< [d]
-  std::vector<std::byte> bytes;  ///< the same as the library wrote it
+  std::vector<std::byte> bytes;  ///< the output as the library wrote it
 
   std::vector<int> selected() const;  ///< rows of non-zero weight, ascending
 };

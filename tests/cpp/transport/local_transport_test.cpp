@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Threads as ranks: order, deadlines, what a rank that stops leaves behind, the store.
+// Tests the local transport, whose ranks are threads: ordering, deadlines, aborted ranks and the
+// store.
 
 #include <atomic>
 #include <chrono>
@@ -138,7 +139,7 @@ TEST_CASE("abort wakes who waits, on both sides") {
   std::atomic<int> woken{0};
   test::run(3, [&](int rank) {
     if (rank == 2) {
-      pause_for(milliseconds(20));  // time passes once both wait
+      pause_for(milliseconds(20));  // virtual time passes only once both ranks wait
       return ends[0]->abort();
     }
     int got = 0;
@@ -188,7 +189,7 @@ TEST_CASE("messages of different channels never meet, and each channel has its o
     return ends[1]->recv(0, &got[static_cast<std::size_t>(i)], sizeof(int), channel);
   };
   send(0, Channel::kHeaders);
-  const auto payload = recv(1, Channel::kPayload);  // asked for before it is sent
+  const auto payload = recv(1, Channel::kPayload);  // posted before the send
   const auto echo = recv(2, Channel::kEchoes);
   send(2, Channel::kEchoes);
   send(1, Channel::kPayload);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The code that trains, on virtual time: a seed repeats a run, and timeouts cost no time.
+// Tests the library on virtual time: a seed reproduces a run, and timeouts take no real time.
 
 #include "support/simulation.hpp"
 
@@ -33,7 +33,7 @@ TEST_CASE("a rank that is silent for 30 s is named at once") {
   }
 }
 
-/// Writes down in which order the ranks of a group send.
+/// Records the order in which the ranks of a group send.
 class TracingTransport final : public test::PassingTransport {
  public:
   TracingTransport(std::shared_ptr<Transport> inner, std::string& trace)

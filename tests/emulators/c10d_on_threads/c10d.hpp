@@ -45,7 +45,7 @@ class EmulatedStore : public torch::RendezvousStore {
 c10::intrusive_ptr<c10d::Store> store_over(std::shared_ptr<recovery::KeyStore> keys,
                                            const EmulatedStore::Contents* contents = nullptr);
 
-/// The connections of a rank that has met the others. Their store is not the one over which it has.
+/// Takes the connections of a rank after the rendezvous. Their store is not the rendezvous store.
 std::shared_ptr<Transport> take_end(c10d::Backend& backend);
 
 }  // namespace byzccl::test

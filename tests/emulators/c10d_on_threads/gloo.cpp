@@ -27,7 +27,7 @@ struct Wires {
   std::vector<bool> ready;
 };
 
-/// All are in one simulation, so they are in one thread.
+/// All ranks are in one simulation, and therefore on one OS thread.
 std::shared_ptr<Wires> wires_among(const std::string& addresses, int size) {
   static thread_local std::map<std::string, std::weak_ptr<Wires>> all;
   std::erase_if(all, [](const auto& entry) { return entry.second.expired(); });
@@ -43,7 +43,7 @@ class Gloo final : public c10d::Backend {
     store.set(std::to_string(rank), concat(next_address++, " "));
   }
 
-  /// Looks once whether all have connected.
+  /// Polls once whether all ranks have connected.
   bool connects(torch::RendezvousStore& store) {
     if (!wires_) {
       std::string all;
@@ -95,7 +95,8 @@ void Connecting::start() {
   backend_ = std::make_shared<test::Gloo>(*store_, rank_, size_);
 }
 
-/// It goes on only while the rank waits for it: nobody else would learn how far it is.
+/// Connecting progresses only while the rank waits for it, since no other code observes its
+/// progress.
 bool Connecting::done_by(Deadline moment) {
   while (!done_) {
     if (dynamic_cast<test::Gloo&>(*backend_).connects(*store_)) {
@@ -118,7 +119,7 @@ c10::intrusive_ptr<c10d::Backend> join_for_voters(
   throw Error("groups that survive losses have one rank in each voter");
 }
 
-// The store has a process of its own.
+// No rank hosts the emulated store.
 bool hosts(c10d::Store&) { return false; }
 void stay_for_readers(c10d::Store&, TimedStore&, const std::vector<std::string>&,
                       const std::string&) {}

@@ -7,8 +7,8 @@
 namespace ptx_on_cpu {
 namespace {
 
-/// Whole words in one piece, so that a thread of another kernel sees no half of one. On x86 that is
-/// also all that acquire and release ask for.
+/// Accesses whole words atomically, so that a thread of another kernel never sees half of one. On
+/// x86, acquire and release need nothing more.
 template <class T>
 T load(const void* from) {
   T value;
@@ -63,7 +63,8 @@ void swap_atomically(const Instruction& in, Warp& warp, Lanes lanes) {
   });
 }
 
-/// 16 bytes, of which the last may be zeros. They land when the kernel waits, and no sooner.
+/// Queues a copy of 16 bytes, whose tail may be zero-filled. It completes only when the kernel
+/// waits.
 void copy_later(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
     const Word bytes = warp[in.operand[3]][lane];
@@ -80,7 +81,7 @@ void land_copies(const Instruction& in, Warp& warp, Lanes lanes) {
   for_each(lanes, [&](int lane) {
     auto& batches = warp.copies(lane);
     const Word behind = warp[in.operand[0]][lane];
-    while (batches.size() > behind + 1) {  // the last one is still open
+    while (batches.size() > behind + 1) {  // the last batch is still open
       for (const Copy& copy : batches.front()) warp.land(copy, lane);
       batches.pop_front();
     }

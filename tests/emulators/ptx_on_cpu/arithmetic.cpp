@@ -30,7 +30,7 @@ struct Small {
   std::uint16_t bits = 0;
 
   Small() = default;
-  /// To the nearest, ties to even.
+  /// Rounds to the nearest value, ties to even.
   explicit Small(double value) {
     const int sign = std::signbit(value) ? 0x8000 : 0;
     const double size = std::fabs(value);
@@ -39,7 +39,7 @@ struct Small {
       return;
     }
     const int exponent = size == 0 ? 1 - kBias : std::max(std::ilogb(size), 1 - kBias);
-    // In units of the last place; a carry goes into the exponent by itself.
+    // The value in units of the last place. A carry propagates into the exponent.
     const double units = std::nearbyint(std::ldexp(size, kFraction - exponent));
     const bool normal = units >= (1 << kFraction);
     const double whole = units + (normal ? (exponent + kBias - 1) * double{1 << kFraction} : 0);
@@ -91,7 +91,7 @@ void add_bits(Table& table, const std::string& type) {
       [](T a, uint32_t b) { return b < kBits ? static_cast<T>(uint64_t{a} << b) : T{0}; });
   table["clz." + type] = lanewise<T>([](T a) { return std::countl_zero(a); });
   table["popc." + type] = lanewise<T>([](T a) { return std::popcount(a); });
-  // b with `count` bits of a in it, from bit `first` on.
+  // Inserts the low `count` bits of a into b, starting at bit `first`.
   table["bfi." + type] =
       lanewise<T, T, uint32_t, uint32_t>([](T a, T b, uint32_t first, uint32_t count) {
         const T mask =
@@ -142,7 +142,7 @@ void add_floats(Table& table, const std::string& type) {
   table["abs." + type] = lanewise<T>([](T a) { return std::fabs(a); });
 }
 
-/// Of a NaN and a number the number is taken; -0 is below +0.
+/// If one operand is NaN, the result is the other one. -0 counts as less than +0.
 struct Lower {
   template <class T>
   T operator()(T a, T b) const {
@@ -158,7 +158,7 @@ struct Higher {
   }
 };
 
-/// A 32-bit register with two values: F for each.
+/// Applies F to each of the two 16-bit values in a 32-bit register.
 template <class H, class F>
 struct Both {
   template <class... A>
@@ -190,7 +190,7 @@ void add_comparisons(Table& table, const std::string& type) {
   const auto add = [&]<class F>(const std::string& name, F) {
     table["setp." + name + "." + type] =
         lanewise<T, T>([](T a, T b) { return uint8_t{F()(a, b)}; });
-    if constexpr (std::is_floating_point_v<T>) {  // true as well where one is NaN
+    if constexpr (std::is_floating_point_v<T>) {  // unordered variants: also true for NaN
       table["setp." + name + "u." + type] = lanewise<T, T>(
           [](T a, T b) { return uint8_t{std::isnan(a) || std::isnan(b) || F()(a, b)}; });
     }
@@ -281,7 +281,7 @@ Table make_table() {
   add_half_conversions<Half>(table, "f16");
   add_half_conversions<BrainHalf>(table, "bf16");
   add_exchanges(table);
-  // Every address is one of the host's, so it is the same in every space.
+  // Every address is a host address, so it is the same in every state space.
   for (const char* name :
        {"cvta.to.global.u64", "cvta.to.shared.u64", "cvta.shared.u64", "cvta.global.u64"}) {
     table[name] = table["mov.u64"];

@@ -9,7 +9,7 @@ namespace {
 
 using std::uint16_t, std::uint32_t, std::uint64_t, std::uint8_t;
 
-/// Each byte of the result is one of the eight of b:a, or its sign; a nibble of c says which.
+/// Each nibble of c selects one of the eight bytes of b:a, or its sign, for one byte of the result.
 uint32_t permute(uint32_t a, uint32_t b, uint32_t c) {
   const uint64_t both = uint64_t{b} << 32 | a;
   uint32_t result = 0;
@@ -21,7 +21,7 @@ uint32_t permute(uint32_t a, uint32_t b, uint32_t c) {
   return result;
 }
 
-/// A register of kParts T into as many registers, and back.
+/// Adds the moves that split a register into kParts values of type T, and that join them.
 template <class T, int kParts>
 void add_cuts(Table& table, const std::string& type) {
   const std::string parts = std::to_string(kParts);
@@ -44,7 +44,8 @@ void add_cuts(Table& table, const std::string& type) {
   };
 }
 
-/// operand 1 = what the lane that F names has in operand 3; operand 2: whether there is one.
+/// Sets operand 1 to operand 3 of the lane that F selects, and operand 2 to whether that lane
+/// exists.
 template <class F>
 Operation shuffle(F) {
   return [](const Instruction& in, Warp& warp, Lanes lanes) {

@@ -8,7 +8,7 @@
 namespace ptx_on_cpu {
 namespace {
 
-/// Most instructions of a warp before it is the turn of the next one.
+/// The maximum number of instructions that a warp runs before the next warp's turn.
 constexpr unsigned kSlice = 4096;
 constexpr unsigned kBlocksAtATime = 4;
 
@@ -40,7 +40,7 @@ class RunningGrid::Block {
   }
 
  private:
-  /// Once nobody can go on otherwise.
+  /// Called when no warp can make progress otherwise.
   void pass_barrier() {
     const Instruction* barrier = nullptr;
     for (const Warp& warp : warps_) barrier = barrier != nullptr ? barrier : warp.barrier();

@@ -11,21 +11,22 @@
 
 namespace ptx_on_cpu {
 
-/// Of all draws: PTX_SEED in the environment, or 1.
+/// The seed of all random choices: the environment variable PTX_SEED, or 1.
 unsigned seed();
 
-/// A grid that has begun. Others may run between its turns, so grids may wait for each other.
+/// A grid that has started. Other grids may run between its turns, so grids can wait for each
+/// other.
 class RunningGrid {
  public:
-  /// @param launch    is to outlive the grid
-  /// @param together  all blocks run at a time, not just a few
+  /// @param launch    must outlive the grid
+  /// @param together  whether all blocks run concurrently, instead of a few at a time
   RunningGrid(const Launch& launch, bool together);
   ~RunningGrid();
 
-  /// Runs some blocks for a while, both by a draw. Returns whether all have ended.
+  /// Runs a random subset of the blocks for a random time. Returns whether all blocks have ended.
   /// @throws Fault
   bool take_turn();
-  /// The instructions of the blocks that have ended, as Warp::count() has them.
+  /// The number of instructions that the finished blocks ran, as counted by Warp::count().
   std::uint64_t count() const { return count_; }
 
  private:
@@ -36,7 +37,7 @@ class RunningGrid {
   const GridNumbers numbers_;
   std::minstd_rand random_{seed()};
   std::list<Block> running_;
-  unsigned next_ = 0;  // block
+  unsigned next_ = 0;  // the next block to start
   std::uint64_t count_ = 0;
 };
 

@@ -19,7 +19,7 @@ T to(Word word) {
   return value;
 }
 
-/// A signed value keeps its sign in a wider register.
+/// Signed integers are sign-extended.
 template <class T>
 Word from(T value) {
   if constexpr (std::is_signed_v<T> && std::is_integral_v<T>) {

@@ -19,7 +19,7 @@ constexpr std::size_t kAlignment = 256;
 
 struct Blocks {
   std::shared_mutex mutex;
-  std::map<const std::byte*, Allocation> all;  // by where they begin
+  std::map<const std::byte*, Allocation> all;  // by start address
   std::atomic<std::uint64_t> releases{0};
 };
 
@@ -35,8 +35,8 @@ void* allocate(std::size_t bytes, Owner owner) {
       (std::max<std::size_t>(bytes, 1) + kAlignment - 1) / kAlignment * kAlignment;
   auto* const memory = static_cast<std::byte*>(std::aligned_alloc(kAlignment, room));
   if (memory == nullptr) throw std::bad_alloc();
-  std::memset(memory, 0xcb, room);  // nobody may count on zeros
-  // Zeros, whose pages take no memory before a kernel comes there.
+  std::memset(memory, 0xcb, room);  // kernels must not rely on zeroed memory
+  // calloc's pages use no memory until a kernel touches them.
   auto* const touches = static_cast<Touches*>(std::calloc(room / 4, sizeof(Touches)));
   if (touches == nullptr) throw std::bad_alloc();
   auto written = std::make_shared<Written>(bytes);
@@ -60,7 +60,7 @@ void release(void* memory) {
 }
 
 const Allocation* find_allocation(const void* address, std::size_t bytes) {
-  thread_local Allocation last;  // most accesses are to the block of the one before
+  thread_local Allocation last;  // most accesses hit the same block as the previous one
   thread_local std::uint64_t releases = 0;
   const auto* const at = static_cast<const std::byte*>(address);
   const auto has_it = [&] { return at >= last.begin && at + bytes <= last.begin + last.bytes; };
@@ -109,7 +109,7 @@ SharedMemory::SharedMemory(std::size_t bytes) : bytes_(bytes) {
   arena_ = std::move(spare().back());
   spare().pop_back();
   meet();
-  std::memset(begin(), 0xff, bytes);  // NaN: who uses what nobody has written has wrong results
+  std::memset(begin(), 0xff, bytes);  // NaN, so that uninitialized reads spoil the result
 }
 
 SharedMemory::~SharedMemory() { spare().push_back(std::move(arena_)); }
@@ -143,7 +143,7 @@ const char* SharedMemory::note(int thread, const void* address, std::size_t byte
     const Use use = byte->*kind;
     const auto warp = use.warp == own.warp ? own.warp : kSeveral;
     const Use now = disturbs(use) ? Use{own.round, warp, kSeveral} : own;
-    do {  // the bytes of a value mostly have the same past
+    do {  // the bytes of one value usually have the same history
       (byte++)->*kind = now;
     } while (byte < end && std::memcmp(byte, &past, sizeof past) == 0);
   }

@@ -14,24 +14,24 @@
 
 namespace ptx_on_cpu {
 
-/// Whose memory it is: the host writes to its own unseen.
+/// The owner of an allocation. Host writes are not tracked, so host memory counts as written.
 enum class Owner : std::uint8_t { kDevice, kHost };
 
-/// Memory of the device, and of the host where a device may read it. Any thread may call these.
+/// Allocates and frees device memory, or host memory that a device may read. Thread-safe.
 void* allocate(std::size_t bytes, Owner owner = Owner::kDevice);
 void release(void* memory);
-/// As memset() and memmove(), for memory of any kind.
+/// Like memset() and memmove(), for any kind of memory.
 void set_bytes(void* to, int value, std::size_t bytes);
 void copy_bytes(void* to, const void* from, std::size_t bytes);
 
-/// A block of that memory.
+/// One block from allocate().
 struct Allocation {
   const std::byte* begin = nullptr;
   std::size_t bytes = 0;
-  Touches* touches = nullptr;  ///< for every four bytes
+  Touches* touches = nullptr;  ///< one per four bytes
   std::shared_ptr<Written> written = nullptr;
 };
-/// The one in which all of this lies; null: there is none. Valid until the thread asks again.
+/// The allocation that contains the whole range, or null. Valid until this thread's next call.
 const Allocation* find_allocation(const void* address, std::size_t bytes);
 
 enum class Access : std::uint8_t { kRead, kWrite, kUpdate };  ///< an update is atomic
@@ -48,24 +48,24 @@ class SharedMemory {
 
   std::byte* begin() const { return arena_->memory; }
   bool has(const void* address, std::size_t bytes) const;
-  /// All threads have met: what they did before is no race with what they do from now on.
+  /// Records a block barrier: accesses before it cannot race with accesses after it.
   void meet() { met_ = ++arena_->round; }
   void meet_in_warp(int warp) { warp_met_[static_cast<std::size_t>(warp)] = ++arena_->round; }
-  /// Notes an access of a thread. Returns what is wrong with it; null: nothing.
+  /// Records a thread's access. Returns a description of the race, or null if there is none.
   const char* note(int thread, const void* address, std::size_t bytes, Access access);
 
  private:
   static constexpr std::int16_t kSeveral = -1;
-  /// The last accesses of one kind that are in no order with each other.
+  /// The latest accesses of one kind that are unordered with respect to each other.
   struct Use {
     std::uint32_t round = 0;
-    std::int16_t warp = 0;  // or kSeveral, and so is the thread
+    std::int16_t warp = 0;  // may be kSeveral, as may `thread`
     std::int16_t thread = 0;
   };
   struct Byte {
     Use write, read, update;
   };
-  /// One block after the other has it.
+  /// Successive blocks reuse an arena.
   struct Arena {
     std::byte* memory;
     std::uint32_t round = 0;

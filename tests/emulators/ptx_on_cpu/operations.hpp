@@ -12,15 +12,15 @@ namespace ptx_on_cpu {
 
 using Table = std::unordered_map<std::string, Operation>;
 
-/// Of values in registers: operand 0 is the result. Null: unknown.
+/// Finds an operation on registers, whose operand 0 is the result. Returns null if it is unknown.
 Operation find_arithmetic(const std::string& name);
 
-/// Those of find_arithmetic() that compute nothing.
+/// Adds the operations of find_arithmetic() that only move data.
 void add_exchanges(Table& table);
 
-/// Loads, stores, atomics and asynchronous copies: operand 0 is the address, then come the values,
-/// of an atomic first the result. Null: unknown.
-/// @param type  as "f32"
+/// Finds a load, store, atomic or asynchronous copy. Operand 0 is the address, and the values
+/// follow; for an atomic, the result comes first. Returns null if the operation is unknown.
+/// @param type  for example "f32"
 Operation find_access(const std::string& name, const std::string& type);
 
 }  // namespace ptx_on_cpu

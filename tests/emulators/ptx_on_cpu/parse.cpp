@@ -22,7 +22,7 @@ std::string_view strip(std::string_view text) {
   return text;
 }
 
-/// Cuts at each `mark` outside of brackets.
+/// Splits `text` at each `mark` that is outside brackets.
 Names split(std::string_view text, char mark) {
   Names parts;
   int depth = 0;
@@ -65,7 +65,7 @@ class Parser {
   }
 
  private:
-  /// Such as ".param .align 8 .b8 NAME[16]" or ".param .u64 NAME".
+  /// Parses parameters such as ".param .align 8 .b8 NAME[16]" or ".param .u64 NAME".
   void add_parameters(std::string_view list) {
     std::size_t offset = 0;
     for (const std::string_view parameter : split(list, ',')) {
@@ -213,7 +213,7 @@ class Parser {
   }
 
   void add_arithmetic(Instruction& made, std::string name, const Names& operands) {
-    // A move may cut a register into several, or join them.
+    // A move may split a register into several, or join several into one.
     std::size_t values = 0;
     for (const std::string_view operand : operands) {
       const std::vector<int> all = find_all(operand);

@@ -11,11 +11,11 @@
 
 namespace ptx_on_cpu {
 
-/// Where each kernel begins, by name: most are never launched, and stay text.
+/// The start of each kernel's text, by name. Most kernels are never launched, and so never parsed.
 std::map<std::string, std::string_view> find_kernels(std::string_view ptx);
 
-/// @param text  from the name of the kernel on. @throws std::runtime_error with the statement that
-///              nobody here understands
+/// @param text  starts at the kernel's name
+/// @throws std::runtime_error with the statement that the parser does not support
 Kernel parse_kernel(const std::string& name, std::string_view text);
 
 }  // namespace ptx_on_cpu

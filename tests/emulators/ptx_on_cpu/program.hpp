@@ -14,9 +14,9 @@
 
 namespace ptx_on_cpu {
 
-using Lanes = std::uint32_t;  ///< a bit for each
+using Lanes = std::uint32_t;  ///< one bit per lane
 
-/// A value lies in the lowest bits, whatever its type; what is above them means nothing.
+/// A value of any type occupies the lowest bits. The higher bits are unspecified.
 using Word = std::uint64_t;
 using Register = std::array<Word, kLanes>;
 
@@ -30,8 +30,8 @@ enum class Kind : std::uint8_t {
   kExit,
   kSleep,
   kBlockBarrier,
-  kWarpBarrier,  ///< operand 0: the lanes that meet
-  kShuffle,      ///< operand 0: the lanes that meet; then `run` moves the values
+  kWarpBarrier,  ///< operand 0: the mask of participating lanes
+  kShuffle,      ///< operand 0: the same mask; `run` then moves the values
 };
 
 enum class Space : std::uint8_t { kGeneric, kGlobal, kShared, kParameter };
@@ -39,14 +39,14 @@ enum class Space : std::uint8_t { kGeneric, kGlobal, kShared, kParameter };
 struct Instruction {
   Kind kind = Kind::kPlain;
   Operation run = nullptr;
-  std::array<int, 8> operand{};  ///< registers; a constant is one, too
+  std::array<int, 8> operand{};  ///< registers; constants are held in registers too
   int predicate = -1;
   bool negated = false;
-  int target = 0;  ///< of a branch
-  // Of an access to memory.
+  int target = 0;  ///< for a branch
+  // For memory accesses.
   Space space = Space::kGeneric;
   int offset = 0;
-  int count = 1;  ///< values in a row
+  int count = 1;  ///< the number of consecutive values
   Order order = Order::kPlain;
   std::string text = {};
 };
@@ -61,9 +61,9 @@ struct Kernel {
   std::vector<Parameter> parameters;
   std::vector<Instruction> code;
   int registers = 0;
-  std::map<int, Word> constants;         ///< by register: the same in all lanes, always
-  std::map<int, std::size_t> addresses;  ///< by register: of a parameter, by its offset
-  std::map<std::string, int> special;    ///< %tid.x and its like, and `shared`, the arena
+  std::map<int, Word> constants;         ///< by register; the same in all lanes
+  std::map<int, std::size_t> addresses;  ///< by register: the offset of a parameter
+  std::map<std::string, int> special;    ///< registers for %tid.x etc., and the `shared` arena
 };
 
 }  // namespace ptx_on_cpu

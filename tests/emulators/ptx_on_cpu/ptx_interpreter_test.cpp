@@ -18,7 +18,7 @@ using namespace ptx_on_cpu;
 
 constexpr unsigned kThreads = 64;
 
-/// Memory of the device for a value of each thread, zeros unless it is `fresh`.
+/// Device memory with one value per thread. It is zeroed unless `fresh`.
 class Output {
  public:
   explicit Output(bool fresh = false)
@@ -29,7 +29,7 @@ class Output {
   Output(const Output&) = delete;
   Output& operator=(const Output&) = delete;
 
-  /// Runs a kernel whose `%rd1` points to the value of the thread, and `%r1` is its index.
+  /// Runs a kernel in which `%rd1` points to the thread's value and `%r1` is the thread's index.
   std::vector<std::uint32_t> run(const std::string& body, unsigned blocks = 1) {
     const std::string text = R"(.visible .entry kernel(
 .param .u64 kernel_param_0
@@ -93,7 +93,7 @@ shfl.sync.bfly.b32 %r9|%p2, %r9, 1, 31, -1;
 }
 
 TEST_CASE("a missing barrier is a race") {
-  // Each thread takes what its counterpart in the other warp has stored.
+  // Each thread loads what its counterpart in the other warp has stored.
   const auto exchange = [](const std::string& between) {
     return "st.shared.u32 [%r4], %r1;\n" + between + R"(
 xor.b32 %r5, %r3, 128;
@@ -108,7 +108,7 @@ ld.shared.u32 %r9, [%r5];
 }
 
 TEST_CASE("lanes of one warp are in no order without a barrier") {
-  // Each thread takes what the lane beside it has stored.
+  // Each thread loads what the adjacent lane has stored.
   const auto in_shared = [](const std::string& between) {
     return Output().fault_of(
         "st.shared.u32 [%r4], %r1;\n" + between +
@@ -127,7 +127,8 @@ TEST_CASE("lanes of one warp are in no order without a barrier") {
 }
 
 TEST_CASE("a flag speaks for other threads only across barriers") {
-  // Thread 1 of block 0 writes, and thread 1 of block 1 reads. The flag is that of their threads 0.
+  // Thread 1 of block 0 writes, and thread 1 of block 1 reads. Thread 0 of each block handles the
+  // flag.
   const auto fault_of = [](const std::string& before, const std::string& behind) {
     return Output().fault_of(R"(
 setp.eq.s32 %p0, %r1, 0;
@@ -184,7 +185,7 @@ $END:
   CHECK(says(fault_of("st.release.sys.b32", "ld.relaxed.sys.b32"), "races with a write"));
   Output output;
   CHECK(says(output.fault_of("st.global.u32 [%rd1], %r1;\n", 2), "races with a write"));
-  // The grid before has ended, so this one does not race with it.
+  // The previous grid has ended, so this one does not race with it.
   CHECK(output.fault_of("st.global.u32 [%rd1], %r1;\n") == "none");
 }
 
@@ -197,7 +198,7 @@ TEST_CASE("a grid knows of blocks that ended while one beside it ran, which does
   const GridNumbers next(1);
   CHECK_FALSE(beside.is_over(block, 5));
   CHECK(next.is_over(block, 5));
-  // By a flag of this one the other hears of it.
+  // The other grid can learn of that block by acquiring a flag from this grid.
   REQUIRE(next.left().count(block) == 1);
   CHECK(next.left().at(block) == 5);
 }
@@ -237,7 +238,7 @@ TEST_CASE("memory ends where it ends") {
   CHECK(says(output.fault_of("ld.global.u32 %r9, [%rd1+-4];\n"), "reads outside of its memory"));
   CHECK(says(output.fault_of("ld.shared.u32 %r9, [%r4+4];\n"), "reads outside of its memory"));
   CHECK(says(output.fault_of("st.global.u32 [%rd1+2], %r1;\n"), "is not aligned"));
-  // An address of one space is none of the other.
+  // A global address is not valid in shared memory.
   CHECK(says(output.fault_of("ld.shared.u32 %r9, [%rd1];\n"), "reads outside of its memory"));
 }
 
@@ -252,10 +253,10 @@ TEST_CASE("what nobody has written is not to be read") {
   CHECK(Output().fault_of(read) == "none");
 
   Output output(true);
-  // Three of four bytes, then the last one.
+  // Write three of the four bytes first, and the last one afterwards.
   CHECK(says(output.fault_of("st.global.u16 [%rd1], %r1;\nst.global.u8 [%rd1+2], %r1;\n" + read),
              "nobody has written"));
-  CHECK(output.fault_of("ld.global.u16 %r9, [%rd0];\n") == "none");  // of the first thread
+  CHECK(output.fault_of("ld.global.u16 %r9, [%rd0];\n") == "none");  // the first thread's value
   CHECK(output.fault_of("st.global.u8 [%rd1+3], %r1;\nst.global.u16 [%rd1], %r1;\n"
                         "st.global.u8 [%rd1+2], %r1;\n" +
                         read) == "none");

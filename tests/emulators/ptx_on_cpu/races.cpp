@@ -9,7 +9,7 @@ namespace {
 
 constexpr std::size_t kGranule = 4;
 
-// A Touch: 1 bit for a write, 26 of the block, 23 of its time, 10 of the thread, 4 of the bytes.
+// The bits of a Touch: 1 write flag, 26 block, 23 time, 10 thread, 4 byte mask.
 constexpr Touch kWrites = Touch{1} << 63;
 constexpr std::uint32_t kLastTime = (1u << 23) - 1;
 Touch touch_of(std::uint32_t block, std::uint32_t time, int thread, unsigned bytes) {
@@ -70,7 +70,7 @@ GridNumbers::GridNumbers(unsigned blocks) {
   first_ = now.next;
   now.next += blocks;
   Range own{first_, now.next, first_};
-  std::uint32_t known_to_all = first_;  // that blocks before this one are over
+  std::uint32_t known_to_all = first_;  // all grids know that earlier blocks have ended
   for (const Range& grid : beside_) {
     own.oldest = std::min(own.oldest, grid.first);
     known_to_all = std::min(known_to_all, grid.oldest);
@@ -94,7 +94,7 @@ std::uint32_t GridNumbers::oldest() {
 
 void GridNumbers::leave(std::uint32_t block, std::uint32_t time, Clock seen) {
   const std::lock_guard lock(running().mutex);
-  // Also if the grid runs alone: another may yet begin before the rest of it has ended.
+  // This is needed even if the grid runs alone, because another may start before it has ended.
   seen[block] = time;
   join(running().left, seen);
 }
@@ -190,7 +190,7 @@ void BlockHistory::release(const void* flag, int thread) {
   std::shared_ptr<const Clock>& released = flags().released[flag];
   if (released) join(*all, *released);
   std::erase_if(*all, [oldest = GridNumbers::oldest()](const auto& known) {
-    return block_in(known.first) < oldest;  // everybody knows that it is over
+    return block_in(known.first) < oldest;  // all grids know that this block has ended
   });
   released = std::move(all);
 }

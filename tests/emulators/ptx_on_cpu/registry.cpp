@@ -21,7 +21,7 @@
 namespace ptx_on_cpu {
 namespace {
 
-// Extracts the PTX that nvcc embeds in a program.
+// Extracts the PTX that nvcc embeds in a program, and keeps the registry of its kernels.
 
 struct Wrapper {
   std::uint32_t magic;
@@ -33,7 +33,7 @@ struct Header {
   std::uint32_t magic;
   std::uint16_t version;
   std::uint16_t header_bytes;
-  std::uint64_t bytes;  // of all entries
+  std::uint64_t bytes;  // the total size of the entries
 };
 
 struct Entry {
@@ -71,8 +71,9 @@ std::string text_of(const Entry& entry, const std::byte* payload) {
   return text;
 }
 
-/// The text of every PTX file in a fat binary, as __cudaRegisterFatBinary() gets it. It is
-/// compressed by zstd, as CUDA 13 does. @throws std::runtime_error if it is packed otherwise
+/// The text of all PTX files in a fat binary, as passed to __cudaRegisterFatBinary(). Supports zstd
+/// compression, which CUDA 13 uses.
+/// @throws std::runtime_error for any other compression
 std::string ptx_of(const void* wrapper) {
   const std::byte* const begin = static_cast<const Wrapper*>(wrapper)->data;
   const auto header = read<Header>(begin);

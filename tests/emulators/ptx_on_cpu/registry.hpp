@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The kernels of the program, as nvcc's code registers them before main().
+// The program's kernels, which the code that nvcc generates registers before main().
 
 #pragma once
 
@@ -7,12 +7,13 @@
 
 namespace ptx_on_cpu {
 
-/// Adds the kernels of a fat binary, as __cudaRegisterFatBinary() gets it.
+/// Adds the kernels of a fat binary, as passed to __cudaRegisterFatBinary().
 void add_kernels(const void* fat_binary);
-/// `function` is the host's for that kernel.
+/// Registers `function` as the host stub of `kernel`.
 void name_kernel(const void* function, const char* kernel);
-/// Reads its PTX when it is first asked for. PTX_WEAKEN in the environment, such as "fused_sum
-/// barrier 3", has a part of a kernel's name, and what weaken() does to it.
+/// Returns the kernel of a host stub, parsing its PTX on first use. The environment variable
+/// PTX_WEAKEN, such as "fused_sum barrier 3", gives a part of a kernel's name and a change for
+/// weaken().
 const Kernel& kernel_of(const void* function);
 
 }  // namespace ptx_on_cpu

@@ -19,7 +19,8 @@ namespace {
 
 using Lines = std::vector<std::string>;
 
-/// None of a file that is not ours. The path may lead to another checkout, if a cache made the PTX.
+/// Returns no lines for a file outside this project. The path may point into another checkout if
+/// the PTX came from a compiler cache.
 Lines lines_of(const std::string& path) {
   Lines lines;
   for (const char* folder : {"kernels/", "include/byzccl/"}) {
@@ -36,7 +37,7 @@ Lines lines_of(const std::string& path) {
   return lines;
 }
 
-/// By their numbers, from lines such as `.file 2 "kernels/fused/arrival.cuh"`.
+/// The source files by number, from directives such as `.file 2 "kernels/fused/arrival.cuh"`.
 std::map<int, Lines> files_of(const std::string& ptx) {
   constexpr std::string_view kFile = ".file\t";
   std::map<int, Lines> files;

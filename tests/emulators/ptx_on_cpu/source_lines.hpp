@@ -11,16 +11,16 @@
 
 namespace ptx_on_cpu {
 
-/// Such as "arrival.cuh: return meeting_.meet(...);": an instruction's own line, then that of each
-/// caller up to the kernel. Each goes on with the line below it, which tells like ones apart. Lines
-/// of the toolkit are left out.
-/// nvcc names a caller by its line alone. Where that line was inlined twice, the callers above it
+/// An instruction's source line, followed by that of each caller up to the kernel, such as
+/// "arrival.cuh: return meeting_.meet(...);". Each entry includes the next source line, to
+/// distinguish identical lines. Lines in the CUDA toolkit are left out.
+/// nvcc identifies a caller only by its line. If that line was inlined twice, the callers above it
 /// may be those of the other copy.
 using Origin = std::vector<std::string>;
 
 struct TracedKernel {
   Kernel kernel;
-  std::vector<Origin> origins;  ///< of each instruction
+  std::vector<Origin> origins;  ///< one per instruction
 };
 
 /// @param name  a part of the kernel's mangled name

@@ -14,17 +14,17 @@ namespace {
 
 struct Turns {
   std::mutex mutex;              // held for a whole turn
-  std::vector<Stream*> streams;  // in the order in which they were made
+  std::vector<Stream*> streams;  // in order of creation
   std::minstd_rand random{seed()};
 };
 
 Turns& turns() {
-  static Turns& all = *new Turns;  // streams may end after main() has
+  static Turns& all = *new Turns;  // never freed: streams may outlive main()
   return all;
 }
 
-/// PTX_LAG in the environment is the number of a stream, in the order in which they were made. It
-/// misses most of the turns that another stream can take.
+/// The environment variable PTX_LAG selects a stream by its order of creation. That stream loses
+/// most turns to any other busy stream.
 void leave_out_lagging(Turns& all, std::vector<Stream*>& busy) {
   constexpr unsigned kOneIn = 32;
   static const char* const lag = std::getenv("PTX_LAG");

@@ -11,17 +11,17 @@
 
 namespace ptx_on_cpu {
 
-/// Does what it is given, one after the other. Any thread may call all of this.
+/// Runs its work in order. All methods are thread-safe.
 class Stream {
  public:
   Stream();
-  ~Stream();  ///< waits
+  ~Stream();  ///< waits for the work
   Stream(const Stream&) = delete;
   Stream& operator=(const Stream&) = delete;
 
   /// `turn` is called once in each turn of this stream, until it returns true.
   void enqueue_turns(std::function<bool()> turn);
-  /// Takes one turn.
+  /// Enqueues work that takes one turn.
   void enqueue(std::function<void()> work);
   bool idle();
   void wait();
@@ -29,10 +29,10 @@ class Stream {
  private:
   friend bool ask(const std::function<bool()>& holds);
 
-  std::deque<std::function<bool()>> work_;  // the first is under way
+  std::deque<std::function<bool()>> work_;  // the first item is running
 };
 
-/// Whether something holds, at the latest after one more turn of some stream.
+/// Returns whether holds() is true, either now or after one more turn of some stream.
 bool ask(const std::function<bool()>& holds);
 
 /// The point in a stream at which an event was recorded. Only turns and ask() touch it.

@@ -12,8 +12,8 @@
 namespace ptx_on_cpu {
 namespace {
 
-/// The registers of warps that have ended. A kernel has megabytes of them and a warp uses few, so
-/// they are not cleared: PTX says nothing about a register that was never written.
+/// The register files of finished warps, for reuse. A kernel has megabytes of registers and a warp
+/// uses few, so they are not cleared. PTX leaves a register that was never written undefined.
 std::vector<std::vector<Register>>& spare_registers() {
   thread_local std::vector<std::vector<Register>> spare;
   return spare;
@@ -70,7 +70,7 @@ int Warp::run(int steps) {
   const bool slept = sleeps_;
   sleeps_ = false;
   while (done < steps && !sleeps_) {
-    // Those who are furthest behind go on, until they are where others wait.
+    // The lanes with the lowest program counter run until they catch up with other lanes.
     int lowest = std::numeric_limits<int>::max();
     int next = lowest;
     Lanes lanes = 0;
@@ -144,7 +144,7 @@ int Warp::run_together(Lanes lanes, int at, int limit, int steps) {
   return done;
 }
 
-/// Lets lanes go on that wait for each other, if all of them are there.
+/// Releases one group of lanes that have all reached their warp barrier or shuffle.
 bool Warp::meet() {
   for (int first = 0; first < kLanes; ++first) {
     const State state = state_[first];
@@ -153,13 +153,13 @@ bool Warp::meet() {
     const Lanes wanted = to<Lanes>(registers_[static_cast<std::size_t>(in.operand[0])][first]);
     if ((wanted & lanes_that(State::kEnded)) != 0) fail(in, "waits for a lane that has ended");
     Lanes waiting = 0;
-    for_each(lanes_that(state), [&](int lane) {  // only a barrier may stand in several places
+    for_each(lanes_that(state), [&](int lane) {  // only barriers match across instructions
       const bool same = state == State::kAtWarpBarrier || at_[lane] == at_[first];
       waiting |= Lanes{same} << lane;
     });
     if ((wanted & ~waiting) != 0) continue;
     if (state == State::kInShuffle) {
-      in.run(in, *this, wanted);  // which puts no memory in order
+      in.run(in, *this, wanted);  // a shuffle does not order memory accesses
     } else {
       shared_.meet_in_warp(index_);
       history_.meet_in_warp(index_);

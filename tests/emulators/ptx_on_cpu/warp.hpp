@@ -29,7 +29,7 @@ struct Fault : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-/// An asynchronous copy that has not landed.
+/// An asynchronous copy that has not completed.
 struct Copy {
   const Instruction* instruction;
   Word to;
@@ -46,18 +46,18 @@ class Warp {
 
   Register& operator[](int index) { return registers_[static_cast<std::size_t>(index)]; }
 
-  /// Runs up to `steps` instructions: to the next barrier of the block, to a sleep, or to the end.
-  /// Returns how many it ran.
+  /// Runs up to `steps` instructions, stopping at a block barrier, a sleep or the end. Returns how
+  /// many it ran.
   int run(int steps);
-  /// Instructions so far, without those of loops that sleep until somebody comes.
+  /// The number of instructions so far, excluding polling loops that sleep.
   std::uint64_t count() const { return count_; }
   bool ended() const { return lanes_that(State::kEnded) == ~Lanes{0}; }
-  /// The barrier of the block at which all lanes wait that have not ended; null: they do not.
+  /// The block barrier at which all remaining lanes wait, or null if they do not.
   const Instruction* barrier() const;
   void leave_barrier() { go_on(lanes_that(State::kAtBlockBarrier)); }
 
-  /// The values that a lane reads or writes, from `address` + its offset on.
-  /// @throws Fault if it may not
+  /// Checks a lane's access at `address` plus the instruction's offset, and returns the pointer.
+  /// @throws Fault if the access is invalid
   template <class T>
   T* check(const Instruction& in, int lane, Word address, int count, Access access) {
     const std::size_t bytes = sizeof(T) * static_cast<std::size_t>(count);
@@ -70,7 +70,7 @@ class Warp {
   /// @throws Fault
   [[noreturn]] void fail(const Instruction& in, const std::string& what) const;
 
-  /// Around an access that may put others in order.
+  /// release() comes before, and acquire() after, an access that may order other accesses.
   void release(const Instruction& in, int lane, const void* flag) {
     if (in.order == Order::kRelease || in.order == Order::kBoth) {
       history_.release(flag, thread(lane));
@@ -82,7 +82,7 @@ class Warp {
     }
   }
 
-  /// Of a lane, in batches; the last one is still open.
+  /// A lane's pending copies, in batches. The last batch is still open.
   std::deque<std::vector<Copy>>& copies(int lane) {
     return copies_[static_cast<std::size_t>(lane)];
   }
@@ -96,7 +96,7 @@ class Warp {
   void stop(Lanes lanes, State state, int at);
   bool meet();
   int run_together(Lanes lanes, int at, int limit, int steps);
-  /// With the instruction's offset. @param bytes  a power of two
+  /// Adds the instruction's offset, and checks the alignment. @param bytes  a power of two
   Word aligned(const Instruction& in, Word address, std::size_t bytes) const {
     address += static_cast<Word>(static_cast<std::int64_t>(in.offset));
     if ((address & (bytes - 1)) != 0) fail(in, "is not aligned");

@@ -10,7 +10,7 @@
 namespace ptx_on_cpu {
 namespace {
 
-// Of the one place that a process weakens.
+// The state of the one instruction that a process weakens.
 Operation original = nullptr;
 std::string notice;
 
@@ -26,12 +26,12 @@ void do_as_before(const Instruction& instruction, Warp& warp, Lanes lanes) {
   original(instruction, warp, lanes);
 }
 
-/// Only a load waits; the other acquires are parts of updates.
+/// Whether the instruction polls a flag. Only loads do; other acquires belong to atomic updates.
 bool is_look(const Instruction& instruction) { return instruction.order == Order::kAcquire; }
 
 bool sleeps(const Instruction& instruction) { return instruction.kind == Kind::kSleep; }
 
-/// An instruction to which a thread can come from `from` on, before any barrier or other look.
+/// Finds a wanted instruction that is reachable from `from` without passing a barrier or a poll.
 std::optional<std::size_t> reach(const Kernel& kernel, std::size_t from,
                                  bool (*is_wanted)(const Instruction&)) {
   std::vector<bool> visited(kernel.code.size());
@@ -51,12 +51,12 @@ std::optional<std::size_t> reach(const Kernel& kernel, std::size_t from,
   return std::nullopt;
 }
 
-/// The look that follows this one after a sleep. In a loop, that is the same one.
+/// The poll that follows this one after a sleep. In a loop, that is the same poll.
 std::size_t next_look(const Kernel& kernel, std::size_t look) {
   return reach(kernel, reach(kernel, look + 1, sleeps).value(), is_look).value();
 }
 
-/// The branch behind a look always goes the way on which nobody sleeps.
+/// Makes the branch after a poll always take the path that does not sleep.
 void end_wait(Kernel& kernel, std::size_t look) {
   std::size_t at = look;
   while (kernel.code.at(at).kind != Kind::kBranch) ++at;
@@ -91,7 +91,7 @@ std::vector<std::size_t> places_of(const Kernel& kernel, const std::string& chan
 
 std::string notice_of(const Kernel& kernel, std::size_t place) {
   std::string text = kernel.code[place].text;
-  std::erase(text, '\t');  // as nvcc does when it puts PTX into a program
+  std::erase(text, '\t');  // as nvcc does when it embeds PTX in a program
   return "weakened: " + text + ", instruction " + std::to_string(place) + " of " +
          std::to_string(kernel.code.size()) + "\n";
 }

@@ -12,21 +12,21 @@
 
 namespace ptx_on_cpu {
 
-/// barrier  the block does not meet there
+/// barrier  a block barrier is removed
 /// release  an atomic access does not release
-/// acquire  it does not acquire; of a wait, none of its looks does
-/// wait     its first look says that the thing has come
+/// acquire  an atomic access does not acquire; for a wait, none of its polls does
+/// wait     the first poll of a wait always succeeds
 inline constexpr std::array kChanges{"barrier", "release", "acquire", "wait"};
 
-/// The instructions at which one of kChanges can be made, in the order of the code. nvcc splits a
-/// wait into a first look and a loop; the first look stands for both.
+/// The instructions to which one of kChanges applies, in code order. nvcc splits a wait into a
+/// first poll and a loop; the first poll represents both.
 std::vector<std::size_t> places_of(const Kernel& kernel, const std::string& change);
 
 /// The line that is printed on stderr when the weakened instruction at `place` runs.
 std::string notice_of(const Kernel& kernel, std::size_t place);
 
-/// @param change  such as "barrier 3": the fourth of its places
-/// @throws std::out_of_range if the kernel has fewer
+/// @param change  for example "barrier 3", which removes the fourth barrier
+/// @throws std::out_of_range if the kernel has too few such instructions
 void weaken(Kernel& kernel, const std::string& change);
 
 }  // namespace ptx_on_cpu

@@ -25,7 +25,7 @@ namespace {
 
 constexpr int kRanks = 3;
 constexpr std::int64_t kColumns = 6 * 1024 + 5;  // several strips for each block
-/// Of processor time, so that a busy machine makes no hang of a call that is right.
+/// The limit is on CPU time, so that a correct call on a busy machine does not count as a hang.
 constexpr int kMostSeconds = 5;
 
 std::vector<Row> vectors_of(const WeakenedCall& call, std::uint64_t seed) {
@@ -36,9 +36,10 @@ std::vector<Row> vectors_of(const WeakenedCall& call, std::uint64_t seed) {
   return rows;
 }
 
-/// Two all-reduces in a row, of other vectors: whether both have the right bits on every rank.
-/// Kernels on each rank's stream write its vector and read its result, so a peer must neither read
-/// too early nor write too late. A rank may free its notes once it has ended, so they must stay.
+/// Runs two all-reduces of different vectors, and returns whether both are bitwise correct on every
+/// rank. Kernels on each rank's stream write its input and read its result, so a peer must neither
+/// read too early nor write too late. A rank may free its control block once it has finished, so no
+/// peer may change that block afterwards.
 bool is_right(const WeakenedCall& call) {
   const FusedRanks ranks(kRanks);
   const Rule rule = Rule::parse(call.rule);
@@ -90,7 +91,7 @@ bool is_right(const WeakenedCall& call) {
 }
 
 [[noreturn]] void make_and_exit(const WeakenedCall& call, const std::string& change) {
-  for (const int number : {SIGABRT, SIGSEGV}) signal(number, SIG_DFL);  // else Catch reports them
+  for (const int number : {SIGABRT, SIGSEGV}) signal(number, SIG_DFL);  // or Catch2 reports them
   if (!change.empty()) setenv("PTX_WEAKEN", (call.kernel + " " + change).c_str(), 1);
   setenv("PTX_SEED", std::to_string(ptx_on_cpu::seed() + call.seed).c_str(), 1);
   if (call.rank_lags) setenv("PTX_LAG", "1", 1);
@@ -132,7 +133,7 @@ CallOutcome outcome_of(const WeakenedCall& call, const std::string& change) {
     outcome.verdict = Verdict::kHang;
   } else {
     CAPTURE(call.kernel, change, outcome.said);
-    REQUIRE(says(", warp "));  // a crash of the test itself has noticed nothing
+    REQUIRE(says(", warp "));  // a crash of the test itself does not count as detection
     outcome.verdict = says("races with") ? Verdict::kRace : Verdict::kFault;
   }
   return outcome;

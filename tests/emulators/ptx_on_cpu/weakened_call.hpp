@@ -10,34 +10,34 @@
 
 namespace byzccl::test {
 
-/// Three ranks of two blocks make it twice, on vectors of float32.
+/// A float32 all-reduce that three ranks with two blocks each run twice.
 struct WeakenedCall {
-  std::string kernel;  ///< a part of the name of the one to weaken
+  std::string kernel;  ///< a part of the name of the kernel to weaken
   std::string rule;
   kernels::FusedShape shape;
-  bool has_nan = false;    ///< one rank sends nothing else
+  bool has_nan = false;    ///< one rank sends only NaN
   bool rank_lags = false;  ///< one rank gets few turns
-  unsigned seed = 0;       ///< is added to PTX_SEED
+  unsigned seed = 0;       ///< added to PTX_SEED
 };
 
 enum class Verdict {
   kRight,
-  kWrong,  ///< a result is, or a peer wrote to a rank that had ended
+  kWrong,  ///< a result is wrong, or a peer wrote to a rank that had finished
   kRace,
-  kFault,  ///< any other that the interpreter tells of
+  kFault,  ///< any other fault that the interpreter reports
   kHang,
   kNoSuchChange,
 };
 
 struct CallOutcome {
   Verdict verdict = Verdict::kRight;
-  std::string said;  ///< on stderr
+  std::string said;  ///< the output on stderr
 
   bool is_reached() const { return said.starts_with("weakened: "); }
 };
 
-/// In a process of its own, as a fault ends it.
-/// @param change  as tests/emulators/ptx_on_cpu/weaken.hpp has it; empty: none
+/// Runs the call in a child process, because a fault ends the process.
+/// @param change  as in tests/emulators/ptx_on_cpu/weaken.hpp; empty: none
 CallOutcome outcome_of(const WeakenedCall& call, const std::string& change);
 
 }  // namespace byzccl::test

@@ -17,7 +17,7 @@ namespace {
 
 using kernels::FusedShape;
 
-/// Makes one change of each kind after the other, until three were noticed.
+/// For each kind of change, tries one instruction after another until three changes are detected.
 void weaken(const WeakenedCall& call) {
   CAPTURE(call.kernel, static_cast<int>(call.shape));
   const CallOutcome unchanged = outcome_of(call, "");
@@ -33,7 +33,7 @@ void weaken(const WeakenedCall& call) {
   }
 }
 
-/// The instructions of each launch, in the order in which they ended. Those of waits count, too.
+/// The instruction count of each launch, including waits, in order of completion.
 std::string schedule_of(const char* seed, bool rank_lags = false) {
   const std::string file = "weakened_kernels_test.counts";
   std::filesystem::remove(file);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every barrier, release, acquire and wait of the fused kernels is taken out of the PTX in turn.
-// Some call must notice, or redundant.txt must say why none can.
+// Removes each barrier, release, acquire and wait from the fused kernels' PTX in turn. Some call
+// must detect the change, or redundant.txt must explain why none can.
 
 #include <algorithm>
 #include <filesystem>
@@ -26,7 +26,7 @@ using ptx_on_cpu::Origin;
 struct Reason {
   std::string line;
   std::string change;
-  std::vector<std::string> places;  ///< how lines of the origin begin, from the inside out
+  std::vector<std::string> places;  ///< prefixes of the origin's lines, innermost first
   int uses = 0;
 
   bool fits(const std::string& kind, const Origin& origin) const {
@@ -44,7 +44,7 @@ std::vector<Reason> read_reasons() {
   std::vector<Reason> reasons;
   for (std::string line; std::getline(file, line);) {
     if (line.empty() || line.front() == '#') continue;
-    std::vector<std::string> fields;  // all but the last, which is for people
+    std::vector<std::string> fields;  // all but the last, which is the explanation
     for (std::size_t at = 0, end = 0; (end = line.find(" | ", at)) != line.npos; at = end + 3) {
       fields.push_back(line.substr(at, end - at));
     }
@@ -57,11 +57,12 @@ std::vector<Reason> read_reasons() {
 
 struct SweptKernel {
   std::string name;
-  std::string instance;  ///< as it is mangled: that of float32 and up to 8 ranks
+  std::string instance;  ///< the mangled name of the instance for float32 and up to 8 ranks
   std::vector<WeakenedCall> calls;
 };
 
-/// Each rule in each shape; then again with a rank that lags, and the first with a rank's NaN.
+/// Creates a call for each rule and shape, with and without a lagging rank, and one call of the
+/// first rule in which a rank sends NaN.
 SweptKernel swept(const std::string& name, const std::string& arguments,
                   const std::vector<std::string>& rules) {
   SweptKernel kernel{name, name + arguments, {}};
@@ -76,7 +77,7 @@ SweptKernel swept(const std::string& name, const std::string& arguments,
   return kernel;
 }
 
-/// The library has no line numbers, so they come from the same source, compiled once more.
+/// The library has no line information, so that comes from a second compilation of the same source.
 std::filesystem::path ptx_with_lines(const std::string& kernel) {
   const auto program = std::filesystem::read_symlink("/proc/self/exe");
   std::ifstream list(program.parent_path() / "fused_lines.txt");
@@ -86,9 +87,8 @@ std::filesystem::path ptx_with_lines(const std::string& kernel) {
   return {};
 }
 
-/// Returns the outcome of the first call that notices the change. If none does, it returns kRight,
-/// and says whether any call reached the change.
-/// Each call has a schedule of its own, and a new one in each round.
+/// Returns the outcome of the first call that detects the change. If none does, returns kRight and
+/// whether any call reached the change. Each call gets its own schedule in each round.
 CallOutcome first_to_notice(const SweptKernel& kernel, const std::string& change, int rounds) {
   CallOutcome unnoticed;
   unsigned seed = 0;
@@ -123,14 +123,14 @@ void sweep(const SweptKernel& kernel, std::vector<Reason>& reasons) {
           reasons, [&](const Reason& one) { return one.fits(kind, traced.origins[place]); });
       const bool has_reason = reason != reasons.end();
       if (has_reason) ++reason->uses;
-      // Some changes show only if a certain block comes last.
+      // Some changes have an effect only if a certain block arrives last.
       const CallOutcome outcome = first_to_notice(kernel, change, has_reason ? 1 : 5);
       std::string where = concat("PTX_WEAKEN=\"", kernel.name, " ", change, "\"\n");
       for (const std::string& line : traced.origins[place]) where += "  " + line + "\n";
       INFO(where << (outcome.is_reached() ? outcome.said : "no call reaches it"));
       const bool noticed = outcome.verdict != Verdict::kRight;
       if (noticed || outcome.is_reached()) {
-        // Else the library has other code than what the lines are of.
+        // Otherwise the library's code differs from the code that has the line information.
         REQUIRE(outcome.said.starts_with(ptx_on_cpu::notice_of(traced.kernel, place)));
       }
       ++(outcome.is_reached() ? counts[outcome.verdict] : unreached);
@@ -152,7 +152,7 @@ TEST_CASE("every change to each fused kernel is noticed, or has a reason", "[slo
   std::vector<Reason> reasons = read_reasons();
   std::cout << "| kernel | change | places | race | other fault | wrong | hang | not noticed | "
                "not reached |\n";
-  // With two neighbours, each thread reads what both others have found.
+  // With two neighbours, each thread reads the results of both other threads.
   sweep(swept("fused_sum", "IfLi8E", {"krum(f=0, neighbors=2)", "mean"}), reasons);
   sweep(swept("fused_columns", "IfNS0_8WideWordIfEELi8E", {"median"}), reasons);
   sweep(swept("fused_mixes", "IfLi8E", {"nnm(f=0)+median"}), reasons);

@@ -7,8 +7,8 @@ namespace ptx_on_cpu {
 
 namespace {
 
-/// Calls visit(word, mask, done) for each word that has some of the bytes, of which `done` lie
-/// before.
+/// Calls visit(word, mask, done) for each word that covers some of the bytes. `done` is the number
+/// of bytes in earlier words.
 template <class Visit>
 void visit_words(std::size_t first, std::size_t bytes, Visit&& visit) {
   constexpr std::size_t kWord = 64;
@@ -32,7 +32,7 @@ bool Written::has(std::size_t first, std::size_t bytes) const {
 
 void Written::add(std::size_t first, std::size_t bytes) {
   visit_words(first, bytes, [&](std::size_t word, Bits mask, std::size_t) {
-    // Most bytes are written more than once, and looking is faster.
+    // Most bytes are written more than once, and a load is faster than an atomic update.
     if ((words_[word].load(std::memory_order_relaxed) & mask) != mask) words_[word] |= mask;
   });
 }

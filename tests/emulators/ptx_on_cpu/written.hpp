@@ -10,15 +10,14 @@
 
 namespace ptx_on_cpu {
 
-/// Any thread may call all of this at any time. Ranges are given by their first byte and their
-/// size.
+/// All methods are thread-safe. A range is given by its first byte and its size.
 class Written {
  public:
   explicit Written(std::size_t bytes) : words_((bytes + kWord - 1) / kWord) {}
 
   bool has(std::size_t first, std::size_t bytes) const;
   void add(std::size_t first, std::size_t bytes);
-  /// As far as the bytes of `other` from `from` on are written, so are these now.
+  /// Copies the written state of the range at `from` in `other` to the range at `first`.
   void copy(std::size_t first, const Written& other, std::size_t from, std::size_t bytes);
 
  private:

@@ -9,14 +9,14 @@
 #include <string>
 #include <string_view>
 
-/// Ends the process, which libFuzzer reports with the input, unless `condition` holds.
+/// Aborts unless `condition` holds. libFuzzer then reports the input.
 inline void expect(bool condition, const std::string& what) {
   if (condition) return;
   std::fprintf(stderr, "%s\n", what.c_str());
   std::abort();
 }
 
-/// Whether users can be shown it on one line.
+/// Whether the text has no control characters, so that it prints on one line.
 inline bool prints(const std::string& text) {
   for (const char c : text) {
     if (static_cast<unsigned char>(c) < ' ' || c == '\x7f') return false;
@@ -24,7 +24,8 @@ inline bool prints(const std::string& text) {
   return true;
 }
 
-/// The text form of a rule or an attack: it is refused, or says the same when it is written again.
+/// Checks that the text of a rule or attack is either rejected, or survives printing and parsing
+/// again.
 template <class Parsed>
 void expect_round_trip(const std::uint8_t* data, std::size_t size) {
   try {

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The lab's experiment files, for libFuzzer through atheris. It takes libFuzzer's options."""
+"""Fuzzes the lab's experiment files with atheris. Takes libFuzzer's options."""
 
 import os
 import random
@@ -9,14 +9,14 @@ from pathlib import Path
 
 import atheris
 
-import byzccl  # noqa: F401  # beforehand: only the lab and the reader of TOML guide the search
+import byzccl  # noqa: F401  # first, so that only the lab and the TOML parser are instrumented
 
 sys.path.append(str(Path(__file__).parents[2] / "python" / "support"))
 with atheris.instrument_imports(include=["byzccl", "tomllib", "tomli"]):
     from byzccl.lab import fields
     from experiment_files import expect_experiments_or_a_clear_error
 
-    fields.read_toml(Path(os.devnull))  # imports the reader
+    fields.read_toml(Path(os.devnull))  # imports the TOML parser
 
 VALUES = [
     "-1", "0", "1", "2", "3", "4", "0.5", "1e400", "nan", "-inf", "1000000000", "9" * 400,
@@ -29,7 +29,7 @@ VALUES = [
 
 
 def changed(content: bytes, most_bytes: int, seed: int) -> bytes:
-    """Few changes of bytes leave a file TOML. So most changes keep to one name or value."""
+    """Mutates one name or value most of the time, because random byte changes rarely give TOML."""
     draw = random.Random(seed)
     lines = content.split(b"\n")
     at = draw.randrange(len(lines))
@@ -49,7 +49,7 @@ def changed(content: bytes, most_bytes: int, seed: int) -> bytes:
 
 
 def main() -> None:
-    # It has no name in a folder: libFuzzer ends the process without cleaning up.
+    # The file is anonymous, because libFuzzer ends the process without cleaning up.
     with tempfile.TemporaryFile() as file:
         path = Path(f"/proc/self/fd/{file.fileno()}")
 

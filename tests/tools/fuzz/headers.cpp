@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Headers as ranks send them: the input is one after the other, 512 bytes each. It is also read as
-// the frame around a message over Gloo.
+// Fuzzes headers. The input is a sequence of 512-byte headers. It is also used to corrupt the frame
+// around a message over Gloo.
 
 #include "csrc/collective/header.hpp"
 
@@ -19,7 +19,7 @@ using byzccl::collective::Header;
 
 namespace {
 
-/// Of a message of 8 bytes, the input flips the bits.
+/// XORs the input into the frame of an 8-byte message, and checks that corruption is detected.
 void check_frame(const std::uint8_t* data, std::size_t size) {
   namespace wire = byzccl::torch::wire;
   std::vector<std::byte> message(8);
@@ -46,10 +46,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   std::map<int, Header> claims;
   for (Header& header : headers) {
     const int rank = static_cast<int>(claims.size());
-    // Set here, or nearly all inputs would be refused at once.
+    // Set these fields, or nearly all inputs would be rejected immediately.
     header.magic = byzccl::collective::kMagic;
     header.rank = rank;
-    // The first is of the rank that compares them. Of another version the corpus has 99 alone.
+    // The first header is that of the comparing rank. The only other version in the corpus is 99.
     if (rank == 0 || header.version != 99) header.version = byzccl::collective::kVersion;
     const std::string fault = find_fault(header, rank);
     expect(prints(fault), fault);
@@ -57,7 +57,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     claims.emplace(rank, header);
   }
   std::string differences = find_differences(headers);
-  std::replace(differences.begin(), differences.end(), '\n', ' ');  // between its lines
+  std::replace(differences.begin(), differences.end(), '\n', ' ');  // it may have several lines
   expect(prints(differences), differences);
   // Headers that others report may be of another version.
   for (; !claims.empty(); claims.erase(claims.begin())) {

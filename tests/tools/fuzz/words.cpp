@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The entries that ranks write on the store when one fails: one on each line, whose first letter
-// gives its kind and its author. The lines are also read as the progress of ranks after a loss.
+// Fuzzes the store entries that ranks write after a failure. Each input line is one entry, whose
+// first byte gives its kind and its author. The lines are also parsed as the ranks' progress after
+// a loss.
 
 #include <chrono>
 #include <cstddef>
@@ -38,7 +39,7 @@ void check(const Verdict& verdict) {
   expect(prints(verdict.message), verdict.message);
 }
 
-/// Gives one line for each key that is asked for, until they are used up.
+/// A store that returns the next line for each get(), until none are left.
 class Lines final : public byzccl::recovery::KeyStore {
  public:
   explicit Lines(const std::string& text) : lines_(text) {}

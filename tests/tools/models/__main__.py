@@ -1,28 +1,31 @@
 # SPDX-License-Identifier: MIT
-"""Explores every order in which the ranks of a protocol can act, by spin, and shows that each of
-its parts is needed.
+"""Model-checks the protocols with Spin. It explores every order in which the ranks can act, and
+uses mutants to show that each part of a protocol is needed.
 
 ring.pml, sharded.pml and one_shot.pml model the fused all-reduces of kernels/fused/, and adds.pml
-an exchange of several adds by them. All but the first meet as meeting.pml says; common.pml says how
-they see memory and time. What must hold: nobody reads what is not there yet nor overwrites what is
-still read; every call gives all ranks the rows of that call; all end; if a rank stops or a host
-aborts, each other rank that fails names that one, and stores nothing in later calls.
+models a fused exchange of several buckets. All but ring.pml use the barriers of meeting.pml, and
+common.pml defines memory ordering and time. Properties: no thread reads data too early or
+overwrites data that is still being read; every call gives all ranks the rows of that call; all
+ranks terminate; if a rank stops or a host aborts, every other rank that fails blames that rank and
+stores nothing in later calls.
 
-survival.pml models how ranks go on without lost ones. What must hold: whoever finishes an exchange
-has the same result, all leave after the same one to let a newcomer in, and all end.
+survival.pml models how ranks continue without lost ones. Properties: all ranks that finish an
+exchange have the same result, all leave after the same exchange to admit a newcomer, and all
+terminate.
 
-rejoining.pml models whose state a new group takes. What must hold: no state comes from a restarted
-process while a survivor lives, and the job goes back by one committed step at most, and by none
-unless a survivor was left behind.
+rejoining.pml models whose state a new group takes. Properties: no state comes from a restarted
+process while a survivor is alive; the job loses at most one committed step, and none unless a
+survivor was left behind.
 
-checked.pml models the checked exchange. What must hold: all that get a result have the same, and
-the right one if its owner is honest; all end; a failure names the liar, or the link.
+checked.pml models the checked exchange. Properties: all ranks that get a result get the same one,
+which is correct if its owner is honest; all ranks terminate; a failure blames the malicious rank or
+the link.
 
-verdict.pml models how ranks agree whom to name. What must hold: all end; no honest rank is named
-without the bad one; all name exactly that one unless it lies; all that do not contest name the
-same.
+verdict.pml models how ranks agree on whom to blame. Properties: all ranks terminate; no honest rank
+is blamed without the bad one; all blame exactly the bad one unless it is malicious; all that do not
+contest the verdict blame the same ranks.
 
-Each is compiled once; environment variables choose ranks, faults and mutant."""
+Each model is compiled once. Environment variables select the ranks, the faults and the mutant."""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ FATES = {
     "verdict": ("one dies", "one stops", "one gives up", "one lies"),
 }
 MOST_MEMORY = 5000
-"""MiB of one search."""
+"""The memory limit of one search, in MiB."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +83,7 @@ class Case:
         return ", ".join([*parts, FATES[self.model][self.fate]])
 
 
-# Room for a chunk is short from 3 ranks and 2 strips on.
+# The ring runs out of free slots only with at least 3 ranks and 2 strips.
 QUICK = [
     *(Case("ring", 2, fate, strips=2) for fate in range(3)),
     *(Case("ring", 3, fate, strips=2) for fate in range(2)),
@@ -135,21 +138,21 @@ class Models:
 
     def __init__(self, folder: Path, quick: bool) -> None:
         self.folder = folder
-        # Small searches do not repay the time of a better compilation.
+        # For small searches, -O2 costs more time than it saves.
         self.level = "-O1" if quick else "-O2"
 
     def build(self, model: str) -> None:
         place = self.folder / model
         place.mkdir()
         subprocess.run(["spin", "-a", FOLDER / f"{model}.pml"], cwd=place, check=True)
-        # Clauses that stop a rank rule out the reduction by partial orders.
+        # The `provided` clauses that stop a rank are incompatible with partial-order reduction.
         options = [self.level, "-w", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MOST_MEMORY}"]
         subprocess.run(["gcc", *options, "-o", "search", "pan.c"], cwd=place, check=True)
 
     def explore(self, case: Case, mutant: int = 0) -> Result:
         settings = {name.upper(): str(value) for name, value in vars(case).items()}
         since = time.monotonic()
-        # -E: a rank that stopped is no deadlock; that the others end is an assertion.
+        # -E: a stopped rank is not a deadlock. An assertion checks that the others terminate.
         text = subprocess.run(
             [self.folder / case.model / "search", "-E", "-m100000", "-w18", "-n"],
             env=os.environ | settings | {"MUTANT": str(mutant)},
@@ -167,7 +170,7 @@ class Models:
 
 
 def mutants(model: str) -> list[tuple[str, int, str]]:
-    """The model, the mutant's number, and what it does."""
+    """Returns the model, the number and the description of each mutant."""
     line = r"^#define \w+ (\d+) +/\* mutant: (.*) \*/$"
     text = (FOLDER / f"{model}.pml").read_text()
     for included in re.findall(r'^#include "(.*)"$', text, re.MULTILINE):
@@ -176,7 +179,7 @@ def mutants(model: str) -> list[tuple[str, int, str]]:
 
 
 def hunt(models: Models, cases: list[Case], model: str, mutant: int) -> str:
-    """The first case that catches the mutant; empty: none does."""
+    """Returns the first case that catches the mutant, or "" if none does."""
     for case in cases:
         if case.model == model and models.explore(case, mutant).error:
             return str(case)

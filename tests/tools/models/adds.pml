@@ -1,41 +1,43 @@
 /* SPDX-License-Identifier: MIT
- * An exchange of several adds by the kernels of sharded.pml (csrc/pipeline/cuda/fused_rank.cpp). A
- * call here is one kernel: those that measure the adds come first, then those that combine them. All
- * vectors and outputs go through one block of memory of each rank. It has two places: vectors lie
- * in the first, and outputs take turns. Between kernels the stream copies them in and out. Counts of
- * NaN columns (kernels/fused/nan_count.cuh) take turns as well; all pairs of ranks are alike, so only
- * rank 0 tells one, to rank 1. */
+ * Models an exchange of several buckets by the kernels of sharded.pml
+ * (csrc/pipeline/cuda/fused_rank.cpp). A "call" here is one kernel: those that measure the buckets
+ * come first, then those that combine them. All vectors and outputs pass through one staging block
+ * per rank, which has two slots: vectors use the first, and outputs alternate between both. The
+ * stream copies them in and out between kernels. Counts of NaN columns
+ * (kernels/fused/nan_count.cuh) also alternate between two slots. All pairs of ranks are symmetric,
+ * so only rank 0 sends a count, to rank 1. */
 
 #define MOST 3
 #define MOST_BLOCKS 2
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define READY_WAIT 1  /* mutant: nobody waits for the vectors */
 #define SUMS_WAIT 2   /* mutant: nobody waits for the sums */
 #define DONE_WAIT 3   /* mutant: nobody waits for the output */
-#define TURNS 4       /* mutant: all outputs go to the same place */
-#define COUNT_TURNS 5 /* mutant: all counts go to the same place */
+#define TURNS 4       /* mutant: all outputs go to the same slot */
+#define COUNT_TURNS 5 /* mutant: all counts go to the same slot */
 
 #include "meeting.pml"
 
-/* Places of plain memory: the two places of each rank's block by shards, the inbox for what each
- * rank adds up, what block 0 has for the rank's last one, and the two places for a count. */
+/* Non-atomic memory locations: each shard of each rank's two slots, the inboxes for the ranks'
+ * sums, the partial sums that block 0 leaves for the rank's last block, and two slots for a
+ * count. */
 #define COLUMN(r, place, shard) (((r) * 2 + (place)) * MOST + (shard))
 #define INBOX(r, from) (2 * MOST * MOST + (r) * MOST + (from))
 #define PARTIAL(r) (3 * MOST * MOST + (r))
 #define COUNT (3 * MOST * MOST + MOST + (KEPT(COUNT_TURNS) -> OUTPUTS_BEFORE(call) % 2 : 0))
 
-byte adds;  /* a setting: of an exchange */
+byte adds;  /* a setting: the number of buckets in an exchange */
 byte column[2 * MOST * MOST], inbox[MOST * MOST];
 
 #define KERNEL(call) (((call) - 1) % (2 * adds))
 #define MEASURES(call) (KERNEL(call) < adds)
 #define OUTPUTS_BEFORE(call) (((call) - 1) / (2 * adds) * adds + KERNEL(call) - adds)
 
-hidden byte turn_;  /* the place of an output, or of a count */
+hidden byte turn_;  /* the slot of an output or of a count */
 #define LOOK_UP_TURN turn_ = (KEPT(TURNS) -> (OUTPUTS_BEFORE(call) + 1) % 2 : 1)
 
-/* The meetings. */
+/* The barriers. */
 #define READY 0
 #define SUMS 1
 #define PHASES (MEASURES(call) -> 2 : 1)
@@ -95,7 +97,8 @@ inline work() {
   fi
 }
 
-/* By the stream: the sums go to the total, or the output to its vector; then the next vector comes. */
+/* The stream adds the sums to the total, or copies the output to its vector. It then copies the
+ * next vector in. */
 inline use_output() {
   LOOK_UP_TURN;
   for (i_ : 0 .. ranks - 1) {

@@ -1,15 +1,15 @@
 /* SPDX-License-Identifier: MIT
- * Calls whose blocks meet, with what host and stream do between two of them. A model includes this at
- * its end, behind
+ * Models calls whose blocks synchronize at barriers, and what the host and the stream do between
+ * two calls. A model includes this file last, after defining:
  *
- *   PHASES             meetings of a call
- *   WITH_PEERS(phase)  whether all ranks meet there; else the blocks of each by themselves
- *   WAITS(phase)       false: a mutant, in which nobody waits there for other ranks
- *   prepare()          what there is before the first call
- *   enter()            what a block does before the first meeting
- *   last()             what the rank's last block does before it tells that the rank has come
- *   work()             what a block does behind a meeting
- *   use_output()       the host reads the output of the call, and writes the next vector */
+ *   PHASES             the number of barriers in a call
+ *   WITH_PEERS(phase)  whether the barrier spans all ranks, or only the blocks of one rank
+ *   WAITS(phase)       false in a mutant that does not wait for other ranks there
+ *   prepare()          sets up the state before the first call
+ *   enter()            a block's work before the first barrier
+ *   last()             the work of a rank's last block before it signals the rank's arrival
+ *   work()             a block's work after a barrier
+ *   use_output()       the host reads the call's output, and writes the next vector */
 
 #define HAS_COME(from) (from >= ranks || !WAITS(phase) || \
   (KEPT(AHEAD) -> !IS_BEFORE(come[me * MOST + from], meetings) \
@@ -30,7 +30,7 @@ begins:
     :: HAS_FAILED(me) && KEPT(GOES_ON) -> TAKE_OVER(me); goto ends
     :: else
     fi;
-    assert(!fault[me] || ended[me]);  /* who has ended with a fault stores nothing any more */
+    assert(!fault[me] || ended[me]);  /* after a fault, a rank stores nothing more */
     meetings = (KEPT(EPOCH) -> held[me] : START);
     enter()
   }

@@ -1,19 +1,20 @@
 /* SPDX-License-Identifier: MIT
- * The checked exchange, with one owner: csrc/collective/checks.cpp, comparison.cpp and repairs.cpp.
- * Rank 1 sends the owner a vector, with digests and receipts. All ranks get the result from the
- * owner, compare, and repair what differs.
+ * Models the checked exchange with one owner: csrc/collective/checks.cpp, comparison.cpp and
+ * repairs.cpp. Rank 1 sends the owner a vector, with checksums and receipts. All ranks get the
+ * result from the owner, compare it, and repair any difference.
  *
- * A liar is no process: other ranks take from it whatever it could have sent by then. */
+ * The malicious rank is not a process: the others receive from it anything that it could have sent
+ * by then. */
 
 #define MOST 4
 #define OWNER 0
-#define TRIES 3 /* of a message, and repairs in a row */
+#define TRIES 3 /* attempts per message, and repairs in a row */
 
-/* What a mutant drops or changes. The driver reads these lines. */
-#define LOOKS 1        /* mutant: a vector is used whatever its digest is */
-#define KEEPS 2        /* mutant: a vector is written over before its receipt has come */
-#define SPEAKS_LAST 3  /* mutant: a rank tells its random number before it has the result */
-#define NEW_SEED 4     /* mutant: after a repair the old random numbers serve again */
+/* The mutants, which the driver reads from these lines. */
+#define LOOKS 1        /* mutant: a vector is used regardless of its checksum */
+#define KEEPS 2        /* mutant: a vector is overwritten before its receipt has arrived */
+#define SPEAKS_LAST 3  /* mutant: a rank sends its random number before it has the result */
+#define NEW_SEED 4     /* mutant: the old random numbers are reused after a repair */
 #define COMPARES 5     /* mutant: random numbers are not compared */
 #define ASKS_ALL 6     /* mutant: a rank that sees a difference waits for ranks that see none */
 #define KNOWS_SAME 7   /* mutant: ranks repair without knowing that they have the same table */
@@ -22,7 +23,7 @@
 
 #define KEPT(what) (mutant != what)
 
-/* A table has 4 bits for what each rank has. */
+/* A table has 4 bits for each rank's checksum. */
 c_decl {
   #define HAS(table, rank) ((table) >> 4 * (rank) & 15)
 
@@ -31,7 +32,7 @@ c_decl {
     return value ? atoi(value) : 0;
   }
 
-  /* How many ranks but `without` have this. */
+  /* The number of ranks other than `without` whose checksum is `bytes`. */
   static int count(int ranks, int table, int bytes, int without) {
     int same = 0;
     for (int r = 0; r < ranks; ++r) same += r != without && HAS(table, r) == bytes;
@@ -42,7 +43,7 @@ c_decl {
     return count(ranks, table, HAS(table, 0), -1) < ranks;
   }
 
-  /* A set, as of suspects_among() in splits.cpp. */
+  /* The set of ranks to blame, as in suspects_among() in splits.cpp. */
   static int suspects_of(int ranks, int table) {
     const int owners = HAS(table, 0);
     int largest = owners, alone = 1;
@@ -61,8 +62,8 @@ c_decl {
     return suspects;
   }
 
-  /* Who sends it to rank `to` again, as in repairs.cpp. `to`: nobody need; -1: nobody can.
-   * `tried` has those who have done so. */
+  /* The rank that resends the result to rank `to`, as in repairs.cpp. Returns `to` if no repair is
+   * needed, and -1 if none is possible. `tried` is the set of ranks that have already tried. */
   static int sender_for(int ranks, int table, int to, int owner_tried, int tried, int needed) {
     if (!owner_tried) return HAS(table, to) == HAS(table, 0) ? to : 0;
     int right = -1;
@@ -79,30 +80,30 @@ c_decl {
   }
 };
 
-/* Set by the driver; these are no part of the search. */
+/* Settings from the driver, which are constant during a search. */
 byte ranks, fate, mutant;
 #define LINKS_ALTER (fate == 0)   /* up to three messages */
-#define LIES (fate == 1)          /* a rank sends and says what it likes */
-#define LIES_IN_BYTES (fate == 2) /* a rank sends what it likes, and says that it has the right bytes */
+#define LIES (fate == 1)          /* one rank sends and claims anything */
+#define LIES_IN_BYTES (fate == 2) /* one rank sends anything, and claims the right result */
 
-byte liar;    /* MOST: nobody */
-byte altered; /* messages */
+byte liar;    /* the malicious rank; MOST: none */
+byte altered; /* the number of corrupted messages */
 
-/* Results. CRAFTED + k has the digest of RIGHT by the random numbers of comparison k. */
+/* Results. CRAFTED + k has the same checksum as RIGHT under the seed of comparison k. */
 #define RIGHT 1
 #define WRONG 2
 #define OTHER 3
 #define CRAFTED 4
 
-byte result[MOST];   /* that each rank has */
-byte steps[MOST];    /* that each rank has done: its messages are under way */
-byte shown[MOST];    /* the digest that each rank shows */
-int table[MOST];     /* as each rank got it */
+byte result[MOST];   /* each rank's result */
+byte steps[MOST];    /* the steps for which each rank has sent its messages */
+byte shown[MOST];    /* the checksum that each rank publishes */
+int table[MOST];     /* the table as each rank received it */
 bool objects[MOST];  /* whether each rank sees a difference */
-byte repairs[MOST];  /* that each rank knows of */
-byte serves[MOST];   /* to whom it sends its result in the last one: a set */
-byte accepted;       /* the result of those that are done; 0: none yet */
-byte ended;          /* a set */
+byte repairs[MOST];  /* the number of repairs that each rank knows of */
+byte serves[MOST];   /* the set of ranks to which each rank resends in its latest repair */
+byte accepted;       /* the result of the ranks that are done; 0: none yet */
+byte ended;          /* the set of ranks that have ended */
 bool failed;         /* the verdict is on the store */
 
 #define BIT(r) (1 << (r))
@@ -113,7 +114,7 @@ bool failed;         /* the verdict is on the store */
 #define OBJECTS(r) (BAD(r) || objects[r])
 #define HAS_SAME(r) (BAD(r) || table[r] == table[me])
 
-/* Its messages go out, and those of all others come in. */
+/* Sends this rank's messages, and waits for those of all others. */
 inline meet() {
   step++;
   steps[me] = step;
@@ -123,7 +124,8 @@ inline meet() {
   fi
 }
 
-/* The result from a liar, before comparison `next`: it can craft one if it knows all numbers. */
+/* Receives the result from the malicious rank before comparison `next`. That rank can craft a
+ * collision if it knows all random numbers. */
 inline take(next) {
   if
   :: result[me] = RIGHT
@@ -136,7 +138,7 @@ inline take(next) {
 
 #include "receipts.pml"
 
-/* Ranks are processes 1 and on. */
+/* Ranks are the processes from 1 on. */
 proctype Rank(byte me) {
   byte step, round, r;
   short from;
@@ -161,7 +163,7 @@ proctype Rank(byte me) {
 compares:
   meet(); /* random numbers */
   atomic {
-    /* What the liar told this rank. */
+    /* The random number that the malicious rank sent to this rank. */
     if
     :: word = 0
     :: LIES && !KEPT(COMPARES) -> word = 8
@@ -253,7 +255,7 @@ accuses:
          PRank->from = count(now.ranks, mine, 1, -1);
        };
        assert(word & BIT(liar));
-       /* With true words it only fails where the right bytes have no majority. */
+       /* If all claims are true, the call fails only if the right result has no majority. */
        assert(!LIES_IN_BYTES || 2 * from <= ranks);
        word = 0;
        from = 0
@@ -264,7 +266,7 @@ leaves:
   ended = ended | BIT(me)
 }
 
-/* Nothing moves any more. */
+/* When no process can move, all honest ranks must have ended. */
 proctype Clock() {
   timeout -> assert((ended | (liar < ranks -> BIT(liar) : 0)) == BIT(ranks) - 1)
 }

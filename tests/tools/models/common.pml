@@ -1,14 +1,14 @@
 /* SPDX-License-Identifier: MIT
- * What the models share: settings, the order of memory, and how a rank goes missing.
+ * Shared parts of the kernel models: settings, memory ordering, and failures of ranks.
  *
- * Memory. A store buffer would show dropped releases alone. Here every place of plain memory has a
- * bit, and every thread and every flag the set of places whose latest use happens before it, as C++
- * defines that. A release store leaves the thread's set at the flag, and an acquire load adds the
- * flag's set to the thread's. Who uses a place without knowing its latest use has a data race. This
- * is exact, for reads as for writes, whatever a processor reorders.
+ * Memory. A store buffer would reveal only missing releases. Instead, every non-atomic location has
+ * a bit, and every thread and flag has the set of locations whose latest access happens before it,
+ * as C++ defines that. A release store copies the thread's set to the flag, and an acquire load
+ * adds the flag's set to the thread's. Accessing a location that is not in the thread's set is a
+ * data race. This is exact for both reads and writes, whatever a processor reorders.
  *
- * Time. A wait may time out once no rank can do anything else: the limit is long against all work.
- * From then on every wait that is under way may, in any order. */
+ * Time. The timeout is long compared with all work, so a wait can time out only once no rank can do
+ * anything else. From then on, every pending wait may time out, in any order. */
 
 c_code {
   static int setting(const char* name) {
@@ -17,34 +17,34 @@ c_code {
   }
 };
 
-/* Set by the driver; these are no part of the search. */
+/* Settings from the driver, which are constant during a search. */
 byte ranks, blocks, strips, calls;
-byte mutant;  /* one of the names below; 0: the protocol as it is */
+byte mutant;  /* one of the model's mutants; 0: the unchanged protocol */
 byte fate;
-#define STOPS 1   /* rank 0 stops at any moment, or never comes */
-#define ABORTS 2  /* so it may, and no wait has a limit, but the last rank is told to abort */
+#define STOPS 1   /* rank 0 stops at any moment, or never arrives */
+#define ABORTS 2  /* likewise, but waits never time out, and the last rank's host aborts */
 
 #define KEPT(what) (mutant != what)
 
 bool dead;     /* rank 0 never does anything again */
 bool expired;  /* waits time out from now on */
 
-/* Counts run on for ever, modulo 256 here. They begin shortly before they wrap. */
+/* Counters wrap around, here modulo 256. They start shortly before they wrap. */
 #define START 254
 #define IS_BEFORE(count, other) (((count - (other)) & 255) >= 128)
 
 #define LEFT(r) (((r) + ranks - 1) % ranks)
 #define RIGHT(r) (((r) + 1) % ranks)
 
-/* ---- the order of memory ---- */
+/* ---- memory ordering ---- */
 
-int known[THREADS + FLAGS];  /* sets of places */
+int known[THREADS + FLAGS];  /* sets of locations */
 hidden byte k_;
 
 #define ALL_PLACES (-1)
 #define BIT(place) (1 << (place))
 
-/* Reads what others only read as well. */
+/* Reads a location that other threads may read concurrently. */
 #define SEES(thread, place) assert(known[thread] & BIT(place))
 
 inline use(thread, place) {
@@ -58,30 +58,30 @@ inline use(thread, place) {
 
 /* ---- faults ---- */
 
-/* A fault is the rank that it names, and whether that was aborted. 0: none. */
+/* A fault encodes the blamed rank, and whether that rank was aborted. 0: none. */
 #define FAULT(rank, was_aborted) ((rank) + 1 + 8 * (was_aborted))
 
-byte fault[MOST];  /* of each rank; the first stays */
-byte told[MOST];   /* by a peer */
-byte over[MOST];   /* calls that have ended, with a fault or without */
+byte fault[MOST];  /* each rank's first fault */
+byte told[MOST];   /* the fault that a peer has reported to each rank */
+byte over[MOST];   /* the number of calls that have ended, with or without a fault */
 
 #define HAS_FAILED(r) (fault[r] || (told[r] && KEPT(TOLD_IS_HEARD)))
 #define TAKE_OVER(r) fault[r] = (fault[r] -> fault[r] : told[r])
 
 #define IS_DEAD(r) (dead && r == 0)
-/* It may see the word in any wait, or in none if there is nothing to wait for. */
+/* The aborted rank may see the abort flag in any wait, or never if it does not have to wait. */
 #define IS_ABORTED(r) (fate == ABORTS && r == ranks - 1)
 
-/* Whom a rank may name. */
+/* The faults that a rank may correctly report. */
 #define IS_TRUE(f) ((dead && f == FAULT(0, 0)) || (fate == ABORTS && f == FAULT(ranks - 1, 1)))
 
-/* Without a limit, who waits for a dead rank ends if the aborted one has missed it too. */
+/* Without a timeout, a rank that waits for a dead rank ends only if the aborted rank fails too. */
 #define MAY_WAIT(r) (fate == ABORTS && dead && r != ranks - 1 && !fault[ranks - 1])
 
-/* What every thread of a rank needs to go on; they run from process 1 on, rank by rank. */
+/* The condition for a thread to run. Threads are numbered by rank, starting at process 1. */
 #define IS_ALIVE (!dead || _pid > blocks)
 
-/* The first fault of the rank `me`, which is `cause`, goes to all others one by one. */
+/* Records `cause` as the first fault of rank `me`, and reports it to the others one by one. */
 inline fail() {
   if
   :: d_step { !fault[me] -> fault[me] = cause }
@@ -105,7 +105,7 @@ proctype Fate() {
   fi
 }
 
-/* Nothing moves any more: once for waits to time out, then because all is over. */
+/* Acts when no process can move: first to let waits time out, then to check the final state. */
 proctype Clock() {
   byte r;
   if

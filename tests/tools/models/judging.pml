@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: MIT
- * A part of verdict.pml: what a rank makes of the words on the store. The functions have the names of
- * those in csrc/faults/. */
+ * Part of verdict.pml: what a rank concludes from the reports and answers on the store. The
+ * functions have the same names as those in csrc/faults/. */
 
 c_code {
   \#define EACH(r) for (int r = 0; r < ranks; ++r)
@@ -8,7 +8,7 @@ c_code {
   \#define COUNT(set) ((int)(0x4332322132212110 >> 4 * (set) & 15))
   \#define IN(set, r) ((set) >> (r) & 1)
   \#define SAW_LIE (w[me].kind == ACCUSES && COUNT(w[me].peers) == 1)
-  static struct Word w[MOST]; /* as they are read */
+  static struct Word w[MOST]; /* the entries as a rank reads them */
   static int ranks, fate, mutant, me, early, all_there, is_stuck, accuser, mute; /* the silent ranks */
   static int kept[MOST], lost[MOST], disputed[MOST], by[MOST];
 
@@ -21,7 +21,7 @@ c_code {
   static int contradicts(int b, int r) {
     return !w[r].kind || w[r].after_verdict ? w[r].answer && !waits(r) : w[r].kind == GONE && IN(w[b].first, r);
   }
-  /* A report says whether its rank had waited long. By assumption 2 these ranks had. */
+  /* A report says whether its rank has waited long. By assumption 2, these ranks have. */
   static int has_waited(int r) {
     return w[r].kind == TIMED_OUT || (r != BAD && w[r].kind && THOSE(b, b != BAD && IN(late(b) | w[b].awaited, r)));
   }
@@ -47,7 +47,8 @@ c_code {
     return !w[r].kind && !waits(r) && (enough(lost[r]) || enough(kept[r]));
   }
   static int woken_late(int r) { return w[r].kind > TIMED_OUT && enough(kept[r]) && THOSE(b, IN(w[b].first, r)); }
-  /* A rank is stuck on the one that it timed out on, or awaits, unless a liar leaves that out. */
+  /* A rank is stuck on the peer that it timed out on or awaits, unless the malicious rank omits
+   * it. */
   static int stuck_on(int r) { return w[r].kind && !w[r].after_verdict ? w[r].first : w[r].awaited; }
   static int circle(void) {
     int seen = 0, r = BAD;
@@ -99,8 +100,8 @@ c_code {
     return w[me].kind == TIMED_OUT ? disputed[me] & named : !SAW_LIE && may_be_late(me, named);
   }
 
-  /* A round of agree_on_verdict(), in each phase that the assumptions allow. Adds to `ends` what each
-   * rank may put or believe, and what it may name if it contests. */
+  /* Runs a round of agree_on_verdict() in each phase that the assumptions allow. Adds to `ends` the
+   * verdicts that each rank may write or accept, and the ranks that it may blame if it contests. */
   static void judge(int* ends) {
     const int own = suspects_of(), about_to_fail = THOSE(r, !w[r].kind && THOSE(b, IN(w[b].first, r))) & HONEST;
     const int is_due = !(mute & HONEST) || !KEPT(GIVES_TIME), is_over = is_due && (LIES || !about_to_fail);
@@ -123,7 +124,8 @@ c_code {
     if (circle()) is_stuck = 0, judge(ends);
   }
 
-  /* The same for any words of a liar. Many states have the same words, so the result is kept. */
+  /* Runs look() for all possible entries of the malicious rank. The result is cached, because many
+   * states have the same entries. */
   static int ends_of(int rank) {
     static struct { char key[sizeof now.said + 2]; int ends[MOST]; } known[1 << 20], *slot;
     char key[sizeof slot->key] = {now.verdict, now.everybody};
@@ -134,12 +136,12 @@ c_code {
     if (!memcmp(slot->key, key, sizeof key)) return slot->ends[rank];
     memcpy(memset(slot, 0, sizeof *slot), key, sizeof key);
     if (!LIES) look(now.said[BAD], 0, slot->ends);
-    /* That all must be there matters only while a rank is silent. */
+    /* Whether all ranks must be present matters only while a rank is silent. */
     const int flags = !now.everybody && THOSE(r, r != BAD && !now.said[r].kind && !now.said[r].answer) ? 4 : 2;
     for (int kind = 0; LIES && kind <= GAVE_UP; ++kind)
       for (int peers = kind == ACCUSES; peers < BIT(kind % GAVE_UP ? ranks - (COARSE && kind != ACCUSES) : 0); ++peers)
         EACH(first) if (kind == TIMED_OUT && peers ? IN(peers, first) : !first)
-          for (int flag = 0; flag < (kind ? flags : 1); ++flag) /* after a verdict; all must be there */
+          for (int flag = 0; flag < (kind ? flags : 1); ++flag) /* after_verdict; everybody */
             for (int answer = kind && !(flag & 1) ? WAITS : 0; answer <= WAITS + ranks; ++answer) {
               look((struct Word){kind, peers, kind == TIMED_OUT ? peers & BIT(first) : 0, flag & 1,
                                  answer < WAITS ? answer : WAITS, BIT(answer) >> (WAITS + 1)},

@@ -1,25 +1,25 @@
 /* SPDX-License-Identifier: MIT
- * Meetings of blocks and ranks, as kernels/fused/peer_meeting.cuh has them: what a model includes
- * before its own part. calls.pml comes behind that. */
+ * Barriers between blocks and between ranks, as in kernels/fused/peer_meeting.cuh. A model includes
+ * this file before its own part, and calls.pml after it. */
 
-/* What a mutant drops or changes. The driver reads these lines; a model's own begin with 1. */
-#define COME_RELEASE 11     /* mutant: a rank comes to a meeting relaxed */
-#define COME_ACQUIRE 12     /* mutant: it is seen to come relaxed */
+/* The mutants, which the driver reads from these lines. A model's own are numbered from 1. */
+#define COME_RELEASE 11     /* mutant: a rank signals its arrival without release */
+#define COME_ACQUIRE 12     /* mutant: a rank's arrival is read without acquire */
 #define ARRIVED_RELEASE 13  /* mutant: a block arrives without release */
 #define ARRIVED_ACQUIRE 14  /* mutant: a block arrives without acquire */
 #define PASSED_WAIT 15      /* mutant: blocks do not wait for the last one */
-#define PASSED_RELEASE 16   /* mutant: the last block opens the meeting relaxed */
-#define PASSED_ACQUIRE 17   /* mutant: the others leave it relaxed */
-#define EPOCH 18            /* mutant: a call counts its meetings from the start again */
-#define AHEAD 19            /* mutant: who has come to the next meeting is not seen */
-#define ARRIVED_RESET 20    /* mutant: blocks that arrived are not forgotten */
-#define OPEN_LOOK 21        /* mutant: a meeting opens after a fault */
+#define PASSED_RELEASE 16   /* mutant: the last block opens the barrier without release */
+#define PASSED_ACQUIRE 17   /* mutant: the other blocks leave the barrier without acquire */
+#define EPOCH 18            /* mutant: each call restarts the count of barriers */
+#define AHEAD 19            /* mutant: a rank that is already at the next barrier is not seen */
+#define ARRIVED_RESET 20    /* mutant: the count of arrived blocks is not reset */
+#define OPEN_LOOK 21        /* mutant: a barrier opens after a fault */
 #define GOES_ON 22          /* mutant: a call begins after a fault */
-#define TOLD_IS_HEARD 23    /* mutant: nobody looks at what peers tell */
-#define FAULT_IS_TOLD 24    /* mutant: nobody tells a fault */
-#define ABORT_LOOK 25       /* mutant: nobody looks at the abort word */
-#define TIME_LIMIT 26       /* mutant: waits have no limit */
-#define SEARCH 27           /* mutant: who did not come is named, whoever holds it up */
+#define TOLD_IS_HEARD 23    /* mutant: faults that peers report are ignored */
+#define FAULT_IS_TOLD 24    /* mutant: faults are not reported to peers */
+#define ABORT_LOOK 25       /* mutant: the abort flag is ignored */
+#define TIME_LIMIT 26       /* mutant: waits have no timeout */
+#define SEARCH 27           /* mutant: the missing rank is blamed even if another blocks it */
 
 #define THREADS (MOST * MOST_BLOCKS)
 #define FLAGS (MOST * MOST + 3 * MOST)
@@ -31,13 +31,13 @@
 #include "common.pml"
 
 byte come[MOST * MOST];
-byte arrived[MOST], passed[MOST], held[MOST];  /* held: the count of meetings between calls */
-byte ended[MOST];                              /* blocks */
+byte arrived[MOST], passed[MOST], held[MOST];  /* held: the barrier count between calls */
+byte ended[MOST];                              /* the number of blocks that have ended */
 
 hidden byte i_;
 
-/* The rank `named` did not come. It may wait at a meeting before, for one that stopped while it told
- * that it came. */
+/* Rank `named` did not arrive. It may be waiting at an earlier barrier for a rank that stopped
+ * while signalling its arrival, which is then blamed instead. */
 inline search() {
   d_step {
     i_ = 0;

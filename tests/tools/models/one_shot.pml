@@ -1,18 +1,19 @@
 /* SPDX-License-Identifier: MIT
- * The one-shot all-reduce of kernels/fused/arrival.cuh, in place. Of a vector there is one column:
- * block 0 stores it with all peers and decides, the last block copies what came to the rank. */
+ * Models the in-place one-shot all-reduce of kernels/fused/arrival.cuh. A vector has one column.
+ * Block 0 stores it on all peers and decides, and the last block copies what the rank has
+ * received. */
 
 #define MOST 3
 #define MOST_BLOCKS 2
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define READY_WAIT 1  /* mutant: nobody waits for the vectors */
 #define TURNS 2       /* mutant: all calls use the same inboxes */
-#define LOCAL_WAIT 3  /* mutant: the inboxes are left before all blocks have copied theirs */
+#define LOCAL_WAIT 3  /* mutant: the inboxes are switched before all blocks have copied them */
 
 #include "meeting.pml"
 
-/* Places of plain memory: two sets of inboxes for the vector of each rank, a rank's own vector, the
+/* Non-atomic memory locations: two sets of inboxes for each rank's vector, a rank's own vector, the
  * copies that its blocks make, and the count of its calls. */
 #define INBOX(r, set, from) (((r) * 2 + (set)) * MOST + (from))
 #define VECTOR(r) (2 * MOST * MOST + (r))
@@ -21,7 +22,7 @@
 
 byte inbox[2 * MOST * MOST], vector[MOST], count[MOST];
 
-/* The meetings. */
+/* The barriers. */
 #define READY 0
 #define COPIED 1
 #define PHASES 2
@@ -31,7 +32,7 @@ byte inbox[2 * MOST * MOST], vector[MOST], count[MOST];
 #define INPUT(call) (2 * (call))
 #define OUTPUT(call) (2 * (call) + 1)
 
-hidden byte set_;  /* of inboxes, whose turn it is */
+hidden byte set_;  /* the set of inboxes that this call uses */
 #define LOOK_UP_SET set_ = (KEPT(TURNS) -> count[me] % 2 : 0)
 
 inline prepare() {

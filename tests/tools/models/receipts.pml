@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: MIT
- * A part of checked.pml: a vector travels with its digest, and again until its receipt is good. */
+ * Part of checked.pml: a vector is sent with its checksum, and resent until its receipt is
+ * positive. */
 
-/* From rank 1 to the owner. */
+/* The state of the transfer from rank 1 to the owner. */
 byte sent, answered;
 bool fits, again, garbled, written_over;
 
@@ -22,7 +23,7 @@ inline send_vector() {
      fi;
      if
      :: garbled || (again && sent == TRIES) ->
-        assert(garbled || altered == TRIES); /* it names the link */
+        assert(garbled || altered == TRIES); /* the rank blames the link */
         failed = true;
         goto leaves
      :: !garbled && again && sent < TRIES

@@ -1,12 +1,13 @@
 /* SPDX-License-Identifier: MIT
- * Whose state a new group takes: torch_ext/csrc/elastic/membership.cpp and state_sources.cpp. Processes die at
- * any moment and restart at step 0. A failure lets any ranks of the group complete the step. Any
- * more than half of the processes may be the first to call; the others hang or start slowly. All
- * are honest: tests/tools/simulator/losses/state_sources_test.cpp adds a liar. */
+ * Models whose state a new group takes: torch_ext/csrc/elastic/membership.cpp and
+ * csrc/recovery/state_sources.cpp. Processes die at any moment and restart at step 0. In a failure,
+ * any subset of the group may complete the step. Any majority of the processes may be the first to
+ * join, while the others hang or start slowly. All processes are honest;
+ * tests/tools/simulator/losses/state_sources_test.cpp adds a malicious one. */
 
 #define MOST 5
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define ABSTAINS 1 /* mutant: restarted processes vote */
 #define WAITS 2    /* mutant: a group is formed without a quorum of survivors */
 #define REFUSES 3  /* mutant: the median step is taken although a survivor is far ahead */
@@ -20,7 +21,7 @@ c_code {
   }
 };
 
-/* Set by the driver; these are no part of the search. */
+/* Settings from the driver, which are constant during a search. */
 byte ranks, calls, fate, mutant;
 
 #define BIT(r) (1 << (r))
@@ -28,13 +29,13 @@ byte ranks, calls, fate, mutant;
 #define IN(set, r) (((set) >> (r)) & 1)
 #define COUNT(set) (IN(set, 0) + IN(set, 1) + IN(set, 2) + IN(set, 3) + IN(set, 4))
 #define IS_MOST(set) (2 * COUNT(set) > ranks)
-/* The set of processes whose step compares so. */
+/* The set of processes whose step passes the comparison `test`. */
 #define STEP(test) \
   ((step[0] test) | (step[1] test) << 1 | (step[2] test) << 2 | (step[3] test) << 3 | (step[4] test) << 4)
 
 byte step[MOST];
 byte survivors; /* a set of processes, as is the next one */
-byte group;     /* those that train; empty after a failure */
+byte group;     /* the processes that train; empty after a failure */
 byte committed; /* the latest step that a whole group has held */
 byte deaths;
 bool went_back; /* a group has begun before the committed step */
@@ -50,7 +51,7 @@ inline set_step(set, value) {
   }
 }
 
-/* The latest step of `set`, and its upper median. */
+/* Computes the latest step in `set`, and the upper median of its steps. */
 inline look_at(set) {
   latest_ = calls;
   do
@@ -64,7 +65,8 @@ inline look_at(set) {
   od
 }
 
-/* The processes `here` have called. The rest live, and call within the timeout. */
+/* Forms a group when the processes `here` have joined. The rest are alive, and join within the
+ * timeout. */
 inline form(here) {
   voters_ = (KEPT(ABSTAINS) -> here & survivors : here);
   look_at(voters_);

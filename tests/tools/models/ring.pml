@@ -1,37 +1,37 @@
 /* SPDX-License-Identifier: MIT
- * The ring of a fused all-reduce: kernels/fused/ring_pass.cuh, with one block, as blocks share
- * nothing before their meeting, which sharded.pml has. Each chunk is one value. */
+ * Models the ring of a fused all-reduce (kernels/fused/ring_pass.cuh). One block is enough, because
+ * blocks share nothing before their barrier, which sharded.pml covers. Each chunk is one value. */
 
 #define MOST 3
 #define SLOTS 2
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define CHUNK_WAIT 1     /* mutant: nobody waits for a chunk */
-#define ROOM_WAIT 2      /* mutant: nobody waits for room */
-#define END_WAIT 3       /* mutant: a rank ends before its chunks are taken */
-#define STORED_RELEASE 4 /* mutant: the count of stored chunks is relaxed */
-#define STORED_ACQUIRE 5 /* mutant: it is read relaxed */
-#define FREED_RELEASE 6  /* mutant: the count of freed slots is relaxed */
-#define FREED_ACQUIRE 7  /* mutant: it is read relaxed */
-#define END_ACQUIRE 8    /* mutant: it is read relaxed at the end */
-#define CREDIT 9         /* mutant: one chunk more than slots may be under way */
-#define TWO_SLOTS 10     /* mutant: one chunk alone may be under way */
-#define EPOCH 11         /* mutant: a call counts from the start again */
+#define ROOM_WAIT 2      /* mutant: nobody waits for a free slot */
+#define END_WAIT 3       /* mutant: a rank ends before its chunks are consumed */
+#define STORED_RELEASE 4 /* mutant: the count of stored chunks is written without release */
+#define STORED_ACQUIRE 5 /* mutant: the count of stored chunks is read without acquire */
+#define FREED_RELEASE 6  /* mutant: the count of freed slots is written without release */
+#define FREED_ACQUIRE 7  /* mutant: the count of freed slots is read without acquire */
+#define END_ACQUIRE 8    /* mutant: the final wait reads the freed count without acquire */
+#define CREDIT 9         /* mutant: one more chunk than there are slots may be in flight */
+#define TWO_SLOTS 10     /* mutant: only one chunk may be in flight */
+#define EPOCH 11         /* mutant: each call restarts the counts */
 #define GOES_ON 12       /* mutant: a call begins after a fault */
-#define TOLD_IS_HEARD 13 /* mutant: nobody looks at what peers tell */
-#define FAULT_IS_TOLD 14 /* mutant: nobody tells a fault */
-#define ABORT_LOOK 15    /* mutant: nobody looks at the abort word */
-#define TIME_LIMIT 16    /* mutant: waits have no limit */
-#define SEARCH 17        /* mutant: the neighbour is named, whoever holds it up */
-#define AWAITED 18       /* mutant: nobody says for whom it waits */
-#define COUNTS_SHOWN 19  /* mutant: received and sent are shown at the end of a call alone */
+#define TOLD_IS_HEARD 13 /* mutant: faults that peers report are ignored */
+#define FAULT_IS_TOLD 14 /* mutant: faults are not reported to peers */
+#define ABORT_LOOK 15    /* mutant: the abort flag is ignored */
+#define TIME_LIMIT 16    /* mutant: waits have no timeout */
+#define SEARCH 17        /* mutant: the neighbour is blamed even if another rank blocks it */
+#define AWAITED 18       /* mutant: ranks do not publish whom they wait for */
+#define COUNTS_SHOWN 19  /* mutant: received and sent are published only at the end of a call */
 
 #define THREADS MOST
 #define FLAGS (2 * MOST)
 #define STORED(r) (MOST + (r))
 #define FREED(r) (2 * MOST + (r))
 
-/* Places of plain memory: the slots, and the channel of each rank as its neighbours write it. */
+/* Non-atomic memory locations: the slots, and each rank's channel as its neighbours write it. */
 #define SLOT(r, i) ((r) * SLOTS + (i) % SLOTS)
 #define BY_LEFT(r) (MOST * SLOTS + (r))
 #define BY_RIGHT(r) (MOST * SLOTS + MOST + (r))
@@ -59,12 +59,12 @@ byte slot[MOST * SLOTS];
 #define RECEIVES (step > 0)
 #define SENDS (step + 1 < ranks)
 
-/* One of each row, strip and call. */
+/* A distinct value for each row, strip and call. */
 #define CHUNK(row) (((call - 1) * strips + strip) * MOST + row + 1)
 
 hidden byte hop_;
 
-/* From the rank `named` on, along those who wait for a neighbour. */
+/* Follows the chain of ranks that wait for a neighbour, starting at rank `named`. */
 inline search() {
   d_step {
     hop_ = 1;
@@ -77,7 +77,7 @@ inline search() {
   }
 }
 
-/* Goes on when `came`, which the flag says; else to `ended`. */
+/* Waits until `came`, which `flag` signals. After a fault, it jumps to `ended` instead. */
 inline await(neighbor, came, is_kept, flag, acquires) {
   channel[me].awaited = (KEPT(AWAITED) -> neighbor : NONE);
   if
@@ -93,7 +93,8 @@ inline await(neighbor, came, is_kept, flag, acquires) {
   channel[me].awaited = NONE
 }
 
-/* Takes the chunk from the own slot, unless it is the own row, and puts it into the next slot. */
+/* Takes a chunk from this rank's slot, or from its own row in the first step, and stores it in the
+ * next rank's slot. */
 inline copy() {
   d_step {
     chunk = CHUNK(me);
@@ -116,7 +117,7 @@ inline copy() {
   }
 }
 
-/* To who searches, and for the next call. */
+/* Publishes the counts for search() on other ranks, and for the next call. */
 inline show_counts() {
   if
   :: KEPT(COUNTS_SHOWN) || (!SENDS && strip + 1 == strips) ->
@@ -126,8 +127,8 @@ inline show_counts() {
   fi
 }
 
-/* An atomic sequence lets others run where it waits. What is plain memory's needs no step of its
- * own: a race shows in whichever order the two uses come. */
+/* Other processes can run where an atomic sequence blocks. Non-atomic accesses need no step of
+ * their own, because a race is detected in either order of the two accesses. */
 proctype Rank(byte me) provided (IS_ALIVE) {
   byte call, strip, step, received, sent, chunk, named, peer, cause;
 begins:
@@ -140,7 +141,7 @@ begins:
     :: HAS_FAILED(me) && KEPT(GOES_ON) -> TAKE_OVER(me); goto ended
     :: else
     fi;
-    assert(!fault[me]);  /* who has ended with a fault stores nothing any more */
+    assert(!fault[me]);  /* after a fault, a rank stores nothing more */
     received = (KEPT(EPOCH) -> channel[me].received : START);
     sent = (KEPT(EPOCH) -> channel[me].sent : START)
   }
@@ -191,7 +192,7 @@ fails:
   goto ended;
 leaves:
   if
-  :: d_step { !fate ->  /* its memory goes, and no neighbour may write there any more */
+  :: d_step { !fate ->  /* its memory is freed, so no neighbour may still write to it */
        use(me, BY_LEFT(me));
        use(me, BY_RIGHT(me)) }
   :: fate

@@ -1,28 +1,29 @@
 /* SPDX-License-Identifier: MIT
- * The sharded all-reduce of kernels/fused/fused_sum.cuh and fused_columns.cuh, in place. Of each
- * shard there is one column: block 0 pulls it, the last block combines it. */
+ * Models the in-place sharded all-reduce of kernels/fused/fused_sum.cuh and fused_columns.cuh. Each
+ * shard has one column, which block 0 pulls and the last block combines. */
 
 #define MOST 3
 #define MOST_BLOCKS 2
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define READY_WAIT 1 /* mutant: nobody waits for the vectors */
 #define SUMS_WAIT 2  /* mutant: nobody waits for the sums */
 #define DONE_WAIT 3  /* mutant: nobody waits for the output */
 
 #include "meeting.pml"
 
-/* Places of plain memory: a rank's vector by shards, the inbox for what each rank adds up, its
- * blocks' reading there, and what each block has for the rank's last one. */
+/* Non-atomic memory locations: each shard of a rank's vector, the inboxes for the ranks' sums, each
+ * block's read of its inbox, and the partial sums that each block leaves for the rank's last
+ * block. */
 #define COLUMN(r, shard) ((r) * MOST + (shard))
 #define INBOX(r, from) (MOST * MOST + (r) * MOST + (from))
 #define READING(r, block) (2 * MOST * MOST + (r) * MOST_BLOCKS + (block))
 #define PARTIAL(r, block) (2 * MOST * MOST + MOST * MOST_BLOCKS + (r) * MOST_BLOCKS + (block))
 
-byte columns;  /* a setting: a rule by columns, which has no sums */
+byte columns;  /* a setting: a coordinate-wise rule, which has no sums */
 byte column[MOST * MOST], inbox[MOST * MOST];
 
-/* The meetings. */
+/* The barriers. */
 #define READY 0
 #define SUMS (columns -> 9 : 1)
 #define DONE (columns -> 1 : 2)
@@ -63,7 +64,7 @@ inline read_inbox() {
   use(thread, READING(me, block));
   for (i_ : 0 .. ranks - 1) {
     SEES(thread, INBOX(me, i_));
-    assert(inbox[me * MOST + i_] == call)  /* so all decide alike */
+    assert(inbox[me * MOST + i_] == call)  /* so all ranks decide the same */
   }
 }
 

@@ -1,22 +1,23 @@
 /* SPDX-License-Identifier: MIT
- * Exchanges that go on without lost ranks: csrc/recovery/survival.cpp. Ranks die at any moment. A
- * message that a rank had sent before arrives at some others, or at all, or at none. With every
- * exchange ranks may agree that a newcomer waits. Then all must leave after the same exchange.
- * A liar, which is none of these ranks, may tell any of them that it lacks the result. */
+ * Models exchanges that continue without lost ranks: csrc/recovery/survival.cpp. Ranks die at any
+ * moment, and their earlier messages reach any subset of the others. In every exchange the ranks
+ * may agree that a newcomer is waiting, and must then all leave after the same exchange. A
+ * malicious rank, which is not one of these ranks, may tell any of them that it lacks the
+ * result. */
 
 #define MOST 5
 #define DEATHS 2
 #define CALLS 3
 #define COMMUNICATORS (DEATHS + 1)
 
-/* What a mutant drops or changes. The driver reads these lines. */
-#define CONFIRMS 1    /* mutant: a rank goes on as soon as it has the result */
-#define ASKS_ALL 2    /* mutant: a rank that has the result keeps it, whatever others have */
-#define LOOKS_AHEAD 3 /* mutant: a result stands only where all wait for the same exchange */
+/* The mutants, which the driver reads from these lines. */
+#define CONFIRMS 1    /* mutant: a rank continues as soon as it has the result */
+#define ASKS_ALL 2    /* mutant: a rank that has the result keeps it even if others lack it */
+#define LOOKS_AHEAD 3 /* mutant: a result stands only if all ranks are in the same exchange */
 #define SEES_ENDS 4   /* mutant: a rank that has ended is waited for */
-#define WAITS 5       /* mutant: a newcomer counts at once */
+#define WAITS 5       /* mutant: a newcomer counts immediately */
 #define FORGETS 6     /* mutant: a newcomer counts although a rank was lost meanwhile */
-#define COMPARES 7    /* mutant: ranks that have met again do not compare their steps */
+#define COMPARES 7    /* mutant: ranks do not compare their steps after a rendezvous */
 
 #define KEPT(what) (mutant != what)
 
@@ -27,27 +28,27 @@ c_code {
   }
 };
 
-/* Set by the driver; these are no part of the search. */
+/* Settings from the driver, which are constant during a search. */
 byte ranks, calls, fate, newcomers, liar, mutant;
 #define deaths fate  /* how many ranks may die */
 
 #define BIT(r) (1 << (r))
 
 byte dead;   /* a set of ranks, as are the next ones */
-byte ended;  /* they have made all calls */
-byte given;  /* they have given up, as half of the ranks are lost or their steps differ */
+byte ended;  /* the ranks that have made all calls */
+byte given;  /* the ranks that gave up, because half are lost or their steps differ */
 
-/* Of each communicator, and the meeting before it. */
+/* The state of each communicator, and of the rendezvous before it. */
 byte members[COMMUNICATORS + 1];
 byte lost[COMMUNICATORS];                 /* the verdict: the first one stands */
-byte begun[COMMUNICATORS * MOST];         /* the exchanges and confirmations of each rank */
-byte progress[COMMUNICATORS * MOST];      /* its word on the store; 0: none */
-byte next[COMMUNICATORS * MOST];          /* the exchange that it goes on with, if there is a liar */
+byte begun[COMMUNICATORS * MOST];         /* each rank's count of exchanges and confirmations */
+byte progress[COMMUNICATORS * MOST];      /* each rank's progress on the store; 0: none */
+byte next[COMMUNICATORS * MOST];          /* each rank's next exchange; only with `liar` */
 byte right[CALLS];                        /* which ranks' vectors are in the result; 0: none yet */
 #define OF(c, r) ((c) * MOST + (r))
 
-byte newcomer[COMMUNICATORS * CALLS];     /* agreed on with an exchange: 1 none, 2 one; 0: not yet */
-byte joined;                              /* how many exchanges they had who left for it; 0: nobody */
+byte newcomer[COMMUNICATORS * CALLS];     /* agreed in an exchange: 1 no, 2 yes; 0: not yet */
+byte joined;                              /* the exchanges made before leaving for it; 0: none */
 #define NEWCOMER newcomer[c * CALLS + settled]
 
 #define PROGRESS(settled, has) (2 * (settled) + (has) + 1)
@@ -60,13 +61,13 @@ byte joined;                              /* how many exchanges they had who lef
 #define HAS_SPOKEN(c, r) (OUTSIDE(c, r) || progress[OF(c, r)])
 #define IS_IN_STEP(c, r) (OUTSIDE(c, r) || next[OF(c, r)] == next[OF(c, me)])
 
-/* Somebody has noticed that a rank is gone, or this one may. */
+/* Some rank has noticed a loss, or this one may notice it. */
 #define LOSS(c) (lost[c] || (dead & members[c]))
 
 hidden byte r_, count_, most_, least_;
 hidden byte all_have_;
 
-/* Begins an exchange with all members, and waits for what they send. */
+/* Begins an exchange with all members, and waits for their messages. */
 inline exchange_with_all() {
   mine = begun[OF(c, me)] + 1;
   begun[OF(c, me)] = mine;
@@ -86,8 +87,8 @@ inline hear() {
   heard = NEWCOMER == 2
 }
 
-/* All ranks that have settled an exchange must have the same result. A liar can have the others
- * repeat one that only a lost rank has settled, so the ranks that may die do not count then. */
+/* All ranks that commit an exchange must have the same result. A malicious rank can make the others
+ * repeat an exchange that only a lost rank has committed, so ranks that may die are then exempt. */
 inline settle() {
   atomic {
     if
@@ -119,7 +120,7 @@ inline read_progress() {
       fi
     }
     assert(most_ <= least_ + 1);
-    assert(settled == most_ || has);  /* who is behind has what the others had */
+    assert(settled == most_ || has);  /* a rank that is behind has the result */
     if
     :: liar -> all_have_ = false
     :: true
@@ -133,7 +134,7 @@ inline read_progress() {
   }
 }
 
-/* Ranks are processes 1 and on. */
+/* Ranks are the processes from 1 on. */
 proctype Rank(byte me) provided (!(dead & BIT(_pid - 1))) {
   byte c, settled, mine, vectors;
   bool has, stands, heard, agreed, waits;
@@ -201,7 +202,7 @@ leaves:
   skip
 }
 
-/* Ranks act alike: it does not matter which of them die. */
+/* Ranks are symmetric, so it does not matter which of them die. */
 proctype Death() {
   byte r;
   do
@@ -217,7 +218,7 @@ proctype Death() {
   od
 }
 
-/* Nothing moves any more: all others have ended, or have given up. */
+/* When no process can move, every live rank must have ended or given up. */
 proctype Clock() {
   timeout -> assert((dead | ended | given) == BIT(ranks) - 1)
 }

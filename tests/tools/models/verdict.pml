@@ -1,38 +1,42 @@
 /* SPDX-License-Identifier: MIT
- * How ranks agree whom to name: csrc/faults/, whose pure functions are in judging.pml. The last
- * rank is bad. An honest rank waits for one with a higher number, so all waits end at the bad one.
- * A liar is no process: whenever a rank reads the store, it finds any words in the liar's name.
+ * Models how ranks agree on whom to blame: csrc/faults/, whose pure functions are in judging.pml.
+ * The last rank is bad. An honest rank waits for one with a higher number, so all chains of waits
+ * end at the bad one. A malicious rank is not a process: whenever a rank reads the store, it may
+ * find any entries in that rank's name.
  *
- * A rank that judges is early, then its time for answers is over, then that for words. Assumed:
- * 1. A live honest rank has answered or failed before anybody's time for answers is over.
- * 2. An honest rank keeps another waiting for half of the time limit only if it waits itself.
- * 3. Unless one lies: an honest rank that another times out on fails within the time for words. */
+ * A failed rank passes two deadlines: first the one for answers, then the one for reports. The
+ * model assumes:
+ * 1. A live honest rank has answered or failed before any rank's deadline for answers.
+ * 2. An honest rank keeps another waiting for half of the timeout only if it is waiting itself.
+ * 3. Without a malicious rank, an honest rank that another times out on fails before the deadline
+ *    for reports. */
 
 #define MOST 4
 
-/* What a mutant drops or changes. The driver reads these lines. */
+/* The mutants, which the driver reads from these lines. */
 #define TWO_ACCUSE 1 /* mutant: one accuser is enough */
-#define TWO_MISS 2   /* mutant: one rank's word is enough against a rank that answers */
-#define CHECKS 3     /* mutant: a verdict is believed unchecked */
+#define TWO_MISS 2   /* mutant: one report is enough against a rank that answers */
+#define CHECKS 3     /* mutant: a verdict is accepted unchecked */
 #define GIVES_TIME 4 /* mutant: ranks get no time to answer */
 #define FIRST 5      /* mutant: the last verdict stands, not the first */
 #define SPARES 6     /* mutant: a rank that waits is not spared */
-#define STAYS 7      /* mutant: a rank closes its connections before it judges */
-#define TIMES_OUT 8  /* mutant: a wait has no time limit */
-#define DOUBTS 9     /* mutant: a verdict on a rank that is called late is believed before it can answer */
-#define EXCUSES 10   /* mutant: a rank that fails before it has answered is not known to have waited */
-#define REJECTS 11   /* mutant: if the verdict is unreadable, each rank takes its own for it */
-#define WHOLE 12     /* mutant: a verdict may name a part of a circle */
+#define STAYS 7      /* mutant: a rank closes its connections before it decides */
+#define TIMES_OUT 8  /* mutant: a wait has no timeout */
+#define DOUBTS 9     /* mutant: a verdict on a late rank is accepted before it can answer */
+#define EXCUSES 10   /* mutant: a rank that fails before it answers is not excused for waiting */
+#define REJECTS 11   /* mutant: if the verdict is unreadable, each rank accepts its own */
+#define WHOLE 12     /* mutant: a verdict may blame only a part of a wait-for cycle */
 
 #define KEPT(what) (mutant != what)
 
-/* Set by the driver; these are no part of the search. */
+/* Settings from the driver, which are constant during a search. */
 byte ranks, fate, mutant;
-#define STOPS (fate == 1) /* with 0 it dies */
+#define STOPS (fate == 1) /* with fate 0, the bad rank dies */
 #define GIVES_UP (fate == 2)
-#define LIES (fate == 3)  /* and closes connections, stops or goes on, as it likes */
-/* Keeps the largest search small. Once a verdict stands, each rank may find any that spares the liar.
- * The liar does not miss itself. No honest rank reports a contradiction, or that all must be there. */
+#define LIES (fate == 3)  /* it may also close connections, stop or continue at will */
+/* Keeps the largest search small. Once a verdict stands, each rank may find any verdict that spares
+ * the malicious rank. That rank does not report itself as missing. No honest rank reports a
+ * contradiction, or that all ranks must be present. */
 #define COARSE (LIES && ranks > 3)
 
 #define BIT(r) (1 << (r))
@@ -42,7 +46,7 @@ byte ranks, fate, mutant;
 /* Kinds of fault reports, and answers; 0: none. */
 #define TIMED_OUT 1
 #define GONE 2
-#define ACCUSES 3 /* one peer has lied, or several contradict each other */
+#define ACCUSES 3 /* one peer has broken the protocol, or several contradict each other */
 #define GAVE_UP 4
 #define HERE 1
 #define WAITS 2
@@ -50,16 +54,16 @@ byte ranks, fate, mutant;
 /* A rank's report and its answer. `peers`, `first` and `awaited` are sets. */
 typedef Word { byte kind, peers, first, after_verdict, answer, awaited };
 Word said[MOST];
-bool everybody; /* an honest rank has reported that all must be there */
+bool everybody; /* an honest rank has reported that all ranks must be present */
 
-/* A verdict is a set of ranks, or one of these. */
-#define ANY 16 /* the liar's: it is chosen when a rank believes it */
+/* A verdict is a set of ranks, or one of these values. */
+#define ANY 16 /* the malicious rank's verdict, chosen when a rank accepts it */
 #define NONE 17
 #define UNREADABLE 18
 #define STANDS(verdict) (verdict <= ANY)
-#define CONTESTS 16 /* is added to whom a rank names if it does not believe the verdict */
+#define CONTESTS 16 /* added to the set that a rank blames if it contests the verdict */
 byte verdict = NONE, believed = NONE;
-byte closed, ended; /* sets */
+byte closed, ended; /* sets of ranks */
 
 #include "judging.pml"
 
@@ -69,7 +73,7 @@ byte closed, ended; /* sets */
 #define MISS_ME(r) ((said[r].kind == TIMED_OUT && said[r].peers & BIT(me)) || said[r].awaited & BIT(me))
 #define ARE_SILENT(r) (!said[r].kind && !said[r].answer)
 #define MAY_WAIT(r) (said[r].kind || said[r].answer != HERE)
-/* Assumption 2: those that may keep this rank waiting for long. */
+/* By assumption 2, only these ranks may keep this rank waiting for long. */
 #define SLOW ((THOSE_THAT(MAY_WAIT) & ~closed & ~BIT(me)) | BIT(BAD))
 #define SLOW_AHEAD (SLOW >> me << me)
 
@@ -84,14 +88,14 @@ inline choose() {
 proctype Rank(byte me) {
   byte one;
   int options;
-  do /* It works, and its failure watch answers. */
+  do /* The rank works, and its monitor thread answers. */
   :: atomic { ALARM && !MINE.answer && !THOSE_THAT(MISS_ME) -> MINE.answer = HERE }
   :: atomic { ALARM && MINE.answer != WAITS -> MINE.answer = WAITS }
   :: atomic {
        ALARM && !STANDS(verdict) && !MINE.awaited ->
        options = SLOW_AHEAD; choose(); MINE.answer = WAITS; MINE.awaited = BIT(one); one = 0
      }
-  :: atomic { /* It fails. */
+  :: atomic { /* The rank fails. */
        if
        :: MINE.answer != HERE && !(MINE.awaited & closed & HONEST) && KEPT(TIMES_OUT) ->
           options = (MINE.awaited -> MINE.awaited : SLOW_AHEAD); choose();
@@ -106,7 +110,7 @@ proctype Rank(byte me) {
           MINE.kind = ACCUSES; MINE.peers = BIT(one) | BIT(BAD)
        fi;
        if :: MINE.kind != ACCUSES && !COARSE -> everybody = true :: true fi;
-       if /* What nobody reads is dropped. */
+       if /* Drop the state that no rank reads. */
        :: STANDS(verdict) && MINE.kind != ACCUSES -> MINE.peers = MINE.peers & (THOSE_THAT(ARE_SILENT) | BIT(BAD))
        :: !STANDS(verdict) -> MINE.answer = 0
        :: else
@@ -116,7 +120,7 @@ proctype Rank(byte me) {
        one = 0; break
      }
   od;
-  do /* It judges. */
+  do /* The rank decides whom to blame. */
   :: atomic { STANDS(verdict) && !(closed & BIT(me)) -> closed = closed | BIT(me) }
   :: atomic { MINE.after_verdict && !MINE.answer -> MINE.answer = HERE }
   :: atomic {
@@ -124,19 +128,19 @@ proctype Rank(byte me) {
        c_code { PRank->options = ends_of(PRank->me); }; choose();
        if :: STANDS(verdict) || COARSE -> goto ends :: else fi
      }
-     atomic { /* Another verdict may have come meanwhile. */
+     atomic { /* Another verdict may have been written meanwhile. */
        if
        :: verdict == NONE || verdict == UNREADABLE || verdict == one || !KEPT(FIRST) -> goto ends
        :: STANDS(verdict) -> one = 0
        fi
      }
   od;
-  atomic { /* A jump into it is part of the step that jumps. */
+  atomic { /* A jump into this block is part of the step that jumps. */
     skip;
 ends:
     one = (verdict == UNREADABLE && KEPT(REJECTS) -> CONTESTS + (one & ~BIT(me)) : one);
-    assert(one % CONTESTS == 0 || one & BIT(BAD));  /* no honest rank is named without the bad one */
-    assert(LIES || one == BIT(BAD));                /* all name exactly it, and none contests */
+    assert(one % CONTESTS == 0 || one & BIT(BAD));  /* no honest rank is blamed alone */
+    assert(LIES || one == BIT(BAD));                /* all blame only the bad rank; none contests */
     assert(one >= CONTESTS || believed == NONE || believed == one);
     if
     :: one < CONTESTS && COARSE -> verdict = ANY

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Small changes of the kernels that the tests must notice (`make mutants`)."""
+"""Mutation testing of the kernels and the protocols (`make mutants`)."""

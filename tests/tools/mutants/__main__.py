@@ -1,13 +1,13 @@
 # SPDX-License-Identifier: MIT
-"""Shows that the tests notice every small change: of a kernel, on the device emulator, each barrier
-dropped, each memory order relaxed, each comparison, 1, first index and subscript off by one; of the
-code that carries out and guards a collective (`--part csrc`), each comparison off by one, each
-check that passes and each early end that is not taken; and in both, the guards of protocols that
-guards.txt breaks on purpose.
+"""Checks that the tests detect every small change to the code. In the kernels, which run on the
+device emulator, it drops each barrier, relaxes each memory order, and shifts each comparison,
+literal 1, loop start and subscript by one. In the code that runs and guards a collective
+(`--part csrc`), it shifts each comparison by one, makes each check pass, and skips each early exit.
+In both, it breaks the protocol guards that guards.txt lists.
 
-All mutants are in one build of a copy of the project; an environment variable chooses one. A mutant
-is run against the test cases to which it would make a difference, the quickest first, until one
-fails. equivalent.txt lists those that change nothing that anybody could see, and why."""
+All mutants are in one build of a copy of the project, and an environment variable selects one. A
+mutant runs against the test cases that it would affect, fastest first, until one fails.
+equivalent.txt lists the mutants that have no observable effect, with the reasons."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .sites import Site
 EQUIVALENT = Path(__file__).parent / "equivalent.txt"
 KINDS = ("barrier", "order", "comparison", "one", "start", "index", "guard", "named")
 STATES = ("caught", "equivalent", "refuted", "not reached", "survived")
-"""Refuted: a test fails with one that equivalent.txt lists."""
+"""A mutant is refuted if equivalent.txt lists it but a test detects it."""
 
 
 def key_of(site: Site) -> str:
@@ -52,13 +52,13 @@ def place_of(site: dict[str, Any]) -> tuple[Any, ...]:
 
 
 def caught_before(path: Path) -> dict[tuple[Any, ...], str]:
-    """How a run caught what it caught."""
+    """Maps each mutant that an earlier run caught to the way in which it was caught."""
     found = json.loads(path.read_text())
     return {place_of(site): site["why"] for site in found if site["state"] == "caught"}
 
 
 class Hunt:
-    """All test cases, the quickest first, and what they say of each mutant."""
+    """Runs mutants against the test cases, fastest first."""
 
     def __init__(self, tree: Path, part: str, quick: bool, most: float, doubt: bool) -> None:
         self.known = equivalent()
@@ -105,7 +105,7 @@ def table(results: list[tuple[Site, str, str]]) -> str:
 
 
 def check_equivalent(sites: list[Site], part: str) -> None:
-    """Every entry must be of one mutant, of this part or of the other."""
+    """Checks that each entry of equivalent.txt for this part matches exactly one mutant."""
     count = Counter(key_of(site) for site in sites)
     others = {path.name for other in MUTATED if other != part for path in mutated_files(other)}
     listed = [what for what in equivalent() if what.partition(" | ")[0] not in others]

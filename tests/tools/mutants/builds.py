@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A copy of the project with all mutants in it, and its build."""
+"""Creates and builds a copy of the project that contains all mutants."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MUTATED = {
         "csrc/recovery/survival.cpp",
     ),
 }
-# The emulator's own test sees its memory orders.
+# The emulator's own test detects mutants of its memory orders.
 FLAGS = ("tests/cuda/device_double_test.cpp",)
 PROGRAMS = {
     "kernels": (
@@ -110,20 +110,20 @@ CAREFUL = (
     "cuda_device_test",
     "integrity_kernels_test",
 )
-"""Run under ASan, for mutants that write or read a place too far."""
+"""The programs that run under ASan, to detect out-of-bounds accesses."""
 THREADED = ("device_double_test", "fused_all_reduce_test", "fused_mixes_test")
-"""Run under TSan, for mutants of memory orders, and of the barriers beside them."""
+"""The programs that run under TSan, to detect mutants of memory orders and barriers."""
 
 
 def mutated_files(part: str) -> set[Path]:
-    """Whose code is looked through for mutants."""
+    """The files that are searched for mutation sites."""
     flags = FLAGS if part == "kernels" else ()
     return {path for pattern in (*MUTATED[part], *flags) for path in ROOT.glob(pattern)}
 
 
 def copy_tree(to: Path, part: str, only_named: bool = False) -> list[Site]:
-    """All files that git knows or would add, with mutants in those of the part. Unchanged files are
-    not written again."""
+    """Copies all files that git tracks or would add, and inserts the mutants of `part`. Unchanged
+    files are not rewritten."""
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT, capture_output=True, text=True, check=True,
@@ -155,7 +155,7 @@ def copy_tree(to: Path, part: str, only_named: bool = False) -> list[Site]:
         kept.add(target)
     if broken:
         raise SystemExit(f"guards.txt: no such file: {', '.join(broken)}")
-    # CMake would compile what is gone from the project.
+    # Remove files that were deleted from the project, or CMake would compile them.
     present = {path for path in to.rglob("*") if path.is_file()}
     for path in present - kept:
         if not path.relative_to(to).parts[0].startswith("build"):
@@ -164,11 +164,11 @@ def copy_tree(to: Path, part: str, only_named: bool = False) -> list[Site]:
 
 
 def build(tree: Path, part: str, sanitize: str, programs: tuple[str, ...]) -> Path:
-    """The folder of the programs."""
+    """Builds the test programs, and returns their folder."""
     folder = tree / (f"build-{sanitize}" if sanitize else "build")
     venv = Path(os.environ.get("BYZCCL_VENV", ROOT / ".venv"))
     cmake = str(venv / "bin" / "cmake")
-    # Warnings are errors as everywhere: so a compiler cache knows the tests.
+    # WERROR is on as in other builds, so that the tests hit the compiler cache.
     options = ["CUDA=OFF", "TORCH=OFF", "BENCHMARKS=OFF", "TESTS=ON", "WERROR=ON"]
     options.append(f"SANITIZE={sanitize}")
     strict = Path(__file__).parent / "strict.cmake" if part == "kernels" else ""

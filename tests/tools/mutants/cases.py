@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The test cases of a program: how long each takes, and by which mutants it comes."""
+"""The test cases of a program: how long each takes, and which mutants it reaches."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ class Case:
     name: str
     seconds: float
     reached: list[int]
-    """The mutants that would make a difference to it."""
+    """The mutants that would affect this case."""
 
     def fails(self, mutant: int) -> str:
-        """How it ends with a mutant, or "" where it passes."""
+        """Returns how the case fails with the mutant, or "" if it passes."""
         return _run(self.program, self.name, 10 + 10 * self.seconds, BYZCCL_MUTANT=str(mutant))
 
 
 def _names(program: Path) -> list[str]:
-    """Catch2 2 knows the first way to list them, Catch2 3 the second."""
+    """Lists the test cases. The first options are for Catch2 2, the second for Catch2 3."""
     for options in (["--list-test-names-only"], ["--list-tests", "--verbosity", "quiet"]):
         listed = subprocess.run([program, *options], capture_output=True, text=True, check=False)
         if listed.stdout:
@@ -64,7 +64,7 @@ def _measured(program: Path, name: str) -> Case:
 
 
 def cases_of(program: Path) -> list[Case]:
-    """Measured once for each build."""
+    """Returns the program's test cases. They are measured once per build, and cached."""
     known = program.with_suffix(".cases.json")
     built = [program, *program.parent.parent.glob("csrc/*.so")]
     if known.exists() and known.stat().st_mtime > max(path.stat().st_mtime for path in built):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Guards of the protocol that guards.txt breaks on purpose, and where their code stands."""
+"""Reads the protocol guards that guards.txt breaks on purpose, and locates their code."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class Guard:
     file: str
     code: str
     instead: str
-    """An expression for an expression, and statements for a statement; it may be empty."""
+    """The replacement: an expression for an expression, or zero or more statements for one."""
 
     def find(self, source: str) -> tuple[int, int]:
-        """Where its code begins and ends: line breaks may have moved."""
+        """Returns the span of the guard's code in `source`, ignoring changes in white space."""
         words = r"\s+".join(re.escape(word) for word in self.code.split())
         found = [match.span() for match in re.finditer(words, source)]
         if len(found) != 1:
@@ -28,7 +28,7 @@ class Guard:
         return found[0]
 
     def around(self) -> tuple[str, str]:
-        """The text before its code and after it, with {} for the mutant's number."""
+        """The text to insert before and after the code, with {} for the mutant's number."""
         instead = self.instead.replace("{", "{{").replace("}", "}}")
         if self.code.endswith(";"):
             return f"{{{{ if (byzccl_mutant::on({{}})) {{{{ {instead} }}}} else {{{{ ", " }} }}"
@@ -36,7 +36,7 @@ class Guard:
 
 
 def guards() -> list[Guard]:
-    """A block of lines each: what is broken, the file, `- code`, `+ what stands there instead`."""
+    """Parses guards.txt. Each block has the broken guarantee, file, `- code`, `+ replacement`."""
     found = []
     for block in re.split(r"\n\s*\n", LIST.read_text()):
         lines = [line for line in block.splitlines() if line and not line.startswith("#")]

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: MIT
-// Mutants of a source, all in one build: what sites.py puts in the place of a comparison, an index
-// or a barrier acts as the original does, unless BYZCCL_MUTANT names its number. With
-// BYZCCL_MUTANTS_REACHED the numbers of those that would have made a difference go to that file:
-// of a comparison only where its neighbour says something else, of a check only where it fails.
+// Puts all mutants of a source into one build. sites.py replaces comparisons, indices and barriers
+// with these helpers, which act like the original unless BYZCCL_MUTANT gives their number. If
+// BYZCCL_MUTANTS_REACHED names a file, it receives the numbers of the mutants that would have made
+// a difference: a comparison only if its mutant gives another result, and a check only if it fails.
 
 #pragma once
 
-// Here and not among the compiler's flags: so a compiler cache knows the sources without mutants.
-#define _GLIBCXX_ASSERTIONS  // an index past a vector ends the program
-// A literal that went through an operator of a mutant is a constant no more.
+// This is not a compiler flag, so that sources without mutants still hit the compiler cache.
+#define _GLIBCXX_ASSERTIONS  // an out-of-range vector index aborts
+// A literal that passes through a mutant's operator is no longer a constant.
 #pragma GCC diagnostic ignored "-Wsign-compare"
 
 #include <atomic>
@@ -48,32 +48,32 @@ constexpr bool on(int id) {
   return chosen == id;
 }
 
-/// The given value, or the mutant's instead.
+/// Returns `given`, or `changed` in the mutant.
 constexpr bool either(int id, bool given, bool changed) {
   if (given == changed) return given;
   return on(id) ? changed : given;
 }
-/// The condition of a check, or true.
+/// The condition of a check; true in the mutant.
 template <class Condition>
 constexpr bool passes(int id, const Condition& condition) {
   return either(id, static_cast<bool>(condition), true);
 }
-/// The condition of an early end, or false.
+/// The condition of an early exit; false in the mutant.
 template <class Condition>
 constexpr bool taken(int id, const Condition& condition) {
   return either(id, static_cast<bool>(condition), false);
 }
 
-/// A literal 1, or 0.
+/// A literal 1; 0 in the mutant.
 constexpr int one(int id) { return on(id) ? 0 : 1; }
-/// A literal 0, or 1.
+/// A literal 0; 1 in the mutant.
 constexpr int zero(int id) { return on(id) ? 1 : 0; }
-/// An order, or none.
+/// A memory order; relaxed in the mutant.
 inline std::memory_order order(int id, std::memory_order given) {
   return on(id) ? std::memory_order_relaxed : given;
 }
 
-// a < b becomes a <Less{7}> b: two operators of the precedence of the one.
+// a < b becomes a <Less{7}> b, whose two operators have the same precedence as the original.
 struct Less {
   int id;
 };

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
-"""Where a source can be mutated, found by the look of a line, and the source with all mutants in
-it (mutant.hpp chooses one at run time)."""
+"""Finds the mutation sites of a source by pattern matching, and inserts all their mutants into it.
+mutant.hpp selects one at run time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .guards import Guard
 _COMPARISON = {"<": "Less", "<=": "LessOrEqual", ">": "Greater", ">=": "GreaterOrEqual"}
 _NEIGHBOUR = {"<": "<=", "<=": "<", ">": ">=", ">=": ">"}
 
-# Lines whose text is not run, or run by the compiler alone.
+# Lines that are not executed, or only at compile time.
 _SKIPPED = re.compile(
     r"^\s*#|make_integer_sequence|\btemplate\b|\bconstexpr\b|\bstatic_assert\b|\boperator\b|^\s*using\b"
 )
@@ -31,11 +31,11 @@ class Site:
     file: str
     line: int
     text: str
-    """The line as it is."""
+    """The original line."""
     kind: str
     """barrier, comparison, one, start, index, order, guard, named"""
     change: str
-    """The mutant's change, for a reader; #2 where lines of this text can do it twice."""
+    """Describes the change. Repetitions on lines with the same text are numbered from #2."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class _Edit:
     kind: str
     change: str
     replacement: str
-    """With {} for the number."""
+    """The new text, with {} for the mutant's number."""
 
 
 def _edits(line: str) -> Iterator[_Edit]:
@@ -112,7 +112,7 @@ def _first_argument(code: str, opening: int) -> int:
 
 
 def _guards(line: str, following: str) -> Iterator[_Edit]:
-    """Of a line in csrc: a check that never fails, an early end that is never taken."""
+    """The mutants of a line in csrc that disable a check or skip an early exit."""
     code = line.split("//")[0]
     if _SKIPPED.search(code):
         return
@@ -141,7 +141,7 @@ def _of_csrc(line: str, following: str) -> list[_Edit]:
 
 
 def _named(text: str, guards: Iterable[Guard]) -> dict[int, list[_Edit]]:
-    """By line, what breaks these guards."""
+    """The edits that break these guards, by line."""
     edits = defaultdict(list)
     for guard in guards:
         ends = zip(guard.find(text), guard.around(), ("named", ""), strict=True)
@@ -158,12 +158,12 @@ def find(
 ) -> tuple[list[Site], str]:
     """The sites of a source, numbered from `first`, and the source with their mutants.
 
-    wanted: "all", "order" for memory orders alone, "named" for none but `guards`."""
+    wanted: "all", "order" for only memory orders, or "named" for only `guards`."""
     sites: list[Site] = []
     named = _named(text, guards)
     seen: Counter[tuple[str, str]] = Counter()
     lines = text.splitlines()
-    constant = False  # in a constant that goes on from line to line
+    constant = False  # inside a constexpr declaration of several lines
     for index, line in enumerate(lines):
         changed = line
         was_constant = constant
@@ -178,7 +178,7 @@ def find(
         for edit in sorted([*named.get(index, []), *found], key=lambda edit: edit.begin):
             number = first + len(sites)
             replaced.append((edit, edit.replacement.format(number)))
-            if not edit.kind:  # the other end of the one before
+            if not edit.kind:  # the closing half of an earlier edit
                 continue
             change = edit.change
             seen[line.strip(), change] += 1

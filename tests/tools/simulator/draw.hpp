@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The choices of a scenario, the same on every machine.
+// The random choices of a scenario, which are the same on every machine.
 
 #pragma once
 

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
-// Every fault in every message of a collective: honest ranks get the right result, or an error that
-// leads to the bad rank. Faults that cannot be detected yet are in the list of weaknesses.
+// Injects every fault into every kind of message of a collective. Honest ranks must get the right
+// result, or an error that identifies the bad rank. Faults that cannot be detected yet are in the
+// list of weaknesses in promises.cpp.
 //
-// Each fault strikes two messages of each kind, other ones in each group; BYZCCL_STRIKES says
-// another number, and `make battery` takes all.
+// Each fault is applied to two messages of each kind, which differ between groups. BYZCCL_STRIKES
+// sets another number, and `make battery` tests all messages.
 
 #include <algorithm>
 #include <chrono>
@@ -35,9 +36,9 @@ struct Group {
   bool adds_up = false;  ///< an all_reduce whose result is a weighted sum
 };
 
-/// Two calls in which each kind of message travels, if it does at all in such a group.
+/// Two calls that send the targeted kind of message, if such a group sends it at all.
 Scenario scenario_for(const Group& group, const Fault& fault, const Aim& aim) {
-  // Only an all_reduce sends results to others, and takes vectors in parts.
+  // Only all_reduce sends results to all ranks and accepts vectors in parts.
   const bool whole = aim.part == Part::kCombined || group.parts > 1 || group.adds_up;
   const Call call{.of = whole ? Call::Of::kAllReduce : Call::Of::kReduceScatter,
                   .rule = group.adds_up ? "mda(f=0)" : "nnm(f=0)+median",
@@ -50,12 +51,13 @@ Scenario scenario_for(const Group& group, const Fault& fault, const Aim& aim) {
   scenario.options.audit_rate = 1;
   scenario.options.timeout = milliseconds(1000);
   scenario.options.parts = group.parts;
-  // A vector travels in three messages: whole in a ring, else a shard to each owner.
+  // Split a transfer into three messages. A ring sends whole vectors; otherwise each owner gets a
+  // shard.
   const int ranks = group.algorithm == Algorithm::kRing ? group.n : 1;
   scenario.options.chunk_bytes = std::size_t{1500} * static_cast<std::size_t>(ranks);
   scenario.calls.assign(kCalls, call);
   scenario.villains = {{.rank = kBad, .fault = &fault, .aim = aim}};
-  // Accounts travel where ranks do not call alike.
+  // Accounts are sent only if the ranks' calls differ.
   if (aim.part == Part::kAccount) {
     scenario.villains.front().whim = &all_whims().front();
     scenario.villains.front().whim_step = aim.step;
@@ -63,8 +65,8 @@ Scenario scenario_for(const Group& group, const Fault& fault, const Aim& aim) {
   return scenario;
 }
 
-/// All messages of a kind that the bad rank sends: one after the other to all peers at once, and to
-/// each alone.
+/// Targets each message of one kind that the bad rank sends, both to all peers at once and to each
+/// peer alone.
 std::vector<Aim> aims_at(const Group& group, Part part) {
   std::map<int, int> messages;  // in one call, by peer
   const Fault count{.name = "sends all as it should",
@@ -98,7 +100,7 @@ bool says(const Ending& ending, const std::string& words) {
   return ending.message.find(words) != std::string::npos;
 }
 
-/// Plays it, and expects all that is promised.
+/// Runs the scenario, and checks all guarantees.
 Play check(const Scenario& scenario) {
   Play result = play(scenario);
   CAPTURE(to_text(scenario), to_text(result));
@@ -108,8 +110,8 @@ Play check(const Scenario& scenario) {
     CHECK(breach.known != nullptr);
   }
   if (!breaches.empty()) return result;
-  // An error names the bad rank, or one that has left after its last call and cannot answer any
-  // more.
+  // An error must blame the bad rank, or a rank that has exited after its last call and so cannot
+  // answer.
   const auto may_be_named = [&](int rank) {
     return rank == kBad ||
            result.endings[static_cast<std::size_t>(rank)].back().kind != Ending::Kind::kLost;
@@ -118,8 +120,8 @@ Play check(const Scenario& scenario) {
     for (const Ending& ending : result.endings[static_cast<std::size_t>(rank)]) {
       if (rank == kBad || ending.kind != Ending::Kind::kLost) continue;
       if (std::any_of(ending.suspects.begin(), ending.suspects.end(), may_be_named)) continue;
-      // A circle too long to be named, or a rank that was late or lied on the store, and then
-      // waits.
+      // The exceptions are a wait-for cycle that is too long to blame, and a rank that was late or
+      // wrote a false report and then waits.
       CHECK(says(ending, concat("rank ", kBad)));
       if (scenario.villains.front().fault->shows()) CHECK(says(ending, "has vanished"));
     }
@@ -145,7 +147,7 @@ void strike(const Group& group, Struck& struck) {
     const std::vector<Aim> aims = aims_at(group, part);
     for (const Fault& fault : all_faults()) {
       if (!fault.can_strike(part)) continue;
-      // Of two ranks that accuse each other, nobody can say which one lies.
+      // If the only two ranks accuse each other, it is unknown which one is malicious.
       if (group.n == 2 && fault.of == Fault::Of::kStore) continue;
       for (std::size_t i = 0; i < std::min(strikes(), aims.size()); ++i) {
         const Aim& aim = aims[next++ % aims.size()];
@@ -155,7 +157,7 @@ void strike(const Group& group, Struck& struck) {
   }
 }
 
-/// Where nobody lies, echoes and counts are zeros, in every call, and only one account travels.
+/// Among honest ranks, echoes and counts are zero in every call, and only one account is sent.
 bool sends_the_same(const Fault& fault, Part part) {
   const bool zeros = part == Part::kEcho || part == Part::kCount;
   if (fault.name == "replays") return zeros || part == Part::kAccount;
@@ -172,7 +174,7 @@ TEST_CASE("every fault in every message gives the right result, or an error that
       }
     }
   }
-  if (kInstrumented) return;  // too few groups for all
+  if (kInstrumented) return;  // too few groups to cover every fault
   for (const Fault& fault : all_faults()) {
     for (int index = 0; index < kParts; ++index) {
       const Part part = static_cast<Part>(index);
@@ -202,7 +204,7 @@ TEST_CASE("the same holds where vectors lie in parts") {
   }
 }
 
-// Of ranks that time out together, the last may know what the others do not.
+// When ranks time out together, the last one may know something that the others do not.
 TEST_CASE("in every schedule an error leads to the rank that misdirects a header") {
   for (std::uint64_t seed = 0; seed < 300; ++seed) {
     Scenario scenario = scenario_for({.n = 4}, fault("misdirects"), {.part = Part::kHeader});
@@ -211,10 +213,10 @@ TEST_CASE("in every schedule an error leads to the rank that misdirects a header
   }
 }
 
-/// Two calls at `checked`, in the second of which a rank sends its vector of the first, with the
-/// digest that it had.
+/// Runs two calls with integrity="checked". In the second, a rank replays its vector from the first
+/// call, together with its checksum.
 Play play_with_replay(Algorithm algorithm, Call::How second_call) {
-  std::set<int> told;  // the digest, by peer
+  std::set<int> told;  // the peers that have received the checksum
   Fault fault = test::fault("replays");
   fault.repeats = fault.lasts = true;
   fault.strike = [&told, replay = fault.strike](Culprit& culprit, FaultyTransport& rank,
@@ -255,7 +257,7 @@ TEST_CASE("a seed plays alike each time") {
 
 TEST_CASE("the same faults strike on the real clock") {
   for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
-    // None for which others wait until the time is up, which a busy machine needs.
+    // None of these makes ranks wait for the timeout, which must be long on a busy machine.
     for (const char* const name : {"dies", "sends half of it", "flips a bit", "sends twice"}) {
       Scenario scenario = scenario_for({algorithm}, fault(name), {.part = Part::kOwn});
       scenario.virtual_time = false;

@@ -16,7 +16,7 @@
 namespace byzccl::test {
 namespace {
 
-// Lies about other ranks, in echoes and on the control path.
+// Implements the faults: false accusations in echoes and on the store, and faults of messages.
 
 using collective::Answer;
 using collective::fault_report_key;
@@ -27,11 +27,11 @@ using collective::presence_key;
 using Kind = FaultReport::Kind;
 using Of = Fault::Of;
 
-// The keys that the ranks of a group write on their store.
+// The keys that the ranks of a group write to their store.
 constexpr const char* kVerdictKey = "byzccl/verdict";
 constexpr const char* kAlarmKey = "byzccl/alarm";
 
-/// Says that another rank has called otherwise, with an account that goes with it.
+/// Claims that another rank made a different call, and sends a matching account.
 void slander_by_echo(Culprit& culprit, FaultyTransport& rank, Letter echo) {
   const int victim = culprit.victim(rank, echo.peer);
   const Letter* const told = culprit.earlier({.peer = echo.peer, .channel = Channel::kHeaders});
@@ -54,14 +54,14 @@ void write(FaultyTransport& rank, int as, const FaultReport& report) {
   rank.store().put(kAlarmKey, "!");
 }
 
-/// Says on the store that `kind` happened with a rank that did nothing.
+/// Writes a fault report of type `kind` that accuses an innocent rank.
 template <Kind kind>
 void slander(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   write(rank, rank.rank(), {kind, {culprit.victim(rank, letter.peer)}, "noise", false});
   culprit.post(rank, std::move(letter));
 }
 
-/// A rank sees that two others contradict each other, or so it says.
+/// Claims that two other ranks contradict each other, and dies.
 void say_they_differ(Culprit&, FaultyTransport& rank, Letter) {
   std::vector<int> pair;
   for (int peer = 0; peer < rank.size(); ++peer) {
@@ -79,7 +79,7 @@ void slander_and_die(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   rank.die();
 }
 
-/// With a reason, true or not.
+/// Writes a false verdict and a fault report of a random kind to support it, and dies.
 void judge_falsely(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   const int victim = culprit.victim(rank, letter.peer);
   const Kind kind = static_cast<Kind>(culprit.draw(3));
@@ -88,8 +88,8 @@ void judge_falsely(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   rank.die();
 }
 
-/// Its right neighbour falls behind, so that others miss it. Nobody has failed, so that one has no
-/// reason to answer.
+/// Plants a verdict against the right neighbour and delays it, so that others miss it. No rank has
+/// failed, so the neighbour has no reason to answer.
 void delay_after_verdict(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   const int victim = (rank.rank() + 1) % rank.size();
   rank.store().put_first(kVerdictKey, to_text(collective::Verdict{{victim}, "it is bad"}));
@@ -97,7 +97,8 @@ void delay_after_verdict(Culprit& culprit, FaultyTransport& rank, Letter letter)
   culprit.post(rank, std::move(letter));
 }
 
-/// The same neighbour fails as soon as another one misses it: before it can answer that it waits.
+/// Delays the right neighbour, and dies as soon as another rank fails. The neighbour then fails
+/// before it can answer that it is waiting.
 void delay_and_die(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   for (int look = 0; look < 40; ++look) {
     if (rank.store().get(kAlarmKey)) {
@@ -190,13 +191,13 @@ void fill_with_zeros(Culprit&, Letter& letter) {
   std::fill(letter.bytes.begin(), letter.bytes.end(), std::byte{0});
 }
 
-/// The rank itself believes what it sends: it is the same for all, and its digests fit.
+/// Also changes the rank's own memory, so all ranks get the same bytes and the checksums match.
 void miscalculate(Culprit& culprit, Letter& letter) {
   fill_with_zeros(culprit, letter);
   std::memset(const_cast<void*>(letter.source), 0, letter.bytes.size());
 }
 
-/// Changes the bytes of the elements [first, first + count) of a message of payload.
+/// Changes the bytes of the elements [first, first + count) of a payload message.
 void change_elements(Letter& letter, std::size_t first, std::size_t count,
                      const std::function<void(std::byte* element, std::size_t size)>& change) {
   const std::size_t size = size_of(letter.tag.dtype);
@@ -205,7 +206,7 @@ void change_elements(Letter& letter, std::size_t first, std::size_t count,
   }
 }
 
-/// As faults of a GPU's datapath do: the same bit of all 32 lanes of a warp.
+/// Flips the same bit in all 32 lanes of a warp, as a fault in a GPU's datapath does.
 void flip_in_warp(Culprit& culprit, Letter& letter) {
   const std::size_t warps = letter.bytes.size() / size_of(letter.tag.dtype) / 32 + 1;
   const std::size_t warp = static_cast<std::size_t>(culprit.draw(static_cast<int>(warps)));
@@ -221,12 +222,12 @@ void negate(Culprit&, Letter& letter) {
   });
 }
 
-/// All bits set: NaN in every dtype.
+/// Sets all bits, which is a NaN in every dtype.
 void make_nan(Culprit&, Letter& letter) {
   std::fill(letter.bytes.begin(), letter.bytes.end(), std::byte{0xff});
 }
 
-/// A header that is well formed, and says something false about its sender.
+/// Makes a well-formed header with one false claim about its sender.
 void lie_in_header(Culprit& culprit, Letter& letter) {
   Header header;
   std::memcpy(&header, letter.bytes.data(), sizeof header);
@@ -278,7 +279,7 @@ void stop(Culprit& culprit, FaultyTransport& rank, Letter letter) {
 
 void die(Culprit&, FaultyTransport& rank, Letter) { rank.die(); }
 
-/// @param tenths  of the time limit
+/// @param tenths  the delay in tenths of the timeout
 template <int tenths>
 void delay(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   pause_for(culprit.limit() * tenths / 10);
@@ -294,7 +295,7 @@ void swap(Culprit& culprit, FaultyTransport&, Letter letter) {
   culprit.hold_back(std::move(letter));
 }
 
-/// A message of the last call, or of this one, once more. The first of its kind goes out as it is.
+/// Replays a message of the previous call, or of this one. The first of its kind is sent unchanged.
 void replay(Culprit& culprit, FaultyTransport& rank, Letter letter) {
   const Letter* const old = culprit.counterpart(letter);
   culprit.post(rank, old == nullptr ? std::move(letter) : *old);

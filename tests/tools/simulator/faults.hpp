@@ -13,28 +13,28 @@ namespace byzccl::test {
 
 struct Fault {
   enum class Of {
-    kDelivery,  ///< any message: lost, twice, to another rank ..
-    kTime,      ///< any message: as it should be, and late
-    kBytes,     ///< any message: other bytes
-    kVectors,   ///< elements of vectors
-    kPayload,   ///< any message of payload: other bytes
-    kWork,      ///< an owner's sums or result: wrong in its own memory, too
-    kHeaders,   ///< lies in headers
-    kEchoes,    ///< lies about the headers of others
-    kStore,     ///< lies on the control path, when some message is due
+    kDelivery,  ///< any message: lost, duplicated, misdirected, etc.
+    kTime,      ///< any message: correct but late
+    kBytes,     ///< any message: corrupted
+    kVectors,   ///< corrupted vector elements
+    kPayload,   ///< any payload message: corrupted
+    kWork,      ///< an owner's sums or result: also wrong in its own memory
+    kHeaders,   ///< false headers
+    kEchoes,    ///< false claims about the headers of others
+    kStore,     ///< false store entries, written when some message is due
   };
   std::string_view name;
   Of of;
   /// Sends something, or nothing, in place of a message.
   std::function<void(Culprit& culprit, FaultyTransport& rank, Letter letter)> strike;
-  bool repeats = false;  ///< it strikes all messages of the part from the first on
-  bool lasts = false;    ///< it strikes all messages from the first one on
-  bool forges = false;   ///< it writes on the store in the name of other ranks
-  bool fits = false;     ///< digests of what it sends fit
-  bool delays = false;   ///< it keeps each time limit, but not three of them in a whole call
+  bool repeats = false;  ///< after the first message, it affects all of the same kind
+  bool lasts = false;    ///< after the first message, it affects all messages
+  bool forges = false;   ///< it writes to the store in the name of other ranks
+  bool fits = false;     ///< the checksums match what it sends
+  bool delays = false;   ///< each message meets its timeout, but the call exceeds three timeouts
 
   bool can_strike(Part part) const;
-  /// Whether it shows in what is sent; otherwise in when, or on the store.
+  /// Whether the fault changes what is sent, rather than the timing or the store.
   bool shows() const { return of != Of::kTime && of != Of::kStore; }
 };
 

@@ -12,7 +12,7 @@
 namespace byzccl::test {
 namespace {
 
-/// One rank: its caller, over a communicator of its own.
+/// One rank: the calling code and its communicator.
 class Member {
  public:
   Member(const Scenario& scenario, int rank, std::shared_ptr<Transport> end)
@@ -52,7 +52,7 @@ class Member {
     return std::move(endings_);
   }
 
-  /// Lets everything that a fault holds back go on.
+  /// Unblocks everything that a fault has blocked.
   void release() {
     if (faulty_) faulty_->release();
   }
@@ -138,7 +138,7 @@ class Member {
   const int rank_;
   const Villain* const villain_;
   std::shared_ptr<Culprit> culprit_;
-  std::shared_ptr<Transport> end_;  // of a villain
+  std::shared_ptr<Transport> end_;  // bad ranks only
   std::shared_ptr<FaultyTransport> faulty_;
   std::shared_ptr<Transport> transport_;
   std::optional<Communicator> communicator_;
@@ -203,7 +203,7 @@ Play play(const Scenario& scenario) {
     Member& member = *members[static_cast<std::size_t>(rank)];
     if (simulation) simulation->enter(member.process());
     result.endings[static_cast<std::size_t>(rank)] = member.run();
-    // Whatever is held back goes on once no honest rank is left that could wait for it.
+    // Release the blocked ranks once no honest rank is left that could wait for them.
     if (!member.is_honest() || --honest > 0) return;
     for (const auto& other : members) {
       other->release();

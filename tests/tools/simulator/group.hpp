@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plays a scenario: every rank runs the library's own code.
+// Runs a scenario, in which every rank executes the library's own code.
 
 #pragma once
 
@@ -18,7 +18,7 @@ namespace byzccl::test {
 /// How one call of one rank ended.
 struct Ending {
   enum class Kind {
-    kNone,  ///< it did not call, or never learned
+    kNone,  ///< the rank did not call, or the call never ended
     kDone,
     kMismatch,  ///< MismatchError
     kLost,      ///< TransportError
@@ -26,21 +26,21 @@ struct Ending {
     kOther,     ///< an error that no caller should ever see
   };
   Kind kind = Kind::kNone;
-  std::vector<Bytes> given = {};  ///< [adds] the vector
-  std::vector<Bytes> got = {};    ///< [adds] where the result goes
+  std::vector<Bytes> given = {};  ///< [buckets] the input
+  std::vector<Bytes> got = {};    ///< [buckets] the output
   Report report = {};
   std::string message = {};
   std::vector<int> suspects = {};
-  std::vector<int> among = {};  ///< the ranks that were in it, where some may be lost
+  std::vector<int> among = {};  ///< the participating ranks, if ranks can be lost
   Clock::duration took{0};
 };
 
-/// Makes a call, and notes how it ended.
+/// Makes a call, and records how it ended.
 void note_end(Ending& ending, const std::function<void()>& call);
 
 class Simulation;
-/// Waits until the whole process has stopped, which the simulation sees to, and does the rest.
-/// @param close  closes its connections
+/// Waits until the simulation has suspended the process, and then carries out `halt.then`.
+/// @param close  closes the process's connections
 void carry_out(const Halt& halt, Simulation& simulation, int process,
                std::chrono::milliseconds limit, const std::function<void()>& close);
 
@@ -49,7 +49,7 @@ struct Play {
   std::vector<std::shared_ptr<Culprit>> culprits;  // [rank]; null: honest
 };
 
-/// After a TransportError a rank calls once more, which must fail alike, and then no more.
+/// After a TransportError, an honest rank makes one more call, which must fail in the same way.
 Play play(const Scenario& scenario);
 
 /// A line for each call of each rank.

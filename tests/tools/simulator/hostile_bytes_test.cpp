@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every bit of a header flipped, and headers of every length: nobody believes them, nobody hangs,
-// and nobody honest is blamed.
+// Sends headers with each bit flipped and of every length. No rank may trust them or hang, and no
+// honest rank may be blamed alone.
 
 #include <chrono>
 #include <cstddef>
@@ -34,7 +34,7 @@ Play play_with(const Fault& fault, std::uint32_t peers, Algorithm algorithm) {
   return result;
 }
 
-/// Sends the header that `alter` leaves.
+/// A fault that applies `alter` to the header.
 Fault header_fault(std::string_view name, std::function<void(Bytes& header)> alter) {
   return {name, Fault::Of::kHeaders,
           [alter = std::move(alter)](Culprit& culprit, FaultyTransport& rank, Letter letter) {
@@ -44,7 +44,7 @@ Fault header_fault(std::string_view name, std::function<void(Bytes& header)> alt
 }
 
 TEST_CASE("a header with any bit flipped is refused, or says nothing else") {
-  // Ranks may differ in these fields, or do not read them in a call such as this.
+  // The fields below may differ between ranks, or are not read in this kind of call.
   using collective::Header;
   const auto in = [](std::size_t byte, std::size_t begin, std::size_t size) {
     return byte >= begin && byte < begin + size;

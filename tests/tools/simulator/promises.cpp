@@ -15,16 +15,16 @@
 namespace byzccl::test {
 namespace {
 
-// The right result of a call: the one that ranks get if all are honest.
+// The expected result of a call: the one that ranks get if all are honest.
 
 struct Reduction {
-  std::vector<Bytes> out;  // [adds]
+  std::vector<Bytes> out;  // [buckets]
   Report report;
 };
 
-/// The reductions [parts] of what each rank has [ranks, adds], in the communicator's step `step`:
-/// by aggregate(), or for several adds, parts, voters or sketches by an exchange among honest
-/// ranks.
+/// The expected reductions [parts] of `vectors` [ranks, buckets] at the communicator's step `step`.
+/// They come from aggregate() or, with several buckets, parts, voters or sketches, from an exchange
+/// among honest ranks.
 std::vector<Reduction> reductions_of(const Call& call,
                                      const std::vector<std::vector<Bytes>>& vectors,
                                      std::int64_t step, const CommunicatorOptions& options) {
@@ -75,7 +75,7 @@ std::vector<Reduction> reductions_of(const Call& call,
   return reductions;
 }
 
-/// The vectors that `rank` must hold in the end if it brought `given`.
+/// The vectors that `rank` must hold after the call if its input was `given`.
 std::vector<Bytes> expected_at(int rank, int n, const Call& call, const Reduction& result,
                                const std::vector<Bytes>& given) {
   if (call.of == Call::Of::kAllReduce) return result.out;
@@ -87,7 +87,7 @@ std::vector<Bytes> expected_at(int rank, int n, const Call& call, const Reductio
   return expected;
 }
 
-// The vectors that a reduction was over, if each rank used the messages as they came.
+// The code below reconstructs a reduction's inputs from the messages that were actually sent.
 
 /// The columns of its own vector that a rank sent to one peer in one call, in order.
 class Stream {
@@ -100,7 +100,7 @@ class Stream {
       }
     }
   }
-  /// @param done  whether the peer has a result. Otherwise nobody used the columns that it lacks.
+  /// @param done  whether the peer has a result; if not, the missing columns were never used
   void read(std::byte* to, std::size_t count, bool done) {
     const std::size_t left = bytes_.size() - at_;
     expect(!done || count <= left, "a result came without all vectors");
@@ -119,10 +119,10 @@ Deed deed_of(Part part) {
   return part == Part::kRelayed ? Deed::kAlteredRelay : Deed::kAlteredCount;
 }
 
-/// Whether nobody can detect that it sent other bytes.
+/// Whether the corruption of this kind of message is undetectable.
 bool stays_unseen(const Scenario& scenario, const Fault* fault, int step, Part part) {
   if (scenario.options.integrity == Integrity::kNone) return true;
-  // Only one rank gets it.
+  // Only one rank receives that result, so it cannot be compared.
   const Call::Of of = scenario.calls[static_cast<std::size_t>(step)].of;
   return fault != nullptr && fault->fits && part == Part::kCombined && of != Call::Of::kAllReduce;
 }
@@ -135,8 +135,8 @@ bool all_are_audited(const Scenario& scenario, int step) {
          scenario.calls[static_cast<std::size_t>(step)].of == Call::Of::kAllReduce;
 }
 
-/// The vectors [n, adds] of call `step`, as the honest ranks got them. Those of bad ranks are put
-/// together from their messages, unless ranks check these.
+/// The vectors [n, buckets] of call `step`, as the honest ranks received them. Without integrity
+/// checks, those of bad ranks are reconstructed from their messages.
 std::vector<std::vector<Bytes>> sent_vectors(const Scenario& scenario, const Play& play, int step) {
   const int n = scenario.n;
   const std::size_t at = static_cast<std::size_t>(step);
@@ -146,8 +146,9 @@ std::vector<std::vector<Bytes>> sent_vectors(const Scenario& scenario, const Pla
     vectors.push_back(play.endings[index].at(at).given);
     const Culprit* const culprit = play.culprits[index].get();
     if (culprit == nullptr || scenario.options.integrity != Integrity::kNone) continue;
-    if (scenario.villain(rank)->fault == nullptr) continue;  // Its messages are right.
-    // In a ring all others get it through the right neighbour; else each owner gets its shard.
+    if (scenario.villain(rank)->fault == nullptr) continue;  // Its messages are correct.
+    // In a ring, all ranks get the vector through the right neighbour. Otherwise each owner gets
+    // its shard.
     const bool ring = scenario.options.algorithm == Algorithm::kRing;
     const auto done = [&](int peer) {
       const std::vector<Ending>& endings = play.endings[static_cast<std::size_t>(peer)];
@@ -248,8 +249,8 @@ class Judge {
     return at < endings(rank).size() ? &endings(rank)[at] : nullptr;
   }
 
-  /// Whether it made all its calls, and none failed: it does not answer any more, and others may
-  /// say so.
+  /// Whether the rank finished all its calls without a TransportError. It no longer answers, so
+  /// others may blame it.
   bool has_left(int rank) const {
     return !endings(rank).empty() && endings(rank).back().kind != Ending::Kind::kLost;
   }
@@ -284,7 +285,7 @@ class Judge {
     }
   }
 
-  /// Of those that have one.
+  /// Checks the results of the honest ranks that have one.
   void check_results(int step) {
     std::vector<int> done;
     for (const int rank : honest_) {
@@ -302,7 +303,7 @@ class Judge {
     const int parts = scenario_.options.parts;
     const std::vector<Reduction> results =
         reductions_of(call, vectors, ending(done.front(), step)->report.step, scenario_.options);
-    std::vector<int> first(static_cast<std::size_t>(parts), -1);  // with a result of each part
+    std::vector<int> first(static_cast<std::size_t>(parts), -1);  // a rank with each part's result
     const auto has_voted = [](const auto& culprit) { return culprit && culprit->has_voted(); };
     const bool as_sent = std::none_of(play_.culprits.begin(), play_.culprits.end(), has_voted);
     for (const int rank : done) {

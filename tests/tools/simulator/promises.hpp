@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The promises that honest ranks rely on, whatever bad ones do, and the ones that are still weak.
+// The guarantees that honest ranks rely on, whatever bad ranks do, and their known weaknesses.
 
 #pragma once
 
@@ -15,29 +15,28 @@ namespace byzccl::test {
 
 enum class Promise : std::uint8_t {
   kTypedEnd,      ///< a call gives a result, a MismatchError or a TransportError
-  kInTime,        ///< within three time limits
-  kRightResult,   ///< the rule over what each rank sent, and over honest vectors as they are
-  kSameResult,    ///< the same bits on all honest ranks
-  kSameWords,     ///< those that fail say the same, unless they contest it
-  kFairBlame,     ///< an honest rank names a bad one, or one that has left after its last call
+  kInTime,        ///< a call ends within three timeouts
+  kRightResult,   ///< the rule over what bad ranks sent and the unchanged honest vectors
+  kSameResult,    ///< results are bitwise identical on all honest ranks
+  kSameWords,     ///< failed ranks give the same message, unless they contest the verdict
+  kFairBlame,     ///< an honest rank blames a bad one, or one that has exited after its last call
   kNoFalseAlarm,  ///< without bad ranks nothing fails
 };
 std::string_view name(Promise promise);
 
-/// An act of a bad rank that nobody can detect yet.
+/// An act of a bad rank that cannot be detected yet.
 enum class Deed : std::uint8_t {
-  kAlteredSums,    ///< an owner (sharded) told other sums of distances than it had
-  kAlteredResult,  ///< an owner sent another shard of the result
-  kAlteredRelay,   ///< a relay (ring) passed on other bytes
-  kAlteredCount,   ///< another number of NaN columns, for the report
-  kMiscalculated,  ///< an owner gave all the same wrong sums or result, and may not have been
-                   ///< audited
-  kForgedWords,    ///< it wrote on the store in the name of another rank
-  kColluded,       ///< two bad ranks at least accused honest ones
-  kDelayed,        ///< it kept the time limit of each message, and no more
+  kAlteredSums,    ///< an owner (sharded) sent false partial distances
+  kAlteredResult,  ///< an owner sent a false shard of the result
+  kAlteredRelay,   ///< a relay (ring) forwarded altered bytes
+  kAlteredCount,   ///< a rank sent a false count of NaN columns for the report
+  kMiscalculated,  ///< an owner sent everyone the same wrong data, possibly without an audit
+  kForgedWords,    ///< a rank wrote to the store in the name of another rank
+  kColluded,       ///< at least two bad ranks accused honest ones
+  kDelayed,        ///< a rank delayed each message, but by less than the timeout
 };
 
-/// A deed that breaks a promise today. docs/internals/threat_model.md tells users of each.
+/// A deed that currently violates a guarantee. docs/internals/threat_model.md documents each one.
 struct Weakness {
   Deed deed;
   Promise promise;
@@ -48,10 +47,10 @@ std::span<const Weakness> weaknesses();
 struct Breach {
   Promise promise;
   std::string how;
-  const Weakness* known = nullptr;  ///< null: a bug, of the library or of the simulator
+  const Weakness* known = nullptr;  ///< null: a bug in the library or in the simulator
 };
 
-/// All promises that were not kept.
+/// Returns all violated guarantees.
 std::vector<Breach> breaches_of(const Scenario& scenario, const Play& play);
 
 }  // namespace byzccl::test

@@ -18,7 +18,7 @@ void call_so(Call& call, milliseconds) {
   call.how = how;
 }
 
-/// @param tenths  of the time limit
+/// @param tenths  the delay in tenths of the timeout
 template <int tenths>
 void call_late(Call& call, milliseconds limit) {
   call.late = limit * tenths / 10;
@@ -54,7 +54,7 @@ const Whim kWhims[] = {
     {"restarts", call_so<How::kAfterRestart>},
 };
 
-/// A rule that f bad vectors among n are within the bound of.
+/// Draws a rule whose bound allows f bad vectors among n.
 std::string rule_for(int n, int f, Draw& draw) {
   std::vector<std::string> rules{"mean",
                                  "median",
@@ -87,7 +87,7 @@ Call call_for(int n, int f, Draw& draw) {
   }
   do {
     call.rule = rule_for(n, f, draw);
-  } while (adds > 1 && call.rule.starts_with("bucketing"));  // draws anew in each step
+  } while (adds > 1 && call.rule.starts_with("bucketing"));  // it reshuffles in each step
   return call;
 }
 
@@ -96,11 +96,11 @@ Villain villain_for(int rank, const Scenario& scenario, Draw& draw) {
   const int steps = static_cast<int>(scenario.calls.size());
   const int kind = draw.below(12);
   if (kind > 9) {
-    // Most ranks are done after some 40 turns.
+    // Most ranks are done after about 40 turns.
     villain.halt = Halt{draw.below(draw.of({10, 40, 150})), static_cast<Halt::Then>(draw.below(4))};
     return villain;
   }
-  if (kind < 3) {  // the accounts of all ranks travel where one calls otherwise
+  if (kind < 3) {  // if one rank's call differs, all ranks send accounts
     villain.whim = &draw.of(all_whims());
     villain.whim_step = draw.below(steps);
   }
@@ -117,7 +117,7 @@ Villain villain_for(int rank, const Scenario& scenario, Draw& draw) {
   return villain;
 }
 
-/// Each rank becomes as many, and each bad one a bad rank among them.
+/// Splits each rank into `parts` ranks. One of those that replace a bad rank is bad.
 void divide(Scenario& scenario, int parts, Draw& draw) {
   scenario.n *= parts;
   scenario.options.parts = parts;
@@ -134,8 +134,7 @@ void divide(Scenario& scenario, int parts, Draw& draw) {
   }
 }
 
-/// Sketches and voters trust a rank's messages. So their bad ranks stop, die or call wrongly
-/// instead.
+/// Sketches and voters trust a rank's messages, so their bad ranks only stop, die or call wrongly.
 void trust_messages(Scenario& scenario, Draw& draw) {
   for (Villain& villain : scenario.villains) {
     villain.fault = nullptr;
@@ -147,8 +146,7 @@ void trust_messages(Scenario& scenario, Draw& draw) {
 
 void sketch(Scenario& scenario, Draw& draw) {
   scenario.options.algorithm = Algorithm::kSketched;
-  scenario.options.sketch_seed =
-      scenario.seed;  // The right result is found with the same sketches.
+  scenario.options.sketch_seed = scenario.seed;  // The expected result uses the same sketches.
   if (scenario.options.integrity == Integrity::kAudited) {
     scenario.options.integrity = Integrity::kChecked;
   }
@@ -160,7 +158,7 @@ void sketch(Scenario& scenario, Draw& draw) {
   trust_messages(scenario, draw);
 }
 
-/// Each rank becomes a voter of so many, and each bad one a bad rank among them.
+/// Replaces each rank with a voter of `ranks` ranks. One of those that replace a bad rank is bad.
 void form_voters(Scenario& scenario, int ranks, Draw& draw) {
   scenario.n *= ranks;
   scenario.options.ranks_per_voter = ranks;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A plan for a group of ranks: their calls, and which of them are bad. A seed makes one.
+// A scenario for a group of ranks: their calls, and which ranks are bad. A seed determines it.
 
 #pragma once
 
@@ -24,21 +24,21 @@ struct Call {
   enum class Of { kAllReduce, kReduce, kReduceScatter };
   enum class How {
     kAsPlanned,
-    kWithoutVector,  ///< it refuses: a null pointer
-    kTwice,          ///< and once more
-    kNot,            ///< it goes on with the next one
+    kWithoutVector,  ///< passes a null pointer, so the call is rejected
+    kTwice,          ///< repeats the call
+    kNot,            ///< skips the call
     kNeverAgain,
     kThenAborts,
-    kThenLeaves,   ///< destroys its communicator while the call is under way
+    kThenLeaves,   ///< destroys its communicator while the call is in flight
     kAfterRestart  ///< with a new communicator over the same connections
   };
   Of of = Of::kAllReduce;
   int root = 0;
   std::string rule = "krum(f=1)";
   DType dtype = DType::kFloat32;
-  std::vector<std::int64_t> adds{100};  ///< d of each; more than one for an all_reduce alone
-  double scale = 1;                     ///< of the vector's values
-  std::chrono::milliseconds late{0};    ///< it waits so long before
+  std::vector<std::int64_t> adds{100};  ///< d of each bucket; only all_reduce has several
+  double scale = 1;                     ///< a factor on the vector's values
+  std::chrono::milliseconds late{0};    ///< the delay before the call
   How how = How::kAsPlanned;
 };
 
@@ -49,44 +49,44 @@ struct Whim {
 };
 std::span<const Whim> all_whims();
 
-/// The whole process of a rank stops, wherever it is.
+/// Suspends the whole process of a rank at an arbitrary point.
 struct Halt {
   enum class Then {
-    kNothing,     ///< it never goes on
-    kDies,        ///< and its connections close
-    kGoesOn,      ///< after half the time limit
-    kGoesOnLate,  ///< after one and a half
+    kNothing,     ///< it never resumes
+    kDies,        ///< its connections close
+    kGoesOn,      ///< it resumes after half a timeout
+    kGoesOnLate,  ///< it resumes after one and a half timeouts
   };
-  int turns = 0;  ///< of its threads, before
+  int turns = 0;  ///< the turns that its threads get before the suspension
   Then then = Then::kNothing;
 };
 
 struct Villain {
   int rank = 0;
-  const Fault* fault = nullptr;  ///< of its messages; null: they are right
+  const Fault* fault = nullptr;  ///< the fault in its messages; null: none
   Aim aim = {};
-  const Whim* whim = nullptr;  ///< of its caller; null: it calls as all do
+  const Whim* whim = nullptr;  ///< the deviation in its calls; null: none
   int whim_step = 0;
-  std::optional<Halt> halt = {};  ///< on virtual time alone
+  std::optional<Halt> halt = {};  ///< only on virtual time
 };
 
 struct Scenario {
   std::uint64_t seed = 0;
   int n = 3;  ///< ranks
   CommunicatorOptions options = {};
-  std::vector<Call> calls = {Call{}};  ///< one after the other
+  std::vector<Call> calls = {Call{}};  ///< in order
   std::vector<Villain> villains = {};
-  std::chrono::milliseconds latest{0};  ///< honest ranks call up to so much later than others
+  std::chrono::milliseconds latest{0};  ///< the largest random delay before a rank's call
   bool virtual_time = true;
 
   const Villain* villain(int rank) const;
 };
 
-/// 3 to 13 vectors with up to (n - 1) / 2 bad ranks, none in some. A few lie in 2 or 3 parts, where
-/// ranks check each other, a few are sketched, and a few are those of voters of 2 or 3 ranks.
+/// Draws 3 to 13 vectors with 0 to (n - 1) / 2 bad ranks. Some scenarios split the vectors into 2
+/// or 3 parts with integrity checks, some are sketched, and some have voters of 2 or 3 ranks.
 Scenario scenario_of(std::uint64_t seed);
 
-/// In words, to find out what went wrong.
+/// Describes the scenario, for debugging.
 std::string to_text(const Scenario& scenario);
 
 }  // namespace byzccl::test

@@ -22,15 +22,15 @@ namespace {
 
 using RealClock = std::chrono::steady_clock;
 
-/// No scenario needs a tenth of it.
+/// The memory limit. No scenario needs a tenth of it.
 constexpr long kMostKilobytes = 1 << 20;
 
 struct Seeds {
   std::uint64_t first = 0;
-  std::uint64_t last = 0;  ///< not played any more
+  std::uint64_t last = 0;  ///< exclusive
 };
 
-/// Takes a number off the front of `text`.
+/// Parses a number and removes it from the front of `text`.
 bool take_number(std::string_view& text, std::uint64_t& number) {
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
   text.remove_prefix(static_cast<std::size_t>(end - text.data()));
@@ -47,7 +47,7 @@ std::string replay(const Game& game, std::uint64_t seed) {
   return concat(game.command, " SEEDS=", seed, ":", seed + 1);
 }
 
-/// @return whether all promises were kept, but for those that are known to be weak
+/// @return whether all guarantees held, apart from known weaknesses
 bool play_seed(const Game& game, std::uint64_t seed, bool tells_all) {
   std::string broken = game.play(seed, tells_all);
   rusage usage = {};

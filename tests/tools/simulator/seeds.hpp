@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plays many seeds, on all cores.
+// Runs many seeds of a simulation on all cores.
 
 #pragma once
 
@@ -14,25 +14,26 @@
 namespace byzccl::test {
 
 struct Game {
-  std::string_view command;  ///< plays it: "make simulate"
-  /// @param tells_all  prints all that happened
-  /// @return a line for each promise that was broken
+  std::string_view command;  ///< the command that runs it, such as "make simulate"
+  /// @param tells_all  whether to print everything that happened
+  /// @return a line for each violated guarantee
   std::function<std::string(std::uint64_t seed, bool tells_all)> play;
-  /// How it went with all seeds. They are played by several processes, so what it counts is to lie
-  /// in memory that these share.
+  /// The summary over all seeds. Several processes run the seeds, so the counts must be in shared
+  /// memory.
   std::function<std::string()> table;
 };
 
-/// The arguments of a program: FIRST:LAST [SECONDS]. With one seed it tells all that happened.
+/// Takes the program's arguments, FIRST:LAST [SECONDS]. For a single seed, it prints everything
+/// that happened.
 /// @return the exit status
 int play_seeds(int count, char** arguments, const Game& game);
 
-/// A broken promise for Game::play. One that is `known` to be weak is no line: it is only printed,
-/// where all is told.
+/// The line for a violated guarantee, for Game::play. A `known` weakness gives no line, and is only
+/// printed if `tells_all`.
 std::string line_of(std::string_view promise, const std::string& how, std::string_view known,
                     bool tells_all);
 
-/// Memory that processes share from a fork() on; nobody frees it.
+/// Allocates memory that processes share after a fork(). It is never freed.
 void* allocate_shared(std::size_t bytes);
 
 template <class T, class... Arguments>

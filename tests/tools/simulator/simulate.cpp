@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plays the scenarios of many seeds: simulate FIRST:LAST [SECONDS].
+// Runs the scenarios of many seeds: simulate FIRST:LAST [SECONDS].
 
 #include <algorithm>
 #include <array>
@@ -18,13 +18,12 @@
 namespace byzccl::test {
 namespace {
 
-// How the calls of honest ranks ended, for each kind of bad rank.
-
-/// It may lie in memory that processes share.
+/// Counts how the calls of honest ranks ended, by kind of bad rank. May be placed in memory that
+/// processes share.
 class Figures {
  public:
   void count(const Scenario& scenario, const Play& play, const std::vector<Breach>& breaches);
-  /// In Markdown.
+  /// The counts as a Markdown table.
   std::string table() const;
 
  private:
@@ -35,8 +34,8 @@ class Figures {
   std::array<std::atomic<std::uint64_t>, 20> weaknesses_ = {};
 };
 
-// The rows: no bad rank; several; one that stops, by how; one with a bad caller, by whim; one whose
-// messages go wrong, by fault.
+// The table's rows are: no bad rank, several bad ranks, and then one row for each kind of Halt,
+// each Whim and each Fault of a single bad rank.
 constexpr std::size_t kNobodyBad = 0;
 constexpr std::size_t kSeveral = 1;
 constexpr std::size_t kHalts = 2;
@@ -53,7 +52,7 @@ std::size_t row_of(const Scenario& scenario, const Play& play) {
   if (play.culprits[static_cast<std::size_t>(villain.rank)]->struck()) {
     return kWhims + all_whims().size() + (villain.fault - all_faults().data());
   }
-  if (villain.whim == nullptr) return kNobodyBad;  // the message it was aimed at never came
+  if (villain.whim == nullptr) return kNobodyBad;  // the targeted message was never sent
   return kWhims + (villain.whim - all_whims().data());
 }
 
@@ -77,7 +76,7 @@ void Figures::count(const Scenario& scenario, const Play& play,
       if (ending.kind == Ending::Kind::kMismatch) ++row[kMismatch];
       if (ending.kind != Ending::Kind::kLost) continue;
       ++row[ending.suspects.empty() ? kNobody : kNamed];
-      break;  // later calls fail alike
+      break;  // later calls fail in the same way
     }
   }
   std::set<const Weakness*> seen;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The store of a job, as each of its ranks reaches it.
+// A simulated job store, and each rank's view of it.
 
 #pragma once
 
@@ -17,12 +17,12 @@
 
 namespace byzccl::test {
 
-/// It belongs to a simulation, so one thread has it at a time.
+/// Needs no lock, because a simulation runs one thread at a time.
 class JobStore {
  public:
   explicit JobStore(std::uint64_t seed) : random_(seed) {}
 
-  /// A question is on its way, or an answer. Others may write meanwhile.
+  /// Simulates the latency of a request or a reply. Other ranks may write meanwhile.
   void travel() { pause_for(std::chrono::microseconds(1 + random_() % 500)); }
 
   std::map<std::string, std::string> words;
@@ -31,16 +31,16 @@ class JobStore {
   std::mt19937_64 random_;
 };
 
-/// The keys that begin with a prefix, for one rank.
+/// One rank's view of the keys that begin with a prefix.
 class RankStore final : public recovery::KeyStore {
  public:
-  /// Called for each put(), in place of it.
+  /// Performs the write for each put().
   using Pen = std::function<void(const std::string& key, const std::string& value)>;
 
   RankStore(JobStore& job, std::string prefix, Pen pen)
       : job_(job), prefix_(std::move(prefix)), pen_(std::move(pen)) {}
 
-  /// Those of them that begin with `prefix`, as torch's PrefixStore has them.
+  /// The keys below `prefix`, as with torch's PrefixStore.
   std::shared_ptr<RankStore> within(const std::string& prefix) const {
     return std::make_shared<RankStore>(job_, concat(prefix_, prefix, "/"), pen_);
   }

@@ -37,7 +37,7 @@ std::string other_progress(const std::string& progress) {
   return progress.ends_with('+') ? progress.substr(0, progress.size() - 1) : progress + "+";
 }
 
-/// Says that it has made `more` exchanges more than it has.
+/// Overstates the rank's number of exchanges by `more`.
 template <int more>
 void miscount(Liar& liar, const std::string& key, const std::string& value) {
   liar.words()[key] = concat(exchanges_in(value) + more, value.ends_with('+') ? "+" : "");
@@ -53,20 +53,20 @@ void scribble(Liar& liar, const std::string& key, const std::string&) {
   liar.words()[key] = noise;
 }
 
-/// Some have read its progress by then, and others have not.
+/// Changes the rank's progress after some ranks have read it, but before others have.
 void take_back(Liar& liar, const std::string& key, const std::string& value) {
   std::string& progress = liar.words()[concat(Key(key).place, "progress/", liar.rank())];
   progress = other_progress(progress);
   liar.words()[key] = value;
 }
 
-/// With the exchange that they are in, as an honest rank may have.
+/// Claims to have exited with the result of the current exchange, as an honest rank might.
 void claim_end(Liar& liar, const std::string& key, const std::string& value) {
   liar.words()[concat("ended/", liar.rank())] = concat(exchanges_in(value) + 1);
   liar.words()[key] = value;
 }
 
-/// Another rank of those that write the same word at the same place; "" if none has.
+/// Another rank that has written the same kind of key under the same prefix; "" if there is none.
 std::string victim_of(Liar& liar, const Key& mine) {
   for (const auto& [key, value] : liar.words()) {
     const Key other(key);
@@ -100,7 +100,8 @@ void remove_another(Liar& liar, const std::string& key, const std::string& value
   liar.words()[key] = value;
 }
 
-/// Writes that the first of the others broke the protocol, and that the meeting has failed.
+/// Reports that the first of the other ranks broke the protocol, and that the rendezvous has
+/// failed.
 void accuse(Liar& liar, const std::string& key, const std::string& value) {
   const Key mine(key);
   const int victim = mine.whose == "0" ? 1 : 0;
@@ -113,7 +114,7 @@ void accuse(Liar& liar, const std::string& key, const std::string& value) {
 
 void say_nothing(Liar&, const std::string&, const std::string&) {}
 
-/// @param tenths  of the time limit
+/// @param tenths  the delay in tenths of the timeout
 template <int tenths>
 void be_late(Liar& liar, const std::string& key, const std::string& value) {
   pause_for(liar.limit() * tenths / 10);

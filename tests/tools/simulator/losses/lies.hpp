@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Words that a bad rank writes on the store when others are lost: false ones, late ones, and none.
+// False, late and missing store entries of a bad rank during the recovery from a loss.
 
 #pragma once
 
@@ -19,27 +19,27 @@ class Liar;
 
 struct Lie {
   std::string_view name;
-  /// It strikes when the rank writes this word: "progress" as csrc/recovery/progress.cpp has it,
-  /// or a step of a meeting (torch_ext/csrc/rendezvous/meeting.cpp). Empty: never.
+  /// The kind of key whose write triggers the fault: "progress" (csrc/recovery/progress.cpp), or a
+  /// step of the rendezvous (torch_ext/csrc/rendezvous/meeting.cpp). Empty: none.
   std::string_view word;
   void (*tell)(Liar& liar, const std::string& key, const std::string& value);
-  bool stops = false;   ///< it says nothing false, and then nothing more, or not in time
-  bool forges = false;  ///< it changes the words of others
-  bool votes = false;   ///< in each exchange it says that every process wants to join
+  bool stops = false;   ///< the rank writes nothing false, but stops or is late
+  bool forges = false;  ///< the rank changes the entries of others
+  bool votes = false;   ///< in each exchange, the rank claims that every process wants to join
 };
 
 std::span<const Lie> all_lies();
 
-/// Writes on the store for one bad rank.
+/// Writes to the store for one bad rank.
 class Liar {
  public:
   enum class Then { kStops, kDies };
-  /// @param stop  returns once no honest rank waits for this one any more
+  /// @param stop  blocks until no honest rank waits for this one
   Liar(JobStore& store, int rank, std::chrono::milliseconds limit, std::uint64_t seed,
        std::function<void(Then then)> stop)
       : rank_(rank), limit_(limit), store_(store), stop_(std::move(stop)), random_(seed) {}
 
-  /// @param spared  so many of its words are as they should be first
+  /// @param spared  the number of matching writes that are correct before the fault starts
   void tell(const Lie* lie, int spared) {
     lie_ = lie;
     spared_ = spared;
@@ -47,10 +47,10 @@ class Liar {
   const Lie* lie() const { return lie_; }
   bool struck() const { return struck_; }
 
-  /// For RankStore.
+  /// Implements RankStore::Pen.
   void write(const std::string& key, const std::string& value);
 
-  // For lies.
+  // The following are for the implementations of Lie::tell.
 
   int rank() const { return rank_; }
   std::chrono::milliseconds limit() const { return limit_; }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plays a group that goes on without lost ranks.
+// Runs a scenario in which a group continues without its lost ranks.
 
 #pragma once
 
@@ -13,8 +13,8 @@ namespace byzccl::test {
 
 struct LossPlay {
   Play play;
-  std::vector<bool> lied;  ///< [rank] on the store
-  std::size_t words = 0;   ///< that are left on the store
+  std::vector<bool> lied;  ///< [rank] whether its Lie was triggered
+  std::size_t words = 0;   ///< the number of keys left on the store
 };
 
 LossPlay play(const LossScenario& scenario);

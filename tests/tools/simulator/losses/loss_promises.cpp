@@ -44,7 +44,7 @@ class LossJudge {
   bool is_done(int rank, std::size_t step) const {
     return step < endings(rank).size() && endings(rank)[step].kind == Kind::kDone;
   }
-  /// Whether it made its last call, or left with all others for a newcomer.
+  /// Whether the rank made its last call, or left with all others to admit a newcomer.
   bool has_gone_on(int rank) const { return endings(rank).back().kind != Kind::kLost; }
 
   void found(std::string_view promise, std::string how, std::string_view known = "") {
@@ -92,7 +92,7 @@ class LossJudge {
     check_nobody_fails(step, first);
   }
 
-  /// Of those that were in a call which gave a result.
+  /// If a call gave a result, none of its honest ranks may have got a usage error.
   void check_nobody_fails(std::size_t step, const Ending& done) {
     for (const int rank : done.among) {
       if (!contains(honest_, rank) || step >= endings(rank).size()) continue;
@@ -103,7 +103,7 @@ class LossJudge {
     }
   }
 
-  /// The rule over the vectors of those that were in it.
+  /// The result must be the rule over the vectors of the participating ranks.
   void check_right(std::size_t step, const Ending& ending) {
     for (const int rank : ending.among) {
       const Culprit* const culprit = play_.play.culprits[static_cast<std::size_t>(rank)].get();
@@ -129,8 +129,8 @@ class LossJudge {
     });
   }
 
-  /// A liar takes two honest ranks along at most: it says that these contradict each other, and
-  /// nobody can tell which of the three lies.
+  /// A malicious rank can get at most two honest ranks evicted with it: it claims that they
+  /// contradict each other, and it is unknown which of the three is malicious.
   void check_left_behind() {
     const Ending* last = nullptr;
     for (const int rank : honest_) {
@@ -156,7 +156,7 @@ class LossJudge {
     }
   }
 
-  /// Where bad ranks only stop, all others have all results.
+  /// If the bad ranks only stop, all other ranks must get all results.
   void check_going_on() {
     const auto& villains = scenario_.group.villains;
     const bool nobody_lies =
@@ -172,15 +172,15 @@ class LossJudge {
     }
   }
 
-  /// A known one, although nobody lies; else empty.
+  /// The known weakness that explains a failure without a malicious rank; empty if there is none.
   static std::string_view reason_to_stop(const Ending& last) {
-    // One has stopped while they connected, and gone on as the time was up: nobody is silent.
+    // A rank was suspended while connecting and resumed as the timeout expired, so none is silent.
     const bool could_not_connect =
         last.message.find("not known that they have connected") != std::string::npos;
     return last.suspects.empty() && could_not_connect ? "nobody knows who was late to connect" : "";
   }
 
-  /// All that go on leave after the same call where a newcomer waits.
+  /// If a newcomer waits, all remaining ranks must leave after the same call.
   void check_leaving() {
     std::set<std::size_t> calls;
     for (const int rank : honest_) {
@@ -192,7 +192,7 @@ class LossJudge {
     }
   }
 
-  /// A deed after which ranks may take an honest one for lost.
+  /// The known weakness by which an honest rank may have been evicted; empty if there is none.
   std::string_view weakness() const {
     int accusers = 0;
     for (const Villain& villain : scenario_.group.villains) {

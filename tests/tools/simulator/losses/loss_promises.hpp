@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The promises to honest ranks when others are lost.
+// The guarantees to honest ranks when other ranks are lost.
 
 #pragma once
 
@@ -14,10 +14,10 @@ namespace byzccl::test {
 struct LossBreach {
   std::string_view promise;
   std::string how;
-  std::string_view known;  ///< a weakness that docs/internals/threat_model.md has; empty: a bug
+  std::string_view known;  ///< a weakness listed in docs/internals/threat_model.md; empty: a bug
 };
 
-/// All promises that were not kept.
+/// Returns all violated guarantees.
 std::vector<LossBreach> breaches_of(const LossScenario& scenario, const LossPlay& play);
 
 }  // namespace byzccl::test

@@ -12,7 +12,8 @@ namespace {
 
 using std::chrono::milliseconds;
 
-/// A rule with f, as training that outlives losses needs one. After too many it refuses.
+/// Draws a rule with f, which fault-tolerant training requires. It is rejected after too many
+/// losses.
 std::string rule_for(int n, int f, Draw& draw) {
   std::vector<std::string> rules{concat("trimmed_mean(f=", f, ")"), concat("mda(f=", f, ")"),
                                  concat("guarded_mean(f=", f, ")"),
@@ -22,11 +23,11 @@ std::string rule_for(int n, int f, Draw& draw) {
 }
 
 Halt halt_for(Draw& draw) {
-  // One exchange takes some 40 turns, and one that others are late for hundreds.
+  // An exchange takes about 40 turns, or hundreds if other ranks are late.
   return {draw.below(draw.of({40, 150, 600, 2000})), static_cast<Halt::Then>(draw.below(4))};
 }
 
-/// Any of those whose effect ranks detect.
+/// Draws a fault whose effect the ranks can detect.
 const Fault& fault_for(Draw& draw) {
   while (true) {
     const Fault& fault = draw.of(all_faults());
@@ -35,7 +36,7 @@ const Fault& fault_for(Draw& draw) {
 }
 
 Aim aim_for(int part, const Scenario& group, Draw& draw) {
-  // Each call is two exchanges.
+  // Each call consists of two exchanges.
   return {.step = draw.below(2 * static_cast<int>(group.calls.size())),
           .part = static_cast<Part>(part),
           .spared = draw.of({0, 0, 1, 3}),
@@ -47,13 +48,13 @@ Villain villain_for(int rank, LossScenario& scenario, Draw& draw) {
   const int kind = draw.below(10);
   if (kind < 2) {
     villain.halt = halt_for(draw);
-  } else if (kind < 5) {  // some ranks have a message of the exchange, and others never get it
+  } else if (kind < 5) {  // some ranks receive a message of the exchange, and others never do
     villain.fault = &fault(draw.of({"dies", "dies", "stops"}));
-    // Most often with the last message of an exchange, which some have then.
+    // The most frequent target is the last message of an exchange, so that some ranks finish it.
     villain.aim = aim_for(draw.one_in(2) ? static_cast<int>(Part::kCount) : draw.below(kParts),
                           scenario.group, draw);
     villain.aim.peers = 1u << draw.below(scenario.group.n);
-  } else if (kind < 8 && !scenario.group.villains.empty()) {  // lies that need a loss
+  } else if (kind < 8 && !scenario.group.villains.empty()) {  // these faults need an earlier loss
     scenario.lies[rank] = {&draw.of(all_lies()), draw.of({0, 0, 0, 1})};
   } else {
     villain.fault = &fault_for(draw);
@@ -110,13 +111,13 @@ LossScenario loss_scenario_of(std::uint64_t seed) {
                            .adds = {draw.of<std::int64_t>({0, 1, 7, 100, 1024})}});
   }
   while (static_cast<int>(group.villains.size()) < bad) {
-    // Short vectors, such as those that end each call, all go through the last rank.
+    // The last rank owns all of a short vector, such as the one that ends each call.
     const int rank = draw.one_in(4) ? group.n - 1 : draw.below(group.n);
     if (group.villain(rank) == nullptr) {
       group.villains.push_back(villain_for(rank, scenario, draw));
     }
   }
-  // Otherwise ranks take what a bad message says, and nobody can tell which result is right.
+  // Without integrity checks, ranks accept corrupted messages, and the right result is undefined.
   const bool alters =
       std::any_of(group.villains.begin(), group.villains.end(), [&](const Villain& villain) {
         return villain.fault != nullptr && !scenario.only_stops(villain.rank);

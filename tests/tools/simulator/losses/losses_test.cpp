@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Seeds of lost ranks that showed a bug once, and what `make simulate-losses` relies on.
+// Tests the recovery from lost ranks, including seeds that once exposed bugs and the determinism
+// that `make simulate-losses` relies on.
 
 #include <chrono>
 #include <cstdint>
@@ -19,7 +20,7 @@ TEST_CASE("a seed loses the same ranks in the same way each time") {
   }
 }
 
-/// Rank 2 dies, and while the others meet another one lies.
+/// Rank 2 dies, and another rank misbehaves during the rendezvous of the survivors.
 LossScenario second_loss(const Lie& lie, std::uint64_t seed) {
   LossScenario scenario = loss_scenario_of(seed);
   scenario.group.n = 5 + static_cast<int>(seed % 3);
@@ -30,7 +31,7 @@ LossScenario second_loss(const Lie& lie, std::uint64_t seed) {
   return scenario;
 }
 
-/// n honest ranks with a time limit of a second.
+/// n honest ranks with a timeout of one second.
 LossScenario plain_group(int n, std::uint64_t seed) {
   LossScenario scenario{.group = {.seed = seed, .n = n}};
   scenario.group.options.fused = Fused::kNever;
@@ -67,7 +68,8 @@ TEST_CASE("a rank dies when some have a message of it, and all others go on alik
   }
 }
 
-// No later header shows a rank then that it has kept a result which the others have made again.
+// After the last call, no later header reveals that a rank kept a result which the others
+// recomputed.
 TEST_CASE("a rank dies in the last call, and a liar cannot part the results of the others") {
   for (const Lie& lie : all_lies()) {
     if (lie.word != "progress" && lie.word != "left") continue;
@@ -86,7 +88,8 @@ TEST_CASE("a rank dies in the last call, and a liar cannot part the results of t
   for (const std::uint64_t seed : {3070712, 3100441, 3114704}) check(loss_scenario_of(seed));
 }
 
-// Some know by then that they are too few for the rule, and would go on to the next call.
+// Some ranks already know that they are too few for the rule, and would continue with the next
+// call.
 TEST_CASE("a rank is lost in a call that is refused, and all others stay in step") {
   for (int turns = 0; turns < 60; ++turns) {
     LossScenario scenario = plain_group(5, static_cast<std::uint64_t>(turns));
@@ -108,7 +111,7 @@ TEST_CASE("a mistake that all ranks make reaches the caller as it is") {
   CHECK((message.starts_with(says) && !message.ends_with("lost")));
 }
 
-// A rank that refuses does not wait, so it may be several calls ahead of the others.
+// A rank that rejects a call does not wait, so it may be several calls ahead of the others.
 TEST_CASE("a rank is lost in a call that fails by a mistake, and all others stay in step") {
   for (int turns = 0; turns < 240; ++turns) {
     LossScenario scenario = plain_group(7, static_cast<std::uint64_t>(turns));
@@ -123,7 +126,7 @@ TEST_CASE("a rank is lost in a call that fails by a mistake, and all others stay
                                            : Part::kAccount,
                   .peers = 1u << turns % 5};
     group.villains = {{.rank = 6, .fault = &fault("dies"), .aim = aim}};
-    if (turns >= 120) {  // a second loss, which may come while they repeat
+    if (turns >= 120) {  // a second loss, possibly while the call is repeated
       group.villains.push_back({.rank = 5, .halt = Halt{3 * (turns - 120), Halt::Then::kDies}});
     }
     check(scenario);
@@ -142,7 +145,8 @@ TEST_CASE("a liar fails the exchange after a result as a rank dies, and the othe
   }
 }
 
-// The second may pause while the first is judged, wake up named, or be missed by only some.
+// The second rank may pause during the verdict on the first, resume after being blamed, or be
+// missed by only some ranks.
 TEST_CASE("two ranks stop at about the same time, and all others go on") {
   using Then = Halt::Then;
   for (const Then first : {Then::kDies, Then::kGoesOnLate}) {
@@ -162,7 +166,8 @@ TEST_CASE("two ranks stop at about the same time, and all others go on") {
   for (const std::uint64_t seed : {3012742, 3025359, 3027195}) check(loss_scenario_of(seed));
 }
 
-// It finds no verdict yet. If it spoke after one has come, some would not believe that.
+// The rank finds no verdict yet. If it wrote its report after one appeared, some ranks would
+// contest that verdict.
 TEST_CASE("a rank wakes up just before it is named, and all others go on") {
   check(loss_scenario_of(4002549));
 }
@@ -171,10 +176,11 @@ TEST_CASE("a rank is stopped and named while it writes its answer, and all other
   check(loss_scenario_of(4055188));
 }
 
-// Each learns of it from the one before, and must not come too late to meet the first.
+// The failure propagates from rank to rank, and the last rank must still reach the rendezvous in
+// time.
 TEST_CASE("a rank of a long ring dies, and all others go on") { check(loss_scenario_of(3052791)); }
 
-// Some have given up to meet then, and others not yet.
+// At that moment some ranks have given up on the rendezvous, and others have not.
 TEST_CASE("a rank that comes as the time is up, or right after, does not stop the others") {
   for (const Lie& lie : all_lies()) {
     if (lie.name.find("as the time is up") == std::string_view::npos &&

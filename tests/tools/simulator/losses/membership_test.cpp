@@ -34,7 +34,7 @@ constexpr std::int64_t kCommitted = 10;
 
 struct Killed {};
 
-/// One start of a process. From `death` on, its writes do not reach the store.
+/// One run of a process. From the time `death` on, its writes do not reach the store.
 class Process {
  public:
   Process(JobStore& job, int rank, int size)

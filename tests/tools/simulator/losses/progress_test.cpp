@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// How a rank reads the others' progress when they meet after a loss.
+// Tests how a rank interprets the others' progress in the rendezvous after a loss.
 
 #include "csrc/recovery/progress.hpp"
 
@@ -21,7 +21,7 @@ constexpr Progress kLacks{4, false};
 constexpr Progress kHas{4, true};
 constexpr Progress kAhead{5, false};
 
-/// Looks for ranks that have ended, as rank 0. That rank has the result.
+/// Looks for ranks that have exited, on behalf of rank 0, which has the result.
 Ends seen(int settled_by_1, std::optional<Progress> of_2, bool has_2_ended = false) {
   JobStore job(0);
   RankStore store(job, "",
@@ -41,7 +41,7 @@ TEST_CASE("a rank that has ended with the result is believed unless another cont
   CHECK(seen(5, std::nullopt) == Ends::kSomeSilent);
   CHECK(seen(5, kLacks) == Ends::kNone);
   CHECK(seen(4, kHas) == Ends::kNone);
-  CHECK(seen(6, kAhead) == Ends::kNone);  // it could not have got there without rank 0
+  CHECK(seen(6, kAhead) == Ends::kNone);  // rank 1 cannot have got there without rank 0
 }
 
 TEST_CASE("a rank goes by its own progress, whatever the store says about it") {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Plays groups that go on without lost ranks: simulate_losses FIRST:LAST [SECONDS].
+// Simulates groups that continue without lost ranks: simulate_losses FIRST:LAST [SECONDS].
 
 #include <algorithm>
 #include <array>
@@ -16,14 +16,13 @@
 namespace byzccl::test {
 namespace {
 
-// How groups went on after losses, for each kind of bad rank.
-
-/// It may lie in memory that processes share.
+/// Counts how groups continued after losses, by kind of bad rank. May be placed in memory that
+/// processes share.
 class LossFigures {
  public:
   void count(const LossScenario& scenario, const LossPlay& play,
              const std::vector<LossBreach>& breaches);
-  /// In Markdown.
+  /// The counts as a Markdown table.
   std::string table() const;
 
  private:

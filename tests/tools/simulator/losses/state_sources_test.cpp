@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Whose state a new group takes, in chosen cases and in simulated jobs.
+// Tests which processes provide the state of a new group, in fixed and in random cases.
 
 #include "csrc/recovery/state_sources.hpp"
 

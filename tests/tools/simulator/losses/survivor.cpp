@@ -17,7 +17,7 @@
 namespace byzccl::test {
 namespace {
 
-/// The words of ranks that fail lie where they have met, as those of the extension do.
+/// Writes fault reports to the rendezvous store, as the extension's transports do.
 class StoredTransport final : public PassingTransport {
  public:
   StoredTransport(std::shared_ptr<Transport> messages, std::shared_ptr<Store> store)
@@ -30,7 +30,7 @@ class StoredTransport final : public PassingTransport {
 
 }  // namespace
 
-/// As torch_ext/csrc/elastic/survivors.cpp has them, without tensors.
+/// Mirrors torch_ext/csrc/elastic/survivors.cpp, without tensors.
 class Survivor::Others final : public recovery::Survivors {
  public:
   explicit Others(Survivor& self) : self_(self) {}
@@ -211,7 +211,7 @@ void Survivor::reduce(recovery::Survival& survival, std::size_t step) {
       survival.settle(rule, 0, exchange);
     } catch (const QuorumLostError& error) {
       if (std::string_view(error.what()).starts_with("more than half")) throw;
-      throw InvalidArgument(error.what());  // they go on with another rule
+      throw InvalidArgument(error.what());  // the ranks continue with another rule
     }
   });
 }

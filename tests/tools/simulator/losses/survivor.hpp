@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// One rank of a group that goes on without lost ones: its caller, over the extension's own code.
+// One rank of a group that continues without lost ranks. It calls the real recovery and rendezvous
+// code.
 
 #pragma once
 
@@ -23,25 +24,25 @@ namespace byzccl::test {
 
 class Survivor {
  public:
-  /// @param first  its messages to all ranks that there are at first
+  /// @param first  the rank's transport in the initial group
   Survivor(const LossScenario& scenario, int rank, std::shared_ptr<Transport> first,
            JobStore& store);
   ~Survivor();
   Survivor(const Survivor&) = delete;
   Survivor& operator=(const Survivor&) = delete;
 
-  /// Makes the calls, until an error ends them, or all leave for a newcomer.
+  /// Makes the calls until an error ends them, or until all ranks leave to admit a newcomer.
   std::vector<Ending> run();
 
   int process() const { return rank_ + 1; }
   bool is_honest() const { return villain_ == nullptr; }
   std::shared_ptr<Culprit> culprit() const { return culprit_; }
-  /// Whether it has lied on the store.
+  /// Whether the rank's Lie has been triggered.
   bool has_lied() const { return liar_.struck(); }
 
-  /// As the system does when its process dies.
+  /// Closes the connections, as the operating system does when a process dies.
   void close_connections();
-  /// Lets everything that a fault holds back go on.
+  /// Unblocks everything that a fault has blocked.
   void release();
 
  private:
@@ -60,20 +61,20 @@ class Survivor {
   const std::shared_ptr<RankStore> store_;
   std::shared_ptr<Transport> first_;
   std::shared_ptr<Culprit> culprit_;
-  std::vector<std::weak_ptr<Transport>> connections_;   // of a villain
-  std::vector<std::weak_ptr<FaultyTransport>> faulty_;  // over them
+  std::vector<std::weak_ptr<Transport>> connections_;   // bad ranks only
+  std::vector<std::weak_ptr<FaultyTransport>> faulty_;  // the wrappers of connections_
   Deadline newcomer_seen_ = Deadline::max();
-  Others* others_ = nullptr;  // while it makes calls
+  Others* others_ = nullptr;  // valid during run()
   std::vector<Ending> endings_;
   bool refused_ = false;          // the rule needs more ranks than are left
-  bool errs_afterwards_ = false;  // in the next exchange after a result
+  bool errs_afterwards_ = false;  // use a wrong rule in the next confirming exchange
 
   std::mutex mutex_;
   Condition changed_;
   bool released_ = false;
 };
 
-/// The vector that `rank` brings to a call.
+/// The vector that `rank` contributes to a call.
 Bytes vector_of(const LossScenario& scenario, int rank, std::size_t step);
 
 }  // namespace byzccl::test

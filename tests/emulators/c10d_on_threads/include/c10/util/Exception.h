@@ -5,7 +5,7 @@
 
 namespace c10 {
 
-/// Nothing throws it here.
+/// The emulator never throws this.
 class Error : public std::exception {
  public:
   const char* what_without_backtrace() const noexcept { return what(); }
