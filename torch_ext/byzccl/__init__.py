@@ -37,6 +37,7 @@ from byzccl._C import version as __version__
 from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
 from byzccl._watch.rank_watch import Watch
+from byzccl._watch.replay import Replay, Verdict
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
 from byzccl.backend import Options
@@ -88,6 +89,7 @@ __all__ = [
     "QuorumLostError",
     "RankRecord",
     "Rendezvous",
+    "Replay",
     "Report",
     "Rule",
     "RuleInfo",
@@ -98,6 +100,7 @@ __all__ = [
     "StepsLike",
     "SuspectError",
     "TransportError",
+    "Verdict",
     "Watch",
     "__version__",
     "aggregate",

@@ -5,6 +5,7 @@ import io
 import os
 import re
 import runpy
+import socket
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -50,6 +51,12 @@ def test_train_gpt_survives_a_faulty_rank_and_names_it():
     assert "step 20/20" in bar and re.fullmatch(r"time per step: [\d.]+ ms", time)
     assert float(loss.split()[2]) < 4  # An untrained model has ln 256 = 5.5.
     assert re.search(r"rank 3 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
+
+
+def test_replay_finds_the_device_that_no_rule_sees(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert re.fullmatch(r"rank 2 \(\S+\): device, suspect: False\n", output_of("replay.py"))
+    assert Path("bad_hosts").read_text() == f"{socket.gethostname()}\n"
 
 
 def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):

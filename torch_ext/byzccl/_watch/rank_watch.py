@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import groupby
-from typing import Protocol
+from typing import Any, Protocol
 
 from byzccl import _C
 from byzccl._compiler import outside_compiler
@@ -185,6 +185,7 @@ class Watch:
         tolerates."""
         self._raised: set[int] = set()
         self._ignored: set[int] = set()
+        self._verdicts: dict[int, str] = {}
         self._closed = False
         self._maker = os.getpid()
         self._end = weakref.finalize(owner, self.close)
@@ -233,6 +234,7 @@ class Watch:
         self._take_in()
         self._suspicion.forgive(rank)
         self._reported.pop(rank, None)
+        self._verdicts.pop(rank, None)
         self._raised.discard(rank)
         self._ignored.discard(rank)
         if self._excess and rank in self._excess[1]:
@@ -263,6 +265,31 @@ class Watch:
         self.source.watch(False)
         if self._log:
             self._log.close()
+
+    def _may_become_suspect(self) -> bool:
+        """Returns whether one more finite gradient can make this process's voter a suspect."""
+        return not self._closed and self._suspicion.is_near(self.voters.own)
+
+    def _suspect_ranks(self, since: int | None = None) -> list[int]:
+        """Returns the group ranks of all suspects, or of those that became one in step `since`."""
+        suspicion, machines = self._suspicion, self.voters.machines
+        records = [suspicion.record(row, machines[row], False) for row in suspicion.suspects()]
+        chosen = [record for record in records if since in (None, record.suspect_since)]
+        ranks = [record.member if self.voters.members else record.rank for record in chosen]
+        return [rank for rank in ranks if rank is not None]
+
+    def _new_suspects(self) -> list[int]:
+        """Returns the group ranks that the newest step made suspects. Waits for a CUDA device."""
+        self._take_in(all=True)
+        return [] if self._closed else self._suspect_ranks(self._suspicion.next_step - 1)
+
+    def _note_verdict(self, said: str, verdict: Mapping[str, Any]) -> None:
+        """Keeps the fields of a Verdict. A faulty device stays on record until it is released."""
+        row = verdict["rank"] // max(1, len(self.voters.members) // len(self.voters.machines))
+        if verdict["outcome"] != "healthy" and self._verdicts.get(row) != "device":
+            self._verdicts[row] = verdict["outcome"]
+        if self._log and not self._closed:
+            self._log.write("verdict", said=said, **verdict)
 
     def _no_suspicion(self) -> Suspicion:
         return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)
@@ -425,6 +452,8 @@ class Watch:
         record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
         if rank in self._reported:
             record = replace(record, reason=self._reported[rank].reason)
+        if rank in self._verdicts:
+            record = replace(record, verdict=self._verdicts[rank])
         witness = rank
         if self.voters.members:
             if record.member is None:

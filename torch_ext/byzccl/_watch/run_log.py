@@ -29,9 +29,9 @@ _PADDING = "\ufeff \t\r\n[,]"
 
 Entry = dict[str, Any]
 """One line of the log. `event` is its type: "start", "step", "suspect", "well" (no longer a
-suspect), "released", "exceeded" (too many suspects), "equal" (ranks that send the same gradient) or
-"healed". `time` is Unix time in seconds. NaN and infinity, which JSON lacks, are written as
-null."""
+suspect), "released", "exceeded" (too many suspects), "equal" (ranks that send the same gradient),
+"healed" or "verdict" (of a replay). `time` is Unix time in seconds. NaN and infinity, which JSON
+lacks, are written as null."""
 
 
 def _plain(value: Any) -> Any:

@@ -45,7 +45,7 @@ class RunView:
     step: int = 0
     """The newest step."""
     said: list[str] = field(default_factory=list)
-    """A line for each time that a rank became a suspect."""
+    """A line for each time that a rank became a suspect, and for each verdict of a replay."""
     exceeded: str = ""
     """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
@@ -72,6 +72,8 @@ class RunView:
             case "suspect":
                 state = "ignored" if self.policy == "ignore" else "suspect"
                 self.ranks[entry["rank"]].state = f"{state} since step {entry['step']}"
+                self.said.append(f"step {entry['step']}: {entry['said']}")
+            case "verdict" if entry["outcome"] != "healthy":
                 self.said.append(f"step {entry['step']}: {entry['said']}")
             case "exceeded":
                 self.exceeded = f"step {entry['step']}: {entry['said']}"

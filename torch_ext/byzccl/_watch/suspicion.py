@@ -141,6 +141,9 @@ class RankRecord:
     """The share of steps in which guarded_mean or clipped_mean treated it as an outlier."""
     enforced: bool = True
     """False under `enforce=False`. The two rates then say what the rule would have done."""
+    verdict: str = ""
+    """The outcome of its last replay that was not "healthy" (byzccl.Replay); empty if there is
+    none. "device" stays until the rank is released."""
 
     def __str__(self) -> str:
         machine = Machine(self.host, self.gpu)
@@ -331,6 +334,12 @@ class Suspicion:
     def since(self, rank: int) -> int | None:
         """Returns the step at which the rank became a suspect, or None if it is not one."""
         return self._books.ranks[rank].since
+
+    def is_near(self, rank: int) -> bool:
+        """Returns whether one more bad step with a finite gradient can make the rank a suspect."""
+        state = self._books.ranks[rank]
+        counts = (kind.history.bit_count() for kind in (state.frequent, state.rare, state.zeros))
+        return state.since is None and max(counts) + 1 >= self.limits.k
 
     def sight(self, rank: int) -> Sight:
         """Returns the observation of the rank in the last step."""

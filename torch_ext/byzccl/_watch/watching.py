@@ -109,6 +109,7 @@ def watch(
         limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
     )  # fmt: skip
     new._ignored |= old._ignored
+    new._verdicts |= old._verdicts
     finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
     measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
     new.source.measure(every, measuring)

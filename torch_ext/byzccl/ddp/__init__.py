@@ -78,6 +78,7 @@ class Robust:
         self.communicator = communicator
         self._rule = core_rule(rule)
         self._enforce = step.enforce
+        self._compress = compress
         self._assigned_error: tuple[int, BaseException | None] | None = None
         with _compatibility.injecting(tamper=tamper):
             tamper = injection.current().tamper
