@@ -3,40 +3,101 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, overload
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeAlias, overload
 
 import torch
 
 from byzccl import _C, report
 from byzccl._inputs import votes
 from byzccl._inputs.arguments import integer_of
-from byzccl._inputs.vectors import Entries, Stacked, Vector, stacked
+from byzccl._inputs.vectors import (
+    Entries,
+    Layers,
+    Vector,
+    Vectors,
+    client_names,
+    in_blocks,
+    stacked,
+)
 from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
-from byzccl.errors import called
+from byzccl.errors import InvalidArgument, called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
 
+_Tensors: TypeAlias = Vector | Sequence[Vector]
+_Dicts: TypeAlias = Entries | Sequence[Entries | None] | Mapping[Any, Entries | None]
+_Lists: TypeAlias = Sequence[Layers | None] | Mapping[Any, Layers | None]
 
-def _caller(
-    vectors: Stacked, own: int | None, step: int, previous: Any
-) -> tuple[int, int, torch.Tensor | None]:
-    return (
-        -1 if own is None else integer_of(own, "own"),
-        integer_of(step, "step"),
-        vectors.previous(previous),
-    )
+_MOST_REPORTED = 4096
+"""The most vectors of explain(), whose report has n * n distances."""
 
 
-def _votes(
-    vectors: Stacked, weights: Weights, participating: Participating, weight_cap: float
-) -> tuple[list[float] | None, list[int] | None, float]:
-    n = vectors.stack.shape[0] if vectors.stack.dim() > 0 else 0
-    return votes.of_vectors(n, weights, participating, weight_cap)
+class _Call(NamedTuple):
+    """The checked vectors and votes of one call."""
+
+    vectors: Vectors
+    own: int
+    counted: votes.Counted | tuple[()]
+    """It is empty for the defaults, because each argument of an operator costs a microsecond."""
+    present: Sequence[int]
+    """The indices of the participating vectors. It may be empty if the vectors are one tensor."""
+    taken: tuple[Sequence[int], int] | None = None
+    """If only the participating vectors were taken: their original indices, and the original n."""
+
+
+def _call(
+    stack: Any, own: int | None, weights: Weights, participating: Participating, cap: float | None
+) -> _Call:
+    index = -1 if own is None else integer_of(own, "own")
+    if weights is None and participating is None and cap == WEIGHT_CAP:
+        vectors = stacked(stack)
+        return _Call(vectors, index, (), range(len(vectors.parts[0])) if vectors.entries else ())
+    clients = client_names(stack)
+    is_list = clients is not None or isinstance(stack, (list, tuple))
+    if is_list:
+        n = len(stack)
+    else:
+        vectors = stacked(stack)
+        rows = vectors.parts[0]
+        n = 0 if isinstance(rows, torch.Tensor) and rows.dim() == 0 else len(rows)
+    some, there, cap = votes.of_vectors(n, weights, participating, cap, clients)
+    present = [i for i in (range(n) if there is None else there) if not some or some[i] != 0]
+    if is_list:
+        vectors = stacked(stack, present=present)
+    # Within the limit all vectors stay, so that the result has the bits of an all-reduce.
+    if n <= _C.most_vectors or not present:
+        return _Call(vectors, index, (some, there, cap), present)
+    index = present.index(index) if index in present else -1
+    counted = some and [some[i] for i in present], None, cap
+    return _Call(vectors.only(present), index, counted, range(len(present)), (present, n))
+
+
+def is_coordinate_wise(rule: RuleLike, n: int) -> bool:
+    """Returns whether the rule can combine each entry of n vectors without seeing the others."""
+    core = core_rule(rule)
+    try:
+        needs_distances, _ = core.plan(n)
+    except InvalidArgument:  # The call itself raises it, and lists the absent vectors.
+        return False
+    return not needs_distances and all(name not in ("clip", "arc") for name, _ in core.terms)
+
+
+def aggregate_rows(
+    rows: Sequence[torch.Tensor], rule: str, *arguments: object
+) -> tuple[torch.Tensor, list[float], int]:
+    """Combines n CPU tensors in place, with the arguments of torch.ops.byzccl.aggregate.
+
+    Returns the aggregate, the report's weights, and how many elements the rule has made NaN.
+    """
+    found: Any = called(torch.ops.byzccl._aggregate_rows, rows, rule, *arguments)
+    return found[0], found[1], found[2]
 
 
 @overload
 def aggregate(
-    stack: Vector | Sequence[Vector],
+    stack: _Tensors,
     rule: RuleLike,
     *,
     own: int | None = None,
@@ -44,11 +105,11 @@ def aggregate(
     previous: Vector | None = None,
     weights: Weights = None,
     participating: Participating = None,
-    weight_cap: float = WEIGHT_CAP,
+    weight_cap: float | None = WEIGHT_CAP,
 ) -> torch.Tensor: ...
 @overload
-def aggregate(
-    stack: Entries | Sequence[Entries],
+def aggregate(  # type: ignore[overload-overlap]  # only in a list of nothing but None
+    stack: _Dicts,
     rule: RuleLike,
     *,
     own: int | None = None,
@@ -56,19 +117,31 @@ def aggregate(
     previous: Entries | None = None,
     weights: Weights = None,
     participating: Participating = None,
-    weight_cap: float = WEIGHT_CAP,
+    weight_cap: float | None = WEIGHT_CAP,
 ) -> dict[str, torch.Tensor]: ...
+@overload
 def aggregate(
-    stack: Vector | Sequence[Vector] | Entries | Sequence[Entries],
+    stack: _Lists,
     rule: RuleLike,
     *,
     own: int | None = None,
     step: int = 0,
-    previous: Vector | Entries | None = None,
+    previous: Layers | None = None,
     weights: Weights = None,
     participating: Participating = None,
-    weight_cap: float = WEIGHT_CAP,
-) -> torch.Tensor | dict[str, torch.Tensor]:
+    weight_cap: float | None = WEIGHT_CAP,
+) -> list[torch.Tensor]: ...
+def aggregate(
+    stack: _Tensors | _Dicts | _Lists,
+    rule: RuleLike,
+    *,
+    own: int | None = None,
+    step: int = 0,
+    previous: Vector | Entries | Layers | None = None,
+    weights: Weights = None,
+    participating: Participating = None,
+    weight_cap: float | None = WEIGHT_CAP,
+) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Combines n vectors into one by `rule`.
 
     The result has the form of one vector. `stack` is one of
@@ -79,16 +152,23 @@ def aggregate(
       a tensor
     - a list of n dicts with the same keys, shapes and dtypes, such as state dicts, or one dict of
       stacks [n, ...], as torch.func.stack_module_state returns; the result is a dict
+    - a list of n lists of tensors or arrays, such as the layers of a model; the result is a list
+    - a dict of n such dicts or lists by client name; indices follow its order
 
-    All entries of a dict together are one vector, so there is one selection. If their dtypes
-    differ, the rule runs in the widest (torch.promote_types), and each entry is rounded to its own
-    dtype at the end. Integer entries, such as BatchNorm's num_batches_tracked, raise an error that
-    names them.
+    All entries of a dict or list together are one vector, so there is one selection. If their
+    dtypes differ, the rule runs in the widest (torch.promote_types), and each entry is rounded to
+    its own dtype at the end. An entry may be a numpy scalar. The rule does not see two kinds:
 
-    Tensors and arrays are read in place; lists and dicts are copied into one stack. They are
-    float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are data and
-    never raise. On a CUDA device the work is enqueued on the current stream, nothing synchronises,
-    and a CUDA graph may capture it.
+    - An integer or boolean entry, such as BatchNorm's num_batches_tracked, gets the lower median of
+      the participating vectors in each element.
+    - An entry with an infinity, such as an attention mask, is returned unchanged if it is equal in
+      more than half of them. This needs the CPU, and does not apply inside torch.compile.
+
+    Vectors are float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are
+    data and never raise. A stack is read in place. On the CPU, so are n contiguous tensors, and
+    entries under mean or a coordinate-wise rule; everything else is copied into one stack. On a
+    CUDA device the work is enqueued on the current stream, nothing synchronises, and a CUDA graph
+    may capture it.
 
     It works inside torch.compile. It has no gradient: a backward pass through it raises
     RuntimeError.
@@ -106,40 +186,46 @@ def aggregate(
         weights: [n], the number of samples or tokens that each vector averages. The rule selects
             without them; the result is the weighted mean of the selected vectors. A vector of
             weight 0 does not participate. Coordinate-wise rules and some others take no weights
-            (docs/rules.md, section 6).
-        participating: [n], False for a vector that the rule must ignore, whatever it contains. The
-            rule's bound applies to the number of participating vectors.
+            (docs/rules.md, section 6). With clients by name, it may be a dict by name.
+        participating: [n], False for a vector that the rule must ignore, whatever it contains; in a
+            list it may be None. The rule's bound and the limit of 256 apply to the number of
+            participating vectors. With clients by name, it may be a dict by name.
         weight_cap: caps each weight at this many times the lower median of all weights, so that a
-            false weight gains little.
+            false weight gains little. With None, mean gives the weighted mean of FedAvg.
     """
-    vectors = stacked(stack)
-    text = rule_text(rule)
-    caller = _caller(vectors, own, step, previous)
-    counted: tuple[object, ...] = ()  # each extra argument costs a microsecond in torch
-    if weights is not None or participating is not None or weight_cap != WEIGHT_CAP:
-        counted = _votes(vectors, weights, participating, weight_cap)
-    aggregate_op = torch.ops.byzccl.aggregate
-    return vectors.result(called(aggregate_op, vectors.stack, text, *caller, *counted))
+    vectors, index, counted, present, _ = _call(stack, own, weights, participating, weight_cap)
+    text, number, floats = rule_text(rule), integer_of(step, "step"), vectors.floats(present)
+    before, rows = vectors.previous(previous, floats), vectors.parts[0]
+    if floats.entries is None:
+        if isinstance(rows, list) and vectors.are_plain():
+            return aggregate_rows(rows, text, index, number, before, *counted)[0]
+    elif vectors.are_plain() and is_coordinate_wise(text, len(present)):
+
+        def combine(some: list[torch.Tensor]) -> torch.Tensor:
+            return aggregate_rows(some, text, index, number, None, *counted)[0]
+
+        dtype, parts = floats.widest(), zip(floats.entries, floats.parts, strict=True)
+        return vectors.result({e.key: in_blocks(combine, p, dtype) for e, p in parts}, present)
+    out = called(torch.ops.byzccl.aggregate, floats.stack, text, index, number, before, *counted)
+    return out if floats.entries is None else vectors.result(floats.split(out), present)
 
 
 @overload
-def pre_aggregate(
-    stack: Vector | Sequence[Vector], steps: StepsLike, *, step: int = 0
-) -> torch.Tensor: ...
+def pre_aggregate(stack: _Tensors, steps: StepsLike, *, step: int = 0) -> torch.Tensor: ...
 @overload
-def pre_aggregate(
-    stack: Entries | Sequence[Entries], steps: StepsLike, *, step: int = 0
+def pre_aggregate(  # type: ignore[overload-overlap]
+    stack: _Dicts, steps: StepsLike, *, step: int = 0
 ) -> dict[str, torch.Tensor]: ...
+@overload
+def pre_aggregate(stack: _Lists, steps: StepsLike, *, step: int = 0) -> list[torch.Tensor]: ...
 def pre_aggregate(
-    stack: Vector | Sequence[Vector] | Entries | Sequence[Entries],
-    steps: StepsLike,
-    *,
-    step: int = 0,
-) -> torch.Tensor | dict[str, torch.Tensor]:
+    stack: _Tensors | _Dicts | _Lists, steps: StepsLike, *, step: int = 0
+) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Applies pre-aggregations alone, such as "arc+nnm(f=2)", and returns their rows [m, ...].
 
     m is n, or the number of buckets. `stack` is as in aggregate(), on the CPU. Tensors and arrays
-    give a tensor [m, ...]; dicts give one dict of stacks [m, ...]. aggregate() takes either.
+    give a tensor [m, ...]; dicts give one dict of stacks [m, ...]. aggregate() takes either. Lists
+    of entries give a list of stacks [m, ...]. Entries that no rule sees are equal in all rows.
 
     `steps` is text, a pre-aggregation such as Nnm(f=2), or several, such as Arc() + Nnm(f=2):
     bucketing, clip or arc, nnm, in this order, each at most once. If f is not given, it is floor((n
@@ -157,33 +243,65 @@ def pre_aggregate(
     Raises InvalidArgument (a ValueError) for an unknown name, a rule, an n that violates a bound, a
     CUDA tensor, and whatever aggregate() rejects in `stack`.
     """
-    vectors = stacked(stack)
-    text = steps_text(steps)
-    number = integer_of(step, "step")
-    return vectors.rows(called(torch.ops.byzccl.pre_aggregate, vectors.stack, text, number))
+    vectors, _, _, present, _ = _call(stack, None, None, None, WEIGHT_CAP)
+    text, number, floats = steps_text(steps), integer_of(step, "step"), vectors.floats(present)
+    out = called(torch.ops.byzccl.pre_aggregate, floats.stack, text, number)
+    return out if floats.entries is None else vectors.result(floats.split(out), present, len(out))
 
 
 def explain(
-    stack: Vector | Sequence[Vector] | Entries | Sequence[Entries],
+    stack: _Tensors | _Dicts | _Lists,
     rule: RuleLike,
     *,
     own: int | None = None,
     step: int = 0,
-    previous: Vector | Entries | None = None,
+    previous: Vector | Entries | Layers | None = None,
     weights: Weights = None,
     participating: Participating = None,
-    weight_cap: float = WEIGHT_CAP,
+    weight_cap: float | None = WEIGHT_CAP,
 ) -> report.Report:
     """Reports what the rule decides about the n vectors of `stack`, without combining them.
 
     Arguments and errors are those of aggregate(), but with CudaError instead of RuntimeError. On a
     CUDA device the report stays there until you read one of its fields, which waits for the stream.
+    Lists and dicts are always copied into one stack. n is at most 4,096, of which 256 participate.
     """
-    vectors = stacked(stack)
-    core = core_rule(rule)
-    number, at, before = _caller(vectors, own, step, previous)
+    vectors, index, counted, present, taken = _call(stack, own, weights, participating, weight_cap)
+    if taken is not None and taken[1] > _MOST_REPORTED:
+        raise InvalidArgument(f"explain takes at most {_MOST_REPORTED} vectors, got {taken[1]}")
+    core, number, floats = core_rule(rule), integer_of(step, "step"), vectors.floats(present)
+    before, rows = vectors.previous(previous, floats), floats.stack.detach()
     if before is not None:
         before = before.detach()
-    some, there, cap = _votes(vectors, weights, participating, weight_cap)
-    found = _C.explain(vectors.stack.detach(), core, number, at, before, some or [], there, cap)
-    return report.later(found.read) if vectors.stack.is_cuda else report.read(found.read())
+    some, there, cap = counted or (None, None, WEIGHT_CAP)
+    found = _C.explain(rows, core, index, number, before, some or [], there, cap)
+    if taken is not None:
+        return _renumbered(report.read(found.read()), *taken)
+    return report.later(found.read) if rows.is_cuda else report.read(found.read())
+
+
+def _renumbered(found: report.Report, indices: Sequence[int], n: int) -> report.Report:
+    """Converts a report on the vectors with these indices to one on all n."""
+
+    def spread(values: torch.Tensor, other: float = math.nan) -> torch.Tensor:
+        if values.numel() == 0:
+            return values
+        places = torch.tensor(indices, device="cpu")
+        every = values.new_full([n] * values.dim(), other)
+        every[(places,) if values.dim() == 1 else (places[:, None], places)] = values
+        return every
+
+    def original(rows: tuple[int, ...]) -> tuple[int, ...]:
+        return tuple(indices[row] for row in rows)
+
+    found = replace(
+        found, n=n, participating=tuple(indices), weights=spread(found.weights, 0),
+        norms=spread(found.norms), zeros=original(found.zeros),
+    )  # fmt: skip
+    if found.rule.startswith("bucketing"):  # The other fields describe buckets.
+        return found
+    return replace(
+        found, scores=spread(found.scores), reach=spread(found.reach),
+        distances=spread(found.distances), broken=original(found.broken),
+        flagged=original(found.flagged),
+    )  # fmt: skip

@@ -1,16 +1,20 @@
 # SPDX-License-Identifier: MIT
 """The n vectors of aggregate() and explain(), in each form that they may have."""
 
+import dataclasses
+import math
 from collections import OrderedDict
 
 import numpy as np
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzccl
 
 RULES = ("krum(f=1)", "median", "nnm+geometric_median(f=1)")
 STACK = torch.randn(5, 3, 4, generator=torch.Generator().manual_seed(1))
+ONES = torch.ones(3)
 
 
 def model(seed: int) -> torch.nn.Module:
@@ -145,12 +149,145 @@ def test_every_form_compiles(backend):
         torch.testing.assert_close(result, wanted)
 
 
+@pytest.mark.parametrize("rule", [*RULES, "bucketing(s=2)+median", "clip(tau=1)+mean", "mean"])
+def test_state_dicts_as_people_have_them(rule):
+    """Client 0 lies in every entry that the rule does not see."""
+    mask = torch.nn.Transformer.generate_square_subsequent_mask(3)
+    states = [model(seed).state_dict() for seed in range(6)]
+    plain = [floats(state) | {"scale": torch.tensor(k / 2)} for k, state in enumerate(states)]
+    for k, state in enumerate(states):
+        state["1.num_batches_tracked"].fill_(2**60 + k if k else 2**62)
+        state["scale"], state["count"] = np.float32(k / 2), np.uint16(7 if k else 60_000)
+        state["mask"], state["flags"] = mask if k else mask.T, torch.tensor([k > 0, k == 0, k > 2])
+    out, wanted = byzccl.aggregate(states, rule), byzccl.aggregate(plain, rule)
+    assert list(out) == list(states[0])
+    wanted |= {
+        "1.num_batches_tracked": torch.tensor(2**60 + 3),
+        "count": torch.tensor(7, dtype=torch.uint16),
+        "mask": mask,
+        "flags": torch.tensor([True, False, False]),
+    }
+    torch.testing.assert_close(out, wanted, rtol=0, atol=0)
+    assert out["mask"].data_ptr() != mask.data_ptr()
+    assert torch.equal(byzccl.explain(states, rule).scores, byzccl.explain(plain, rule).scores)
+    again = byzccl.aggregate(states, "centered_clipping(tau=1)", previous=out)
+    before = {key: out[key] for key in plain[0]}
+    wanted |= byzccl.aggregate(plain, "centered_clipping(tau=1)", previous=before)
+    torch.testing.assert_close(again, wanted, rtol=0, atol=0)
+    rows = byzccl.pre_aggregate(states, "bucketing(s=3)")
+    assert torch.equal(rows["mask"], mask.expand(2, 3, 3)) and rows["count"].tolist() == [7, 7]
+
+
+def test_an_infinity_without_a_majority_is_data():
+    rows = [{"w": ONES, "x": torch.tensor(math.inf if k < 3 else 1.0)} for k in range(6)]
+    assert byzccl.explain(rows, "krum(f=1)").failed
+    assert byzccl.explain(rows[2:], "mda(f=1)").broken == (0,)
+    out = byzccl.aggregate(rows, "mda(f=1)", participating=[True] * 5 + [False])
+    assert out["x"] == math.inf and torch.equal(out["w"], ONES)
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_lists_of_layers_and_clients_by_name(rule):
+    states = [model(seed).state_dict() for seed in range(5)]
+    layers = [[value.numpy() for value in state.values()] for state in states]
+    wanted = byzccl.aggregate(states, rule)
+    for given, result in [
+        (layers, list(wanted.values())),
+        (dict(zip("edcba", states, strict=True)), wanted),
+        (dict(enumerate(layers)), list(wanted.values())),
+    ]:
+        torch.testing.assert_close(byzccl.aggregate(given, rule), result, rtol=0, atol=0)
+        assert torch.equal(byzccl.explain(given, rule).scores, byzccl.explain(states, rule).scores)
+
+
+def test_weights_by_name_without_a_cap_are_those_of_fedavg():
+    clients = {"a": [ONES], "late": None, "b": [2 * ONES], "c": [4 * ONES]}
+    weights = {"c": 94, "b": 1, "a": 5, "late": 0, "not sampled": 1}
+    (out,) = byzccl.aggregate(clients, "mean", weights=weights, weight_cap=None)
+    torch.testing.assert_close(out, 3.83 * ONES)
+    shares = byzccl.explain(clients, "mean", weights=weights, weight_cap=None).weights
+    assert shares.tolist() == pytest.approx([0.05, 0, 0.01, 0.94])
+    (capped,) = byzccl.aggregate(clients, "mean", weights=weights)
+    torch.testing.assert_close(capped, 47 / 16 * ONES)
+    with pytest.raises(byzccl.InvalidArgument, match="participating has no entry for 'late'"):
+        byzccl.aggregate(clients, "mean", participating={"a": True})
+
+
+@pytest.mark.parametrize("absent", [None, {}, {"w": ONES}, "text"], ids=repr)
+def test_a_client_that_does_not_participate_is_not_looked_at(absent):
+    good = [{"w": torch.full((2,), float(k)), "n": torch.tensor(k)} for k in range(3)]
+    there = [False, True, True, True, False]
+    out = byzccl.aggregate([absent, *good, absent], "median", participating=there)
+    assert out["w"].tolist() == [1, 1] and out["n"] == 1
+    rows = [absent, *(state["w"] for state in good), absent]
+    assert byzccl.aggregate(rows, "median", participating=there).tolist() == [1, 1]
+    assert byzccl.explain(rows, "mda(f=1)", participating=there).participating == (1, 2, 3)
+
+
+@pytest.mark.parametrize("rule", ["clipped_mean(f=1)", "bucketing(s=2)+mda(f=1)", "monna(f=1)"])
+def test_only_participants_count_against_the_limit(rule):
+    """A report on 1,000 vectors is that on the first 20, which hold all participants, extended."""
+    x = torch.randn(1000, 3, generator=torch.Generator().manual_seed(0))
+    x[4], x[6] = 1e9, 0
+    there = [k < 20 and k % 2 == 0 for k in range(1000)]
+    few = {"rule": rule, "own": 8, "participating": there[:20]}
+    many = few | {"participating": there}
+    for given in (x, list(x)):
+        assert torch.equal(byzccl.aggregate(given, **many), byzccl.aggregate(x[:20], **few))
+    assert torch.equal(byzccl.aggregate({"x": x}, **many)["x"], byzccl.aggregate(x[:20], **few))
+    got, wanted = byzccl.explain(x, **many), byzccl.explain(x[:20], **few)
+    assert got.n == len(got.weights) == 1000 and not got.weights[20:].any()
+    for field in {field.name for field in dataclasses.fields(got)} - {"n", "phases"}:
+        mine, theirs = getattr(got, field), getattr(wanted, field)
+        if isinstance(mine, torch.Tensor):
+            mine = mine[(slice(20),) * mine.dim()]
+            torch.testing.assert_close(mine, theirs, rtol=0, atol=0, equal_nan=True)
+        else:
+            assert mine == theirs, field
+    with pytest.raises(byzccl.InvalidArgument, match=r"n must be in \[1, 256\], got n = 257"):
+        byzccl.aggregate(x, rule, participating=[k < 257 for k in range(1000)])
+    with pytest.raises(byzccl.InvalidArgument, match="at most 4096 vectors, got 5000"):
+        byzccl.explain(x.repeat(5, 1), rule, participating=there * 5)
+
+
+@pytest.mark.parametrize(
+    ("rule", "form", "most"),
+    [("median", dict, 0.1), ("krum(f=1)", list, 0.1), ("krum(f=1)", dict, 2.1)],
+)
+def test_clients_are_read_in_place_or_copied_once(rule, form, most):
+    """No allocation exceeds `most` times the input. One float32 entry doubles the copy's width."""
+    n, d = 20, 400_000
+    rows = list(torch.randn(n, d, generator=torch.Generator().manual_seed(0)).bfloat16())
+    given = rows if form is list else [{"w": row, "b": row[:1].float()} for row in rows]
+    sizes = []
+
+    class Allocations(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
+            made = operator(*arguments, **keywords or {})
+            if not operator.is_view:
+                sizes.append(getattr(made[0] if isinstance(made, tuple) else made, "nbytes", 0))
+            return made
+
+    with Allocations():
+        out = byzccl.aggregate(given, rule)
+    assert 2 * d <= max(sizes) <= most * 2 * n * d
+    if form is dict:
+        wanted = byzccl.aggregate(torch.stack([flat(row) for row in given]), rule)
+        assert torch.equal(out["w"], wanted[:-1].bfloat16())
+
+
+def test_a_backward_pass_through_clients_that_were_read_in_place_raises():
+    rows = [torch.ones(3, requires_grad=True) for _ in range(3)]
+    out = byzccl.aggregate(rows, "median") + rows[0]
+    with pytest.raises(RuntimeError, match="not implemented"):
+        out.sum().backward()
+
+
 class Wide:
     def __repr__(self) -> str:
         return "9" * 100_000
 
 
-ONES = torch.ones(3)
 ROW = {"w": torch.ones(2, 2), "b": torch.ones(2)}
 LONG = "k" * 100_000
 MISTAKES = [
@@ -159,7 +296,11 @@ MISTAKES = [
     ("text", r"stack must be .*, got str"),
     (Wide(), r"stack must be .*, got .*Wide"),
     (iter([ONES]), r"stack must be .*, got list_iterator"),
-    ([[1.0] * 50_000] * 3, r"stack\[0\] must be a tensor or an array, got list"),
+    ([[1.0] * 50_000] * 3, r"stack\[0\]\[0\] must be a tensor or an array, got float"),
+    ([[ONES], [ONES, ONES]], r"stack\[1\]\[1\] is an entry that the first list lacks"),
+    ([[ONES, ONES], [ONES]], r"stack\[1\]\[1\] is missing"),
+    ([[ONES], ROW], r"stack\[1\] must be a list, as stack\[0\] is, got dict"),
+    ({"a": ROW, "b": {**ROW, "b": ONES}}, r'stack\["b"\]\["b"\] must have the shape'),
     ([], "at least one vector, got an empty list"),
     ((), "at least one vector, got an empty tuple"),
     ([ONES, None], r"stack\[1\] must be a tensor or an array, got None"),
@@ -188,13 +329,13 @@ MISTAKES = [
     ([ROW, {**ROW, "b": ROW["b"].to("meta")}], r'stack\[1\]\["b"\] must be on the device of'),
     ([{**ROW, "b": [1.0] * 50_000}], r'stack\[0\]\["b"\] must be a tensor or an array, got list'),
     ([{**ROW, "b": torch.ones(2).to_sparse()}], r'\["b"\] must be dense'),
-    ([{**ROW, "n": torch.tensor(3)}], r'stack\[0\]\["n"\] must be float32.*, got torch.int64'),
-    ([model(0).state_dict()] * 3, r'\["1.num_batches_tracked"\] must be float32.*torch.int64'),
-    ([{LONG: torch.tensor(3)}], r'\["kkkk'),
+    ([{**ROW, "z": torch.tensor(3j)}], r'stack\[0\]\["z"\] must be float32.*, got torch.complex64'),
+    ([{"n": torch.tensor(3)}], "must have an entry of floating-point numbers"),
+    ([{LONG: torch.tensor(3j)}], r'\["kkkk'),
     ({"w": torch.ones(3, 2), "b": torch.ones(2)}, r'stack\["b"\] must be \[n, ...\]'),
     ({"w": torch.tensor(1.0)}, r'stack\["w"\] must be \[n, ...\]'),
     ({"w": torch.ones(0, 2)}, "n = 0"),
-    ({"w": {"v": ONES}}, r'stack\["w"\] must be a tensor or an array, got dict'),
+    ({"v": ONES, "w": {"v": ONES}}, r'stack\["w"\] must be a tensor or an array, got dict'),
 ]
 
 

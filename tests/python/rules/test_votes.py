@@ -61,7 +61,7 @@ def test_mistakes():
         ({"weights": [1, 2, 3, 4, 5, "6"]}, "a weight must be a number, got str"),
         ({"weights": [1, 2, 3, 4, 5, -6]}, "finite and not negative, got -6"),
         ({"weights": WEIGHTS, "weight_cap": 0.5}, "weight_cap must be finite and at least 1"),
-        ({"weights": WEIGHTS, "weight_cap": None}, "weight_cap must be a number, got None"),
+        ({"weights": WEIGHTS, "weight_cap": "2"}, "weight_cap must be a number, got str"),
         ({"participating": [1, 0, 1, 1, 1, 1]}, "participating must be True or False, got int"),
         ({"participating": [False] * 6}, "not participating: 0, 1, 2, 3, 4, 5"),
     ):

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""Converts the caller's n vectors, in any supported form, to one stack [n, ...]."""
+"""Checks the caller's n vectors, in any supported form, and gives results the same form."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import torch
@@ -24,79 +25,212 @@ class Array(Protocol):
 Vector: TypeAlias = torch.Tensor | Array
 Entries: TypeAlias = Mapping[str, Vector]
 """The named parts of one vector, as in a state dict, or of all n, each stacked as [n, ...]."""
+Layers: TypeAlias = Sequence[Vector]
+"""The parts of one vector, as a list."""
+Rows: TypeAlias = torch.Tensor | list[torch.Tensor]
+"""One part of all n vectors: a stack [n, ...], or n tensors."""
 
-_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+_FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+_INTEGERS = (
+    torch.bool, torch.int8, torch.int16, torch.int32, torch.int64,
+    torch.uint8, torch.uint16, torch.uint32, torch.uint64,
+)  # fmt: skip
+_BLOCK = 1 << 19
+"""The number of elements, over all vectors, that are converted to another dtype at a time."""
 
 
 class Entry(NamedTuple):
-    """One named part of a vector."""
+    """One part of a vector."""
 
     key: Any
     shape: torch.Size
     dtype: torch.dtype
 
 
-class Stacked(NamedTuple):
-    """The vectors as one tensor, and the form of their aggregate."""
+class Vectors(NamedTuple):
+    """The checked vectors. Their elements are still where the caller has them."""
 
-    stack: torch.Tensor
-    """The vectors, as [n, ...]."""
-    entries: tuple[Entry, ...] | None
-    """The parts of a row, in order, if the vectors were dicts; otherwise None."""
+    parts: list[Rows]
+    """The rows of each entry, or of the whole vectors if those have no entries."""
+    entries: tuple[Entry, ...] | None = None
+    is_list: bool = False
+    """Whether each vector is a list of its entries, rather than a dict."""
 
-    def previous(self, given: object) -> torch.Tensor | None:
-        """Converts the previous output, which has the form of the aggregate, to one tensor."""
+    @property
+    def stack(self) -> torch.Tensor:
+        """The vectors as [n, ...]. It is a copy, unless the caller gave one tensor."""
+        first = self.parts[0]
+        if self.entries is None:
+            return first if isinstance(first, torch.Tensor) else torch.stack(first)
+        n, dtype = len(first), self.widest()
+        if isinstance(first, torch.Tensor):
+            stacks = [rows for rows in self.parts if isinstance(rows, torch.Tensor)]
+            return torch.cat([rows.reshape(n, -1) for rows in stacks], 1).to(dtype)
+        pieces = [rows[i].reshape(-1) for i in range(n) for rows in self.parts]
+        return torch.cat(pieces).to(dtype).view(n, -1)
+
+    def widest(self) -> torch.dtype:
+        """Returns the promoted dtype of the entries."""
+        dtype = torch.bool
+        for entry in self.entries or ():
+            dtype = torch.promote_types(dtype, entry.dtype)
+        return dtype
+
+    def are_plain(self) -> bool:
+        """Returns whether the elements are in host memory, and no graph is being traced."""
+        if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
+            return False
+        first = self.parts[0] if isinstance(self.parts[0], torch.Tensor) else self.parts[0][0]
+        return type(first) in (torch.Tensor, torch.nn.Parameter) and first.is_cpu
+
+    def only(self, indices: Sequence[int]) -> Vectors:
+        """Returns the vectors with these indices."""
+        parts: list[Rows] = [[rows[i] for i in indices] for rows in self.parts]
+        return Vectors(parts, self.entries, self.is_list)
+
+    def floats(self, present: Sequence[int] = ()) -> Vectors:
+        """Returns the entries that a rule sees: those that are neither integers nor constants.
+
+        Constants are looked for among the vectors of `present`.
+        """
+        if self.entries is None:
+            return self
+        kept = [k for k, entry in enumerate(self.entries) if entry.dtype in _FLOATS]
+        if not kept:
+            raise InvalidArgument("the vectors must have an entry of floating-point numbers")
+        if present and self.are_plain():
+            varying = [k for k in kept if _constant([self.parts[k][i] for i in present]) is None]
+            kept = varying or kept
+        entries = tuple(self.entries[k] for k in kept)
+        return Vectors([self.parts[k] for k in kept], entries, self.is_list)
+
+    def previous(self, given: object, floats: Vectors) -> torch.Tensor | None:
+        """Converts the previous output, which has the form of a vector, to a row of `floats`."""
         if given is None:
             return None
         if self.entries is None:
             return _tensor(given, "previous")
-        if not isinstance(given, Mapping):
-            raise InvalidArgument(
-                f"previous must be a dict, as the vectors are, got {type_name(given)}"
-            )
-        values = _values(given, self.entries, "previous")
-        return torch.cat([value.reshape(-1).to(self.stack.dtype) for value in values])
+        values = _values(given, self, "previous", "the vectors are")
+        by_key = {entry.key: value for entry, value in zip(self.entries, values, strict=True)}
+        pieces = [by_key[entry.key].reshape(-1) for entry in floats.entries or ()]
+        return torch.cat(pieces).to(floats.widest())
 
-    def result(self, aggregate: torch.Tensor) -> torch.Tensor | dict[str, torch.Tensor]:
-        """Converts the aggregate to the form of the input vectors."""
-        if self.entries is None:
-            return aggregate
-        parts = aggregate.split([entry.shape.numel() for entry in self.entries])
-        return {  # each entry gets its own storage
-            entry.key: part.reshape(entry.shape).to(entry.dtype, copy=True)
-            for entry, part in zip(self.entries, parts, strict=True)
+    def split(self, flat: torch.Tensor) -> dict[Any, torch.Tensor]:
+        """Splits [d] or [m, d] into the entries, by key. Each gets its own storage."""
+        entries = self.entries or ()
+        pieces = flat.split([entry.shape.numel() for entry in entries], -1)
+        return {
+            entry.key: piece.reshape((*flat.shape[:-1], *entry.shape)).to(entry.dtype, copy=True)
+            for entry, piece in zip(entries, pieces, strict=True)
         }
 
-    def rows(self, made: torch.Tensor) -> torch.Tensor | dict[str, torch.Tensor]:
-        """Converts rows [m, ...] to one dict of stacks [m, ...] if the vectors were dicts."""
-        if self.entries is None:
-            return made
-        parts = made.split([entry.shape.numel() for entry in self.entries], 1)
-        return {  # each entry gets its own storage
-            entry.key: part.reshape(len(made), *entry.shape).to(entry.dtype, copy=True)
-            for entry, part in zip(self.entries, parts, strict=True)
-        }
+    def result(
+        self, made: Mapping[Any, torch.Tensor], present: Sequence[int], m: int | None = None
+    ) -> dict[Any, torch.Tensor] | list[torch.Tensor]:
+        """Adds the integers and constants to the entries that a rule has `made`, `m` times each."""
+        values = {}
+        for entry, rows in zip(self.entries or (), self.parts, strict=True):
+            value = made.get(entry.key)
+            if value is None:
+                value = _without_rule([rows[i] for i in present])
+                value = value if m is None else torch.stack([value] * m)
+            values[entry.key] = value
+        return list(values.values()) if self.is_list else values
 
 
-def stacked(given: object, name: str = "stack", *, dicts: bool = True) -> Stacked:
-    """Returns the caller's vectors as one stack. Lists and dicts are copied, and a tensor is not.
+def in_blocks(
+    combine: Callable[[list[torch.Tensor]], torch.Tensor], rows: Rows, dtype: torch.dtype
+) -> torch.Tensor:
+    """Applies a coordinate-wise function to the rows in `dtype`, and rounds the result to theirs.
 
-    Raises InvalidArgument. The message names the wrong vector and entry, but prints no values.
+    Rows of another dtype are converted a block at a time.
     """
-    if isinstance(given, Mapping) and dicts:
-        return _of_stacks(given, name)
-    if not isinstance(given, (list, tuple)):
-        return Stacked(_tensor(given, name, _FORMS if dicts else _FORMS_WITHOUT_DICTS), None)
-    if not given:
+    rows = list(rows)
+    if rows[0].dtype == dtype:
+        return combine(rows)
+    blocks = [row.reshape(-1).split(max(1, _BLOCK // len(rows))) for row in rows]
+    made = [
+        combine([row[k].to(dtype) for row in blocks]).to(rows[0].dtype)
+        for k in range(len(blocks[0]))
+    ]
+    return torch.cat(made).view(rows[0].shape)
+
+
+def lower_median(rows: Rows) -> torch.Tensor:
+    """Combines integers or booleans. Each element of the result is one that a row has."""
+    return in_blocks(lambda some: torch.stack(some).median(0).values, rows, torch.int64)
+
+
+def _constant(rows: list[torch.Tensor]) -> torch.Tensor | None:
+    """Returns the row that has an infinity and is shared by more than half of all, if any.
+
+    A majority suffices, so that one client cannot make the others' masks count as broken.
+    """
+    candidate, lead = rows[0], 0  # This is the majority vote of Boyer and Moore.
+    for row in rows:
+        if lead == 0:
+            candidate, lead = row, 1
+        else:
+            lead += 1 if torch.equal(row, candidate) else -1
+    if lead == 0 or not candidate.isinf().any():
+        return None
+    return candidate if 2 * sum(torch.equal(row, candidate) for row in rows) > len(rows) else None
+
+
+def _without_rule(rows: list[torch.Tensor]) -> torch.Tensor:
+    if rows[0].dtype in _INTEGERS:
+        return lower_median(rows)
+    constant = _constant(rows)
+    assert constant is not None  # floats() leaves out no other entry
+    return constant.detach().clone()
+
+
+def client_names(given: object) -> list[Any] | None:
+    """Returns the keys of a dict of vectors by client name; None for any other form."""
+    if isinstance(given, Mapping):
+        for value in given.values():
+            if isinstance(value, (Mapping, list, tuple)):
+                return list(given)
+    return None
+
+
+def stacked(
+    given: Any, name: str = "stack", *, dicts: bool = True, present: Sequence[int] = ()
+) -> Vectors:
+    """Checks the caller's vectors. Without `dicts`, they cannot have entries.
+
+    If `present` has indices, the other vectors of a list are not looked at; one that is present
+    stands in for them. Raises InvalidArgument. The message names the wrong vector and entry, but
+    prints no values.
+    """
+    if isinstance(given, (list, tuple)):
+        keys: Sequence[Any] = range(len(given))
+    elif isinstance(given, Mapping) and dicts:
+        keys = client_names(given) or ()
+        if not keys:
+            return _of_stacks(given, name)
+    else:
+        return Vectors([_tensor(given, name, _FORMS if dicts else _FORMS_WITHOUT_DICTS)])
+    if not keys:
         raise InvalidArgument(
             f"{name} must have at least one vector, got an empty {type_name(given)}"
         )
-    if isinstance(given[0], Mapping) and dicts:
-        return _of_dicts(given, name)
-    vectors = [_tensor(vector, f"{name}[{i}]") for i, vector in enumerate(given)]
-    for i, vector in enumerate(vectors):
-        _check_like(vector, vectors[0], f"{name}[{i}]", f"{name}[0]")
-    return Stacked(torch.stack(vectors), None)
+    named = {i: (given[keys[i]], _item(name, keys[i])) for i in present or range(len(keys))}
+    first, first_name = next(iter(named.values()))
+    if dicts and isinstance(first, (Mapping, list, tuple)):
+        form = _form(first, first_name)
+        rows = {i: _values(v, form, where, f"{first_name} is") for i, (v, where) in named.items()}
+    else:
+        form, first = Vectors([]), _tensor(_array_of_scalar(first), first_name)
+        rows = {i: [_like(v, first, where, first_name)] for i, (v, where) in named.items()}
+    stand_in = next(iter(rows.values()))
+    every = [rows.get(i, stand_in) for i in range(len(keys))]
+    parts: list[Rows] = [[row[k] for row in every] for k in range(len(stand_in))]
+    for entry, part in zip(form.entries or (), parts, strict=False):
+        for i, (_, where) in named.items():
+            if part[i].device != stand_in[0].device:
+                raise _wrong_device(_item(where, entry.key), part[i], stand_in[0])
+    return Vectors(parts, form.entries, form.is_list)
 
 
 _VECTOR = "a tensor or an array"
@@ -128,14 +262,25 @@ def _of_numpy(numpy: Any, array: Any, name: str) -> torch.Tensor:
         raise InvalidArgument(f"{name} must be an array without a mask, got {type_name(array)}")
     if array.dtype.kind not in "fiub":
         raise InvalidArgument(f"{name} must be an array of floats, got {array.dtype.name}")
-    # torch takes neither foreign byte order nor negative strides, and warns of read-only memory.
-    plain = array.dtype.isnative and array.flags.writeable and min((0, *array.strides)) == 0
-    if not plain:
+    if not array.dtype.isnative or min((0, *array.strides)) < 0:  # torch takes neither
         array = numpy.array(array, dtype=array.dtype.newbyteorder("="), order="C", subok=False)
+    elif (
+        not array.flags.writeable
+    ):  # torch warns of read-only memory, although nothing writes to it
+        interface = array.__array_interface__
+        writable = interface | {"data": (interface["data"][0], False)}
+        array = numpy.asarray(SimpleNamespace(owner=array, __array_interface__=writable))
     return torch.from_numpy(array)
 
 
-def _check_like(value: torch.Tensor, first: torch.Tensor, name: str, first_name: str) -> None:
+def _array_of_scalar(value: Any) -> object:
+    numpy = sys.modules.get("numpy")
+    return numpy.asarray(value) if numpy is not None and isinstance(value, numpy.generic) else value
+
+
+def _like(given: object, first: torch.Tensor, name: str, first_name: str) -> torch.Tensor:
+    """Returns a vector as a tensor, checked against the first one."""
+    value = _tensor(_array_of_scalar(given), name)
     for what in ("dtype", "device", "shape"):
         mine, wanted = getattr(value, what), getattr(first, what)
         if mine != wanted:
@@ -145,92 +290,75 @@ def _check_like(value: torch.Tensor, first: torch.Tensor, name: str, first_name:
                 f"{name} must have the {what} of {first_name}, {shortened(str(wanted))}, "
                 f"got {shortened(str(mine))}"
             )
+    return value
 
 
-def _entry_name(name: str, key: object) -> str:
-    said = key if isinstance(key, str) else type_name(key)
-    return f'{name}["{shortened(said)}"]'
+def _item(name: str, key: object) -> str:
+    if isinstance(key, int) and abs(key) < 10**30:
+        return f"{name}[{key}]"
+    return f'{name}["{shortened(key if isinstance(key, str) else type_name(key))}"]'
+
+
+def _wrong_device(name: str, value: torch.Tensor, first: torch.Tensor) -> InvalidArgument:
+    return InvalidArgument(
+        f"{name} must be on the device of the first entry, {first.device}, is on {value.device}"
+    )
 
 
 def _entry(value: object, name: str) -> torch.Tensor:
-    """Returns one entry of a dict as a tensor. It must be dense and have a supported dtype."""
-    tensor = _tensor(value, name)
-    if tensor.dtype not in _DTYPES:
+    """Returns one entry as a tensor. It must be dense and have a supported dtype."""
+    tensor = _tensor(_array_of_scalar(value), name)
+    if tensor.dtype not in _FLOATS and tensor.dtype not in _INTEGERS:
         raise InvalidArgument(
-            f"{name} must be float32, float16, bfloat16 or float64, got {tensor.dtype}: leave out "
-            "what is not reduced, such as counters"
+            f"{name} must be float32, float16, bfloat16, float64, an integer type or bool, got "
+            f"{tensor.dtype}"
         )
     return tensor
 
 
-def _values(given: Mapping[Any, object], entries: Sequence[Entry], name: str) -> list[torch.Tensor]:
-    """Returns the values of one dict in the order of `entries`, checked against `entries`."""
+def _form(first: Mapping[Any, object] | Sequence[object], name: str) -> Vectors:
+    """Returns the entries of one vector, without any rows."""
+    if not first:
+        raise InvalidArgument(
+            f"{name} must have at least one entry, got an empty {type_name(first)}"
+        )
+    items = first.items() if isinstance(first, Mapping) else enumerate(first)
+    tensors = [(key, _entry(value, _item(name, key))) for key, value in items]
+    entries = tuple(Entry(key, tensor.shape, tensor.dtype) for key, tensor in tensors)
+    return Vectors([], entries, not isinstance(first, Mapping))
+
+
+def _values(given: Any, form: Vectors, name: str, example: str) -> list[torch.Tensor]:
+    """Returns the entries of one vector in the order of `form`, checked against `form`."""
+    entries, kind = form.entries or (), "list" if form.is_list else "dict"
+    if not isinstance(given, (list, tuple) if form.is_list else Mapping):
+        raise InvalidArgument(f"{name} must be a {kind}, as {example}, got {type_name(given)}")
+    given = dict(enumerate(given)) if form.is_list else given
     for entry in entries:
         if entry.key not in given:
-            raise InvalidArgument(f"{_entry_name(name, entry.key)} is missing")
+            raise InvalidArgument(f"{_item(name, entry.key)} is missing")
     if len(given) > len(entries):
         known = {entry.key for entry in entries}
         other = next(key for key in given if key not in known)
-        raise InvalidArgument(f"{_entry_name(name, other)} is an entry that the first dict lacks")
+        raise InvalidArgument(f"{_item(name, other)} is an entry that the first {kind} lacks")
     values = []
     for entry in entries:
-        where = _entry_name(name, entry.key)
+        where = _item(name, entry.key)
         value = _entry(given[entry.key], where)
-        for what, mine, wanted in (
-            ("dtype", value.dtype, entry.dtype),
-            ("shape", tuple(value.shape), tuple(entry.shape)),
-        ):
-            if mine != wanted:
-                raise InvalidArgument(
-                    f"{where} must have the {what} {shortened(str(wanted))}, "
-                    f"got {shortened(str(mine))}"
-                )
+        if value.dtype != entry.dtype:
+            raise InvalidArgument(f"{where} must have the dtype {entry.dtype}, got {value.dtype}")
+        if value.shape != entry.shape:
+            wanted, got = (shortened(str(tuple(shape))) for shape in (entry.shape, value.shape))
+            raise InvalidArgument(f"{where} must have the shape {wanted}, got {got}")
         values.append(value)
     return values
 
 
-def _widest(tensors: Sequence[torch.Tensor], names: Sequence[str]) -> torch.dtype:
-    """Returns the promoted dtype of the tensors. Raises InvalidArgument if their devices differ."""
-    widest = tensors[0].dtype
-    for tensor, name in zip(tensors, names, strict=True):
-        if tensor.device != tensors[0].device:
-            raise InvalidArgument(
-                f"{name} must be on the device of {names[0]}, {tensors[0].device}, "
-                f"is on {tensor.device}"
-            )
-        widest = torch.promote_types(widest, tensor.dtype)
-    return widest
-
-
-def _of_dicts(given: Sequence[object], name: str) -> Stacked:
-    """Stacks n dicts with matching entries, such as state dicts."""
-    first = given[0]
-    assert isinstance(first, Mapping)
-    if not first:
-        raise InvalidArgument(f"{name}[0] must have at least one entry, got an empty dict")
-    entries = tuple(
-        Entry(key, tensor.shape, tensor.dtype)
-        for key, value in first.items()
-        for tensor in [_entry(value, _entry_name(f"{name}[0]", key))]
-    )
-    pieces, names = [], []
-    for i, row in enumerate(given):
-        if not isinstance(row, Mapping):
-            raise InvalidArgument(
-                f"{name}[{i}] must be a dict, as {name}[0] is, got {type_name(row)}"
-            )
-        pieces += _values(row, entries, f"{name}[{i}]")
-        names += [_entry_name(f"{name}[{i}]", entry.key) for entry in entries]
-    widest = _widest(pieces, names)
-    rows = torch.cat([piece.reshape(-1).to(widest) for piece in pieces])
-    return Stacked(rows.view(len(given), -1), entries)
-
-
-def _of_stacks(given: Mapping[Any, object], name: str) -> Stacked:
-    """Joins one dict of stacks [n, ...], as from torch.func.stack_module_state, into one stack."""
+def _of_stacks(given: Mapping[Any, object], name: str) -> Vectors:
+    """Checks one dict of stacks [n, ...], as from torch.func.stack_module_state."""
     if not given:
         raise InvalidArgument(f"{name} must have at least one entry, got an empty dict")
-    names = [_entry_name(name, key) for key in given]
+    names = [_item(name, key) for key in given]
     stacks = [_entry(value, where) for where, value in zip(names, given.values(), strict=True)]
     for stack, where in zip(stacks, names, strict=True):
         if stack.dim() < 1 or stack.shape[0] != stacks[0].shape[:1].numel():
@@ -238,11 +366,11 @@ def _of_stacks(given: Mapping[Any, object], name: str) -> Stacked:
                 f"{where} must be [n, ...] with the n of the first entry, "
                 f"got the shape {shortened(str(tuple(stack.shape)))}"
             )
-    n = stacks[0].shape[0]
-    if n == 0:
+        if stack.device != stacks[0].device:
+            raise _wrong_device(where, stack, stacks[0])
+    if stacks[0].shape[0] == 0:
         raise InvalidArgument(f"{names[0]} must be [n, ...] with n >= 1, got n = 0")
     entries = tuple(
         Entry(key, stack.shape[1:], stack.dtype) for key, stack in zip(given, stacks, strict=True)
     )
-    widest = _widest(stacks, names)
-    return Stacked(torch.cat([stack.reshape(n, -1).to(widest) for stack in stacks], 1), entries)
+    return Vectors([*stacks], entries)

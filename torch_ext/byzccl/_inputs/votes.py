@@ -3,20 +3,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any, TypeAlias
 
 import torch
 
-from byzccl._inputs.arguments import type_name
+from byzccl._inputs.arguments import shortened, type_name
 from byzccl.errors import InvalidArgument
 
 WEIGHT_CAP = 2.0
 """By default each weight is capped at this many times the lower median of all weights."""
 
-Weights: TypeAlias = Sequence[float] | torch.Tensor | None
-Participating: TypeAlias = Sequence[bool] | torch.Tensor | None
+NO_CAP = 1e100
+"""This stands for `weight_cap=None`. No real weight reaches it, and sums of it stay finite."""
+
+Weights: TypeAlias = Sequence[float] | Mapping[Any, float] | torch.Tensor | None
+Participating: TypeAlias = Sequence[bool] | Mapping[Any, bool] | torch.Tensor | None
+Counted: TypeAlias = tuple[list[float] | None, list[int] | None, float]
 
 
 def _plain(value: Any) -> object:
@@ -43,7 +47,12 @@ def flag_of(value: object, name: str) -> bool:
     return plain
 
 
-def _list_of(values: object, name: str, n: int) -> list[object]:
+def _list_of(values: object, name: str, n: int, clients: Sequence[Any] | None) -> list[object]:
+    if clients is not None and isinstance(values, Mapping):
+        for client in clients:
+            if client not in values:
+                raise InvalidArgument(f"{name} has no entry for {shortened(repr(client))}")
+        return [values[client] for client in clients]
     plain = _plain(values)
     if not isinstance(plain, Sequence) or isinstance(plain, (str, bytes)):
         raise InvalidArgument(f"{name} must be a list of n, got {type_name(values)}")
@@ -53,16 +62,21 @@ def _list_of(values: object, name: str, n: int) -> list[object]:
 
 
 def of_vectors(
-    n: int, weights: Weights, participating: Participating, weight_cap: float
-) -> tuple[list[float] | None, list[int] | None, float]:
+    n: int,
+    weights: Weights,
+    participating: Participating,
+    weight_cap: float | None,
+    clients: Sequence[Any] | None = None,
+) -> Counted:
     """Returns the weights, the indices of the participating vectors and the cap, for operators.
 
-    An argument that is None stays None. Raises InvalidArgument for a wrong type or length.
+    A list that is None stays None. If the vectors have the names `clients`, a list may be given as
+    a dict by name. Raises InvalidArgument for a wrong type or length.
     """
     some, there = None, None
     if weights is not None:
-        some = [number_of(weight, "a weight") for weight in _list_of(weights, "weights", n)]
+        some = [number_of(one, "a weight") for one in _list_of(weights, "weights", n, clients)]
     if participating is not None:
-        flags = enumerate(_list_of(participating, "participating", n))
+        flags = enumerate(_list_of(participating, "participating", n, clients))
         there = [i for i, flag in flags if flag_of(flag, "participating")]
-    return some, there, number_of(weight_cap, "weight_cap")
+    return some, there, NO_CAP if weight_cap is None else number_of(weight_cap, "weight_cap")
