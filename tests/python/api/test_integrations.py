@@ -7,8 +7,9 @@ from importlib import import_module
 import pytest
 
 
-@pytest.mark.parametrize("package", ["accelerate", "lightning", "torchft", "transformers"])
-def test_a_missing_framework_is_named(package, monkeypatch):
+@pytest.mark.parametrize("name", ["accelerate", "flower", "lightning", "torchft", "transformers"])
+def test_a_missing_framework_is_named(name, monkeypatch):
+    package = "flwr" if name == "flower" else name
     monkeypatch.setitem(sys.modules, package, None)  # as if it were not installed
     with pytest.raises(ImportError, match=f"needs the package {package}: pip install {package}"):
-        import_module(f"byzccl.integrations.{package}")
+        import_module(f"byzccl.integrations.{name}")

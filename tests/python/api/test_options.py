@@ -81,7 +81,7 @@ def test_the_integrations_have_the_default_rule():
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.FunctionDef) and node.args.defaults
     ]
-    assert defaults == [DEFAULT_RULE] * 5
+    assert defaults == [DEFAULT_RULE] * 6
 
 
 @pytest.mark.parametrize(

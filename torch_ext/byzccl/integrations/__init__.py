@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.ddp.robustify for frameworks that build the DDP themselves, with one module for each.
+"""Adapters for frameworks that build the DDP or run the rounds themselves, one module for each.
 
 `import byzccl` imports none of them. Importing one without its framework raises an ImportError that
 names the package.
