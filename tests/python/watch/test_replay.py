@@ -247,9 +247,10 @@ def test_a_finite_gradient_that_overflows_in_the_reduction_is_data(scale, compre
     def body(rank):
         job = Job(rank, robust={"compress": compress})
         job.scale = scale if rank == BAD else 1
-        return job.train(1).outcomes()
+        return job.train(1).outcomes(), job.verdicts[0].reason
 
-    assert on_all(body) == [(0, BAD, "data")]
+    reason = "its gradient overflows or is not finite in the replay too"
+    assert on_all(body) == ([(0, BAD, "data")], reason)
 
 
 def test_the_rank_inside_a_voter_is_replayed():

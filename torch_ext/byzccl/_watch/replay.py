@@ -377,6 +377,8 @@ def _judge(
     right = min(results[a], key=lambda x: min(_difference(x, y) for y in results[b]))
     how = f"within {tolerance:.1g}" if tolerance else "bit for bit"
     outcomes = {owner: (agreed, f"its result was reproduced {how}")}
+    if not first[0] or not right.isfinite().all():
+        outcomes[owner] = agreed, "its gradient overflows or is not finite in the replay too"
     for rank, own in results.items():
         errors = [_difference(result, right) for result in own]
         if not any(rank in pair for pair in pairs):
