@@ -64,7 +64,7 @@ constexpr std::array<PreAggregationInfo, 4> kPreAggregations{{
      .advice = "means of s vectors drawn at random; for ranks whose data differ",
      .summary = "The vectors become means of s of them, drawn at random: ceil(n / s) are left.",
      .details =
-         "Each call draws new ones. A bucket is NaN where a member is. Karimireddy, He, Jaggi, "
+         "Each call draws new groups. A mean is NaN where a member is. Karimireddy, He, Jaggi, "
          "\"Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing\", ICLR 2022.",
      .parameters = kBucketingParameters,
      .place = &PreAggregations::bucketing},

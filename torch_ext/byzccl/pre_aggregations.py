@@ -20,7 +20,7 @@ __all__ = [
 class Bucketing(Step):
     """The vectors become means of s of them, drawn at random: ceil(n / s) are left.
 
-    Needs n >= 1. Each call draws new ones. A bucket is NaN where a member is. Karimireddy, He,
+    Needs n >= 1. Each call draws new groups. A mean is NaN where a member is. Karimireddy, He,
     Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", ICLR 2022.
 
     Args:

@@ -60,7 +60,7 @@ def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Pictur
     bar.set_ticks([1, 3, 10, 30, FARTHEST], labels=["1", "3", "10", "30", str(FARTHEST)])
     told = "; ".join(f"rank {k}: {far(rank.farthest)}" for k, rank in enumerate(view.ranks))
     return picture(
-        figure, "How far out each rank was",
+        figure, "Outlier score of each rank",
         f"Ranks by steps, darker where a rank was farther out than most. At most {told}.",
     )  # fmt: skip
 
