@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The tables of benchmarks.costs.hosts, one_host, step_memory and sketch_size."""
+"""The tables of the benchmarks hosts, one_host, step_memory and sketch_size."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ def sections(results: Results) -> list[str]:
 
 def _source(measured: dict[str, Any]) -> str:
     facts = measured["machine"]
+    name = measured["figures"][0]["step"]
+    folder = "accuracy" if name == "sketch_size" else "costs"
     return (
-        f"`python -m benchmarks.costs.{measured['figures'][0]['step']} --json FILE`;"
+        f"`python -m benchmarks.{folder}.{name} --json FILE`;"
         f" {facts['processor']}, {facts['cores']} cores, torch {facts['torch']}"
     )
 

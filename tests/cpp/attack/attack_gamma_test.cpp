@@ -147,6 +147,7 @@ TEST_CASE("Where there is no way to go the mean is sent") {
     CHECK(sent(attack, {row, row, row}, DType::kFloat32) == row);  // no spread
     CHECK(sent(attack, {row}, DType::kFloat64) == row);            // a single vector
     const Vector zero(3, 0.0);
+    CHECK(sent(attack, {zero, zero}, DType::kFloat32) == zero);
     CHECK(sent("min_max(perturbation=unit)", {zero, zero}, DType::kFloat32) == zero);
     const Vector out = sent(attack, {{1, 2}, {3, byzccl::test::kInfinity}}, DType::kFloat32);
     CHECK(out[0] == 2);

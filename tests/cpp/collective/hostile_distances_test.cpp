@@ -105,9 +105,7 @@ TEST_CASE("Whatever the distances are, what has not failed has weights that are 
         for (const Case& given : hostile(plan.n)) {
           CAPTURE(text, n, to_text(dtype), given.name);
           if (plan.needs_norms) {
-            const std::size_t size = static_cast<std::size_t>(plan.n);
             std::vector<double> norms(given.D.end() - plan.n, given.D.end());
-            REQUIRE(norms.size() == size);
             rules::scale_rows(rules::Solo{}, plan, norms.data(), decision);
           }
           rules::select(rules::Solo{}, plan, {given.D.data(), dtype}, decision, scratch.data());

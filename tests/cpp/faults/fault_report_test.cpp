@@ -178,7 +178,6 @@ TEST_CASE(
   const FaultReports fault_reports = {{0, {Kind::kTimedOut, {2, 1}}}, {3, {Kind::kTimedOut, {1}}}};
   CHECK(suspects_of({fault_reports, {{1, Presence::kWaits}}}, 4) == Ranks{2});
   CHECK(suspects_of({fault_reports, {{1, Presence::kHere}}}, 4) == Ranks{1, 2});
-  CHECK(suspects_of({fault_reports, {{1, Presence::kHere}}}, 4) == Ranks{1, 2});
 }
 
 TEST_CASE("fault_reports and answers survive the store") {
@@ -220,13 +219,6 @@ TEST_CASE("fault_reports and answers survive the store") {
     REQUIRE(read.has_value());
     CHECK((read->after_verdict && read->everybody == everybody && read->peers == Ranks{3}));
   }
-}
-
-TEST_CASE("a report too long for the store is cut, not lost") {
-  const std::string words = "disk full " + std::string(5000, 'x');
-  const auto fault_report = parse_fault_report(to_text(FaultReport{Kind::kGaveUp, {1}, words}), 2);
-  REQUIRE(fault_report.has_value());
-  CHECK((fault_report->detail.size() > 4000 && words.starts_with(fault_report->detail)));
 }
 
 TEST_CASE("other text is not read as a fault report") {

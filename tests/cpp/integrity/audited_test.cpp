@@ -239,7 +239,9 @@ TEST_CASE("an audit accuses no honest rank that owns no columns") {
     for (const std::int64_t d : {0, 1, 2}) {
       for (const char* rule : {"median", "krum(f=0)", "clip(tau=1)+mean"}) {
         Bytes x = test::constant_vector(rank, 4, DType::kFloat32);
-        communicator.all_reduce(x.data(), d, DType::kFloat32, Rule::parse(rule)).wait();
+        const Report report =
+            communicator.all_reduce(x.data(), d, DType::kFloat32, Rule::parse(rule)).report();
+        test::expect(!report.failed && report.healed.empty(), rule);
       }
     }
   });

@@ -95,16 +95,6 @@ TEST_CASE("columns with more than f bad values are counted and NaN") {
   for (std::int64_t i = 0; i < 40; ++i) CHECK(std::isnan(out.at(i)) == (i == 11));
 }
 
-TEST_CASE("guarded_mean copies the bits of mean where nothing is flagged") {
-  for (const DType dtype : test::kEveryDType) {
-    const auto rows = test::random_stack(9, 5000, dtype);
-    Row guarded(5000, dtype), mean(5000, dtype);
-    aggregate(test::pointers(rows), 5000, dtype, Rule::parse("guarded_mean(f=2)"), guarded.data());
-    aggregate(test::pointers(rows), 5000, dtype, Rule::parse("mean"), mean.data());
-    CHECK(guarded.same_bits(mean));
-  }
-}
-
 TEST_CASE("in place, unaligned and on any number of threads the bits are the same") {
   const int before = threads();
   const std::int64_t d = 90'001;

@@ -198,17 +198,3 @@ TEST_CASE("Conformance vectors") {
   CHECK(not_compared.size() <= 30);
 }
 
-TEST_CASE("Conformance of the text form") {
-  int run = 0;
-  for (const json& row : read(folder() / "text.json")) {
-    const std::string text = row["text"].get<std::string>();
-    CAPTURE(text);
-    ++run;
-    if (row.contains("error")) {
-      CHECK_THROWS_AS(byzccl::Rule::parse(text), byzccl::InvalidArgument);
-    } else {
-      CHECK(to_text(byzccl::Rule::parse(text)) == row["canonical"].get<std::string>());
-    }
-  }
-  CHECK(run == 53);
-}

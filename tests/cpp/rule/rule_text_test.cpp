@@ -44,6 +44,7 @@ TEST_CASE("text agrees with the conformance list") {
       ++agreed;
     }
   }
+  CHECK(rows.size() == 53);
   CHECK(agreed == 22);
 }
 

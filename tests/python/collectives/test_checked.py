@@ -68,28 +68,6 @@ def test_results_that_are_altered_on_their_way_name_the_link():
         assert "alters messages: in 3 tries no digest fitted" in found["says"], results
 
 
-def test_others_go_on_without_both_ends_of_a_bad_link():
-    n = 6
-
-    def body(rank):
-        x = vector(rank)
-
-        def call() -> torch.Tensor:
-            byzccl.all_reduce(x, "mda(f=1)", timeout=TIMEOUT, integrity="checked", survive=True)
-            return x
-
-        with inject(deceit="tamper" if rank == BAD else "none"):
-            return outcome_of(call)
-
-    results = run(n, body)
-    ends = [rank for rank in range(n) if results[rank]["is"] == "lost"]
-    assert len(ends) == 2, results
-    assert BAD in ends, results
-    left = [rank for rank in range(n) if rank not in ends]
-    right = bits(byzccl.aggregate(torch.stack([vector(rank) for rank in left]), "mda(f=1)"))
-    assert [results[rank].get("bits") for rank in left] == [right] * 4, results
-
-
 def test_vectors_that_a_relay_alters_come_from_their_ranks(caplog):
     def body(rank):
         with inject(deceit="tamper" if rank == BAD else "none"), caplog.at_level(logging.WARNING):

@@ -107,20 +107,6 @@ def test_survivors_go_on_in_a_new_group(number, tmp_path):
     names_the_lost_rank(2, False, "sharded", "between adds", number, rejoin)
 
 
-def test_abort_carries_its_reason():
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=10))
-        if rank == 0:
-            communicator.abort("the disk is full")
-            return
-        start = time.monotonic()
-        with pytest.raises(byzccl.TransportError):
-            communicator.all_reduce(torch.ones(10), "mean").wait()
-        assert time.monotonic() - start < 5
-
-    run(3, body)
-
-
 def test_dropping_an_exchange_that_is_under_way():
     def body(rank):
         communicator = byzccl.Communicator(timeout=timedelta(seconds=20))

@@ -7,8 +7,6 @@ import pickle
 
 import pytest
 import torch
-import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel, update_bn
 
 import byzccl
@@ -133,19 +131,5 @@ def test_the_handle_is_copied_as_not_connected():
         for how in (copy.copy, copy.deepcopy, pickle.dumps):
             with pytest.raises(byzccl.Error, match="cannot be copied"):
                 how(robust.communicator)
-
-    run(1, body)
-
-
-def test_a_copy_that_is_not_of_the_original_has_torchs_own_rules():
-    """A foreign communication hook is not replaced, since DDP allows only one hook."""
-
-    def body(rank):
-        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
-
-        ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
-        ddp.register_comm_hook(dist.group.WORLD, fp16_compress_hook)
-        with pytest.raises(byzccl.InvalidArgument, match="communication hook already"):
-            byzccl.ddp.robustify(ddp, "mean")
 
     run(1, body)

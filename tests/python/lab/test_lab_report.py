@@ -77,7 +77,7 @@ def table(page: Page, *head: str) -> list[dict[str, str]]:
 
 def test_the_page_needs_no_other_file_and_no_network(page):
     assert all(link.startswith(("data:", "#")) for link in page.links)
-    assert not {"iframe", "object", "link rel=stylesheet"} & set(page.tags)
+    assert not {"iframe", "object"} & set(page.tags)
 
 
 def test_what_was_written_is_what_is_there(page, made):

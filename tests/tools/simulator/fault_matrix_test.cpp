@@ -195,6 +195,7 @@ TEST_CASE("the same holds for an all_reduce that adds vectors up") {
       strike({Algorithm::kSharded, integrity, n, 1, true}, struck);
     }
   }
+  CHECK_FALSE(struck.empty());
 }
 
 TEST_CASE("the same holds where vectors lie in parts") {
@@ -202,6 +203,7 @@ TEST_CASE("the same holds where vectors lie in parts") {
   for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
     strike({algorithm, Integrity::kAudited, 6, 2}, struck);
   }
+  CHECK_FALSE(struck.empty());
 }
 
 // When ranks time out together, the last one may know something that the others do not.
