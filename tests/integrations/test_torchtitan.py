@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: MIT
 """A model that torchtitan has built and parallelized. Its Trainer itself needs a GPU."""
 
+import pytest
 import torch
 import torchtitan.distributed.parallel_dims
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 from torchtitan.config import JobConfig
 from torchtitan.distributed import ParallelDims
 from torchtitan.models.llama3 import Transformer, TransformerModelArgs, parallelize_llama
@@ -14,16 +17,21 @@ from ranks import run
 from torchrun import N, load
 
 
-def model_part() -> torch.nn.Module:
+def model_part(replicas: int = N) -> torch.nn.Module:
     """As Trainer.__init__ makes it, on the CPU."""
     torchtitan.distributed.parallel_dims.device_type = "cpu"
     config = JobConfig()
     config.activation_checkpoint.mode = "none"
     args = TransformerModelArgs(dim=32, n_layers=2, n_heads=2, vocab_size=64, max_seq_len=16)
-    dims = ParallelDims(dp_replicate=N, dp_shard=1, cp=1, tp=1, pp=1, ep=1, etp=1, world_size=N)
+    others = {"cp": 1, "tp": 1, "pp": 1, "ep": 1, "etp": 1}
+    dims = ParallelDims(dp_replicate=replicas, dp_shard=N // replicas, world_size=N, **others)
+    config.training.mixed_precision_param = "float32"
     with torch.device("meta"):
         model = Transformer(args)
     model = parallelize_llama(model, dims, config)
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.set_force_sum_reduction_for_comms(True)  # Gloo has no PREMUL_SUM
     model.to_empty(device="cpu")
     torch.manual_seed(0)
     with torch.no_grad():
@@ -40,13 +48,15 @@ def train(model: torch.nn.Module, rank: int) -> torch.Tensor:
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(x).flatten(0, 1), x.flatten()).backward()
         optimizer.step()
-    return torch.cat([p.detach().flatten() for p in model.parameters()])
+    whole = [p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters()]
+    return torch.cat([p.detach().flatten() for p in whole])
 
 
-def test_mean_is_the_plain_run():
+@pytest.mark.parametrize("replicas", [N, 2, 1], ids=["DDP", "HSDP", "FSDP2"])
+def test_mean_is_the_plain_run(replicas):
     def body(rank):
-        plain = train(model_part(), rank)
-        model = model_part()
+        plain = train(model_part(replicas), rank)
+        model = model_part(replicas)
         robustify([model], "mean")
         torch.testing.assert_close(train(model, rank), plain, rtol=1e-4, atol=1e-5)
 
@@ -64,6 +74,17 @@ def test_an_attacker_is_beaten():
 
     results = run(N, body, limit=120)
     assert all(torch.equal(results[0], parameters) for parameters in results)
+
+
+def test_an_attacker_is_named_under_fsdp():
+    def body(rank):
+        model = model_part(replicas=1)
+        with inject(tamper=lambda gradient: gradient.mul_(-100) if rank == 1 else None):
+            (robust,) = robustify([model], "guarded_mean(f=1)")
+        assert train(model, rank).abs().max() < 10
+        return [record.rank for record in robust.suspects()]
+
+    assert run(N, body, limit=120) == [[1]] * N
 
 
 def test_the_trainer_of_the_example(monkeypatch):

@@ -1,15 +1,16 @@
 # SPDX-License-Identifier: MIT
-"""Robust gradients for a model under DDP, FSDP2 or HSDP."""
+"""Robust gradients for a model under DDP, FSDP2, HSDP or DeepSpeed."""
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from byzccl import ddp
 from byzccl._inputs.timeouts import Timeout
+from byzccl.ddp._wrappers import modules_of
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, StepOptions
 from byzccl.rule import RuleLike
 
@@ -19,12 +20,28 @@ if TYPE_CHECKING:
     from byzccl import fsdp
 
 
-def _is_sharded(model: object) -> bool:
+def _is_sharded(module: torch.nn.Module) -> bool:
     """Returns whether fully_shard was applied to any submodule, without FSDP's slow import."""
     loaded = sys.modules.get("torch.distributed.fsdp")
-    if loaded is None or not isinstance(model, torch.nn.Module):
-        return False
-    return any(isinstance(module, loaded.FSDPModule) for module in model.modules())
+    return loaded is not None and any(isinstance(m, loaded.FSDPModule) for m in module.modules())
+
+
+def _is_engine(module: torch.nn.Module) -> bool:
+    return isinstance(module, getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ()))
+
+
+def _robustify(model: object, rule: RuleLike, **options: Any) -> ddp.Robust | fsdp.Robust:
+    """Like robustify(), but it passes on any keyword, and so also the deprecated ones."""
+    for module in modules_of(model):
+        if _is_engine(module):
+            from byzccl.integrations import deepspeed
+
+            return deepspeed.robustify(module, rule, **options)
+        if _is_sharded(module):
+            from byzccl import fsdp
+
+            return fsdp.robustify(module, rule, **options)
+    return ddp.robustify(model, rule, **options)
 
 
 def robustify(
@@ -52,15 +69,11 @@ def robustify(
         robust = byzccl.robustify(DistributedDataParallel(model), "krum(f=2)")
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
 
-    This calls byzccl.ddp.robustify for a DistributedDataParallel or an object that holds one, and
-    byzccl.fsdp.robustify for a module under fully_shard. Call it once, on every rank, before the
+    This calls byzccl.ddp.robustify for a DistributedDataParallel, byzccl.fsdp.robustify for a
+    module under fully_shard, and byzccl.integrations.deepspeed.robustify for a DeepSpeed engine.
+    `model` may also be a trainer that holds one of these. Call it once, on every rank, before the
     first step. byzccl.options describes the keywords, and byzccl.fsdp.robustify describes `mesh`.
 
     Raises InvalidArgument as those functions do, and for an option that cannot apply to the model.
     """
-    arguments = dict(locals())
-    if not _is_sharded(model):
-        return ddp.robustify(**arguments)
-    from byzccl import fsdp
-
-    return fsdp.robustify(**arguments)
+    return _robustify(**locals())

@@ -7,7 +7,9 @@ from importlib import import_module
 import pytest
 
 
-@pytest.mark.parametrize("name", ["accelerate", "flower", "lightning", "torchft", "transformers"])
+@pytest.mark.parametrize(
+    "name", ["accelerate", "deepspeed", "flower", "lightning", "torchft", "transformers"]
+)
 def test_a_missing_framework_is_named(name, monkeypatch):
     package = "flwr" if name == "flower" else name
     monkeypatch.setitem(sys.modules, package, None)  # as if it were not installed

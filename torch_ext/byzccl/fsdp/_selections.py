@@ -79,7 +79,7 @@ class Selections:
         core.check_ranks(self.n * self._options.parts, self._options._core())
         if core.needs_previous(self.n):
             raise InvalidArgument(
-                f"{core.text} needs its previous output, which nobody keeps under FSDP; "
+                f"{core.text} needs its previous output, which only DDP keeps; "
                 "clip(tau=..)+mean clips around zero"
             )
         self.rule = core.text

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Adapters for frameworks that build the DDP or run the rounds themselves, one module for each.
+"""Adapters for frameworks that parallelize the model or run the rounds themselves, one module each.
 
 `import byzccl` imports none of them. Importing one without its framework raises an ImportError that
 names the package.

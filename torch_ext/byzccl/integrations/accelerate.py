@@ -7,14 +7,17 @@ import logging
 import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from byzccl import ddp
 from byzccl._training import robust_state
 from byzccl.integrations import needs
+from byzccl.models import _robustify
 from byzccl.rule import RuleLike
+
+if TYPE_CHECKING:
+    from byzccl import ddp, fsdp
 
 with needs("accelerate"):
     from accelerate import Accelerator
@@ -25,7 +28,7 @@ _logger = logging.getLogger("byzccl")
 class _State:
     """A Robust's checkpoint state. Accelerate saves rank 0's; each other rank adds a file."""
 
-    def __init__(self, robust: ddp.Robust, number: int, rank: int) -> None:
+    def __init__(self, robust: ddp.Robust | fsdp.Robust, number: int, rank: int) -> None:
         self._robust = robust
         self._file = f"byzccl_{number}_rank_{rank}.pt"
         self._is_first = rank == 0
@@ -89,13 +92,13 @@ def robustify(
     model: object,
     rule: RuleLike = "guarded_mean(f=1)",
     **options: Any,
-) -> ddp.Robust:
-    """Calls byzccl.ddp.robustify on `model`, which `accelerator.prepare()` has returned.
+) -> ddp.Robust | fsdp.Robust:
+    """Calls byzccl.robustify on `model`, which `accelerator.prepare()` has returned.
 
     `accelerator.save_state()` and `load_state()` then include the state of the returned object,
     with each rank's own momentum. A checkpoint that was saved without byzccl loads with a warning.
     """
-    robust = ddp.robustify(model, rule, **options)
+    robust = _robustify(model, rule, **options)
     if accelerator not in _checkpoints:
         _checkpoints[accelerator] = _Checkpoints(accelerator)
     states = _checkpoints[accelerator].states

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Robust gradients in Lightning's Trainer. Fabric needs nothing more than byzccl.ddp.robustify."""
+"""Robust gradients in Lightning's Trainer. Fabric needs nothing more than byzccl.robustify."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from byzccl import fsdp
 from byzccl._training import robust_state
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
@@ -16,10 +17,17 @@ from byzccl.integrations import needs
 from byzccl.rule import RuleLike
 
 with needs("lightning"):
-    from lightning.pytorch.strategies import DDPStrategy
+    from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 _KEY = "byzccl"
 _Path = str | os.PathLike[str]
+
+
+def _restore(robust: Robust | fsdp.Robust, state: object, own: Mapping[str, Any] | None) -> None:
+    try:
+        robust.load_state_dict(robust_state.with_own_part(state, own))
+    except InvalidArgument as error:  # Lightning may resume with a different number of ranks.
+        warnings.warn(f"byzccl restarts its state: {error}", UserWarning, stacklevel=3)
 
 
 class RobustDDPStrategy(DDPStrategy):
@@ -53,11 +61,7 @@ class RobustDDPStrategy(DDPStrategy):
         self.robust = robustify(self.model, self._rule, **self._options)
         state, own, self._state, self._own = self._state, self._own, None, None
         if state is not None:
-            try:
-                self.robust.load_state_dict(robust_state.with_own_part(state, own))
-            # Lightning may resume with a different number of ranks.
-            except InvalidArgument as error:
-                warnings.warn(f"byzccl restarts its state: {error}", UserWarning, stacklevel=2)
+            _restore(self.robust, state, own)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
         filepath, *more = where or (options.pop("filepath"),)
@@ -92,3 +96,50 @@ class RobustDDPStrategy(DDPStrategy):
         # newer checkpoint.
         folder, name = os.path.split(checkpoint)
         return os.path.join(folder, f"byzccl_rank_{self.global_rank}", name)
+
+
+class RobustModelParallelStrategy(ModelParallelStrategy):
+    """Lightning's ModelParallelStrategy, with the robust aggregate of `rule` in place of the mean.
+
+        strategy = RobustModelParallelStrategy(
+            "krum(f=1)", data_parallel_size=8, tensor_parallel_size=1
+        )
+
+    The module's `configure_model` applies fully_shard, for FSDP2 or HSDP. Checkpoints of the
+    Trainer hold the state of `robust`. `fit` raises the errors of byzccl.fsdp.robustify.
+    """
+
+    robust: fsdp.Robust | None = None
+    """Reports and counts, once the model is set up for training."""
+
+    def __init__(
+        self,
+        rule: RuleLike = "guarded_mean(f=1)",
+        options: Mapping[str, Any] | None = None,
+        **strategy: Any,
+    ) -> None:
+        """`options` are keywords for robustify; all other keywords go to ModelParallelStrategy."""
+        super().__init__(**strategy)
+        self._rule = rule
+        self._options = dict(options or {})
+        self._guarded: object = None
+
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        # A second fit() may train the same module.
+        if trainer.state.fn == "fit" and self.model is not self._guarded:
+            assert self.model is not None
+            self.robust = fsdp.robustify(self.model, self._rule, **self._options)
+            self._guarded = self.model
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
+        if self.robust is not None:
+            checkpoint[_KEY] = self.robust.state_dict()
+        super().save_checkpoint(checkpoint, *where, **options)
+
+    def load_checkpoint(self, *where: Any, **options: Any) -> dict[str, Any]:
+        """This strategy loads a checkpoint after setup(), so `robust` exists by then."""
+        checkpoint: dict[str, Any] = super().load_checkpoint(*where, **options)
+        if self.robust is not None and _KEY in checkpoint:
+            _restore(self.robust, checkpoint[_KEY], None)
+        return checkpoint

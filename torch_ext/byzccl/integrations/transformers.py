@@ -4,13 +4,15 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from byzccl._training import robust_state
-from byzccl.ddp import Robust, robustify
-from byzccl.ddp._wrappers import ddp_of
 from byzccl.integrations import needs
+from byzccl.models import _robustify
 from byzccl.rule import RuleLike
+
+if TYPE_CHECKING:
+    from byzccl import ddp, fsdp
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback
@@ -27,22 +29,22 @@ class RobustCallback(TrainerCallback):
     That is why this callback takes the Trainer.
     """
 
-    robust: Robust | None = None
+    robust: ddp.Robust | fsdp.Robust | None = None
     """Reports and counts, once training has begun."""
 
     def __init__(
         self, trainer: Trainer, rule: RuleLike = "guarded_mean(f=1)", **options: Any
     ) -> None:
-        """`options` are keywords for byzccl.ddp.robustify."""
+        """`options` are keywords for byzccl.robustify."""
         self._trainer = trainer
         self._rule = rule
         self._options = options
         self._model: object = None
 
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
-        model = ddp_of(self._trainer)
-        if model is not self._model:  # a second train() may reuse the same DDP
-            self.robust = robustify(model, self._rule, **self._options)
+        model = self._trainer.model_wrapped
+        if model is not self._model:  # a second train() may reuse the same wrapper
+            self.robust = _robustify(self._trainer, self._rule, **self._options)
             self._model = model
             fresh = self.robust.state_dict() if state.global_step > 0 else None
             if fresh and (fresh["parameters"] or robust_state.has_momentum(fresh)):

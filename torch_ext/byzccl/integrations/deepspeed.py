@@ -1,0 +1,270 @@
+# SPDX-License-Identifier: MIT
+"""Robust gradients in a DeepSpeed engine, with ZeRO stages 0 to 3.
+
+DeepSpeed has no communication hook, and it sums gradients and norms over the same process group.
+The adapter therefore wraps the few methods that sum gradients. While one of them runs, a stand-in
+for DeepSpeed's communication backend passes its sums to the rule.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from byzccl import fsdp
+from byzccl._compatibility import WrongType
+from byzccl._inputs.arguments import type_name
+from byzccl._inputs.timeouts import Timeout
+from byzccl._training.voters import ranks
+from byzccl.communicator import Communicator
+from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp._selections import Selections
+from byzccl.integrations import needs
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.pending import Pending
+from byzccl.rule import RuleLike
+
+with needs("deepspeed"):
+    import deepspeed
+    from deepspeed.comm import comm
+    from deepspeed.runtime.zero.stage3 import DeepSpeedZeroOptimizer_Stage3
+    from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
+
+_VERSION = "0.20."
+"""The wrapped methods are private, so another version may sum gradients elsewhere."""
+
+_UNSUPPORTED = dict.fromkeys(
+    ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh"),
+    "does not apply to DeepSpeed",
+)
+
+
+def _unsupported_mode(engine: Any) -> str | None:
+    """Returns the engine's feature that the adapter cannot guard, with the reason, or None."""
+    split = "the ranks of one replica would select separately"
+    bypass = "its gradients would bypass the rule"
+    found = {
+        f"quantized ZeRO++: {bypass}": engine.zero_quantized_gradients(),
+        f"ZenFlow: {bypass}": engine.zenflow,
+        f"DeepCompile: {bypass}": engine.is_deepcompile_active(),
+        f"pipeline parallelism: {split}": engine.pipeline_parallelism,
+        f"tensor parallelism: {split}": engine.mp_world_size > 1 or engine.autotp_size() > 1,
+        "sequence parallelism: its ranks hold parts of one gradient, not votes": (
+            engine.sequence_parallel_size > 1
+        ),
+        "mixtures of experts: experts are reduced over other groups": engine.has_moe_layers,
+        "sparse gradients: the rules need dense vectors": any(
+            getattr(module, "sparse", False) is True for module in engine.module.modules()
+        ),
+    }
+    return next((mode for mode, is_used in found.items() if is_used), None)
+
+
+class _RobustBackend:
+    """Replaces DeepSpeed's communication backend while DeepSpeed sums gradients."""
+
+    def __init__(
+        self, group: dist.ProcessGroup, communicator: Communicator, selections: Selections
+    ) -> None:
+        self._ranks = dist.get_process_group_ranks(group)
+        self._communicator = communicator
+        self._selections = selections
+        self._plain: Any = None
+        self._padded: Sequence[torch.Tensor] = ()
+        self.reductions = 0
+        """The number of reductions since the optimizer's last step."""
+        self.buckets = 0
+        """The number of reductions since the last call of the engine's step()."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plain, name)
+
+    def intercept(self, owner: object, name: str, *, is_padded: bool = False) -> None:
+        """Passes all sums in a method of `owner` to the rule.
+
+        With `is_padded`, the method's first argument lists the parameters that it reduce-scatters.
+        """
+        method = getattr(owner, name)
+
+        @functools.wraps(method)
+        def robust(*arguments: Any, **keywords: Any) -> Any:
+            self._padded = arguments[0] if is_padded else ()
+            self._plain, comm.cdb = comm.cdb, self
+            try:
+                return method(*arguments, **keywords)
+            finally:
+                comm.cdb, self._padded = self._plain, ()
+
+        setattr(owner, name, robust)
+
+    def all_reduce(self, tensor: torch.Tensor, op: Any, group: Any, async_op: bool) -> None:
+        self._check(op, group, async_op)
+        self._selections.begin(tensor)
+        copy = self._copy_to_measure(tensor)
+        self._select(
+            tensor,
+            lambda rule: self._communicator._all_reduce(
+                tensor, rule, None, self._selections.ballot()
+            ),
+            lambda rule: self._communicator.all_reduce(copy, rule),
+        )
+
+    def reduce(self, tensor: torch.Tensor, dst: int, op: Any, group: Any, async_op: bool) -> None:
+        """Every rank needs the report, and only `dst` reads the tensor afterwards."""
+        self.all_reduce(tensor, op, group, async_op)
+
+    def reduce_scatter_tensor(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        op: Any,
+        group: Any,
+        async_op: bool,
+    ) -> None:
+        self._check(op, group, async_op)
+        self._clear_padding(input_tensor)
+        self._selections.begin(input_tensor)
+        copy = self._copy_to_measure(input_tensor)
+        self._select(
+            output_tensor,
+            lambda rule: self._communicator._reduce_scatter(
+                output_tensor, input_tensor, rule, self._selections.ballot()
+            ),
+            lambda rule: self._communicator.reduce_scatter(
+                torch.empty_like(output_tensor), copy, rule
+            ),
+        )
+
+    def _check(self, op: Any, group: Any, async_op: bool) -> None:
+        among = dist.get_process_group_ranks(group or dist.group.WORLD)
+        if op != comm.ReduceOp.SUM or async_op or among != self._ranks:
+            raise Error(
+                f"byzccl guards blocking sums over the ranks {self._ranks}, but DeepSpeed reduces "
+                f"gradients with {op} and async_op={async_op} over the ranks {among}"
+            )
+
+    def _clear_padding(self, gradients: torch.Tensor) -> None:
+        """ZeRO-3 pads each parameter's shards with torch.empty, which the rule must not measure."""
+        shards = gradients.view(len(self._ranks), -1)
+        begin = 0
+        for parameter in self._padded:
+            assert parameter.grad is not None
+            count = parameter.grad.numel()
+            width = -(-count // len(shards))
+            if count % len(shards):
+                full, rest = divmod(count, width)
+                shards[full, begin + rest : begin + width] = 0
+                shards[full + 1 :, begin : begin + width] = 0
+            begin += width
+
+    def _copy_to_measure(self, gradients: torch.Tensor) -> torch.Tensor:
+        """The reduction works in place, so the watch needs a copy in the steps that it measures."""
+        return gradients if self._selections.watched.measuring() is None else gradients.clone()
+
+    def _select(
+        self,
+        result: torch.Tensor,
+        start: Callable[[str], Pending],
+        measure: Callable[[str], Pending],
+    ) -> None:
+        name = f"bucket {self.buckets}"
+        self.buckets += 1
+        self.reductions += 1
+        if self._selections.select(name, start, measure):
+            result.mul_(len(self._ranks))  # DeepSpeed expects a sum.
+        else:
+            result.fill_(torch.nan)
+
+
+def _check_steps(engine: Any, backend: _RobustBackend, robust: fsdp.Robust) -> None:
+    """Runs the watch after each step(), and refuses to apply gradients that no rule has seen."""
+    step, take_model_step = engine.step, engine._take_model_step
+
+    @functools.wraps(step)
+    def watched_step(*arguments: Any, **keywords: Any) -> None:
+        step(*arguments, **keywords)
+        backend.buckets = 0
+        robust._look()
+
+    def checked_step(*arguments: Any, **keywords: Any) -> None:
+        if backend.reductions == 0:
+            mode = _unsupported_mode(engine)
+            raise Error(
+                "no rule has reduced the gradients of this step"
+                + ("" if mode is None else f", because the engine now uses {mode}")
+            )
+        backend.reductions = 0
+        take_model_step(*arguments, **keywords)
+
+    engine.step, engine._take_model_step = watched_step, checked_step
+
+
+def robustify(
+    engine: Any,
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    **unsupported: object,
+) -> fsdp.Robust:
+    """Replaces the mean of a DeepSpeed engine's gradients by the robust aggregate of `rule`.
+
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+        robust = robustify(engine, "clipped_mean(f=1)")
+
+    Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
+    vote, and the rule selects separately in each of DeepSpeed's buckets. byzccl.options describes
+    the keywords. The result is the same kind of object as under FSDP, with reports that are named
+    "bucket 0", "bucket 1" and so on.
+
+    Raises InvalidArgument for
+
+    - another version of DeepSpeed than 0.20, or an engine that is robust already
+    - quantized ZeRO++, ZenFlow, DeepCompile, mixtures of experts and sparse gradients
+    - tensor, pipeline and sequence parallelism
+    - a rule or an option that byzccl.fsdp.robustify rejects
+
+    `engine.step()` raises Error if no rule has reduced the gradients of that step.
+    """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, _UNSUPPORTED)
+    if not isinstance(engine, deepspeed.DeepSpeedEngine):
+        raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
+    if not deepspeed.__version__.startswith(_VERSION):
+        raise InvalidArgument(
+            f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "
+            f"{deepspeed.__version__}"
+        )
+    if "allreduce_bucket" in vars(engine):
+        raise InvalidArgument("the gradients of this engine are reduced by a rule already")
+    if mode := _unsupported_mode(engine):
+        raise InvalidArgument(f"byzccl does not support DeepSpeed's {mode}")
+
+    group = engine.seq_data_parallel_group
+    selections = Selections(rule, group.size(), group.rank(), options, step)
+    communicator = Communicator(group, device=engine.device, **vars(options))
+    robust = fsdp.Robust(selections, [communicator], ranks(communicator))
+
+    backend = _RobustBackend(group, communicator, selections)
+    backend.intercept(engine, "allreduce_bucket")
+    optimizer = engine.optimizer
+    if isinstance(optimizer, DeepSpeedZeroOptimizer):
+        backend.intercept(optimizer, "allreduce_bucket")
+        backend.intercept(optimizer, "gradient_reduction_w_predivide")
+    elif isinstance(optimizer, DeepSpeedZeroOptimizer_Stage3):
+        private = "_DeepSpeedZeroOptimizer_Stage3__"
+        backend.intercept(optimizer, private + "avg_scatter_contiguous_grads")
+        backend.intercept(optimizer, private + "avg_scatter_grads", is_padded=True)
+    _check_steps(engine, backend, robust)
+    return robust
