@@ -4,7 +4,7 @@
 // list of weaknesses in promises.cpp.
 //
 // Each fault is applied to two messages of each kind, which differ between groups. BYZCCL_STRIKES
-// sets another number, and `make battery` tests all messages.
+// sets another number. `make battery` tests all messages, and also groups of 8 ranks.
 
 #include <algorithm>
 #include <chrono>
@@ -168,6 +168,7 @@ TEST_CASE("every fault in every message gives the right result, or an error that
   Struck struck;
   for (const int n : {2, 3, 4, 8}) {
     if (kInstrumented && n != 3) continue;
+    if (strikes() <= kFewStrikes && n == 8) continue;
     for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
       for (const Integrity integrity : {Integrity::kNone, Integrity::kAudited}) {
         strike({algorithm, integrity, n}, struck);
