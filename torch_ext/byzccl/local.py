@@ -42,7 +42,7 @@ class _Call(NamedTuple):
     counted: votes.Counted | tuple[()]
     """It is empty for the defaults, because each argument of an operator costs a microsecond."""
     present: Sequence[int]
-    """The indices of the participating vectors. It may be empty if the vectors are one tensor."""
+    """The indices of the participating vectors. It may be empty if all participate."""
     taken: tuple[Sequence[int], int] | None = None
     """If only the participating vectors were taken: their original indices, and the original n."""
 
@@ -51,9 +51,13 @@ def _call(
     stack: Any, own: int | None, weights: Weights, participating: Participating, cap: float | None
 ) -> _Call:
     index = -1 if own is None else integer_of(own, "own")
-    if weights is None and participating is None and cap == WEIGHT_CAP:
+    if weights is None and participating is None:
         vectors = stacked(stack)
-        return _Call(vectors, index, (), range(len(vectors.parts[0])) if vectors.entries else ())
+        is_default = isinstance(cap, float) and cap == WEIGHT_CAP
+        # In a traced graph, a range would make a dynamic n constant.
+        every = range(len(vectors.parts[0])) if vectors.entries and vectors.are_plain() else ()
+        only_cap = () if is_default else votes.of_vectors(0, None, None, cap)
+        return _Call(vectors, index, only_cap, every)
     clients = client_names(stack)
     is_list = clients is not None or isinstance(stack, (list, tuple))
     if is_list:
@@ -162,7 +166,8 @@ def aggregate(
     - An integer or boolean entry, such as BatchNorm's num_batches_tracked, gets the lower median of
       the participating vectors in each element.
     - An entry with an infinity, such as an attention mask, is returned unchanged if it is equal in
-      more than half of them. This needs the CPU, and does not apply inside torch.compile.
+      more than half of them. This needs the CPU, and does not apply in a traced graph, such as that
+      of torch.compile.
 
     Vectors are float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are
     data and never raise. A stack is read in place. On the CPU, so are n contiguous tensors, and

@@ -8,6 +8,7 @@ from collections import OrderedDict
 import numpy as np
 import pytest
 import torch
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzccl
@@ -147,6 +148,36 @@ def test_every_form_compiles(backend):
     results = torch.compile(step, fullgraph=True, backend=backend)(STACK)
     for result, wanted in zip(results, step(STACK), strict=True):
         torch.testing.assert_close(result, wanted)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace", "ignore::torch.jit.TracerWarning")
+@pytest.mark.parametrize("trace", [torch.jit.trace, lambda f, x: make_fx(f)(x)], ids=["jit", "fx"])
+def test_lists_and_dicts_can_be_traced(trace):
+    def median(x):
+        of_dicts = byzccl.aggregate([{"w": row, "n": row.long()} for row in x], "median")
+        return byzccl.aggregate(list(x), "median"), of_dicts["w"], of_dicts["n"]
+
+    wanted = (3 * STACK).median(0).values
+    got = trace(median, STACK)(3 * STACK)
+    torch.testing.assert_close(got, (wanted, wanted, wanted.long()), rtol=0, atol=0)
+
+
+def test_n_stays_dynamic_in_a_compiled_graph():
+    def combine(x):
+        rows = byzccl.pre_aggregate({"w": x}, "clip(tau=1)")
+        return byzccl.aggregate(rows, "median")["w"], byzccl.aggregate(x, "mean", weight_cap=3.0)
+
+    x = STACK.clone()
+    torch._dynamo.mark_dynamic(x, 0)
+    got = torch.compile(combine, backend="eager", fullgraph=True)(x)
+    torch.testing.assert_close(got, combine(STACK), rtol=0, atol=0)
+
+
+def test_a_read_only_field_of_a_packed_array():
+    packed = np.zeros(STACK.shape, [("flag", "u1"), ("value", "f4")])
+    packed["value"] = STACK.numpy()
+    packed.flags.writeable = False
+    assert torch.equal(byzccl.aggregate(packed["value"], "median"), STACK.median(0).values)
 
 
 @pytest.mark.parametrize("rule", [*RULES, "bucketing(s=2)+median", "clip(tau=1)+mean", "mean"])

@@ -80,6 +80,9 @@ class Vectors(NamedTuple):
         """Returns whether the elements are in host memory, and no graph is being traced."""
         if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
             return False
+        fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
+        if torch._C._is_tracing() or (fx is not None and fx.get_proxy_mode() is not None):
+            return False
         first = self.parts[0] if isinstance(self.parts[0], torch.Tensor) else self.parts[0][0]
         return type(first) in (torch.Tensor, torch.nn.Parameter) and first.is_cpu
 
@@ -132,7 +135,7 @@ class Vectors(NamedTuple):
         for entry, rows in zip(self.entries or (), self.parts, strict=True):
             value = made.get(entry.key)
             if value is None:
-                value = _without_rule([rows[i] for i in present])
+                value = _without_rule([rows[i] for i in present or range(len(rows))])
                 value = value if m is None else torch.stack([value] * m)
             values[entry.key] = value
         return list(values.values()) if self.is_list else values
@@ -262,11 +265,12 @@ def _of_numpy(numpy: Any, array: Any, name: str) -> torch.Tensor:
         raise InvalidArgument(f"{name} must be an array without a mask, got {type_name(array)}")
     if array.dtype.kind not in "fiub":
         raise InvalidArgument(f"{name} must be an array of floats, got {array.dtype.name}")
-    if not array.dtype.isnative or min((0, *array.strides)) < 0:  # torch takes neither
+    has_odd_strides = any(stride < 0 or stride % array.itemsize for stride in array.strides)
+    # torch takes neither of the first two, and the kernels need aligned elements.
+    if not array.dtype.isnative or has_odd_strides or not array.flags.aligned:
         array = numpy.array(array, dtype=array.dtype.newbyteorder("="), order="C", subok=False)
-    elif (
-        not array.flags.writeable
-    ):  # torch warns of read-only memory, although nothing writes to it
+    elif not array.flags.writeable:
+        # torch warns of read-only memory, although nothing writes to it.
         interface = array.__array_interface__
         writable = interface | {"data": (interface["data"][0], False)}
         array = numpy.asarray(SimpleNamespace(owner=array, __array_interface__=writable))
