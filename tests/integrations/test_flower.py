@@ -196,6 +196,7 @@ def test_metrics_of_an_unusual_form_are_left_out():
         ("krum(f=3)", "krum needs n >= 2 f + 3"),
         ("mda(f=1)", "too many"),
         ("trimmed_mean(f=1)", "too many"),
+        ("mean", 'the result of mean for "half" is not finite'),
     ],
 )
 def test_a_round_without_a_result_keeps_the_model(rule, reason, caplog):

@@ -48,8 +48,8 @@ class RobustStrategy(FedAvg):
     A reply is dropped with a warning if its arrays do not match the global model, or its weight is
     not a positive number. Each round's training metrics list the dropped clients and those that
     the rule gave no weight, as "excluded-node-ids". The other metrics cover the remaining clients;
-    no rule protects them. If too few clients remain for the rule, or it fails closed, the round
-    logs a warning and leaves the model unchanged.
+    no rule protects them. If too few clients remain for the rule, or its result is not finite, the
+    round logs a warning and leaves the model unchanged.
 
     Args:
         rule: any rule but monna, which needs a vector of the server's own.
@@ -194,7 +194,11 @@ class RobustStrategy(FedAvg):
                 raise _Skipped(f"too many clients are not finite for {self._rule}")
             for key, part in zip(keys, np.split(update.numpy(), ends[1:-1]), strict=False):
                 old = model[key]
-                arrays[key] = _written((old.reshape(-1) + part).astype(old.dtype, copy=False), old)
+                with np.errstate(all="ignore"):
+                    new = (old.reshape(-1) + part).astype(old.dtype, copy=False)
+                if not np.isfinite(new).all():  # Later rounds would treat it as a constant mask.
+                    raise _Skipped(f'the result of {self._rule} for "{key}" is not finite')
+                arrays[key] = _written(new, old)
         for key, old in model.items():
             if old.dtype.kind != "f":
                 median = lower_median([torch.from_numpy(client[key].copy()) for client in clients])
