@@ -301,6 +301,17 @@ def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
     ]
 
 
+def test_the_loss_gets_a_dict_whether_or_not_the_step_is_recorded():
+    def body(rank):
+        job, seen = Job(rank, every=2), set()
+        loss, batch = job.loss, job.batch
+        job.loss = lambda given: seen.add(type(given)) or loss(given)
+        job.batch = lambda: collections.UserDict(batch())
+        return job.train(2).outcomes(), seen
+
+    assert on_all(body, 3) == ([(1, 0, "healthy")], {dict})
+
+
 def test_mistakes():
     def body(rank):
         def refused(message):

@@ -145,9 +145,9 @@ class Replay:
         """Runs `loss(batch).backward()`, then the replays that are due. Returns the detached loss.
 
         Call it on every rank, for every backward pass: also for those under `no_sync()`. `batch`
-        consists of dense tensors, numbers, strings and None, in dicts, lists and tuples. `loss` may
-        get a copy of it, in which every mapping is a dict. On a CUDA device the call waits for the
-        step's report.
+        consists of dense tensors, numbers, strings and None, in dicts, lists and tuples. `loss`
+        gets every mapping as a new dict, and may get copies of the tensors. On a CUDA device the
+        call waits for the step's report.
 
         Raises InvalidArgument for any other batch, and for a model that was in a Join context.
         """
@@ -180,6 +180,9 @@ class Replay:
     def _run(self, batch: object) -> torch.Tensor:
         """Runs the real pass, and keeps what a replay needs."""
         tree, buffers = TensorTree.of(batch), dict[str, torch.Tensor]()
+        # The containers have the same types in every step. A loss that needs the original ones thus
+        # fails at once on all ranks, rather than on one rank in its first recorded step.
+        batch = tree.value()
         with ExitStack() as stack:
             if self._first is not None:
                 batch, tree = tree.copy(), TensorTree.of(tree.copy())

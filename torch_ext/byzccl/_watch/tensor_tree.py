@@ -28,6 +28,10 @@ class TensorTree(NamedTuple):
         tensors: list[torch.Tensor] = []
         return cls(_structure(value, tensors), tensors)
 
+    def value(self) -> Any:
+        """Returns the value with the same tensors, in new dicts, lists and tuples."""
+        return _value(self.structure, self.tensors)
+
     def copy(self) -> Any:
         """Returns the value with new, dense tensors that keep the order of their dimensions.
 
