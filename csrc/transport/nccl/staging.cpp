@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <mutex>
 #include <utility>
 
 namespace byzccl::nccl {
@@ -12,13 +13,26 @@ constexpr std::size_t kSmallest = 1024;
 
 std::size_t capacity_for(std::size_t bytes) { return std::bit_ceil(std::max(bytes, kSmallest)); }
 
+/// Pinned memory is reused by later communicators and never freed. cudaFreeHost() waits for all
+/// kernels of the process, and one of those may be waiting for the caller's next collective.
 std::shared_ptr<void> pin(std::size_t bytes) {
+  struct Pool {
+    std::mutex mutex;
+    std::multimap<std::size_t, void*> unused;  // by size
+  };
+  static Pool& pool = *new Pool;
   void* memory = nullptr;
-  const cuda::BesideCaptures beside;
-  cuda::check(cudaHostAlloc(&memory, bytes, cudaHostAllocDefault), "cudaHostAlloc");
-  return {memory, [](void* p) {
-            const cuda::BesideCaptures also_beside;
-            cudaFreeHost(p);
+  {
+    const std::lock_guard lock(pool.mutex);
+    if (const auto block = pool.unused.extract(bytes)) memory = block.mapped();
+  }
+  if (memory == nullptr) {
+    const cuda::BesideCaptures beside;
+    cuda::check(cudaHostAlloc(&memory, bytes, cudaHostAllocDefault), "cudaHostAlloc");
+  }
+  return {memory, [bytes](void* block) {
+            const std::lock_guard lock(pool.mutex);
+            pool.unused.emplace(bytes, block);
           }};
 }
 
