@@ -22,3 +22,8 @@ body:
       render: text
     validations:
       required: true
+  - type: textarea
+    id: selftest
+    attributes:
+      label: The self-test's file, if several ranks or GPUs are involved
+      description: Start `-m byzccl doctor --selftest --out selftest.json` with torchrun as you start your job, and attach the file.

@@ -100,7 +100,10 @@ def main(prog: str = "python -m byzccl") -> int:
         "--selftest",
         action="store_true",
         help="reduce vectors with known answers among all ranks of this job, as torchrun or srun "
-        "start them; alone among a few processes",
+        "start them; alone among a few processes. Then time each path against NCCL or Gloo",
+    )
+    command.add_argument(
+        "--out", type=user_path, metavar="FILE", help="also write the JSON there, for a bug report"
     )
     add_log_commands(commands)
     args = parser.parse_args()
@@ -113,7 +116,7 @@ def main(prog: str = "python -m byzccl") -> int:
     if args.command == "doctor":
         from byzccl._doctor.doctor import main as examine
 
-        return examine(args.json, args.selftest)
+        return examine(args.json, args.selftest, args.out)
     if args.command == "lab":
         from byzccl.lab.commands import main as run_lab
 

@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -13,14 +14,14 @@ import pytest
 import torch
 
 from byzccl import _C
-from byzccl._doctor import doctor, selftest
+from byzccl._doctor import doctor, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
 from ranks import free_port, hosted_store, run
 
 
-def printed(as_json: bool = False) -> tuple[int, str]:
+def printed(as_json: bool = False, file=None) -> tuple[int, str]:
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        status = doctor.main(as_json, selftest=True)
+        status = doctor.main(as_json, selftest=True, out=file)
     return status, out.getvalue()
 
 
@@ -28,6 +29,7 @@ def printed(as_json: bool = False) -> tuple[int, str]:
 def quick(monkeypatch):
     """Ranks are forked from here, and have it so, too."""
     monkeypatch.setattr(selftest, "SIZES", (1, 300))
+    monkeypatch.setattr(timing, "BYTES", (1000, 4000))
     for names in (("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")):
         for name in names:
             monkeypatch.delenv(name, raising=False)
@@ -61,7 +63,54 @@ def test_rank_0_prints_what_all_ranks_found():
     assert others == [(0, "")] * 2
     assert status == 0 and "Nothing is broken" in said
     assert [f"rank {rank} " in said for rank in range(4)] == [True, True, True, False]
-    assert said.count("cpu: 56 reductions in") == said.count("all by messages") == 3
+    assert said.count("cpu: 68 reductions in") == said.count("all by messages") == 3
+
+
+def test_the_file_has_the_machine_and_the_time_of_every_path(monkeypatch, tmp_path):
+    """A CPU cannot fuse, like GPUs without peer access. That is reported, and is not a fault."""
+    monkeypatch.setattr(paths, "may_fuse", lambda device: True)
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    port = free_port()
+
+    def body(rank):
+        start(rank, 2, port)
+        return printed(as_json=True, file=tmp_path / f"{rank}.json")
+
+    (status, said), other = run(2, body, init=False)
+    assert (status, other) == (0, (0, ""))
+    [file] = tmp_path.iterdir()
+    content = json.loads(file.read_text())
+    assert content == json.loads(said)
+    machine = {line["name"]: line["value"] for line in content["machine"]}
+    assert machine["byzccl"] == _C.version and machine["NCCL_P2P_DISABLE"] == "1"
+    found = {line["name"]: line["value"] for line in content["findings"]}
+    assert "68 reductions" in found["rank 1"] and "all by messages" in found["rank 1"]
+    assert re.fullmatch(r"0.001 MB in [\d.]+ ms, 0.004 MB in [\d.]+ ms", found["Gloo's sum"])
+    for name in ("sharded", "ring", "sketched"):
+        assert len(re.findall(r"MB in [\d.]+ ms \([\d.]+ x\)", found[name])) == 2
+    for name in ("sharded, fused", "ring, fused"):
+        assert found[name].startswith('not available: fused is "require", but')
+
+
+def test_gpus_try_the_fused_paths_unless_they_are_turned_off(monkeypatch):
+    def fused():
+        return [str(path) for path in paths.paths(torch.device("cuda", 0)) if path.fused]
+
+    monkeypatch.delenv("BYZCCL_FUSED", raising=False)
+    assert fused() == ["sharded, fused", "ring, fused"]
+    monkeypatch.setenv("BYZCCL_FUSED", "0")
+    assert fused() == []
+
+
+def test_a_file_that_cannot_be_written_does_not_lose_the_findings(tmp_path):
+    port = free_port()
+
+    def body(rank):
+        start(rank, 1, port)
+        return printed(file=tmp_path / "missing" / "report.json")
+
+    [(status, said)] = run(1, body, init=False)
+    assert status == 2 and "Nothing is broken" in said
 
 
 def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
@@ -80,7 +129,9 @@ def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
                     )
 
                 real_one = real(*arguments, **options)
-                return SimpleNamespace(all_reduce=all_reduce)
+                return SimpleNamespace(
+                    all_reduce=all_reduce, reduce_scatter=real_one.reduce_scatter
+                )
 
             _C.Communicator = broken
         return printed(as_json=True)
@@ -147,7 +198,7 @@ def test_alone_it_starts_a_few_processes(monkeypatch):
 
     def body(_):
         status, said = printed()
-        assert status == 0 and said.count("56 reductions") == selftest.LOCAL_RANKS == 4
+        assert status == 0 and said.count("68 reductions") == selftest.LOCAL_RANKS == 4
 
     run(1, body, init=False)
 

@@ -200,37 +200,54 @@ def _work() -> Iterator[Finding]:
     yield from cuda.findings("work")
 
 
+def _environment() -> Iterator[Finding]:
+    for name, meaning in ENVIRONMENT.items():
+        yield Finding("environment", name, f"{os.environ.get(name, '(not set)')}: {meaning}")
+    for name, value in sorted(os.environ.items()):
+        if name.startswith(("NCCL_", "CUDA_")) and name not in ENVIRONMENT:
+            yield Finding("environment", name, value)
+
+
 def examine() -> list[Finding]:
     """Everything that `python -m byzccl doctor` prints."""
-    environment = (
-        Finding("environment", name, f"{os.environ.get(name, '(not set)')}: {meaning}")
-        for name, meaning in ENVIRONMENT.items()
-    )
-    return [*_versions(), *_devices(), *_network(), *_work(), *environment]
+    return [*_versions(), *_devices(), *_network(), *_work(), *_environment()]
 
 
-def main(as_json: bool = False, selftest: bool = False) -> int:
+def main(as_json: bool = False, selftest: bool = False, out: Path | None = None) -> int:
     """Prints the findings. Returns 1 if something keeps the library from working, and else 0.
 
     With `selftest`, rank 0 prints the findings of all ranks of the job, and the others print
-    nothing.
+    nothing. Its JSON also describes rank 0's machine. A process that prints also writes the JSON to
+    `out`, and returns 2 if it cannot.
     """
+    content = {}
     if selftest:
         from byzccl._doctor.selftest import examine as examine_ranks
 
+        # This comes first, because CUDA may be unusable after a kernel has failed.
+        machine = [*_versions(), *_devices(), *_environment()]
+        content["machine"] = [asdict(finding) for finding in machine]
         findings, broken = examine_ranks()
     else:
         findings = examine()
         broken = any(finding.broken for finding in findings)
-    if findings:
-        show(findings, as_json)
+    if not findings:
+        return int(broken)
+    content["findings"] = [asdict(finding) for finding in findings]
+    if as_json:
+        print(json.dumps(content))
+    else:
+        show(findings)
+    if out is not None:
+        try:
+            out.write_text(json.dumps(content, indent=2) + "\n")
+        except OSError as error:
+            print(f"doctor: cannot write {out}: {error.strerror}", file=sys.stderr)
+            return 2
     return int(broken)
 
 
-def show(findings: list[Finding], as_json: bool) -> None:
-    if as_json:
-        print(json.dumps({"findings": [asdict(finding) for finding in findings]}))
-        return
+def show(findings: list[Finding]) -> None:
     section = ""
     for finding in findings:
         if finding.section != section:

@@ -22,7 +22,9 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from byzccl import _C
 from byzccl._doctor.finding import Finding
-from byzccl.options import ALGORITHMS, CommunicatorOptions
+from byzccl._doctor.paths import Path, Ranks, paths
+from byzccl._doctor.timing import timings
+from byzccl.errors import InvalidArgument
 
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 SIZES = (1, 1000, 65_537, 1_048_579)
@@ -111,30 +113,55 @@ def payload(rule: str, rank: int, n: int, d: int, outlier: int) -> torch.Tensor:
     return right + apart if rank % 2 == 0 else right - apart
 
 
-def _reductions(store: Store, job: Job, device: torch.device) -> Iterator[tuple[str, bool]]:
-    """Runs all reductions on one device. Yields for each its problem or "", and if it was fused."""
-    milliseconds = TIMEOUT // timedelta(milliseconds=1)
-    for algorithm in ALGORITHMS:
-        own = PrefixStore(f"{device.type}/{algorithm}", store)
-        met = _C.meet(own, job.rank, job.size, milliseconds, device)
-        options = CommunicatorOptions(algorithm, TIMEOUT, chunk_bytes=4 << 20)
-        communicator = _C.Communicator(met, own, options._core(), device=device)
-        # "sketched" takes no median, and its mean is rounded after each addition.
-        rules = ("medoid",) if algorithm == "sketched" else RULES
-        for number, (d, dtype, rule) in enumerate(product(SIZES, DTYPES, rules)):
-            x = payload(rule, job.rank, job.size, d, number % job.size).to(device, dtype)
-            pending = communicator.all_reduce(x, _C.Rule(rule))
-            pending.wait()
-            fused = pending.report().fused
-            right = answer(d)
-            wrong = (x.cpu() != right).nonzero().view(-1).tolist()
-            if not wrong:
-                yield "", fused
+class Case(NamedTuple):
+    rule: str
+    d: int
+    dtype: torch.dtype
+    scatters: bool = False
+
+    def __str__(self) -> str:
+        what = f"{self.rule} of {self.d} {str(self.dtype).removeprefix('torch.')}"
+        return f"reduce_scatter by {what}" if self.scatters else what
+
+
+def _cases(path: Path, n: int) -> list[Case]:
+    # "sketched" takes no median, and its mean is rounded after each addition.
+    rules = ("medoid",) if path.algorithm == "sketched" else RULES
+    cases = [Case(rule, d, dtype) for d, dtype, rule in product(SIZES, DTYPES, rules)]
+    return cases + [Case("medoid", n * SIZES[1], dtype, scatters=True) for dtype in DTYPES]
+
+
+def _problem(communicator: _C.Communicator, ranks: Ranks, case: Case, outlier: int) -> str:
+    """Runs one reduction, and describes its wrong elements. Returns "" if there are none."""
+    x = payload(case.rule, ranks.rank, ranks.size, case.d, outlier).to(ranks.device, case.dtype)
+    right = answer(case.d)
+    if case.scatters:
+        right = right.view(ranks.size, -1)[ranks.rank]
+        out = x.new_empty(len(right))
+        pending = communicator.reduce_scatter(out, x, _C.Rule(case.rule))
+    else:
+        out = x
+        pending = communicator.all_reduce(x, _C.Rule(case.rule))
+    pending.wait()
+    pending.report()  # raises if the reduction fails on the device
+    wrong = (out.cpu() != right).nonzero().view(-1).tolist()
+    if not wrong:
+        return ""
+    at = wrong[0]
+    return f"{len(wrong)} wrong, first element {at}, {out[at].item():g} for {right[at]}"
+
+
+def _reductions(ranks: Ranks, path: Path) -> Iterator[str]:
+    """Runs the reductions that `path` supports, and yields for each its problem or ""."""
+    communicator = path.connect(ranks, "checks", chunk_bytes=4 << 20)
+    for number, case in enumerate(_cases(path, ranks.size)):
+        try:
+            problem = _problem(communicator, ranks, case, number % ranks.size)
+        except InvalidArgument:
+            if path.fused:
                 continue
-            what = f"{rule} of {d} {str(dtype).removeprefix('torch.')} on {device}, {algorithm}"
-            found, wanted = x[wrong[0]].item(), right[wrong[0]]
-            first = f"first element {wrong[0]}, {found:g} for {wanted}"
-            yield f"{what}: {len(wrong)} wrong, {first}", fused
+            raise
+        yield problem and f"{case} on {ranks.device}, {path}: {problem}"
 
 
 def _own_gpu(store: Store, job: Job) -> torch.device | None:
@@ -150,6 +177,7 @@ def _own_gpu(store: Store, job: Job) -> torch.device | None:
 def _devices(store: Store, job: Job) -> Iterator[torch.device]:
     yield torch.device("cpu")
     if gpu := _own_gpu(store, job):
+        torch.cuda.set_device(gpu)
         yield gpu
 
 
@@ -158,20 +186,23 @@ def _finding(rank: int, value: str, problem: str = "") -> Finding:
     return Finding("selftest", f"rank {rank}", value, said, REMEDY, broken=bool(problem))
 
 
-def _own_finding(store: Store, job: Job) -> Finding:
+def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding:
+    """Checks every path on every device, and appends the devices to `devices`."""
     start, count, kernels = time.monotonic(), 0, 0
     problems: list[str] = []
-    devices = []
+    doing = ""
     try:
         for device in _devices(store, job):
-            devices.append(str(device))
-            for problem, fused in _reductions(store, job, device):
-                count += 1
-                kernels += fused
-                problems += [problem] if problem else []
+            devices.append(device)
+            for path in paths(device):
+                doing = f" (on {device}, {path})"
+                for problem in _reductions(Ranks(store, job.rank, job.size, device, TIMEOUT), path):
+                    count += 1
+                    kernels += path.fused
+                    problems += [problem] if problem else []
     except Exception as error:
-        problems.append(f"{type(error).__name__}: {error}")
-    where = f"{socket.gethostname()}, {' and '.join(devices)}"
+        problems.append(f"{type(error).__name__}: {error}{doing}")
+    where = f"{socket.gethostname()}, {' and '.join(map(str, devices))}"
     way = f"{kernels} by fused kernels" if kernels else "all by messages"
     value = f"{where}: {count} reductions in {time.monotonic() - start:.1f} s, {way}"
     more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
@@ -181,35 +212,41 @@ def _own_finding(store: Store, job: Job) -> Finding:
 def _of_all_ranks(store: Store, job: Job) -> list[Finding]:
     """Collects each rank's finding on rank 0. A rank that does not answer counts as broken."""
     findings, end = [], time.monotonic() + TIMEOUT.total_seconds()
-    heard = []
     for rank in range(job.size):
         left = timedelta(seconds=max(0.1, end - time.monotonic()))
         try:
             store.wait([f"finding/{rank}"], left)
             findings.append(Finding(**json.loads(store.get(f"finding/{rank}"))))
-            heard.append(f"left/{rank}")
         except Exception as error:
             findings.append(_finding(rank, "no answer", str(error).partition("\n")[0]))
-    # The store may end with this process, so wait until the other ranks have left.
-    store.set("heard", "")
-    store.set("left/0", "")
-    with suppress(Exception):
-        store.wait(heard, timedelta(seconds=5))
     return findings
+
+
+def _leave(store: Store, job: Job) -> None:
+    """The store may end with rank 0, so that rank waits briefly until the others have left."""
+    store.set(f"left/{job.rank}", "")
+    if job.rank == 0:
+        heard = [rank for rank in range(job.size) if store.check([f"finding/{rank}"])]
+        store.wait([f"left/{rank}" for rank in heard], timedelta(seconds=5))
 
 
 def _take_part(job: Job) -> tuple[list[Finding], bool]:
     mine = None
     try:
         store = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
-        mine = _own_finding(store, job)
+        devices: list[torch.device] = []
+        mine = _own_finding(store, job, devices)
         store.set(f"finding/{job.rank}", json.dumps(asdict(mine)))
+        findings = [mine]
         if job.rank == 0:
             findings = _of_all_ranks(store, job)
-            return findings, any(finding.broken for finding in findings)
-        store.wait(["heard"], 2 * TIMEOUT)
-        store.set(f"left/{job.rank}", "")
-        return [], mine.broken
+            store.set("verdict", "broken" if any(f.broken for f in findings) else "passed")
+        store.wait(["verdict"], 2 * TIMEOUT)
+        if store.get("verdict") == b"passed":
+            findings += timings(Ranks(store, job.rank, job.size, devices[-1], TIMEOUT))
+        with suppress(Exception):
+            _leave(store, job)
+        return findings if job.rank == 0 else [], any(finding.broken for finding in findings)
     except Exception as error:  # if rank 0 is lost, each rank prints its own finding
         if mine is None or not mine.broken:
             mine = _finding(job.rank, socket.gethostname(), f"{type(error).__name__}: {error}")

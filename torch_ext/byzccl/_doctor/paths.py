@@ -1,0 +1,54 @@
+# SPDX-License-Identifier: MIT
+"""The paths that a reduction can take, each of which the self-test checks and times."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from typing import NamedTuple
+
+import torch
+from torch._C._distributed_c10d import PrefixStore, Store
+
+from byzccl import _C
+from byzccl.options import ALGORITHMS, CommunicatorOptions
+
+
+class Ranks(NamedTuple):
+    """This process's place among the ranks of the self-test."""
+
+    store: Store
+    rank: int
+    size: int
+    device: torch.device
+    timeout: timedelta
+
+
+class Path(NamedTuple):
+    algorithm: str
+    fused: bool
+    """If true, a call that cannot be fused raises InvalidArgument on all ranks."""
+
+    def __str__(self) -> str:
+        return f"{self.algorithm}, fused" if self.fused else self.algorithm
+
+    def connect(self, ranks: Ranks, purpose: str, chunk_bytes: int = 0) -> _C.Communicator:
+        """Creates a communicator that takes only this path. All ranks must call it."""
+        store = PrefixStore(f"{purpose}/{ranks.device.type}/{self}", ranks.store)
+        milliseconds = ranks.timeout // timedelta(milliseconds=1)
+        met = _C.meet(store, ranks.rank, ranks.size, milliseconds, ranks.device)
+        fused = "require" if self.fused else "never"
+        options = CommunicatorOptions(
+            self.algorithm, ranks.timeout, chunk_bytes=chunk_bytes, fused=fused
+        )
+        return _C.Communicator(met, store, options._core(), device=ranks.device)
+
+
+def may_fuse(device: torch.device) -> bool:
+    return device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
+
+
+def paths(device: torch.device) -> list[Path]:
+    """The fused paths come last, so that the others are checked even if a fused kernel hangs."""
+    fused = ("sharded", "ring") if may_fuse(device) else ()
+    return [Path(name, False) for name in ALGORITHMS] + [Path(name, True) for name in fused]
