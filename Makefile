@@ -194,7 +194,7 @@ tidy-setup: setup
 
 tidy: tidy-setup
 	$(call stage,clang-tidy)
-	@git ls-files 'csrc/*.cpp' | grep -vE 'device/cuda|transport/nccl' | $(TIDY)
+	@git ls-files 'csrc/*.cpp' | grep -vE 'c_api|device/cuda|transport/nccl' | $(TIDY)
 
 # The C++ files that were added after release 0.2.0, tests included. Without CUDA the build lacks some.
 tidy-new: tidy-setup

@@ -83,6 +83,7 @@ nav:
       - guide/drift.md
       - guide/python.md
       - guide/cpp.md
+      - guide/c_api.md
       - guide/node.md
       - guide/lab.md
       - guide/troubleshooting.md

@@ -17,7 +17,7 @@ endif()
 
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.cpp)
 # The CUDA files belong to byzccl_cuda, and to the CUDA emulator.
-list(FILTER sources EXCLUDE REGEX "/csrc/(device/cuda|pipeline/cuda|transport/nccl)/")
+list(FILTER sources EXCLUDE REGEX "/csrc/(c_api|device/cuda|pipeline/cuda|transport/nccl)/")
 add_library(byzccl SHARED ${sources})
 add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl

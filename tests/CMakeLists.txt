@@ -180,6 +180,7 @@ target_link_libraries(device_support PUBLIC test_support gpu_on_cpu)
 foreach(source ${device_sources})
   add_test_program(${source} LIBRARIES gpu_on_cpu device_support)
 endforeach()
+target_link_libraries(c_api_test PRIVATE c_api_on_cpu)
 
 # The bad links and liars of the host's tests once more: device_support has ranks with devices for
 # them.
@@ -218,3 +219,11 @@ if(TARGET NCCL::NCCL)
   add_test(NAME example_cpp_nccl COMMAND cpp_nccl)
   set_tests_properties(example_cpp_nccl PROPERTIES TIMEOUT 120 SKIP_RETURN_CODE 77)
 endif()
+
+# The emulator's headers are C++, so the C example is compiled as C++ here. In docs/examples it is
+# compiled as C, against NCCL's own header.
+set_source_files_properties(${examples}/c_train.c PROPERTIES LANGUAGE CXX)
+add_executable(c_train_on_cpu ${examples}/c_train.c)
+target_link_libraries(c_train_on_cpu PRIVATE c_api_on_cpu gpu_on_cpu byzccl_flags)
+add_test(NAME example_c_train_on_cpu COMMAND c_train_on_cpu)
+set_tests_properties(example_c_train_on_cpu PROPERTIES TIMEOUT 120 ENVIRONMENT CUDA_ON_CPU_DEVICES=4)

@@ -49,6 +49,9 @@ const std::map<std::string, Names> kMayInclude{
     {"communicator",
      {"base", "scheduler", "rule", "device", "pipeline", "transport", "faults", "integrity",
       "collective"}},
+    {"c_api",
+     {"base", "scheduler", "rule", "device", "device/cuda", "transport", "transport/nccl",
+      "collective", "communicator"}},
     {"attack", {"base", "rule", "device/cpu", "pipeline", "transport"}},
     {"node", {"base", "scheduler", "transport", "device/cpu"}},
     {"recovery", {"base", "scheduler", "rule", "transport", "communicator"}},
@@ -73,6 +76,7 @@ const std::map<std::string, std::string> kPublicModules{
     {"aggregate.hpp", "pipeline"},
     {"attack.hpp", "attack"},
     {"attack_transport.hpp", "attack"},
+    {"byzccl.h", "c_api"},
     {"byzccl.hpp", ""},  // everything
     {"communicator.hpp", "communicator"},
     {"compatibility.hpp", ""},
@@ -189,8 +193,8 @@ TEST_CASE("CUDA and NCCL are known where they are used, and torch nowhere") {
   int with_cuda = 0;
   for (const auto& [file, direct] : includes.by_file()) {
     const std::string folder = module_of(file);
-    const bool may_know =
-        folder.starts_with("kernels") || folder.ends_with("/cuda") || folder.ends_with("/nccl");
+    const bool may_know = folder.starts_with("kernels") || folder.ends_with("/cuda") ||
+                          folder.ends_with("/nccl") || folder == "c_api";
     for (const std::string& header : includes.reached_from(file)) {
       CAPTURE(file, header);
       CHECK(!starts_with_any(header, kTorch));
@@ -206,6 +210,10 @@ TEST_CASE("The public headers include only themselves and the standard library")
   const Includes includes({"include"});
   REQUIRE(includes.by_file().size() > 40);
   for (const auto& [file, direct] : includes.by_file()) {
+    if (file == "include/byzccl/byzccl.h") {  // The C API has NCCL's types.
+      CHECK(direct == Names{"nccl.h", "stddef.h", "stdint.h"});
+      continue;
+    }
     for (const std::string& header : direct) {
       CAPTURE(file, header);
       const bool is_standard = header.find_first_of("/.") == std::string::npos;  // <vector>

@@ -29,3 +29,9 @@ target_link_libraries(gpu_on_cpu PUBLIC cuda_on_cpu byzccl::byzccl PRIVATE byzcc
 target_compile_options(gpu_on_cpu PRIVATE -O1)
 target_compile_definitions(gpu_on_cpu PRIVATE
   BYZCCL_CUDA_ARCHITECTURES="cuda_on_cpu" BYZCCL_WITH_NCCL)
+
+# The C API, for the programs that call it.
+file(GLOB c_api_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/csrc/c_api/*.cpp)
+add_library(c_api_on_cpu OBJECT ${c_api_sources})
+byzccl_unity_build(16 c_api_on_cpu)
+target_link_libraries(c_api_on_cpu PRIVATE gpu_on_cpu byzccl_flags)

@@ -34,6 +34,6 @@ def spans(text: str) -> list[str]:
 @cache
 def sources(*folders: str) -> str:
     """All text below these folders, for symbols that only a compiler could resolve."""
-    endings = {".hpp", ".cpp", ".cu", ".cuh", ".cmake", ".txt", ".in", ".py"}
+    endings = {".h", ".hpp", ".cpp", ".cu", ".cuh", ".cmake", ".txt", ".in", ".py"}
     files = (path for folder in folders for path in (ROOT / folder).rglob("*"))
     return "\n".join(path.read_text() for path in files if path.suffix in endings)

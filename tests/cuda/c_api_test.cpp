@@ -1,0 +1,322 @@
+// SPDX-License-Identifier: MIT
+// The C API on the emulator, whose device memory is the host's.
+
+#include <byzccl/byzccl.h>
+
+#include <algorithm>
+#include <byzccl/dtype.hpp>
+#include <cmath>
+#include <cstdint>
+#include <cstdio>
+#include <exception>
+#include <functional>
+#include <latch>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "csrc/device/cuda/owners.hpp"
+#include "support/catch.hpp"
+#include "support/ranks.hpp"
+#include "tests/cuda/support/machine.hpp"
+
+namespace byzccl {
+namespace {
+
+using test::expect;
+using Floats = std::vector<float>;
+
+/// One rank of a program that has its own NCCL communicator.
+struct Program {
+  int rank = 0;
+  ncclComm_t parent = nullptr;
+  cudaStream_t stream = nullptr;
+  byzcclConfig_t config = BYZCCL_CONFIG_INITIALIZER;
+  byzcclComm_t comm = nullptr;
+
+  ncclResult_t try_init(const char* rule) {
+    config.rule = rule;
+    return byzcclCommInit(&comm, parent, &config, stream);
+  }
+  void init(const char* rule) { succeeds(try_init(rule)); }
+
+  /// Also waits for the stream.
+  void succeeds(ncclResult_t result) const {
+    expect(result == ncclSuccess, byzcclGetLastError(comm));
+    cuda::synchronize(stream);
+  }
+  void fails(ncclResult_t result, ncclResult_t wanted, const std::string& text) const {
+    const std::string said = byzcclGetLastError(comm);
+    expect(result == wanted && said.find(text) != std::string::npos,
+           concat("expected \"", text, "\", got result ", static_cast<int>(result), ": ", said));
+  }
+
+  ncclResult_t average(Floats& x) const {
+    return byzcclAllReduce(x.data(), x.data(), x.size(), ncclFloat32, ncclAvg, comm, stream);
+  }
+  const byzcclReport_t& report() const {
+    const byzcclReport_t* report = nullptr;
+    succeeds(byzcclCommGetReport(comm, &report));
+    return *report;
+  }
+  ncclResult_t async_error() const {
+    ncclResult_t error = ncclInProgress;
+    expect(byzcclCommGetAsyncError(comm, &error) == ncclSuccess, "byzcclCommGetAsyncError");
+    return error;
+  }
+
+  /// Waits until the last operation on a non-blocking parent is enqueued.
+  void settle_parent() const {
+    ncclResult_t state = ncclInProgress;
+    while (state == ncclInProgress) {
+      ncclCommGetAsyncError(parent, &state);
+      std::this_thread::yield();
+    }
+    expect(state == ncclSuccess, "the parent has an error");
+  }
+};
+
+/// Runs `body` on n ranks. Whatever happens in it, the parent must still work afterwards.
+void run_program(int n, const std::function<void(Program&)>& body, bool blocking = true) {
+  const test::Devices devices(n);
+  ncclUniqueId id;
+  ncclGetUniqueId(&id);
+  test::run(n, [&](int rank) {
+    cudaSetDevice(rank);
+    const cuda::Stream stream;
+    Program program{.rank = rank, .stream = stream.get()};
+    ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+    config.blocking = blocking ? 1 : 0;
+    ncclCommInitRankConfig(&program.parent, n, id, rank, &config);
+    program.settle_parent();
+    try {
+      body(program);
+    } catch (const std::exception& error) {  // The other ranks may now hang, so print it at once.
+      std::fprintf(stderr, "rank %d: %s\n", rank, error.what());
+      throw;
+    }
+    expect(byzcclCommDestroy(program.comm) == ncclSuccess, byzcclGetLastError(nullptr));
+    float one = 1;
+    ncclAllReduce(&one, &one, 1, ncclFloat32, ncclSum, program.parent, program.stream);
+    program.settle_parent();
+    cuda::synchronize(program.stream);
+    expect(one == static_cast<float>(n), "the parent's sum is wrong");
+    ncclCommDestroy(program.parent);
+  });
+}
+
+/// factor * (first, first + 1, ...)
+template <class T>
+std::vector<T> ramp(int count, int first, int factor = 1) {
+  std::vector<T> x;
+  x.reserve(count);
+  for (int i = 0; i < count; ++i) {
+    x.push_back(narrow<T>(static_cast<Compute<T>>(factor * (first + i))));
+  }
+  return x;
+}
+
+template <class T>
+bool same(const T* x, const std::vector<T>& wanted) {
+  return std::equal(wanted.begin(), wanted.end(), x, [](T a, T b) { return widen(a) == widen(b); });
+}
+
+/// Two ranks send a ramp and the third sends an outlier, so a robust aggregate is the ramp.
+template <class T>
+void check_reductions(const Program& c, ncclDataType_t type, ncclRedOp_t op, bool in_place) {
+  constexpr int kBlock = 5;
+  constexpr int kCount = 3 * kBlock;
+  const int factor = op == ncclSum ? 3 : 1;
+  const std::vector<T> own = ramp<T>(kCount, 1, c.rank == 2 ? -64 : 1);
+  std::vector<T> send = own;
+  std::vector<T> other(kCount);
+  T* recv = in_place ? send.data() : other.data();
+  c.succeeds(byzcclAllReduce(send.data(), recv, kCount, type, op, c.comm, c.stream));
+  expect(same(recv, ramp<T>(kCount, 1, factor)), "all-reduce");
+  expect(in_place || same(send.data(), own), "all-reduce has changed sendbuff");
+
+  send = own;
+  other.assign(kCount, T{});
+  const bool is_root = c.rank == 1;
+  c.succeeds(byzcclReduce(send.data(), is_root || in_place ? recv : nullptr, kCount, type, op, 1,
+                          c.comm, c.stream));
+  expect(!is_root || same(recv, ramp<T>(kCount, 1, factor)), "reduce");
+  expect((is_root && in_place) || same(send.data(), own), "reduce has changed sendbuff");
+
+  send = own;
+  const int first = c.rank * kBlock;
+  recv += first;
+  c.succeeds(byzcclReduceScatter(send.data(), recv, kBlock, type, op, c.comm, c.stream));
+  expect(same(recv, ramp<T>(kBlock, 1 + first, factor)), "reduce-scatter");
+  if (in_place) std::copy_n(own.begin() + first, kBlock, recv);
+  expect(same(send.data(), own), "reduce-scatter has changed sendbuff");
+}
+
+}  // namespace
+
+TEST_CASE("Sums and averages work in place and out of place") {
+  const char* const algorithm = GENERATE(as<const char*>(), "sharded", "ring", "sketched");
+  run_program(3, [&](Program& c) {
+    c.config.algorithm = algorithm;
+    c.init("guarded_mean(f=1)");
+    check_reductions<float>(c, ncclFloat32, ncclSum, false);
+    check_reductions<float>(c, ncclFloat32, ncclAvg, true);
+  });
+}
+
+TEST_CASE("All floating-point types work, from a non-blocking parent and with any current device") {
+  run_program(
+      3,
+      [](Program& c) {
+        cudaSetDevice(0);
+        c.init("median");
+        check_reductions<Float16>(c, ncclFloat16, ncclSum, true);
+        check_reductions<BFloat16>(c, ncclBfloat16, ncclAvg, false);
+        check_reductions<double>(c, ncclFloat64, ncclSum, true);
+        expect(c.report().weights == nullptr && c.report().scores == nullptr, "median's report");
+        c.succeeds(byzcclAllReduce(nullptr, nullptr, 0, ncclFloat32, ncclSum, c.comm, c.stream));
+        expect(cuda::current_device() == 0, "the current device has changed");
+        cudaSetDevice(c.rank);
+      },
+      false);
+}
+
+TEST_CASE("The report describes the last reduction") {
+  const bool fused = GENERATE(false, true);
+  const test::Wish wish(fused ? "1" : "0");
+  run_program(3, [&](Program& c) {
+    c.init("guarded_mean(f=1)");
+    const byzcclReport_t* none = nullptr;
+    c.fails(byzcclCommGetReport(c.comm, &none), ncclInvalidArgument, "no reduction yet");
+    Floats x(40, c.rank == 1 ? 1e6f : 1);
+    c.succeeds(c.average(x));
+    const byzcclReport_t& first = c.report();
+    expect(x == Floats(40, 1) && (first.fused == 1) == fused, "the result or the path");
+    expect(first.step == 0 && first.nVoters == 3 && first.failure == nullptr, "the first report");
+    expect(first.nFlagged == 1 && first.flagged[0] == 1, "the outlier");
+    expect(first.weights[0] == 0.5 && first.weights[1] == 0, "the weights");
+    expect(first.scores[1] > first.scores[0], "the scores");
+
+    x.assign(40, c.rank == 0 ? 1 : NAN);
+    c.succeeds(c.average(x));
+    expect(c.report().step == 1 && c.report().failure != nullptr, "the second report");
+    expect(std::isnan(x[0]) && c.async_error() == ncclSuccess, "NaN is not an error");
+  });
+}
+
+TEST_CASE("With ranksPerVoter a sum still counts all ranks") {
+  run_program(6, [](Program& c) {
+    c.config.ranksPerVoter = 2;
+    c.init("guarded_mean(f=1)");
+    Floats x(9, c.rank == 5 ? 1e6f : static_cast<float>(1 + 2 * (c.rank % 2)));
+    c.fails(byzcclReduce(x.data(), x.data(), 9, ncclFloat32, ncclSum, 0, c.comm, c.stream),
+            ncclInvalidArgument, "only byzcclAllReduce");
+    c.succeeds(byzcclAllReduce(x.data(), x.data(), 9, ncclFloat32, ncclSum, c.comm, c.stream));
+    expect(x == Floats(9, 12), "six times the average of 1 and 3");
+    expect(c.report().nVoters == 3 && c.report().flagged[0] == 2, "the report counts voters");
+  });
+}
+
+TEST_CASE("A bad configuration on one rank fails on all, and leaves the parent usable") {
+  run_program(2, [](Program& c) {
+    const auto refused = [&](const std::function<void(byzcclConfig_t&)>& spoil, const char* text) {
+      byzcclConfig_t config = BYZCCL_CONFIG_INITIALIZER;
+      config.rule = "median";
+      if (c.rank == 1) spoil(config);
+      const ncclResult_t result = byzcclCommInit(&c.comm, c.parent, &config, c.stream);
+      expect(c.comm == nullptr, "there is a communicator");
+      if (c.rank == 1) return c.fails(result, ncclInvalidArgument, text);
+      c.fails(result, ncclInvalidUsage, "failed on rank 1");
+    };
+    refused([](byzcclConfig_t& config) { config = {}; }, "BYZCCL_CONFIG_INITIALIZER");
+    refused([](byzcclConfig_t& config) { config.version = 2; }, "version 2");
+    refused([](byzcclConfig_t& config) { config.rule = nullptr; }, "no rule");
+    refused([](byzcclConfig_t& config) { config.rule = "krum(f=1)"; }, "n >= 2 f + 3");
+    refused([](byzcclConfig_t& config) { config.rule = "centered_clipping(tau=1)"; }, "previous");
+    refused([](byzcclConfig_t& config) { config.algorithm = "sketched"; }, "cannot run median");
+    refused([](byzcclConfig_t& config) { config.timeoutMs = -1; }, "timeoutMs");
+    refused([](byzcclConfig_t& config) { config.ranksPerVoter = 0; }, "ranks_per_voter");
+    c.fails(c.try_init(c.rank == 0 ? "mean" : "median"), ncclInvalidUsage,
+            concat("rank ", 1 - c.rank, " has another configuration"));
+    c.fails(byzcclCommInit(&c.comm, nullptr, &c.config, c.stream), ncclInvalidArgument, "parent");
+    c.init("mean");
+  });
+}
+
+TEST_CASE("A call with an invalid argument or in a capture has no effect") {
+  run_program(2, [](Program& c) {
+    c.init("mean");
+    Floats values(8, static_cast<float>(2 * c.rank));
+    float* const x = values.data();
+    if (c.rank == 0) {
+      const auto invalid = [&](ncclResult_t result, const char* text) {
+        c.fails(result, ncclInvalidArgument, text);
+      };
+      invalid(byzcclAllReduce(x, x, 4, ncclInt8, ncclSum, c.comm, c.stream), "datatype");
+      invalid(byzcclAllReduce(x, x, 4, ncclFloat32, ncclMax, c.comm, c.stream), "op must be");
+      invalid(byzcclAllReduce(x, x, SIZE_MAX, ncclFloat32, ncclSum, c.comm, c.stream), "count");
+      invalid(byzcclAllReduce(nullptr, x, 4, ncclFloat32, ncclSum, c.comm, c.stream), "sendbuff");
+      invalid(byzcclAllReduce(x, nullptr, 4, ncclFloat32, ncclSum, c.comm, c.stream), "recvbuff");
+      invalid(byzcclAllReduce(x, x + 3, 4, ncclFloat32, ncclSum, c.comm, c.stream), "overlaps");
+      invalid(byzcclAllReduce(x, x + 5, 1, ncclFloat64, ncclSum, c.comm, c.stream), "aligned");
+      invalid(byzcclReduceScatter(x, x + 4, 4, ncclFloat32, ncclSum, c.comm, c.stream), "overlaps");
+      invalid(byzcclReduce(x, x, 4, ncclFloat32, ncclSum, 2, c.comm, c.stream), "root");
+      expect(
+          byzcclAllReduce(x, x, 4, ncclFloat32, ncclSum, nullptr, c.stream) == ncclInvalidArgument,
+          "no communicator");
+      cudaStreamBeginCapture(c.stream, cudaStreamCaptureModeThreadLocal);
+      const ncclResult_t captured = c.average(values);
+      cudaGraph_t graph = nullptr;
+      cuda::check(cudaStreamEndCapture(c.stream, &graph), "cudaStreamEndCapture");
+      cudaGraphDestroy(graph);
+      c.fails(captured, ncclInvalidUsage, "cannot capture");
+    }
+    c.succeeds(c.average(values));
+    expect(values == Floats(8, 1) && c.report().step == 0, "the first valid call");
+  });
+}
+
+TEST_CASE("Different calls end the communicator on all ranks") {
+  run_program(2, [](Program& c) {
+    c.init("mean");
+    Floats x(4 + c.rank);
+    c.fails(c.average(x), ncclInvalidUsage, "disagree");
+    x.resize(4);
+    c.fails(c.average(x), ncclInvalidUsage, "disagree");
+    c.fails(c.async_error(), ncclInvalidUsage, "disagree");
+  });
+}
+
+TEST_CASE("A rank that stops calling causes ncclRemoteError, and leaves the parent usable") {
+  std::latch failed(1);
+  run_program(2, [&](Program& c) {
+    c.config.timeoutMs = 3000;
+    c.init("mean");
+    Floats x(4);
+    c.succeeds(c.average(x));
+    if (c.rank == 0) {
+      const ncclResult_t result = c.average(x);
+      failed.count_down();
+      c.fails(result, ncclRemoteError, "rank 1");
+      c.fails(c.async_error(), ncclRemoteError, "rank 1");
+    }
+    failed.wait();
+    expect(byzcclCommAbort(c.comm) == ncclSuccess, "byzcclCommAbort");
+    c.comm = nullptr;
+  });
+}
+
+TEST_CASE("byzcclCommInit gives up on a missing rank, and does not abort the parent") {
+  std::latch failed(1);
+  run_program(2, [&](Program& c) {
+    c.config.timeoutMs = c.rank == 0 ? 100 : 1000;
+    Floats x(1);
+    ncclAllReduce(x.data(), x.data(), 1, ncclFloat32, ncclSum, c.parent, c.stream);  // connects
+    if (c.rank == 1) failed.wait();
+    const ncclResult_t result = c.try_init("mean");
+    if (c.rank == 0) failed.count_down();
+    c.fails(result, ncclRemoteError, "in time");
+  });
+}
+
+}  // namespace byzccl
