@@ -206,10 +206,12 @@ tidy-new: tidy-setup
 	  else echo "Skipped: $$file is not in this build." >&2; fi; \
 	done | $(TIDY) --header-filter="$$(new '*.hpp' | paste -sd '|')"
 
+wheel: BYZCCL_CUDA = OFF
 wheel: setup
 	$(call stage,Wheel)
 	@rm -rf out/plain-wheel
-	@PATH="$(BIN):$$PATH" $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/plain-wheel .
+	@PATH="$(BIN):$$PATH" BYZCCL_CUDA=$(BYZCCL_CUDA) \
+	  $(BIN)/python -m pip wheel -q --no-build-isolation --no-deps -w out/plain-wheel .
 	@PATH="$(BIN):$$PATH" .ci/manylinux out/plain-wheel/*.whl out/wheel
 	@ls out/wheel
 

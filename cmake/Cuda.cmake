@@ -1,17 +1,87 @@
 # SPDX-License-Identifier: MIT
-# Enables CUDA where there is a compiler for it. CMAKE_CUDA_COMPILER is false where there is none.
+# Enables CUDA where there is a suitable compiler. The target byzccl_kernel_flags exists only then.
 include(CheckLanguage)
-check_language(CUDA)
-if(NOT CMAKE_CUDA_COMPILER)
+include(${CMAKE_CURRENT_LIST_DIR}/CudaArchitectures.cmake)
+include(${CMAKE_CURRENT_LIST_DIR}/TorchWheel.cmake)
+
+set(BYZCCL_CUDA_ARCHITECTURES "" CACHE STRING
+  "GPU architectures; by default TORCH_CUDA_ARCH_LIST, else the GPUs present, else 80;90;100")
+
+# Leaves this file. That is an error if CUDA was asked for.
+macro(byzccl_without_cuda reason)
   if(BYZCCL_CUDA STREQUAL "ON")
-    message(FATAL_ERROR "BYZCCL_CUDA is ON, but no CUDA compiler was found; put nvcc on the PATH "
-                        "or set CMAKE_CUDA_COMPILER")
+    message(FATAL_ERROR "BYZCCL_CUDA is ON, but ${reason}")
   endif()
-  message(STATUS "No CUDA compiler found: the kernels are not built")
+  message(STATUS "The CUDA kernels are not built: ${reason}")
   return()
+endmacro()
+
+# A wheel has no use for kernels that torch's CUDA runtime cannot run. So it takes the first nvcc of
+# torch's major version, starting with the one that pip installs beside torch.
+if(DEFINED SKBUILD)
+  byzccl_find_torch_wheel()
+  set(major ${BYZCCL_TORCH_CUDA_MAJOR})
+  if(NOT major)
+    byzccl_without_cuda("torch ${BYZCCL_TORCH_VERSION} was built without CUDA")
+  endif()
+  if(CMAKE_CUDA_COMPILER)
+    set(candidates ${CMAKE_CUDA_COMPILER})
+  elseif(DEFINED ENV{CUDACXX})
+    set(candidates $ENV{CUDACXX})
+  else()
+    cmake_path(REPLACE_FILENAME BYZCCL_TORCH_ROOT nvidia/cu${major}/bin/nvcc OUTPUT_VARIABLE beside)
+    set(candidates ${beside} $ENV{CUDA_HOME}/bin/nvcc nvcc /usr/local/cuda/bin/nvcc)
+  endif()
+  set(nvcc "")
+  set(others "")
+  foreach(candidate IN LISTS candidates)
+    execute_process(COMMAND ${candidate} --version OUTPUT_VARIABLE output ERROR_QUIET)
+    if(NOT output MATCHES "release (([0-9]+)\\.[0-9]+)")
+      continue()
+    elseif(CMAKE_MATCH_2 EQUAL major)
+      set(nvcc ${candidate})
+      break()
+    endif()
+    string(APPEND others ", and ${candidate} is CUDA ${CMAKE_MATCH_1}")
+  endforeach()
+  if(NOT nvcc)
+    byzccl_without_cuda("torch has CUDA ${major}${others}. No nvcc of CUDA ${major} was found. \
+From CUDA 13 on, pip installs one: pip install 'cuda-toolkit[nvcc,cccl,crt,nvvm]'")
+  endif()
+  set(ENV{CUDACXX} ${nvcc})
 endif()
 
-set(BYZCCL_CUDA_ARCHITECTURES 90 CACHE STRING "GPU architectures to build the kernels for")
+# The toolkit from PyPI has its libraries in lib, where its nvcc does not look, and the runtime only
+# under its soname, where -lcudart does not find it.
+find_program(nvcc_path NAMES ${CMAKE_CUDA_COMPILER} $ENV{CUDACXX} nvcc NO_CACHE)
+if(nvcc_path)
+  cmake_path(SET libraries NORMALIZE ${nvcc_path}/../../lib)
+  file(GLOB runtime ${libraries}/libcudart.so.[0-9][0-9])
+  if(runtime AND NOT EXISTS ${libraries}/libcudart.so)
+    set(links ${PROJECT_BINARY_DIR}/cudart)
+    file(MAKE_DIRECTORY ${links})
+    file(CREATE_LINK ${runtime} ${links}/libcudart.so SYMBOLIC)
+    string(JOIN : folders ${links} ${libraries} $ENV{LIBRARY_PATH})
+    set(ENV{LIBRARY_PATH} ${folders})  # for CMake's checks of the compiler
+    add_link_options(-L${links} -L${libraries})
+    set(CUDA_CUDART ${runtime} CACHE FILEPATH "The CUDA runtime")
+    set(CUDA_cudart_LIBRARY ${runtime} CACHE FILEPATH "The CUDA runtime")
+  endif()
+endif()
+
+check_language(CUDA)
+if(NOT CMAKE_CUDA_COMPILER)
+  byzccl_without_cuda("no working CUDA compiler was found. Put an nvcc that supports \
+${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION} on the PATH, or set CMAKE_CUDA_COMPILER")
+endif()
+
+byzccl_cuda_architectures("${BYZCCL_CUDA_ARCHITECTURES}" ${CMAKE_CUDA_COMPILER}
+  BYZCCL_CUDA_ARCHITECTURES)  # The result hides the cache entry.
+if(NOT BYZCCL_CUDA_ARCHITECTURES)
+  byzccl_without_cuda("byzccl needs compute capability 8.0 or later, and TORCH_CUDA_ARCH_LIST or \
+this machine has only older GPUs")
+endif()
+message(STATUS "CUDA architectures: ${BYZCCL_CUDA_ARCHITECTURES}")
 set(CMAKE_CUDA_ARCHITECTURES ${BYZCCL_CUDA_ARCHITECTURES})
 set(CMAKE_CUDA_RUNTIME_LIBRARY Shared)  # one in a process
 enable_language(CUDA)

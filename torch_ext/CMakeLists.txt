@@ -48,7 +48,11 @@ if(TARGET byzccl_cuda)
     if(BYZCCL_TORCH_CUDA_MAJOR)
       set(built "CUDA ${BYZCCL_TORCH_CUDA_MAJOR}")
     endif()
-    message(STATUS "The LibTorch extension takes no CUDA tensors: the kernels are built for CUDA "
+    set(level STATUS)
+    if(BYZCCL_CUDA STREQUAL "ON" AND BYZCCL_TORCH STREQUAL "ON")
+      set(level FATAL_ERROR)
+    endif()
+    message(${level} "The LibTorch extension takes no CUDA tensors: the kernels are built for CUDA "
       "${CUDAToolkit_VERSION_MAJOR}, and torch has ${built}")
   endif()
 endif()

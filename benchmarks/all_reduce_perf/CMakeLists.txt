@@ -4,5 +4,7 @@
 add_executable(byzccl_all_reduce_perf ${all_reduce_perf_sources})
 target_link_libraries(byzccl_all_reduce_perf PRIVATE
   byzccl_cuda CUDA::cudart NCCL::NCCL bench_figures byzccl_flags)
+file(RELATIVE_PATH lib_from_bin ${CMAKE_INSTALL_FULL_BINDIR} ${CMAKE_INSTALL_FULL_LIBDIR})
 set_target_properties(byzccl_all_reduce_perf PROPERTIES
-  RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/benchmarks)
+  RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/benchmarks INSTALL_RPATH $ORIGIN/${lib_from_bin})
+install(TARGETS byzccl_all_reduce_perf)

@@ -41,8 +41,12 @@ def cached(name: str) -> str:
 def pip_settings(build: str) -> list[str]:
     """pip's arguments for a build with the flags of the default one, in a folder of that name."""
     settings = {"build-dir": build}
-    for name in ("BYZCCL_WERROR", "BYZCCL_CUDA"):
-        settings[f"cmake.define.{name}"] = cached(name)
+    settings["cmake.define.BYZCCL_WERROR"] = cached("BYZCCL_WERROR")
+    if extension_has_cuda():
+        for name in ("BYZCCL_CUDA", "BYZCCL_CUDA_ARCHITECTURES"):
+            settings[f"cmake.define.{name}"] = cached(name)
+    else:  # pip would look for nvcc in more places.
+        settings["cmake.define.BYZCCL_CUDA"] = "OFF"
     return [f"--config-settings={name}={value}" for name, value in settings.items()]
 
 
@@ -97,6 +101,11 @@ def dynamic_section(library: Path) -> dict[str, list[str]]:
 def has_cuda() -> bool:
     """Whether the default build has the kernels."""
     return (BUILD / "kernels" / "libbyzccl_cuda.so").exists()
+
+
+def has_nccl() -> bool:
+    """Whether the default build has the NCCL transport and the C API."""
+    return (BUILD / "byzccl.pc").exists()
 
 
 def extension_has_cuda() -> bool:

@@ -7,7 +7,18 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from installed import ROOT, cached, dynamic_section, extension_has_cuda, has_cuda, run
+import pytest
+
+from installed import (
+    BUILD,
+    ROOT,
+    cached,
+    dynamic_section,
+    extension_has_cuda,
+    has_cuda,
+    has_nccl,
+    run,
+)
 
 STRANGER = Path(__file__).parent / "stranger"
 
@@ -54,6 +65,35 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
     assert " -f" not in commands
 
 
+def library_path() -> str:
+    """The folders of the CUDA runtime and NCCL, which a user of both has on the library path."""
+    return ":".join(str(Path(cached(name)).parent) for name in ("CUDA_CUDART", "NCCL_LIBRARY"))
+
+
+@pytest.mark.skipif(not has_nccl(), reason="the default build has no NCCL")
+@pytest.mark.skipif(not shutil.which("pkg-config"), reason="pkg-config is not installed")
+def test_a_c_program_builds_with_pkg_config(prefix: Path, tmp_path: Path) -> None:
+    [file] = prefix.rglob("byzccl.pc")
+    ours = run("pkg-config", "--cflags", "--libs", "byzccl", PKG_CONFIG_PATH=str(file.parent))
+    cuda = Path(cached("CUDAToolkit_BIN_DIR")).parent / "include"
+    theirs = ["-isystem", cached("NCCL_INCLUDE_DIR"), "-isystem", cuda, "-pthread"]
+    theirs += [cached("NCCL_LIBRARY"), cached("CUDA_CUDART")]
+    strict = ["-std=c99", "-pedantic", "-Wall", "-Wextra", "-Werror"]
+    source, program = ROOT / "docs" / "examples" / "c_train.c", tmp_path / "c_train"
+    run(cached("CMAKE_C_COMPILER"), *strict, source, *ours.split(), *theirs, "-o", program)
+    folders = f"{file.parents[1]}:{library_path()}"
+    said = run("sh", "-c", f"{program} || test $? = 77", LD_LIBRARY_PATH=folders)
+    assert "nothing was run" in said or "rank 0: loss" in said
+
+
+@pytest.mark.skipif(
+    not (BUILD / "benchmarks" / "all_reduce_perf").exists(), reason="it needs NCCL and CLI11"
+)
+def test_the_benchmark_is_installed(prefix: Path) -> None:
+    said = run(prefix / "bin" / "byzccl_all_reduce_perf", "--help", LD_LIBRARY_PATH=library_path())
+    assert "--algorithm" in said
+
+
 def test_another_torch_is_refused(prefix: Path, tmp_path: Path) -> None:
     version = tmp_path / "torch" / "include" / "torch" / "headeronly" / "version.h"
     version.parent.mkdir(parents=True)
@@ -82,10 +122,11 @@ def test_nothing_installed_points_into_the_sources(prefix: Path) -> None:
     wanted |= {"libbyzccl_cuda"} if has_cuda() else set()
     wanted |= {"libbyzccl_torch_cuda"} if extension_has_cuda() else set()
     assert {path.name.split(".")[0] for path in libraries} == wanted
-    for library in libraries:
+    programs = [path for path in files if path.parent.name == "bin"]
+    for library in libraries + programs:
         for folder in dynamic_section(library)["RUNPATH"]:
             assert folder.startswith("$ORIGIN")
-    texts = [path for path in files if path not in libraries]
+    texts = [path for path in files if path not in libraries + programs]
     assert any(path.name == "byzcclConfig.cmake" for path in texts)
     for path in texts:
         text = path.read_text()

@@ -19,10 +19,9 @@ from byzccl._doctor.finding import Finding, tried
 from byzccl.local import aggregate
 from byzccl.options import CommunicatorOptions
 
-BUILD_AGAIN = (
-    "build byzccl with nvcc: pip install --no-build-isolation "
-    "--config-settings=cmake.define.BYZCCL_CUDA=ON ."
-)
+BUILD_AGAIN = "build byzccl with nvcc (docs/guide/install.md): BYZCCL_CUDA=ON pip install ."
+OLDEST = 80
+"""The lowest compute capability that the kernels support."""
 
 
 class Gpu(NamedTuple):
@@ -132,19 +131,16 @@ def machine(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
         yield Finding("devices", "GPUs", "none")
     for index, gpu in enumerate(devices):
         value = f"{gpu.name}, sm_{gpu.capability}, {gpu.gib:.0f} GiB"
-        fits = not info["cuda"] or runs_on(info["cuda_architectures"], gpu.capability)
-        yield Finding(
-            "devices",
-            f"GPU {index}",
-            value,
-            ""
-            if fits
-            else f"the kernels were built for {info['cuda_architectures']}, GPU {index} is "
-            f"{gpu.capability}",
-            f"{BUILD_AGAIN} with --config-settings=cmake.define.BYZCCL_CUDA_ARCHITECTURES="
-            f'"{gpu.capability}"',
-            broken=not fits,
-        )
+        problem = remedy = ""
+        if gpu.capability < OLDEST:
+            problem = f"byzccl needs sm_{OLDEST} or later, GPU {index} is {gpu.capability}"
+            remedy = "use a newer GPU, or hide this one with CUDA_VISIBLE_DEVICES"
+        elif info["cuda"] and not runs_on(info["cuda_architectures"], gpu.capability):
+            built = info["cuda_architectures"]
+            problem = f"the kernels were built for {built}, GPU {index} is {gpu.capability}"
+            remedy = f"{BUILD_AGAIN} with TORCH_CUDA_ARCH_LIST={gpu.capability / 10:.1f}"
+        broken = bool(problem and info["cuda"])
+        yield Finding("devices", f"GPU {index}", value, problem, remedy, broken=broken)
 
 
 def _rule(index: int) -> str:
