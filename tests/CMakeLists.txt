@@ -94,6 +94,9 @@ endfunction()
 foreach(source ${test_sources})
   add_test_program(${source})
 endforeach()
+if(TARGET layers_test)  # With -Og, gcc 12 has false alarms inside std::regex.
+  target_compile_options(layers_test PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
+endif()
 target_include_directories(instruction_sets_test SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(instruction_sets_test PRIVATE ${HWY_LIBRARY})
 
