@@ -75,7 +75,7 @@ def library_path() -> str:
 def test_a_c_program_builds_with_pkg_config(prefix: Path, tmp_path: Path) -> None:
     [file] = prefix.rglob("byzccl.pc")
     ours = run("pkg-config", "--cflags", "--libs", "byzccl", PKG_CONFIG_PATH=str(file.parent))
-    cuda = Path(cached("CUDAToolkit_BIN_DIR")).parent / "include"
+    cuda = Path(cached("CUDA_CUDART")).parents[1] / "include"
     theirs = ["-isystem", cached("NCCL_INCLUDE_DIR"), "-isystem", cuda, "-pthread"]
     theirs += [cached("NCCL_LIBRARY"), cached("CUDA_CUDART")]
     strict = ["-std=c99", "-pedantic", "-Wall", "-Wextra", "-Werror"]
