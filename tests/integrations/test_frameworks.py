@@ -211,5 +211,6 @@ def test_byzccl_imports_none_of_them():
     code = "import sys, byzccl.integrations; print(*sys.modules)"
     path = {"PYTHONPATH": str(Path(byzccl.__file__).parents[1])}
     said = subprocess.check_output([sys.executable, "-c", code], env={**os.environ, **path})
-    frameworks = {"accelerate", "deepspeed", "lightning", "torchft", "torchtitan", "transformers"}
+    frameworks = {"accelerate", "deepspeed", "lightning", "megatron"}
+    frameworks |= {"torchft", "torchtitan", "transformers"}
     assert not frameworks & {*said.decode().split()}

@@ -1,45 +1,44 @@
 # SPDX-License-Identifier: MIT
 """Replica groups of torchft, each a process with a store of its own, and torchft's lighthouse."""
 
+import json
+import multiprocessing
 import os
 import re
-import subprocess
-import sys
-from collections.abc import Iterator
+import signal
 from datetime import timedelta
-from pathlib import Path
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
-from torchft import Manager, ProcessGroupGloo
+import torchft.manager
+from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft.coordination import LighthouseServer
+from torchft.local_sgd import DiLoCo
 from torchft.manager import WorldSizeMode
 
 import byzccl
-import byzccl.integrations.torchft
 import ranks
+from byzccl.integrations.torchft import RobustProcessGroup, robustify
 from torchrun import N, load, output
 
 SECONDS = timedelta(seconds=60)
-
-
-@pytest.fixture
-def lighthouse() -> Iterator[None]:
-    port = ranks.free_port()
-    command = Path(sys.executable).with_name("torchft_lighthouse")
-    process = subprocess.Popen([command, "--bind", f"[::]:{port}", "--min_replicas", str(N)])
-    os.environ["TORCHFT_LIGHTHOUSE"] = f"http://localhost:{port}"
-    yield
-    process.kill()
-    process.wait()
+BAD = 3
 
 
 def groups(body):
     """Returns the results of body(group), one for each replica group."""
+    address = f"127.0.0.1:{ranks.free_port()}"
 
     def started(group: int):
+        if group == N:  # One more process is the lighthouse, until the groups have ended.
+            _lighthouse = LighthouseServer(bind=address, min_replicas=N)
+            while True:
+                signal.pause()
         store = dist.TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
         os.environ.update(
+            TORCHFT_LIGHTHOUSE=f"http://{address}",
             MASTER_ADDR="localhost",
             MASTER_PORT=str(store.port),
             RANK="0",
@@ -48,11 +47,11 @@ def groups(body):
         )
         return body(group)
 
-    return ranks.run(N, started, init=False, limit=120)
+    return ranks.run(N + 1, started, init=False, limit=120, lost={N})[:N]
 
 
-def manager_of(group: int, **options) -> Manager:
-    state = torch.nn.Linear(1, 1)
+def manager_of(group: int, state=None, **options) -> Manager:
+    state = state or torch.nn.Linear(1, 1)
     return Manager(
         pg=ProcessGroupGloo(timeout=SECONDS),
         load_state_dict=state.load_state_dict,
@@ -62,38 +61,237 @@ def manager_of(group: int, **options) -> Manager:
     )
 
 
-def weights_of(rule: str | None, *, attacked: bool) -> torch.Tensor:
+def test_the_example_stops_and_names_the_bad_group():
+    said, *_ = groups(lambda group: output(load("torchft_ddp")))
+    weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
+    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
+    assert re.search(r"suspects:.* replica 3 \(group3 on \S+\)$", said)
+
+
+def network():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3))
+
+
+def loss_of(net, seed):
+    x = torch.randn(64, 7, generator=torch.Generator().manual_seed(seed)) + 1
+    return (net(x) - x.sum(1, keepdim=True)).square().mean() / 20
+
+
+def flat(net):
+    return torch.cat([p.detach().flatten() for p in net.parameters()])
+
+
+def ddp_run(group, rule, steps=range(4), *, saved=None, factor=1.0):
+    """Trains with a new Manager, and returns the parameters."""
+    net = network()
+    if saved is not None:
+        torch.nn.utils.vector_to_parameters(saved, net.parameters())
+    manager = manager_of(group, net)
+    if rule:
+        robustify(manager, rule)
+    model = DistributedDataParallel(manager, net)
+    optimizer = Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    for step in steps:
+        optimizer.zero_grad()
+        (loss_of(model, 100 * step + group) * (factor if group == BAD else 1)).backward()
+        optimizer.step()
+    assert manager.current_step() == len(steps)
+    manager.shutdown(wait=False)
+    return flat(net)
+
+
+def diloco_run(group, rule, *, is_bad=False, same_data=False, **options):
+    """Synchronizes two fragments twice each. Returns the global parameters, and the findings."""
+    net = network()
+    # With init_sync, the groups would copy a model that their source is still training.
+    manager = manager_of(group, net, init_sync=False)
+    robust = rule and robustify(manager, rule)
+    fragments = [net[0], net[2]]
+    inner = torch.optim.SGD(net.parameters(), lr=0.1)
+    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.5) for part in fragments]
+    options |= {"sync_every": 4, "fragment_sync_delay": 1}
+    with DiLoCo(manager, fragments, inner, outer, **options) as diloco:
+        for step in range(8):
+            inner.zero_grad()
+            loss_of(net, 100 * step + (0 if same_data else group)).backward()
+            if is_bad:
+                for part in fragments:
+                    part.bias.grad.fill_(100)
+            inner.step()
+    assert manager.current_step() == 4
+    manager.shutdown(wait=False)
+    kept = [p.flatten() for part in diloco._fragments for p in part.original_parameters.values()]
+    return torch.cat(kept), robust and (robust.report(), robust.suspects())
+
+
+def test_mean_is_the_plain_run():
+    for run in (ddp_run, lambda group, rule: diloco_run(group, rule)[0]):
+        mean, plain = (groups(partial(run, rule=rule)) for rule in ("mean", None))
+        torch.testing.assert_close(mean, plain, rtol=1e-5, atol=1e-6)
+
+
+def test_a_resume_continues_with_the_same_bits():
+    run = partial(ddp_run, rule="guarded_mean(f=1)", factor=-1000)
+    saved, *_ = groups(partial(run, steps=range(2)))
+    resumed = groups(partial(run, steps=range(2, 4), saved=saved))
+    torch.testing.assert_close(resumed, groups(run), rtol=0, atol=0)
+
+
+def test_diloco_selects_once_for_each_fragment():
+    def attacked(group, **options):
+        return diloco_run(group, "mda(f=1)", is_bad=group == BAD, same_data=True, **options)
+
+    (clean, _), *_ = groups(partial(diloco_run, rule=None, same_data=True))
+    for buckets in (False, True):
+        for found, (report, suspects) in groups(partial(attacked, use_bucketization=buckets)):
+            torch.testing.assert_close(found, clean)
+            assert (report.d, report.excluded) == (9 * 3 + 3, (BAD,))
+            assert [record.rank for record in suspects] == [BAD]
+
+
+def test_allreduce_returns_before_the_others_call_it():
+    has_returned = multiprocessing.get_context("fork").Event()
+
     def body(group):
-        example = load("torchft_ddp")
-        if not attacked:
-            example.BYZANTINE = -1
-        robustify = example.robustify
-        example.robustify = lambda manager, given: rule and robustify(manager, rule)
-        return output(example)
+        manager = manager_of(group)
+        manager._pg = RobustProcessGroup(manager, "median")
+        manager.start_quorum()
+        assert group == 0 or has_returned.wait(SECONDS.seconds)
+        gradient, unawaited = (
+            torch.full((5,), [1.0, 2.0, 2.0, 99.0][group]),
+            torch.full((2,), 9.0**group),
+        )
+        work = manager.allreduce(gradient)
+        has_returned.set()
+        assert work.wait()
+        manager.allreduce(unawaited, reduce_op=dist.ReduceOp.SUM)
+        assert manager.should_commit()
+        manager.shutdown(wait=False)
+        return gradient.tolist(), unawaited.tolist()
 
-    first, *others = groups(body)
-    assert not any(others)
-    return torch.tensor([float(weight) for weight in re.findall(r"-?\d[\d.e+-]*", first)])
-
-
-def test_the_attacker_is_beaten(lighthouse):
-    weights = weights_of("mda(f=1)", attacked=True)
-    torch.testing.assert_close(weights, torch.ones(8), rtol=0, atol=0.02)
-
-
-def test_mean_is_the_plain_run(lighthouse):
-    mean, plain = weights_of("mean", attacked=False), weights_of(None, attacked=False)
-    torch.testing.assert_close(mean, plain, rtol=1e-5, atol=1e-6)
+    assert groups(body) == [([2] * 5, [N * (9 + 81) / 2] * 2)] * N
 
 
-def test_a_spare_is_no_vote(lighthouse):
+def test_groups_that_wait_at_different_times_get_the_same_result():
+    # Krum selects group 1 for the first tensor and group 2 for the second.
+    first, second = [0.0, 1.0, 2.0, 50.0], [50.0, 0.0, 10.0, 20.0]
+
+    def body(group):
+        manager = manager_of(group)
+        robustify(manager, "krum(f=0)")
+        results = []
+        for waits_early in (False, group == 0):
+            manager.start_quorum()
+            tensors = [torch.full((2,), first[group]), torch.full((2,), second[group]).bfloat16()]
+            works = []
+            for tensor in tensors:
+                works.append(manager.allreduce(tensor))
+                assert not waits_early or works[-1].wait()
+            assert all(work.wait() for work in works) and manager.should_commit()
+            results.append([tensor[0].item() for tensor in tensors])
+        manager.shutdown(wait=False)
+        return results
+
+    assert groups(body) == [[[2, 10], [1, 10]]] * N
+
+
+def step(manager, value):
+    """Reduces a gradient of `value`, with a little noise. Returns None if the step is skipped."""
+    manager.start_quorum()
+    gradient = value + torch.randn(200) / 100
+    manager.allreduce(gradient).wait()
+    return gradient.mean().item() if manager.should_commit() else None
+
+
+def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
+    def body(group):
+        def start():
+            manager = manager_of(group)
+            robust = robustify(manager, "trimmed_mean(f=1)")
+            options = {"policy": "ignore", "measure_every": 1, "log": tmp_path / "log"}
+            return manager, robust, byzccl.watch(robust, **options)
+
+        torch.manual_seed(group)
+        manager, robust, watch = start()
+        for _ in range(4):
+            assert step(manager, 50 if group == BAD else 1) == pytest.approx(1, abs=0.02)
+        assert [(record.rank, record.ignored) for record in watch.suspects()] == [(BAD, True)]
+        # Only this group takes the suspect back, so it is outvoted.
+        if group == 1:
+            watch.release(BAD)
+        values = [1, 2, 3, 0]
+        assert step(manager, values[group]) == pytest.approx(2.5, abs=0.02)
+
+        if group == BAD:
+            manager.shutdown(wait=False)
+            manager, robust, watch = start()
+        assert step(manager, values[group]) == pytest.approx(1.5, abs=0.02)
+        assert watch is robust.watch and watch.suspects() == ()
+        assert watch.ranks()[BAD].host.startswith("group3 on ")
+        watch.close()
+        manager.shutdown(wait=False)
+
+    groups(body)
+    entries = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
+    events = [(entry["event"], entry.get("step")) for entry in entries]
+    assert [event for event in events if event[0] != "step"] == [
+        ("start", None),
+        ("suspect", 2),
+        ("start", None),
+    ]
+    assert [number for event, number in events if event == "step"] == list(range(6))
+
+
+def test_a_group_that_is_not_finite_raises_under_that_policy():
+    def body(group):
+        manager = manager_of(group)
+        byzccl.watch(robustify(manager), policy="raise")
+        assert step(manager, torch.nan if group == BAD else 1) == pytest.approx(1, abs=0.02)
+        with pytest.raises(byzccl.SuspectError, match=r"replica 3 \(group3 on "):
+            manager.start_quorum()
+        manager.shutdown(wait=False)
+
+    groups(body)
+
+
+def test_a_step_with_too_few_votes_is_skipped():
+    def body(group):
+        manager = manager_of(group)
+        robust = robustify(manager, "bulyan(f=1)")
+        assert step(manager, 1) is None and robust.report() is None
+        assert isinstance(manager.errored().original_exception, byzccl.InvalidArgument)
+        manager.shutdown(wait=False)
+
+    groups(body)
+
+
+def test_a_quantized_reduction_is_refused():
+    def body(group):
+        manager = manager_of(group)
+        robustify(manager, "median")
+        manager.start_quorum()
+        gradient = torch.full((5,), [1.0, 2.0, 2.0, 99.0][group])
+        torchft.manager.IS_TRITON_AVAILABLE = True
+        with pytest.raises(byzccl.InvalidArgument, match="should_quantize=True"):
+            manager.allreduce(gradient, should_quantize=True)
+        torchft.manager.IS_TRITON_AVAILABLE = False  # Now torchft does not quantize.
+        manager.allreduce(gradient, should_quantize=True).wait()
+        assert manager.should_commit()
+        manager.shutdown(wait=False)
+        return gradient.tolist()
+
+    assert groups(body) == [[2] * 5] * N
+
+
+def test_a_spare_is_no_vote():
     def body(group):
         spares = {
             "min_replica_size": N - 1,
             "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES,
         }
         manager = manager_of(group, **spares)
-        byzccl.integrations.torchft.robustify(manager, "median")
+        robustify(manager, "median")
         manager.start_quorum()
         gradient = torch.full((5,), 10.0 + group)
         manager.allreduce(gradient).wait()
@@ -108,11 +306,11 @@ def test_a_spare_is_no_vote(lighthouse):
     assert results == [(True, 11.0, 3), (True, 11.0, 3), (True, 11.0, 3), (False, 11.0, 3)]
 
 
-def test_a_first_step_of_one_vote_is_refused(lighthouse):
+def test_a_first_step_of_one_vote_is_refused():
     def body(group):
         manager = manager_of(group, use_async_quorum=True)
         with pytest.raises(byzccl.InvalidArgument, match="use_async_quorum=False"):
-            byzccl.integrations.torchft.robustify(manager)
+            robustify(manager)
         manager.shutdown(wait=False)
 
     groups(body)

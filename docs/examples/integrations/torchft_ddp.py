@@ -32,7 +32,7 @@ def main() -> None:
         state_dict=net.state_dict,
         replica_id=f"group{group}",
     )
-    robustify(manager, "mda(f=1)")
+    robust = robustify(manager, "mda(f=1)")
     model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)  # one bucket, one selection
     optimizer = Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
 
@@ -45,6 +45,7 @@ def main() -> None:
         optimizer.step()
     if group == 0:
         print(f"weights {net.weight.tolist()}")  # all of them should be 1
+        print("suspects:", *robust.suspects())
     manager.shutdown(wait=False)
 
 

@@ -8,10 +8,12 @@ import pytest
 
 
 @pytest.mark.parametrize(
-    "name", ["accelerate", "deepspeed", "flower", "lightning", "torchft", "transformers"]
+    "name",
+    ["accelerate", "deepspeed", "flower", "lightning", "megatron", "torchft", "transformers"],
 )
 def test_a_missing_framework_is_named(name, monkeypatch):
     package = "flwr" if name == "flower" else name
     monkeypatch.setitem(sys.modules, package, None)  # as if it were not installed
+    package = "megatron-core" if name == "megatron" else package
     with pytest.raises(ImportError, match=f"needs the package {package}: pip install {package}"):
         import_module(f"byzccl.integrations.{name}")

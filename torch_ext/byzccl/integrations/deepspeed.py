@@ -9,7 +9,7 @@ for DeepSpeed's communication backend passes its sums to the rule.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -19,13 +19,10 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training.voters import ranks
-from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp._selections import Selections
 from byzccl.integrations import needs
+from byzccl.integrations._buckets import BucketReducer, unsupported_options
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
-from byzccl.pending import Pending
 from byzccl.rule import RuleLike
 
 with needs("deepspeed"):
@@ -36,11 +33,6 @@ with needs("deepspeed"):
 
 _VERSION = "0.20."
 """The wrapped methods are private, so another version may sum gradients elsewhere."""
-
-_UNSUPPORTED = dict.fromkeys(
-    ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh"),
-    "does not apply to DeepSpeed",
-)
 
 
 def _unsupported_mode(engine: Any) -> str | None:
@@ -67,12 +59,9 @@ def _unsupported_mode(engine: Any) -> str | None:
 class _RobustBackend:
     """Replaces DeepSpeed's communication backend while DeepSpeed sums gradients."""
 
-    def __init__(
-        self, group: dist.ProcessGroup, communicator: Communicator, selections: Selections
-    ) -> None:
+    def __init__(self, group: dist.ProcessGroup, reducer: BucketReducer) -> None:
         self._ranks = dist.get_process_group_ranks(group)
-        self._communicator = communicator
-        self._selections = selections
+        self._reducer = reducer
         self._plain: Any = None
         self._padded: Sequence[torch.Tensor] = ()
         self.reductions = 0
@@ -103,15 +92,7 @@ class _RobustBackend:
 
     def all_reduce(self, tensor: torch.Tensor, op: Any, group: Any, async_op: bool) -> None:
         self._check(op, group, async_op)
-        self._selections.begin(tensor)
-        copy = self._copy_to_measure(tensor)
-        self._select(
-            tensor,
-            lambda rule: self._communicator._all_reduce(
-                tensor, rule, None, self._selections.ballot()
-            ),
-            lambda rule: self._communicator.all_reduce(copy, rule),
-        )
+        self._reducer.all_reduce(self._next_bucket(), tensor, len(self._ranks))
 
     def reduce(self, tensor: torch.Tensor, dst: int, op: Any, group: Any, async_op: bool) -> None:
         """Every rank needs the report, and only `dst` reads the tensor afterwards."""
@@ -127,16 +108,8 @@ class _RobustBackend:
     ) -> None:
         self._check(op, group, async_op)
         self._clear_padding(input_tensor)
-        self._selections.begin(input_tensor)
-        copy = self._copy_to_measure(input_tensor)
-        self._select(
-            output_tensor,
-            lambda rule: self._communicator._reduce_scatter(
-                output_tensor, input_tensor, rule, self._selections.ballot()
-            ),
-            lambda rule: self._communicator.reduce_scatter(
-                torch.empty_like(output_tensor), copy, rule
-            ),
+        self._reducer.reduce_scatter(
+            self._next_bucket(), output_tensor, input_tensor, len(self._ranks)
         )
 
     def _check(self, op: Any, group: Any, async_op: bool) -> None:
@@ -161,23 +134,11 @@ class _RobustBackend:
                 shards[full + 1 :, begin : begin + width] = 0
             begin += width
 
-    def _copy_to_measure(self, gradients: torch.Tensor) -> torch.Tensor:
-        """The reduction works in place, so the watch needs a copy in the steps that it measures."""
-        return gradients if self._selections.watched.measuring() is None else gradients.clone()
-
-    def _select(
-        self,
-        result: torch.Tensor,
-        start: Callable[[str], Pending],
-        measure: Callable[[str], Pending],
-    ) -> None:
-        name = f"bucket {self.buckets}"
+    def _next_bucket(self) -> int:
+        """Counts a reduction, and returns the index of its bucket."""
         self.buckets += 1
         self.reductions += 1
-        if self._selections.select(name, start, measure):
-            result.mul_(len(self._ranks))  # DeepSpeed expects a sum.
-        else:
-            result.fill_(torch.nan)
+        return self.buckets - 1
 
 
 def _check_steps(engine: Any, backend: _RobustBackend, robust: fsdp.Robust) -> None:
@@ -238,7 +199,7 @@ def robustify(
     `engine.step()` raises Error if no rule has reduced the gradients of that step.
     """
     options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
-    refuse("robustify", unsupported, _UNSUPPORTED)
+    refuse("robustify", unsupported, unsupported_options("DeepSpeed"))
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):
@@ -252,11 +213,8 @@ def robustify(
         raise InvalidArgument(f"byzccl does not support DeepSpeed's {mode}")
 
     group = engine.seq_data_parallel_group
-    selections = Selections(rule, group.size(), group.rank(), options, step)
-    communicator = Communicator(group, device=engine.device, **vars(options))
-    robust = fsdp.Robust(selections, [communicator], ranks(communicator))
-
-    backend = _RobustBackend(group, communicator, selections)
+    reducer = BucketReducer(group, engine.device, rule, options, step)
+    backend = _RobustBackend(group, reducer)
     backend.intercept(engine, "allreduce_bucket")
     optimizer = engine.optimizer
     if isinstance(optimizer, DeepSpeedZeroOptimizer):
@@ -266,5 +224,5 @@ def robustify(
         private = "_DeepSpeedZeroOptimizer_Stage3__"
         backend.intercept(optimizer, private + "avg_scatter_contiguous_grads")
         backend.intercept(optimizer, private + "avg_scatter_grads", is_padded=True)
-    _check_steps(engine, backend, robust)
-    return robust
+    _check_steps(engine, backend, reducer.robust)
+    return reducer.robust

@@ -1,0 +1,180 @@
+# SPDX-License-Identifier: MIT
+"""Robust gradients in Megatron-Core's DistributedDataParallel.
+
+Megatron has no communication hook, and it sums losses and token counts over the same process group
+as gradients. The adapter therefore leaves the group alone, and replaces the one method that reduces
+gradients: start_grad_sync() of each bucket group.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from byzccl import fsdp
+from byzccl._compatibility import WrongType
+from byzccl._inputs.arguments import type_name
+from byzccl._inputs.timeouts import Timeout
+from byzccl.errors import Error, InvalidArgument
+from byzccl.integrations import needs
+from byzccl.integrations._buckets import BucketReducer, unsupported_options
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.rule import RuleLike
+
+with needs("megatron-core"):
+    import megatron.core
+    from megatron.core.distributed import DistributedDataParallel
+
+_VERSION = "0.16.1"
+"""The bucket groups are private, so another version may reduce gradients elsewhere."""
+
+
+def _unsupported_mode(model: Any) -> str | None:
+    """Returns the model's feature that the adapter cannot guard, with the reason, or None."""
+    config, ddp, experts = model.config, model.ddp_config, model.ep_group
+    split = "the ranks of one replica would select separately"
+    stages = model.pp_group if isinstance(model.pp_group, list) else [model.pp_group]
+    found = {
+        f"tensor parallelism: {split}": model.tp_group.size() > 1,
+        f"pipeline parallelism: {split}": any(group.size() > 1 for group in stages),
+        "context parallelism: its ranks hold parts of one gradient, not votes": (
+            model.dp_cp_group.size() > model.dp_group.size()
+        ),
+        "expert parallelism: experts are reduced over other groups": (
+            model.expert_parallel_bucket_groups or (experts is not None and experts.size() > 1)
+        ),
+        "num_distributed_optimizer_instances > 1: the sum across instances would bypass the rule": (
+            ddp.num_distributed_optimizer_instances > 1
+        ),
+        "CUDA graphs: a replayed graph may bypass the rule": config.cuda_graph_impl != "none",
+        "check_for_nan_in_grad and check_for_large_grads: they would stop or repeat the step "
+        "before the rule can leave the rank out": (
+            ddp.check_for_nan_in_grad or ddp.check_for_large_grads
+        ),
+    }
+    return next((mode for mode, is_used in found.items() if is_used), None)
+
+
+class _Finished:
+    """The handle of a reduction that needs no further wait."""
+
+    def wait(self) -> None:
+        pass
+
+
+class _Reduction:
+    """Replaces start_grad_sync() of one bucket group. `first` is the index of its first bucket."""
+
+    def __init__(self, bucket_group: Any, first: int, reducer: BucketReducer, group: Any) -> None:
+        self._bucket_group = bucket_group
+        self._first = first
+        self._reducer = reducer
+        self._n, self._rank = group.size(), group.rank()
+
+    def __call__(self, force_all_reduce: bool | None = False) -> None:
+        group, config = self._bucket_group, self._bucket_group.ddp_config
+        if group.grad_reduce_handle is not None:
+            if group.is_first_batch:  # Megatron may start the first reduction twice.
+                return
+            raise Error("a bucket is reduced again before finish_grad_sync(): use no_sync()")
+        summed = 1 if config.average_in_collective else self._n
+        for index, bucket in enumerate(group.buckets, self._first):
+            # Megatron scales before its sum. The rule sees the gradients unscaled, as under DDP.
+            gradients, factor = bucket.grad_data, summed * bucket.gradient_scaling_factor
+            if config.use_distributed_optimizer and not force_all_reduce:
+                shard = gradients.view(self._n, -1)[self._rank]
+                self._reducer.reduce_scatter(index, shard, gradients, factor)
+            else:
+                self._reducer.all_reduce(index, gradients, factor)
+        if config.overlap_grad_reduce:
+            group.grad_reduce_handle = _Finished()
+
+
+def _is_guarded(bucket_group: Any) -> bool:
+    return isinstance(bucket_group.start_grad_sync, _Reduction)
+
+
+def _check_steps(model: Any, robust: fsdp.Robust) -> None:
+    """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
+    zero_grad_buffer, finish_grad_sync = model.zero_grad_buffer, model.finish_grad_sync
+
+    @functools.wraps(zero_grad_buffer)
+    def watched_zero(*arguments: Any, **keywords: Any) -> None:
+        zero_grad_buffer(*arguments, **keywords)
+        robust._look()
+
+    @functools.wraps(finish_grad_sync)
+    def checked_finish(*arguments: Any, **keywords: Any) -> None:
+        if not all(map(_is_guarded, model.bucket_groups + model.expert_parallel_bucket_groups)):
+            raise Error(
+                "a bucket group or its start_grad_sync was replaced after robustify, so no rule "
+                "reduces its gradients"
+            )
+        finish_grad_sync(*arguments, **keywords)
+
+    model.zero_grad_buffer, model.finish_grad_sync = watched_zero, checked_finish
+
+
+def robustify(
+    model: Any,
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    algorithm: str = CommunicatorOptions.algorithm,
+    timeout: Timeout = CommunicatorOptions.timeout,
+    integrity: str = CommunicatorOptions.integrity,
+    audit_rate: float | None = CommunicatorOptions.audit_rate,
+    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
+    weights: float | None = StepOptions.weights,
+    participating: bool = StepOptions.participating,
+    weight_cap: float = StepOptions.weight_cap,
+    enforce: bool = StepOptions.enforce,
+    **unsupported: object,
+) -> fsdp.Robust:
+    """Replaces the mean of gradients in Megatron-Core's DDP by the robust aggregate of `rule`.
+
+        model = megatron.core.distributed.DistributedDataParallel(config, ddp_config, module)
+        robust = robustify(model, "clipped_mean(f=1)")
+
+    Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
+    vote, and the rule selects separately in each of Megatron's buckets. With
+    `calculate_per_token_loss` a vote is a sum over tokens, so the ranks need similar token counts.
+    byzccl.options describes the keywords. The result is the same kind of object as under FSDP,
+    with reports that are named "bucket 0", "bucket 1" and so on.
+
+    Raises InvalidArgument for
+
+    - another version of Megatron-Core than 0.16.1, or a model that is robust already
+    - any other wrapper, such as Megatron-FSDP
+    - tensor, pipeline, context and expert parallelism
+    - several instances of the distributed optimizer, and CUDA graphs
+    - `check_for_nan_in_grad` and `check_for_large_grads`
+    - a rule or an option that byzccl.fsdp.robustify rejects
+
+    `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
+    """
+    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    refuse("robustify", unsupported, unsupported_options("Megatron-Core"))
+    if not isinstance(model, DistributedDataParallel):
+        raise WrongType(
+            f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
+        )
+    if megatron.core.__version__ != _VERSION:
+        raise InvalidArgument(
+            f"byzccl knows where Megatron-Core {_VERSION} reduces gradients, but this is "
+            f"Megatron-Core {megatron.core.__version__}"
+        )
+    if mode := _unsupported_mode(model):
+        raise InvalidArgument(f"byzccl does not support Megatron-Core's {mode}")
+    if not model.bucket_groups:
+        raise InvalidArgument("the model has no trainable parameters")
+    if any(map(_is_guarded, model.bucket_groups)):
+        raise InvalidArgument("the gradients of this model are reduced by a rule already")
+
+    group = model.intra_dp_cp_group
+    reducer = BucketReducer(group, model.buffers[0].grad_data.device, rule, options, step)
+    first = 0
+    for bucket_group in model.bucket_groups:
+        bucket_group.start_grad_sync = _Reduction(bucket_group, first, reducer, group)
+        first += len(bucket_group.buckets)
+    _check_steps(model, reducer.robust)
+    return reducer.robust
