@@ -29,6 +29,9 @@ target_compile_definitions(byzccl_cuda PRIVATE BYZCCL_CUDA_ARCHITECTURES="${arch
 target_link_libraries(byzccl_cuda PUBLIC byzccl::byzccl PRIVATE
   $<BUILD_INTERFACE:byzccl_kernels> $<BUILD_INTERFACE:CUDA::cudart> $<BUILD_INTERFACE:byzccl_flags>
   ${CMAKE_DL_LIBS})
+# csrc/device/cuda/load_kernels.cpp lists the kernels as they register with the runtime.
+target_link_options(byzccl_cuda PRIVATE LINKER:--wrap=__cudaRegisterFunction)
+target_compile_definitions(byzccl_cuda PRIVATE BYZCCL_WRAPS_REGISTRATION)
 # No device code calls that of another file, so the host's linker does. $ORIGIN: byzccl lies beside;
 # the runtime is the one that the program, or torch, has loaded.
 set_target_properties(byzccl_cuda PROPERTIES EXPORT_NAME cuda SOVERSION ${BYZCCL_SOVERSION}

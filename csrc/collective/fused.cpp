@@ -5,6 +5,13 @@
 #include <utility>
 
 namespace byzccl::collective {
+namespace {
+
+/// Shared memory lies outside the framework's allocator and is kept for good. DDP's first step has
+/// one bucket with the whole gradient, which must not determine its size.
+constexpr std::size_t kMostSharedBytes = std::size_t{512} << 20;
+
+}  // namespace
 
 FusedReduction::FusedReduction(const Tools& tools, const Call& call, const Plan& plan,
                                FusedReducer& reducer, bool whole)
@@ -22,6 +29,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, Path path,
            .previous = bucket.previous,
            .whole = whole_,
            .places = all ? std::move(places) : std::vector<std::uint64_t>()};
+  if (tools_.vectors.options().fused != Fused::kRequire) next_.most_shared = kMostSharedBytes;
   return reducer_.prepare(next_, [&](std::span<const std::byte> own) {
     tools_.drain();
     return gather(own);

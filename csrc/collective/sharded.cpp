@@ -33,6 +33,9 @@ namespace {
 
 /// The maximum size of the sums that are gathered at a time; a single bucket may exceed it.
 constexpr std::size_t kGatherBytes = std::size_t{64} << 20;
+/// On a device, the results of consecutive buckets are sent together until they have this size.
+/// Each NCCL group costs a launch from a new thread, and nothing overlaps with these.
+constexpr std::size_t kResultGroupBytes = std::size_t{256} << 20;
 
 class Sharded final : public Reduction {
  public:
@@ -48,7 +51,7 @@ class Sharded final : public Reduction {
     if (keeps_vectors()) {
       measuring_.start([this, &add] { measure(add, first_squares_, {}); });  // 2.
     } else {
-      send_result(add);  // 5.
+      send_results(adds_.size() - 1);  // 5.
       await_result(add);
       tools_.vectors.clear();
     }
@@ -64,8 +67,8 @@ class Sharded final : public Reduction {
         return {gather_total(squares)};  // 3.
       });
       tools_.echoes.settle();
-      // 5. One result is in flight while the next is combined.
-      for (Add& add : adds_) send_result(add);
+      // 5. One group of results is in flight while the next is combined.
+      for (std::size_t next = 0; next < adds_.size();) next = send_results(next);
       for (Add& add : adds_) await_result(add);
       tools_.vectors.clear();
     }
@@ -196,9 +199,30 @@ class Sharded final : public Reduction {
   /// messages need no digests of their own.
   bool all_compare() const { return call_.operation == Operation::kAllReduce; }
 
-  /// Combines this rank's shard, directly into `out` if this rank wants all of it, and posts the
-  /// transfers of the result.
-  void send_result(Add& add) {
+  /// Combines one or more buckets from `first` on, and posts the transfers of their results as one
+  /// batch. Returns the index of the next bucket.
+  std::size_t send_results(std::size_t first) {
+    const ContentTag tag{Content::kCombined, adds_[first].bucket.dtype};
+    const std::size_t enough = tools_.device.enqueues() && !checks_.on() ? kResultGroupBytes : 0;
+    std::vector<Outgoing> out;
+    std::vector<Incoming> in;
+    std::size_t end = first;
+    std::size_t bytes = 0;
+    do {
+      Add& add = adds_[end++];
+      combine_shard(add, out, in);
+      bytes += add.bytes(add.bucket.d);
+    } while (end < adds_.size() && bytes < enough && adds_[end].bucket.dtype == tag.dtype);
+    tools_.vectors.transport().await_device();
+    const std::size_t sent = tools_.vectors.post(tag, out, in);
+    for (std::size_t i = first; i < end; ++i) adds_[i].sent = sent;
+    if (!all_compare()) checks_.post(tag, out, in, false);
+    return end;
+  }
+
+  /// Combines this rank's shard, directly into the bucket's output if this rank wants all of it,
+  /// and appends the transfers of the result to `out` and `in`.
+  void combine_shard(Add& add, std::vector<Outgoing>& out, std::vector<Incoming>& in) {
     Subgroup& among = tools_.vectors;
     const Range owned = add.held;
     const Range mine = wanted(call_, add.grid, among.rank());
@@ -219,8 +243,6 @@ class Sharded final : public Reduction {
       tools_.device.copy(place(kept), at(kept), add.bytes(kept.size()));
     }
 
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
     for (int offset = 1; offset < among.size(); ++offset) {
       const int from = among.peer(-offset);
       const Range theirs = intersect(shard(add.grid, from), mine);
@@ -229,10 +251,6 @@ class Sharded final : public Reduction {
       const Range part = intersect(owned, wanted(call_, add.grid, to));
       if (part.size() > 0) out.push_back({to, at(part), add.bytes(part.size())});
     }
-    among.transport().await_device();
-    const ContentTag tag{Content::kCombined, add.bucket.dtype};
-    add.sent = among.post(tag, out, in);
-    if (!all_compare()) checks_.post(tag, out, in, false);
   }
 
   /// Waits for a bucket's result, then releases its buffers unless an audit may need them.

@@ -92,7 +92,10 @@ CommunicatorOptions check_options(CommunicatorOptions options, int ranks) {
   return options;
 }
 
-CommunicatorOptions with_chunks(CommunicatorOptions options, const Device& device) {
+CommunicatorOptions for_device(CommunicatorOptions options, const Device& device) {
+  if (!device.enqueues() && options.fused == Fused::kAuto && options.fused_table.empty()) {
+    options.fused = Fused::kNever;
+  }
   if (options.chunk_bytes == 0) options.chunk_bytes = collective::worthwhile_bytes(device);
   return options;
 }

@@ -15,8 +15,8 @@ namespace byzccl {
 /// @throws InvalidArgument if an option is out of range
 CommunicatorOptions check_options(CommunicatorOptions options, int ranks);
 
-/// Returns the options with a `chunk_bytes` that suits the device, if it was left at 0.
-CommunicatorOptions with_chunks(CommunicatorOptions options, const Device& device);
+/// Resolves the defaults that depend on the device: `chunk_bytes`, and `fused` on the host.
+CommunicatorOptions for_device(CommunicatorOptions options, const Device& device);
 
 /// Checks the requirements that apply to every bucket.
 std::string find_mistake(const collective::Bucket& bucket);

@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "csrc/communicator/path_table.hpp"
+#include "csrc/may_fuse.hpp"
 
 namespace byzccl {
 namespace {
@@ -46,18 +47,23 @@ std::string table_in(const std::string& path) {
 
 FusedEnvironment read_fused_environment() {
   const std::string wish = value();
-  if (wish.empty() || wish == "0") return {};
-  if (wish == "1") return {.automatic = Fused::kAuto, .table = ""};
+  if (wish.empty() || wish == "1") return {};
+  if (wish == "0") return {.automatic = Fused::kNever, .table = ""};
   FusedEnvironment found{Fused::kAuto, table_in(wish)};
   PathTable::parse(found.table, wish);
   return found;
 }
 
+bool may_fuse(const CommunicatorOptions& options) {
+  if (options.fused == Fused::kNever) return false;
+  if (options.fused == Fused::kAuto && options.fused_table.empty() && value() == "0") return false;
+  return options.algorithm != Algorithm::kSketched && options.integrity == Integrity::kNone &&
+         options.parts == 1 && options.ranks_per_voter == 1;
+}
+
 std::string describe_automatic_fused() {
   const FusedEnvironment found = read_fused_environment();
-  if (found.automatic == Fused::kNever) {
-    return "not used: no GPU has run it yet; BYZCCL_FUSED=1 tries it";
-  }
+  if (found.automatic == Fused::kNever) return "not used: BYZCCL_FUSED is 0";
   if (found.table.empty()) return "one kernel on each GPU where it can be";
   std::string ranks;
   for (const int count : PathTable::parse(found.table, value()).ranks()) {

@@ -9,8 +9,8 @@
 namespace byzccl {
 
 struct FusedEnvironment {
-  Fused automatic = Fused::kNever;  ///< what Fused::kAuto means
-  std::string table;                ///< the text of a PathTable, or empty
+  Fused automatic = Fused::kAuto;  ///< what Fused::kAuto means
+  std::string table;               ///< the text of a PathTable, or empty
 };
 
 /// @throws InvalidArgument if the variable or the table is invalid

@@ -86,12 +86,27 @@ std::string Fusing::find_obstacle(const collective::Tools& tools, const Asked& a
   if (messenger_.options().integrity != Integrity::kNone) {
     return concat("integrity is \"", to_text(messenger_.options().integrity), "\"");
   }
-  if (!reducer_) {
-    // The kernel must time out before the host, whose timeout does not identify the missing rank.
-    const auto limit = messenger_.options().timeout * 7 / 8;
-    reducer_ = tools.device.make_fused({messenger_.rank(), messenger_.size(), limit});
+  if (reducer_) return failed_test_;
+  reducer_ = tools.device.fused();
+  if (!reducer_) return "the vectors are not on CUDA devices";
+  // The kernel must time out before the host, whose timeout does not identify the missing rank.
+  reducer_->set_limit(messenger_.options().timeout * 7 / 8);
+  // The transport has usually run the test already.
+  failed_test_ = reducer_->self_test([&](std::span<const std::byte> own) {
+    tools.drain();
+    return gather(own);
+  });
+  if (!failed_test_.empty()) log_fallback();
+  return failed_test_;
+}
+
+void Fusing::log_fallback() const {
+  const CommunicatorOptions& options = messenger_.options();
+  if (!options.warn || options.fused != Fused::kAuto || messenger_.rank() != 0) return;
+  try {
+    options.warn("using NCCL messages instead of the fused kernels: " + failed_test_);
+  } catch (const std::exception&) {  // CommunicatorOptions::warn says that exceptions are ignored.
   }
-  return reducer_ ? "" : "the vectors are not on CUDA devices";
 }
 
 std::span<const std::byte> Fusing::gather(std::span<const std::byte> own) {

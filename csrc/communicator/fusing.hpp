@@ -54,12 +54,14 @@ class Fusing {
   std::string find_obstacle(const collective::Tools& tools, const Asked& asked);
   std::string prepare(collective::FusedReduction& exchange, const collective::Bucket& bucket);
   void refuse_messages(const collective::Call& call, const std::string& obstacle) const;
+  void log_fallback() const;
   std::span<const std::byte> gather(std::span<const std::byte> own);
 
   collective::Messenger& messenger_;
   const std::vector<collective::Header>& headers_;
   const PathTable table_;
   std::shared_ptr<FusedReducer> reducer_;
+  std::string failed_test_;  // the result of the reducer's self-test
   std::vector<std::byte> gathered_;
 };
 

@@ -6,6 +6,7 @@
 #include <byzccl/communicator.hpp>
 #include <exception>
 #include <memory>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -37,6 +38,7 @@ struct Request {
   std::int64_t adds = 0;
   collective::FusedReduction* fused = nullptr;  ///< `exchange`, while it is fused
   std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
+  std::vector<std::span<std::byte>> outputs;    ///< the memory of this rank's results
   std::int64_t bytes_sent_before = 0;
   bool is_zero = true;     ///< all of this rank's buckets so far were found to be zero
   std::vector<int> zeros;  ///< the vectors that the latest bucket's headers declare zero

@@ -9,6 +9,7 @@
 #include <optional>
 #include <utility>
 
+#include <byzccl/in_call_order.hpp>
 #include "csrc/collective/agreement.hpp"
 #include "csrc/communicator/arguments.hpp"
 #include "csrc/communicator/device_of.hpp"
@@ -61,7 +62,7 @@ std::uint64_t draw_nonce(const CommunicatorOptions& options) {
 Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& options)
     : transport_(std::move(transport)),
       device_(device_of(*transport_)),
-      options_(with_chunks(options, *device_)),
+      options_(for_device(options, *device_)),
       messenger_(*transport_, options_, traffic_),
       vectors_(messenger_, transport_->rank() % ranks_per_vector(options),
                ranks_per_vector(options), transport_->size() / ranks_per_vector(options)),
@@ -93,11 +94,12 @@ void Worker::open() {
 }
 
 void Worker::enqueue(Task task) {
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   if (task.last()) open_ = false;
   if (!finished_) {
     tasks_.push_back(std::move(task));
     changed_.notify_all();
+    if (InCallOrder::is_on()) idle_.wait(lock, [&] { return tasks_.empty() && !busy_; });
     return;
   }
   fail(*task.request, std::make_exception_ptr(TransportError("the communicator was destroyed")));
@@ -127,7 +129,11 @@ void Worker::loop() {
   while (true) {
     if (stopping_ && !end) end = Clock::now() + kPatience;
     if (in_flights_.empty()) {
-      changed_.wait(lock, [&] { return stopping_ || !tasks_.empty(); });
+      const auto has_news = [&] { return stopping_ || !tasks_.empty(); };
+      // Otherwise the receive buffers would stay allocated throughout the next forward pass.
+      while (!has_news() && free_unused_buffers(lock))
+        changed_.wait_for(lock, kWatchPause, has_news);
+      changed_.wait(lock, has_news);
       if (tasks_.empty()) break;
     } else {
       changed_.wait_for(lock, kWatchPause, [&] { return !tasks_.empty(); });
@@ -148,6 +154,7 @@ void Worker::loop() {
     run(task);
     lock.lock();
     busy_ = false;
+    if (tasks_.empty()) idle_.notify_all();
     lock.unlock();
     // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,
     // which must find nothing pending.
@@ -156,6 +163,15 @@ void Worker::loop() {
     lock.lock();
   }
   finished_ = true;
+}
+
+/// Calls Device::free_unused_buffers() without the lock, because an allocator may block.
+bool Worker::free_unused_buffers(std::unique_lock<std::mutex>& lock) {
+  if (!device_->enqueues()) return false;
+  lock.unlock();
+  const bool remain = device_->free_unused_buffers();
+  lock.lock();
+  return remain;
 }
 
 void Worker::run(const Task& task) noexcept {
@@ -199,6 +215,7 @@ void Worker::carry_out(const Task& task) {
     if (!previous.finite) request.exchange->forget_previous();
     request.exchange->add(task.bucket);
     ++request.adds;
+    if (device_->enqueues()) request.outputs.push_back(output_of(task));
     if (!task.finishes) return;
     if (!all_finish) agree(task, MessageKind::kFinish, 0);
     if (request.error) return;
@@ -206,9 +223,19 @@ void Worker::carry_out(const Task& task) {
   finish(request);
 }
 
+/// The memory to which this rank's result of the bucket is written.
+std::span<std::byte> Worker::output_of(const Task& task) const {
+  const collective::Bucket& bucket = task.bucket;
+  const collective::Range columns = collective::wanted(
+      task.request->call, rules::grid(bucket.d, vectors_.size()), vectors_.rank());
+  return {static_cast<std::byte*>(bucket.out),
+          static_cast<std::size_t>(columns.size()) * size_of(bucket.dtype)};
+}
+
 void Worker::finish(Request& request) {
   messenger_.waits().enter(Stage::kLeaving);
   request.exchange->finish();
+  device_->fill_nan_if_aborted(request.outputs);
   request.result = {device_, track(request), request.exchange->pending_report(),
                     report_of(request)};
   messenger_.waits().enter(Stage::kMeeting);
@@ -229,6 +256,7 @@ void Worker::drain_device(const Request& request) {
 }
 
 void Worker::watch() noexcept {
+  device_->free_unused_buffers();
   try {
     in_flights_.watch(*transport_);
   } catch (const std::exception&) {

@@ -9,6 +9,7 @@
 #include <exception>
 #include <memory>
 #include <mutex>
+#include <span>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -45,7 +46,8 @@ class Worker {
   void open();
   std::int64_t opened() const { return opened_; }
   /// Queues the next task of the open exchange. The last task closes the exchange, and the
-  /// request's outcome is set whether that task succeeds or not.
+  /// request's outcome is set whether that task succeeds or not. It blocks only under
+  /// InCallOrder.
   void enqueue(Task task);
 
   void abort(std::string_view reason) noexcept { failure_.give_up(reason); }
@@ -54,6 +56,7 @@ class Worker {
 
  private:
   void loop();
+  bool free_unused_buffers(std::unique_lock<std::mutex>& lock);
   void run(const Task& task) noexcept;
   void settle(Request& request) noexcept;
   void carry_out(const Task& task);
@@ -67,6 +70,7 @@ class Worker {
   void make_reduction(const Task& task, bool whole);
   std::unique_ptr<collective::Reduction> begin_exchange(const Task& task, bool whole);
   void warn_if_unprotected(const collective::Call& call, const Plan& plan);
+  std::span<std::byte> output_of(const Task& task) const;
   void finish(Request& request);
   std::shared_ptr<InFlight> track(const Request& request);
   void drain_device(const Request& request);
@@ -106,6 +110,7 @@ class Worker {
 
   std::mutex mutex_;
   Condition changed_;
+  Condition idle_;  // notified when all tasks have run
   std::deque<Task> tasks_;
   bool open_ = false;
   bool busy_ = false;

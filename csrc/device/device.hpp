@@ -23,7 +23,6 @@ struct CUstream_st;
 namespace byzccl {
 
 class FusedReducer;  // fused.hpp
-struct FusedGroup;
 
 /// The same range of columns of several vectors: x[i] points to the first column in vector i. If
 /// the plan needs the previous output, it follows as one more vector; if it is missing, zeros are
@@ -131,6 +130,12 @@ class Device {
   virtual std::shared_ptr<void> allocate_receive_buffer(std::size_t bytes) {
     return allocate(bytes);
   }
+  /// Frees the released receive buffers that the device has finished with. Returns whether others
+  /// remain, so that a later call would free more.
+  virtual bool free_unused_buffers() noexcept { return false; }
+  /// Enqueues work that fills `results` with NaN if messages or fused kernels have been aborted by
+  /// then. The caller's later work runs in that case too, and must not mistake them for results.
+  virtual void fill_nan_if_aborted(std::span<const std::span<std::byte>> /*results*/) {}
   /// Records an event after all work enqueued so far; null means that the work is already done.
   virtual std::shared_ptr<const DeviceEvent> record_event() { return nullptr; }
   /// Like record_event(), for the caller's work on `stream`. Thread-safe.
@@ -160,8 +165,8 @@ class Device {
   }
   /// The place of x [bytes] in memory from allocate_for_peers(); 0 if it is elsewhere. Thread-safe.
   virtual std::uint64_t place_for_peers(const void* /*x*/, std::size_t /*bytes*/) { return 0; }
-  /// Creates a reducer that needs no messages; null if this kind of device has none.
-  virtual std::shared_ptr<FusedReducer> make_fused(const FusedGroup& /*group*/) { return nullptr; }
+  /// The reducer that needs no messages; null if this kind of device has none.
+  virtual std::shared_ptr<FusedReducer> fused() { return nullptr; }
 };
 
 /// The Device for the host's CPU.

@@ -12,6 +12,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <limits>
 #include <memory>
 #include <span>
 #include <string>
@@ -46,6 +47,8 @@ struct FusedVector {
   bool whole = true;               ///< false: the rule decides over several buckets together
   /// [ranks] Device::place_for_peers() of each rank's vector; empty if any lies elsewhere.
   std::vector<std::uint64_t> places = {};
+  /// The most shared memory that the vector may take on each rank, in bytes.
+  std::size_t most_shared = std::numeric_limits<std::size_t>::max();
 };
 
 /// A rule's decision, on the device: as Selection in csrc/pipeline/decide.hpp.
@@ -57,6 +60,15 @@ struct FusedDecision {
 class FusedReducer {
  public:
   virtual ~FusedReducer() = default;
+
+  /// Replaces FusedGroup::limit.
+  virtual void set_limit(std::chrono::milliseconds limit) = 0;
+
+  /// Reduces a known pattern among all ranks, and compares the bits with those of the unfused
+  /// kernels. Returns why the fused kernels cannot be used, or "" if they can; the result is the
+  /// same on all ranks. Only the first call tests and calls `gather`. prepare() calls this too.
+  /// @throws any exception of `gather`
+  virtual std::string self_test(const Gather& gather) = 0;
 
   /// Sets up the memory for a fused reduction of these vectors. Returns why that is impossible, or
   /// "" on success; the result is the same on all ranks. Calls `gather` only if it needs memory

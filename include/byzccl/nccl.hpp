@@ -10,6 +10,7 @@
 #pragma once
 
 #include <array>
+#include <byzccl/options.hpp>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <cstddef>
@@ -19,24 +20,30 @@ struct ncclComm;
 
 namespace byzccl {
 
-/// How long a rank waits for the others while NCCL connects: when the group is created, and when
-/// two ranks exchange their first message.
+/// How long a rank waits for the others while NCCL creates the group and connects its ranks.
 inline constexpr std::chrono::milliseconds kNcclTimeout{300'000};
 
 /// Creates a new NCCL communicator for the ranks of `control`, on the calling thread's current
 /// device. All ranks must call it. `control` carries headers, the store and NCCL's unique id
 /// through host memory, and belongs to the new transport afterwards. If a rank does not join, the
 /// error identifies it.
+///
+/// The call also loads all kernels, connects the ranks, and runs the self-test of the fused
+/// kernels. Pass the `options` of the Communicator that will use the transport, so that connections
+/// and a self-test that it does not need are left out. What other options need happens on first
+/// use.
 /// @throws TransportError, NcclError, CudaError; `control` is then aborted
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
-                                          std::chrono::milliseconds timeout = kNcclTimeout);
+                                          std::chrono::milliseconds timeout = kNcclTimeout,
+                                          const CommunicatorOptions& options = {});
 
 /// Splits the new communicator from `comm`, which has the same ranks in the same order, on its
 /// device. `comm` must be idle until this returns, and is not used afterwards. If `comm` is
 /// blocking (NCCL's default), NCCL itself waits for all ranks here, and `timeout` does not apply.
 /// @throws InvalidArgument if the ranks differ, and the errors of the overload above
 std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transport> control,
-                                          std::chrono::milliseconds timeout = kNcclTimeout);
+                                          std::chrono::milliseconds timeout = kNcclTimeout,
+                                          const CommunicatorOptions& options = {});
 
 using UniqueId = std::array<std::byte, 128>;
 
@@ -49,6 +56,7 @@ UniqueId unique_id();
 /// two ranks they cannot tell which one it was.
 /// @throws InvalidArgument, TransportError, NcclError, CudaError
 std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size,
-                                          std::chrono::milliseconds timeout = kNcclTimeout);
+                                          std::chrono::milliseconds timeout = kNcclTimeout,
+                                          const CommunicatorOptions& options = {});
 
 }  // namespace byzccl

@@ -222,12 +222,12 @@ TEST_CASE("The public headers include only themselves and the standard library")
   }
 }
 
-TEST_CASE("The host code includes the kernels only through their three launch headers") {
+TEST_CASE("The host code includes the kernels only through their launch headers") {
   const Includes includes({"csrc"});
   for (const auto& [file, direct] : includes.by_file()) {
     for (const std::string& header : direct) {
       CAPTURE(file, header);
-      const bool is_entry = header == "kernels/launch.hpp" ||
+      const bool is_entry = header == "kernels/launch.hpp" || header == "kernels/fill_nan.hpp" ||
                             header == "kernels/fused/launch_fused.hpp" ||
                             header == "kernels/integrity/launch_integrity.hpp";
       CHECK((is_entry || !header.starts_with("kernels/")));

@@ -2,12 +2,17 @@
 // The CUDA device against the CPU's: the same columns and sums bit for bit, the
 // same decisions from the same D.
 
+#include <algorithm>
+#include <byzccl/cuda_device.hpp>
 #include <byzccl/error.hpp>
 #include <cmath>
 #include <limits>
+#include <span>
 #include <string>
 #include <vector>
 
+#include "csrc/device/cuda/load_kernels.hpp"
+#include "kernels/fill_nan.hpp"
 #include "support/awkward.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -290,6 +295,29 @@ TEST_CASE("the output may be one of the vectors") {
 }
 
 #endif
+
+TEST_CASE("Results become NaN if either word is set, and no byte beside them changes") {
+  const auto [aborted, faulted] = GENERATE(table<unsigned, unsigned>({{0, 0}, {1, 0}, {0, 7}}));
+  const cuda::Stream stream;
+  const auto words = test::upload(std::vector<unsigned>{aborted, faulted}, stream.get());
+  std::vector<std::byte> want(4096);
+  const auto memory = test::upload(want, stream.get());
+  std::vector<std::span<std::byte>> results;
+  const auto add = [&, fails = aborted + faulted > 0](std::size_t first, std::size_t bytes) {
+    results.emplace_back(static_cast<std::byte*>(memory.get()) + first, bytes);
+    if (fails) std::fill_n(&want[first], bytes, std::byte{0xff});
+  };
+  for (std::size_t i = 0; i < 130; ++i) add(14 * i, 2 * (i % 7));  // more than one launch takes
+  add(2048, 2046);
+  const auto* const word = static_cast<const unsigned*>(words.get());
+  kernels::fill_nan_if(word, word + 1, results, stream.get());
+  CHECK(test::download<std::byte>(memory.get(), want.size(), stream.get()) == want);
+}
+
+TEST_CASE("The kernels that nvcc has compiled can all be loaded ahead of their launch") {
+  const bool emulated = cuda::build().architectures == "cuda_on_cpu";
+  CHECK((cuda::load_kernels() > 50) == !emulated);
+}
 
 }  // namespace
 }  // namespace byzccl

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
+#include <latch>
 #include <memory>
 #include <string>
 #include <thread>
@@ -72,7 +73,7 @@ bool stop_a_rank(const Way& way) {
   const Devices devices(3);
   std::atomic<int> ended{0};
   std::atomic<int> named{0};
-  test::run_nccl(3, [&](NcclRank& rank) {
+  const auto run = [&](NcclRank& rank) {
     const auto transport = std::make_shared<StuckTransport>(rank.transport);
     Communicator communicator(transport, {.algorithm = way.algorithm,
                                           .fused = Fused::kRequire,
@@ -108,7 +109,8 @@ bool stop_a_rank(const Way& way) {
     expect(test::kInstrumented || took < 3 * kTimeout, "the error came after three time limits");
     named += !suspects.empty();
     expect(!said.empty() && (suspects.empty() || suspects == std::vector<int>{kLate}), said);
-  });
+  };
+  test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), {.timeout = kTimeout});
   return named == 2;
 }
 
@@ -134,6 +136,33 @@ TEST_CASE("after a time-out, the next communicator fuses again") {
     std::vector<float> x(1000, static_cast<float>(communicator.rank()));
     communicator.all_reduce(x.data(), 1000, kF32, Rule::parse("median")).report();
     expect(x == std::vector<float>(1000, 1), "not the median");
+  });
+}
+
+TEST_CASE("a kernel that times out leaves NaN for the caller's later work, before any abort") {
+  const Devices devices(2);
+  std::latch has_looked(1);
+  test::run_nccl(2, [&](NcclRank& rank) {
+    const auto transport = std::make_shared<StuckTransport>(rank.transport);
+    Communicator communicator(transport, {.fused = Fused::kRequire, .timeout = kTimeout});
+    const cuda::Stream stream;
+    communicator.use_stream(stream.get());
+    const auto gate =
+        communicator.rank() == 1 ? std::make_unique<test::Gate>(stream.get()) : nullptr;
+    Bytes x(40);
+    Pending pending = communicator.all_reduce(x.data(), 10, kF32, Rule::parse("mean"));
+    pending.wait();
+    if (gate) {
+      has_looked.wait();
+      gate->open();
+    }
+    transport->stuck = true;
+    cuda::synchronize(stream.get());
+    const Bytes seen = x;
+    transport->stuck = false;
+    if (!gate) has_looked.count_down();
+    expect(!fault_of(pending).said.empty(), "no error");
+    expect(seen == Bytes(40, std::byte{0xff}), "a part of the result is not NaN");
   });
 }
 

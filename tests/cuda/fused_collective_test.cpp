@@ -9,6 +9,7 @@
 #include <filesystem>
 #include <fstream>
 #include <functional>
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -104,20 +105,25 @@ TEST_CASE("beside a kernel no vector travels in messages") {
   });
 }
 
-TEST_CASE("auto is messages unless the environment asks for kernels") {
+TEST_CASE("auto fuses unless BYZCCL_FUSED is 0, which require overrides") {
   const Devices devices(2);
-  for (const char* value : {"", "0"}) {
-    const Wish wish(value);
-    CHECK(describe_automatic_fused().starts_with("not used: "));
-    test::run_nccl(2, [&](NcclRank& rank) {
-      Communicator communicator(rank.transport);
-      Bytes x(40);
-      const Pending pending = communicator.all_reduce(x.data(), 10, kF32, Rule::parse("mean"));
-      expect(!Pending(pending).report().fused, "a kernel");
-    });
+  for (const std::string value : {"", "0", "1"}) {
+    const Wish wish(value.c_str());
+    CHECK(describe_automatic_fused() == (value == "0" ? "not used: BYZCCL_FUSED is 0"
+                                                      : "one kernel on each GPU where it can be"));
+    const std::size_t copied = cuda_on_cpu::copied_on_device();
+    test::run_nccl(2, [](NcclRank&) {});
+    CHECK((cuda_on_cpu::copied_on_device() > copied) == (value != "0"));  // by the self-test
+    for (const Fused fused : {Fused::kAuto, Fused::kRequire}) {
+      test::run_nccl(2, [&](NcclRank& rank) {
+        Communicator communicator(rank.transport, {.fused = fused});
+        Bytes x(40);
+        const Report report =
+            communicator.all_reduce(x.data(), 10, kF32, Rule::parse("mean")).report();
+        expect(report.fused == (value != "0" || fused == Fused::kRequire), "another path");
+      });
+    }
   }
-  const Wish wish("1");
-  CHECK(describe_automatic_fused() == "one kernel on each GPU where it can be");
   const Wish mistake("yes");
   CHECK(test::message_of<InvalidArgument>(
             [] { const Communicator communicator(local_transports(1)[0]); }) ==
@@ -217,6 +223,45 @@ TEST_CASE("ranks that do not reach each other's memory are told why") {
   }
   const Devices devices(2, false);
   expect_refusal(call + "rank 0: device 0 cannot reach device 1", mean);
+}
+
+TEST_CASE("the variables that turn off NCCL's peer access turn off the fused kernels") {
+  const auto [name, value] = GENERATE(
+      table<const char*, const char*>({{"NCCL_P2P_DISABLE", "1"}, {"NCCL_P2P_LEVEL", "LOC"}}));
+  const Devices devices(2);
+  const test::Variable variable(name, value);
+  expect_refusal(concat("all_reduce mean cannot be one kernel: rank 0: ", name, " is ", value),
+                 [](Communicator& c, Bytes& x) { return reduce_all(c, x, "mean"); });
+}
+
+TEST_CASE("one rank may replace its communicator while the others keep theirs") {
+  const Devices devices(2);
+  test::run_nccl(2, [](NcclRank& rank) {
+    auto communicator = std::make_unique<Communicator>(rank.transport);
+    expect(fuses(*communicator, 10), "messages");
+    if (rank.transport->rank() == 0) {
+      communicator.reset();
+      communicator =
+          std::make_unique<Communicator>(rank.transport, CommunicatorOptions{.first_step = 1});
+    }
+    expect(fuses(*communicator, 10), "messages");
+  });
+}
+
+TEST_CASE("fused kernels fit a device with few multiprocessors, and use the remote domain") {
+  const Devices devices(2);
+  cuda_on_cpu::machine().multiprocessors = 1;
+  const std::size_t before = cuda_on_cpu::cooperative_launches_in_default_domain();
+  test::run_nccl(2, [](NcclRank& rank) {
+    Communicator communicator(rank.transport);
+    expect(fuses(communicator, 2048), "messages");  // two tiles
+    std::vector<float> x(20);
+    Exchange exchange = communicator.begin(Rule::parse("mda(f=0)"));
+    exchange.add(x.data(), 10, kF32);
+    exchange.add(x.data() + 10, 10, kF32);
+    expect(exchange.finish().report().fused, "messages");
+  });
+  CHECK(cuda_on_cpu::cooperative_launches_in_default_domain() == before);
 }
 
 TEST_CASE("vectors of the host are never reduced by kernels") {

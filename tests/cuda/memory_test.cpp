@@ -11,8 +11,10 @@
 
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
+#include "tests/cuda/support/gate.hpp"
 
 namespace byzccl {
 namespace {
@@ -125,6 +127,23 @@ TEST_CASE("Messages go before computation") {
   cuda::check(cudaStreamGetPriority(streams->comm(), &of_messages), "cudaStreamGetPriority");
   cuda::check(cudaStreamGetPriority(streams->compute(), &of_computation), "cudaStreamGetPriority");
   CHECK(of_messages < of_computation);  // the lower number is the greater priority
+  CHECK(of_computation < 0);            // and before the backward pass
+}
+
+TEST_CASE(
+    "An allocator may use a communicator's streams after its end, and the next inherits them") {
+  auto streams = std::make_shared<cuda::StreamPair>();
+  const cudaStream_t compute = streams->compute();
+  const cudaStream_t comm = streams->comm();
+  streams.reset();
+  REQUIRE(cuda_on_cpu::stream_exists(compute));
+  REQUIRE(cuda_on_cpu::stream_exists(comm));
+  test::Gate busy(comm);
+  streams = std::make_shared<cuda::StreamPair>();
+  CHECK(streams->compute() == compute);
+  CHECK(streams->comm() != comm);
+  CHECK(busy.open());
+  cuda::synchronize(comm);
 }
 
 TEST_CASE("The build says what it was compiled with") {

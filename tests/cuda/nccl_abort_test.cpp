@@ -10,6 +10,8 @@
 #include <chrono>
 #include <functional>
 #include <memory>
+#include <mutex>
+#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -53,13 +55,31 @@ class Counted final : public cuda::Memory {
     void* memory = nullptr;
     cuda::check(cudaMallocAsync(&memory, bytes, stream), "cudaMallocAsync");
     ++out;
+    if (bytes >= kLarge) {
+      const std::lock_guard lock(mutex_);
+      large_.insert(memory);
+    }
     return memory;
   }
   void give_back(void* memory, CUstream_st* stream) noexcept override {
     --out;
+    {
+      const std::lock_guard lock(mutex_);
+      large_.erase(memory);
+    }
     cudaFreeAsync(memory, stream);
   }
+  bool has_large() {
+    const std::lock_guard lock(mutex_);
+    return !large_.empty();
+  }
+
+  static constexpr std::size_t kLarge = 4096;
   std::atomic<int> out{0};
+
+ private:
+  std::mutex mutex_;
+  std::set<void*> large_;
 };
 
 struct CountedScope {
@@ -126,6 +146,30 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     hang_aborts(false);
   });
   CHECK(comes([&] { return nccl_communicators() == 0 && counted.memory->out == 0; }));
+}
+
+TEST_CASE("a rank destroys its communicator while the other keeps its own") {
+  std::atomic<bool> destroyed{false};
+  test::run_nccl(2, [&](NcclRank& rank) {
+    if (rank.transport->rank() == 1) {
+      const bool in_time = comes([&] { return destroyed.load(); });
+      return expect(in_time && nccl_communicators() == 2, "NCCL alone must wait for this rank");
+    }
+    rank.device.reset();
+    rank.transport.reset();
+    destroyed = true;
+  });
+}
+
+TEST_CASE("receive buffers are freed when the device is done with them, not at the next call") {
+  const CountedScope counted;
+  test::run_nccl(2, [&](NcclRank& rank) {
+    constexpr std::int64_t kColumns = 2 * Counted::kLarge / sizeof(float);
+    std::vector<float> x(kColumns);
+    Communicator communicator(rank.transport);
+    communicator.all_reduce(x.data(), kColumns, DType::kFloat32, Rule::parse("mda(f=0)")).report();
+    expect(comes([&] { return !counted.memory->has_large(); }), "a shard is still allocated");
+  });
 }
 
 TEST_CASE("work that is enqueued after an abort still counts as using the buffers") {

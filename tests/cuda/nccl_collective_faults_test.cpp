@@ -67,7 +67,7 @@ void stop(NcclRank& rank, const CommunicatorOptions& options, int batch, const s
 
 TEST_CASE("a rank that stops between header and payload is named by all others") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const int batches = GENERATE(0, 4);  // in the first contact, and once ranks are connected
+  const int batches = GENERATE(0, 4);  // in the first step, and in a later one
   const Integrity integrity =
       test::kTsan ? Integrity::kNone : GENERATE(Integrity::kNone, Integrity::kAudited);
   CAPTURE(to_text(algorithm), batches, to_text(integrity));
@@ -175,6 +175,9 @@ TEST_CASE("a report of a step that failed on the device raises") {
         const std::string said = test::message_of<TransportError>([&] { second.report(); });
         ++done;
         expect(said.find("rank 1") != std::string::npos, said);
+        // The caller's work behind wait() has run, for example the optimizer's step.
+        while (second.in_use()) std::this_thread::sleep_for(milliseconds(2));
+        expect(x == Bytes(4000, std::byte{0xff}), "a part of the result is not NaN");
       },
       test::Way::kControl, kStopTimeout);
 }

@@ -11,6 +11,7 @@
 
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
 namespace byzccl {
@@ -122,24 +123,28 @@ TEST_CASE("wrong arguments") {
   CHECK_THROWS_AS(nccl_transport(UniqueId{}, 0, 1), NcclError);
 }
 
+/// Among four ranks it leaves ranks 0 and 2 unconnected.
+const CommunicatorOptions kRing{.algorithm = Algorithm::kRing};
+
 TEST_CASE("the first message to a silent rank ends at the timeout and names it") {
+  constexpr milliseconds kTimeout{test::kInstrumented ? 4000 : 1000};  // Joining must fit in it.
   std::atomic<bool> done{false};
   run_nccl(
-      2,
+      4,
       [&](NcclRank& rank) {
         std::byte value{1};
-        if (rank.transport->rank() == 1) {
+        if (rank.transport->rank() != 0) {
           while (!done) std::this_thread::sleep_for(milliseconds(5));
           return rank.transport->abort();
         }
         const auto start = Clock::now();
-        const auto error = peer_error([&] { rank.transport->send(1, &value, 1); });
-        expect(error && error->peer() == 1 && error->timed_out(), "another error");
-        expect(Clock::now() - start >= kShort, "too early");
+        const auto error = peer_error([&] { rank.transport->send(2, &value, 1); });
+        expect(error && error->peer() == 2 && error->timed_out(), "another error");
+        expect(Clock::now() - start >= kTimeout, "too early");
         rank.transport->abort();
         done = true;
       },
-      Way::kControl, kShort);
+      Way::kControl, kTimeout, kRing);
 }
 
 TEST_CASE("abort from another thread releases the streams and who waits for them") {
@@ -175,8 +180,8 @@ TEST_CASE("abort from another thread releases the streams and who waits for them
 
 TEST_CASE("abort ends a group that waits for its peer to connect") {
   std::atomic<bool> done{false};
-  run_nccl(2, [&](NcclRank& rank) {
-    if (rank.transport->rank() == 1) {
+  const auto run = [&](NcclRank& rank) {
+    if (rank.transport->rank() != 0) {
       while (!done) std::this_thread::sleep_for(milliseconds(5));
       return rank.transport->abort();
     }
@@ -185,11 +190,12 @@ TEST_CASE("abort ends a group that waits for its peer to connect") {
       rank.transport->abort();
     });
     std::byte value{1};
-    const auto error = peer_error([&] { rank.transport->send(1, &value, 1); });
+    const auto error = peer_error([&] { rank.transport->send(2, &value, 1); });
     other.join();
     done = true;
     expect(error && !error->timed_out(), "another error");
-  });
+  };
+  run_nccl(4, run, Way::kControl, milliseconds(60'000), kRing);
 }
 
 TEST_CASE("what NCCL says of a peer that gave up is a PeerError") {
@@ -220,7 +226,7 @@ TEST_CASE("what NCCL says of a peer that gave up is a PeerError") {
 
 TEST_CASE("a group that fails to launch is an error, not a hang") {
   const WorldScope scope;
-  nccl_world().fails_at_launch = 3;
+  nccl_world().fails_at_launch = 5;  // Each rank launches one group as it joins.
   std::atomic<int> errors{0};
   run_nccl(2, [&](NcclRank& rank) {
     connect(rank);  // two groups

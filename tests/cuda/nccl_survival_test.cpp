@@ -18,6 +18,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
+#include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 #include "tests/cuda/support/surviving_ranks.hpp"
 
@@ -79,7 +80,7 @@ void check_results(const Results& results, const std::set<int>& left) {
     CHECK(first == alone(lost ? left : all, step));
     for (const int rank : left) CHECK(results[static_cast<std::size_t>(rank)].at(step) == first);
   }
-  CHECK(nccl_communicators() == 0);
+  CHECK(test::communicators_end());
 }
 
 TEST_CASE(

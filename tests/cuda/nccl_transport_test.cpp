@@ -4,15 +4,23 @@
 #include <cuda_runtime_api.h>
 
 #include <algorithm>
+#include <atomic>
 #include <byzccl/communicator.hpp>
 #include <byzccl/nccl.hpp>
+#include <cstdlib>
+#include <latch>
 #include <memory>
 #include <numeric>
+#include <string>
 #include <vector>
 
+#include <byzccl/in_call_order.hpp>
+#include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/passing_transport.hpp"
+#include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
 namespace byzccl {
@@ -110,6 +118,95 @@ TEST_CASE("a communicator sends 32 MiB at once between devices") {
     first[communicator.rank()] = transport->bytes;
   });
   CHECK(std::max(first[0], first[1]) == std::size_t{32} << 20);  // one may stop the other
+}
+
+TEST_CASE("a bucket that would take too much shared memory is sent as messages") {
+  constexpr std::int64_t kColumns = 64 << 20;  // 256 MiB, whose pages are never touched
+  const test::Devices devices(2);
+  std::size_t first[2] = {};
+  run_nccl(2, [&](NcclRank& rank) {
+    const std::unique_ptr<void, decltype(&std::free)> x(std::malloc(kColumns * 4), &std::free);
+    const auto transport = std::make_shared<FirstMessage>(rank.transport);
+    Communicator communicator(transport);
+    Exchange exchange = communicator.begin(Rule::parse("mda(f=0)"));
+    exchange.add(x.get(), kColumns, DType::kFloat32);
+    test::message_of<Error>([&] { exchange.finish().report(); });
+    first[communicator.rank()] = transport->bytes;
+  });
+  CHECK(std::max(first[0], first[1]) > 0);
+}
+
+TEST_CASE("the transport makes the connections that the algorithm needs, and the first call none") {
+  constexpr int kRanks = 6;
+  const auto [options, peers] = GENERATE(table<CommunicatorOptions, int>({
+      {CommunicatorOptions{}, 5},
+      {CommunicatorOptions{.algorithm = Algorithm::kRing}, 2},
+      {CommunicatorOptions{.parts = 2}, 3},
+      {CommunicatorOptions{.ranks_per_voter = 3}, 3},
+  }));
+  const CommunicatorOptions& used = options;
+  const int want = cuda_on_cpu::nccl_connections() + kRanks * peers;
+  std::latch made(kRanks);
+  std::latch counted(kRanks);
+  const auto run = [&](NcclRank& rank) {
+    made.arrive_and_wait();
+    const int connections = cuda_on_cpu::nccl_connections();
+    counted.arrive_and_wait();
+    expect(connections == want, concat(connections, " connections instead of ", want));
+    std::vector<float> x(12);
+    Communicator communicator(rank.transport, used);
+    communicator.all_reduce(x.data(), 12, DType::kFloat32, Rule::parse("median")).report();
+  };
+  run_nccl(kRanks, run, Way::kControl, std::chrono::seconds(60), used);
+  CHECK(cuda_on_cpu::nccl_connections() == want);
+}
+
+TEST_CASE("rank 0 warns that NCCL_COMM_BLOCKING=1 disables timeouts") {
+  const std::string value = GENERATE("0", "1");
+  const test::Variable variable("NCCL_COMM_BLOCKING", value.c_str());
+  std::atomic<int> warnings{0};
+  const auto warn = [&](const std::string& text) {
+    warnings += text.starts_with("NCCL_COMM_BLOCKING");
+  };
+  run_nccl(2, [](NcclRank&) {}, Way::kControl, std::chrono::seconds(60), {.warn = warn});
+  CHECK(warnings == (value == "1" ? 1 : 0));
+}
+
+/// Counts the NCCL groups that have been launched.
+class CountedGroups final : public test::PassingTransport {
+ public:
+  using PassingTransport::PassingTransport;
+  void end_batch() override {
+    PassingTransport::end_batch();
+    ++groups;
+  }
+  std::atomic<int> groups{0};
+};
+
+TEST_CASE("in call order, each call returns with its groups launched, and the results share one") {
+  constexpr int kBuckets = 4;
+  run_nccl(2, [&](NcclRank& rank) {
+    const auto transport = std::make_shared<CountedGroups>(rank.transport);
+    Communicator communicator(transport);
+    const cuda::Stream stream;
+    communicator.use_stream(stream.get());
+    std::vector<float> x(kBuckets * 10, static_cast<float>(2 * communicator.rank()));
+    test::Gate gate(stream.get());
+    const InCallOrder order;
+    Exchange exchange = communicator.begin(Rule::parse("mda(f=0)"));
+    std::vector<int> groups;
+    for (int i = 0; i < kBuckets; ++i) {
+      exchange.add(x.data() + 10 * i, 10, DType::kFloat32);
+      groups.push_back(transport->groups);
+    }
+    Pending pending = exchange.finish();
+    groups.push_back(transport->groups);
+    const bool was_held = gate.open();
+    pending.report();
+    expect(was_held, "a call has waited for the device");
+    expect(groups == std::vector<int>{1, 2, 3, 4, 6}, "other groups than shards, sums and results");
+    expect(x == std::vector<float>(x.size(), 1), "not the mean");
+  });
 }
 
 TEST_CASE("outside a batch a message travels by itself, and one of no bytes not at all") {

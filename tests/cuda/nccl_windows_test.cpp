@@ -4,6 +4,7 @@
 
 #include "cuda_on_cpu/nccl_windows.hpp"
 
+#include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <byzccl/cuda.hpp>
 #include <chrono>
@@ -12,6 +13,7 @@
 #include <vector>
 
 #include "csrc/device/cuda/owners.hpp"
+#include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
@@ -92,6 +94,52 @@ TEST_CASE("where NCCL has no symmetric windows, ranks take CUDA's handles") {
   const Devices devices(kRanks);
   const WindowScope windows({.symmetric = false});
   reduce(false, kSharded);
+}
+
+TEST_CASE("if the communicator for windows cannot be made, the one for messages still works") {
+  const Devices devices(kRanks);
+  const cuda_on_cpu::WorldScope scope;
+  cuda_on_cpu::nccl_world().most_communicators = kRanks;
+  reduce(false, kSharded);
+}
+
+TEST_CASE("a destructor does not wait for the abort of the communicator for windows") {
+  const Devices devices(2);
+  const cuda_on_cpu::WorldScope scope;
+  std::atomic<int> destroyed{0};
+  test::run_nccl(2, [&](NcclRank& rank) {
+    expect(open_nccl_windows() > 0, "the self-test has opened no window");
+    cuda_on_cpu::hang_aborts(true);
+    rank.device.reset();
+    rank.transport.reset();
+    if (++destroyed == 2) cuda_on_cpu::hang_aborts(false);
+  });
+}
+
+TEST_CASE("if peer access is reported but does not work, all ranks use messages and one says why") {
+  const bool tests_when_made = GENERATE(true, false);  // or else in the first call
+  const Devices devices(kRanks);
+  const WindowScope windows({.isolated = 1});
+  const test::ShortSelfTest short_test;
+  const Rule krum = Rule::parse("krum(f=0)");
+  const Bytes want = aggregated(1030, krum);
+  std::vector<std::vector<std::string>> lines(kRanks);
+  const auto run = [&](NcclRank& rank) {
+    auto& own = lines[static_cast<std::size_t>(rank.transport->rank())];
+    Communicator communicator(rank.transport,
+                              {.warn = [&](const std::string& line) { own.push_back(line); }});
+    for (int step = 0; step < 2; ++step) {
+      Bytes x = test::random_vector(communicator.rank(), 1030, kF32);
+      expect(!communicator.all_reduce(x.data(), 1030, kF32, krum).report().fused, "a kernel");
+      expect(x == want, "other bits");
+    }
+  };
+  test::run_nccl(kRanks, run, test::Way::kControl, std::chrono::seconds(60),
+                 {.fused = tests_when_made ? Fused::kAuto : Fused::kNever});
+  const std::string reason =
+      "using NCCL messages instead of the fused kernels: the self-test failed on rank 0: the GPUs "
+      "did not reach each other within 200 ms";
+  CHECK(lines == std::vector<std::vector<std::string>>{{reason}, {}, {}});
 }
 
 TEST_CASE("a rank that gives up leaves no window open") {

@@ -53,7 +53,7 @@ std::string reduce(int rank, const Gather& gather) {
   cuda_on_cpu::machine().devices = kRanks;
   cudaSetDevice(rank);
   const auto streams = std::make_shared<cuda::StreamPair>();
-  const auto reducer = cuda::make_fused({rank, kRanks, std::chrono::milliseconds(60'000)}, streams);
+  const auto reducer = cuda::make_fused(rank, kRanks, std::chrono::seconds(60), streams);
   for (const auto& [text, d] : kCalls) {
     const Rule rule = Rule::parse(text);
     const std::vector<Bytes> x = vectors(d);
@@ -75,6 +75,21 @@ std::string reduce(int rank, const Gather& gather) {
 
 TEST_CASE("processes reduce by kernels in memory that they open by handles") {
   CHECK(test::run_processes(kRanks, reduce) == "");
+}
+
+TEST_CASE("the self-test notices if the ranks' flags arrive but their vectors do not") {
+  const auto test_once = [](int rank, const Gather& gather) -> std::string {
+    cuda_on_cpu::machine().devices = kRanks;
+    cuda_on_cpu::machine().working_ipc_bytes = 1 << 20;  // The vectors follow after 8 MiB.
+    cudaSetDevice(rank);
+    const auto reducer = cuda::make_fused(rank, kRanks, std::chrono::seconds(60),
+                                          std::make_shared<cuda::StreamPair>());
+    const std::string said = reducer->self_test(gather);
+    const bool noticed =
+        said == "the self-test failed on rank 0: the result differs from that of the message path";
+    return noticed ? "" : "it said: " + said;
+  };
+  CHECK(test::run_processes(kRanks, test_once) == "");
 }
 
 }  // namespace

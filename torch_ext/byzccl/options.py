@@ -119,8 +119,8 @@ class CommunicatorOptions:
     fused: str = "auto"
     """Whether an all_reduce among the GPUs of one machine runs as one fused kernel on each GPU
     instead of sending messages. With "require", a call that cannot be fused raises InvalidArgument
-    on all ranks. "auto" follows the environment variable BYZCCL_FUSED and is otherwise "never",
-    because no GPU has run these kernels yet. Results do not depend on this option."""
+    on all ranks. "auto" fuses if a self-test passes on all ranks when the communicator is made,
+    unless the environment variable BYZCCL_FUSED is 0. Results do not depend on this option."""
 
     parts: int = 1
     """The number of consecutive ranks over which each vector is split: rank k holds part k % parts

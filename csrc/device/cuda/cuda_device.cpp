@@ -11,6 +11,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/stream_event.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "kernels/fill_nan.hpp"
 #include "kernels/integrity/launch_integrity.hpp"
 #include "kernels/launch.hpp"
 
@@ -57,9 +58,7 @@ class CudaDevice final : public Device {
     hold(event, caller);
   }
 
-  std::shared_ptr<FusedReducer> make_fused(const FusedGroup& group) override {
-    return streams_ ? cuda::make_fused(group, streams_) : nullptr;
-  }
+  std::shared_ptr<FusedReducer> fused() override { return streams_ ? streams_->fused() : nullptr; }
 
   std::shared_ptr<void> allocate_for_peers(std::size_t bytes,
                                            std::chrono::milliseconds rest) override {
@@ -76,6 +75,17 @@ class CudaDevice final : public Device {
 
   std::shared_ptr<void> allocate_receive_buffer(std::size_t bytes) override {
     return streams_ ? streams_->allocate_receive_buffer(bytes) : allocate(bytes);
+  }
+
+  bool free_unused_buffers() noexcept override {
+    return streams_ && streams_->free_unused_buffers();
+  }
+
+  void fill_nan_if_aborted(std::span<const std::span<std::byte>> results) override {
+    if (!streams_) return;
+    const auto fused = streams_->peer_kernels();
+    kernels::fill_nan_if(streams_->aborted_word(), fused ? fused->fault_word() : nullptr, results,
+                         stream_);
   }
 
   void fill(void* memory, std::uint8_t value, std::size_t bytes) override {

@@ -6,6 +6,8 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
+#include <utility>
+#include <vector>
 
 #include "csrc/device/cuda/memory.hpp"
 
@@ -66,6 +68,17 @@ cudaMemPool_t pool() {
   return made;
 }
 
+/// The streams that no PooledStream owns, by device and priority.
+struct FreeStreams {
+  std::mutex mutex;
+  std::map<std::pair<int, Stream::Priority>, std::vector<std::unique_ptr<Stream>>> streams;
+};
+
+FreeStreams& free_streams() {
+  static auto& the_streams = *new FreeStreams;  // never destroyed: owners may outlive main
+  return the_streams;
+}
+
 }  // namespace
 
 void check(cudaError_t error, const char* call) {
@@ -115,14 +128,39 @@ Stream::Stream(Priority priority) {
   int least = 0;
   int greatest = 0;
   check(cudaDeviceGetStreamPriorityRange(&least, &greatest), "cudaDeviceGetStreamPriorityRange");
-  check(cudaStreamCreateWithPriority(&stream_, cudaStreamNonBlocking,
-                                     priority == Priority::kFirst ? greatest : least),
+  int level = least;  // A lower number is a higher priority.
+  if (priority == Priority::kFirst) level = greatest;
+  if (priority == Priority::kSecond) level = std::min(greatest + 1, least);
+  check(cudaStreamCreateWithPriority(&stream_, cudaStreamNonBlocking, level),
         "cudaStreamCreateWithPriority");
 }
 
 Stream::~Stream() {
   const BesideCaptures beside;
   cudaStreamDestroy(stream_);
+}
+
+PooledStream::PooledStream(Stream::Priority priority) : priority_(priority) {
+  const BesideCaptures beside;
+  const std::lock_guard lock(free_streams().mutex);
+  auto& streams = free_streams().streams[{device_, priority_}];
+  // A stream that is busy or has failed stays in the pool. The latest has the most useful cache.
+  const auto idle = std::find_if(streams.rbegin(), streams.rend(), [](const auto& stream) {
+    if (cudaStreamQuery(stream->get()) == cudaSuccess) return true;
+    cudaGetLastError();  // clear it, so that the next error check does not find it
+    return false;
+  });
+  if (idle == streams.rend()) {
+    stream_ = std::make_unique<Stream>(priority);
+    return;
+  }
+  stream_ = std::move(*idle);
+  streams.erase(std::next(idle).base());
+}
+
+PooledStream::~PooledStream() {
+  const std::lock_guard lock(free_streams().mutex);
+  free_streams().streams[{device_, priority_}].push_back(std::move(stream_));
 }
 
 Event::Event() {

@@ -60,8 +60,8 @@ void open_pool();
 /// Owns a stream that does not synchronize with the default stream.
 class Stream {
  public:
-  /// The device schedules thread blocks of a kFirst stream before those of a kLast stream.
-  enum class Priority { kLast, kFirst };
+  /// The order in which the device schedules thread blocks. Ordinary streams are kLast.
+  enum class Priority { kLast, kSecond, kFirst };
   explicit Stream(Priority priority = Priority::kLast);
   ~Stream();
   Stream(const Stream&) = delete;
@@ -70,6 +70,24 @@ class Stream {
 
  private:
   cudaStream_t stream_ = nullptr;
+};
+
+/// A Stream that is never destroyed, but passed on to a later owner. An allocator may remember a
+/// stream for longer than its memory is in use: torch's synchronizes it when it releases its cache,
+/// and reuses cached blocks only on the same stream.
+class PooledStream {
+ public:
+  /// Takes an idle stream of the current device from the pool, or creates one.
+  explicit PooledStream(Stream::Priority priority);
+  ~PooledStream();
+  PooledStream(const PooledStream&) = delete;
+  PooledStream& operator=(const PooledStream&) = delete;
+  cudaStream_t get() const { return stream_->get(); }
+
+ private:
+  const int device_ = current_device();
+  const Stream::Priority priority_;
+  std::unique_ptr<Stream> stream_;
 };
 
 /// A point in the work of a stream.

@@ -3,9 +3,11 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <cstdlib>
 #include <cstring>
 #include <fstream>
 #include <span>
+#include <string_view>
 #include <utility>
 
 #include "csrc/device/cuda/owners.hpp"
@@ -32,7 +34,7 @@ struct Text {
 
 /// The machine and device on which a rank runs.
 struct Place {
-  Text<160> failure;  ///< why the device could not be identified
+  Text<160> failure;  ///< why the device cannot take part
   Text<40> machine;   ///< the boot id, which all processes of a machine share
   char device[sizeof(cudaUUID_t)] = {};
   bool has_windows = false;
@@ -73,11 +75,21 @@ std::string machine() {
   return id;
 }
 
+/// Users set these where the driver reports peer access that does not work.
+/// @throws Error if the environment forbids NCCL to use peer access
+void check_peer_access_allowed() {
+  for (const auto& [name, off] : {std::pair{"NCCL_P2P_DISABLE", "1"}, {"NCCL_P2P_LEVEL", "LOC"}}) {
+    const char* const value = std::getenv(name);
+    if (value != nullptr && std::string_view(value) == off) throw Error(concat(name, " is ", off));
+  }
+}
+
 Place find_place(bool has_windows) {
   Place place;
   place.has_windows = has_windows;
   place.machine.write(machine());
   place.failure = failure_of([&] {
+    check_peer_access_allowed();
     cudaDeviceProp properties{};
     check(cudaGetDeviceProperties(&properties, current_device()), "cudaGetDeviceProperties");
     std::memcpy(place.device, &properties.uuid, sizeof place.device);
@@ -163,13 +175,17 @@ void clear(void* memory, std::size_t bytes, cudaStream_t stream) {
 PeerMemory share_by_windows(PeerGroup& group, std::size_t bytes, const Gather& gather) {
   PeerMemory shared{.of = {}, .bytes = bytes, .obstacle = ""};
   std::shared_ptr<void> own;
+  PeerWindows::Id id{};
   const auto failure = failure_of([&] {
     own = group.windows->allocate(bytes);
     clear(own.get(), bytes, group.stream);
+    id = group.windows->make_id();
   });
   shared.obstacle = gather_failures(failure, gather);
   if (!shared.obstacle.empty()) return shared;
-  const auto closed = failure_of([&] { shared.of = group.windows->open(std::move(own), bytes); });
+  id = gather_all(id, gather).front();
+  const auto closed =
+      failure_of([&] { shared.of = group.windows->open(std::move(own), bytes, id); });
   shared.obstacle = gather_failures(closed, gather);
   if (!shared.obstacle.empty()) {
     shared.of.clear();
@@ -233,6 +249,12 @@ PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gathe
   const std::string distance = find_distance(places);
   if (!distance.empty()) return {.of = {}, .bytes = 0, .obstacle = distance};
   return share_by_handles(group, bytes, gather);
+}
+
+std::string first_failure(const std::string& own, const Gather& gather) {
+  Text<160> failure;
+  failure.write(own);
+  return gather_failures(failure, gather);
 }
 
 PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,

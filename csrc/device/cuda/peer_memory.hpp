@@ -39,6 +39,9 @@ struct PeerGroup {
 /// @throws any exception of `gather`
 PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gather);
 
+/// All-gathers each rank's failure, which may be empty. Returns the first one with its rank, or "".
+std::string first_failure(const std::string& own, const Gather& gather);
+
 /// Like share_memory(), for one existing block of each rank. A null `own` makes it fail on all.
 PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
                        const Gather& gather);

@@ -12,11 +12,18 @@ ReceiveBuffers::~ReceiveBuffers() {
 }
 
 std::shared_ptr<void> ReceiveBuffers::take(std::size_t bytes) {
-  {
+  free_unused();
+  return allocate(bytes, filled_);
+}
+
+bool ReceiveBuffers::free_unused() noexcept {
+  try {
     const std::lock_guard lock(mutex_);
     while (!retired_.empty() && retired_.front().read->reached()) retired_.pop_front();
+    return !retired_.empty();
+  } catch (const std::exception&) {  // The device has failed, which is reported elsewhere.
+    return false;
   }
-  return allocate(bytes, filled_);
 }
 
 void ReceiveBuffers::retire(std::shared_ptr<void> memory, int device) noexcept {

@@ -29,6 +29,9 @@ class ReceiveBuffers {
   /// Takes back memory that take() allocated on `device`. All work that reads it must already be
   /// enqueued. Thread-safe.
   void retire(std::shared_ptr<void> memory, int device) noexcept;
+  /// Frees the memory that the reader has finished with, and returns whether any other is waiting
+  /// for that. Thread-safe.
+  bool free_unused() noexcept;
 
  private:
   struct Retired {

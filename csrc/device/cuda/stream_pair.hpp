@@ -3,11 +3,16 @@
 
 #pragma once
 
+#include <atomic>
+#include <chrono>
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <mutex>
+#include <span>
 #include <utility>
 
+#include "csrc/device/cuda/host_words.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/peer_kernels.hpp"
 #include "csrc/device/cuda/peer_vectors.hpp"
@@ -17,7 +22,6 @@
 namespace byzccl {
 class Device;
 class FusedReducer;
-struct FusedGroup;
 }  // namespace byzccl
 
 namespace byzccl::cuda {
@@ -27,6 +31,11 @@ namespace byzccl::cuda {
 class StreamPair : public std::enable_shared_from_this<StreamPair> {
  public:
   StreamPair() : device_(current_device()) { open_pool(); }
+  ~StreamPair() {
+    if (is_idle()) give_back_host_word(aborted_);  // else a kernel may still read it
+  }
+  StreamPair(const StreamPair&) = delete;
+  StreamPair& operator=(const StreamPair&) = delete;
 
   int device() const { return device_; }
   cudaStream_t compute() const { return compute_.get(); }
@@ -46,6 +55,14 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
               self->receive_buffers_.retire(std::move(kept), self->device_);
             }};
   }
+
+  /// As ReceiveBuffers::free_unused().
+  bool free_unused_buffers() noexcept { return receive_buffers_.free_unused(); }
+
+  /// Tells kernels that messages may end without having been delivered. Thread-safe.
+  void mark_aborted() noexcept { std::atomic_ref(*aborted_).store(1); }
+  /// A word that kernels can read. It is not 0 after mark_aborted().
+  const unsigned* aborted_word() const { return aborted_; }
 
   /// Work enqueued on `comm` from now on comes after all that is on `compute` now.
   void comm_after_compute() {
@@ -76,6 +93,10 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     peer_windows_ = std::move(windows);
   }
 
+  /// The transport's FusedReducer, or null. Set it before other threads call this.
+  std::shared_ptr<FusedReducer> fused() const { return fused_.lock(); }
+  void set_fused(std::weak_ptr<FusedReducer> fused) { fused_ = std::move(fused); }
+
   PeerVectors& peer_vectors() { return peer_vectors_; }
 
  private:
@@ -89,13 +110,16 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   }
 
   int device_;
-  Stream compute_;
-  Stream comm_{Stream::Priority::kFirst};  // else messages queue behind computation
+  unsigned* const aborted_ = take_host_word();
+  // Other ranks wait for this rank's kernels, so they must not queue behind the backward pass.
+  PooledStream compute_{Stream::Priority::kSecond};
+  PooledStream comm_{Stream::Priority::kFirst};  // else messages queue behind computation
   Event passed_;
   ReceiveBuffers receive_buffers_{comm(), compute()};
   mutable std::mutex mutex_;
   std::shared_ptr<PeerKernels> peer_kernels_;
   std::shared_ptr<PeerWindows> peer_windows_;
+  std::weak_ptr<FusedReducer> fused_;  // It owns this object.
   PeerVectors peer_vectors_;
 };
 
@@ -104,8 +128,16 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
 /// once. It is declared here so that transports need not include the headers of the rules.
 std::shared_ptr<Device> make_device(std::shared_ptr<StreamPair> streams);
 
-/// A FusedReducer whose kernels run on streams->compute().
-std::shared_ptr<FusedReducer> make_fused(const FusedGroup& group,
+/// Creates a FusedReducer whose kernels run on streams->compute().
+/// @param limit  the timeout of one wait for peers
+std::shared_ptr<FusedReducer> make_fused(int rank, int ranks, std::chrono::milliseconds limit,
                                          std::shared_ptr<StreamPair> streams);
+
+/// Calls the reducer's set_limit() and self_test(), for transports.
+void self_test(FusedReducer& reducer, std::chrono::milliseconds limit,
+               const std::function<std::span<const std::byte>(std::span<const std::byte>)>& gather);
+
+/// How long the kernels of the self-test may run: 2 seconds. Change it only while no test runs.
+std::chrono::milliseconds& self_test_limit();
 
 }  // namespace byzccl::cuda

@@ -49,6 +49,30 @@ bool ends(cudaStream_t stream) noexcept {
   return true;
 }
 
+/// Puts the kernels that are launched on a stream during its lifetime into the remote memory
+/// synchronization domain, as NCCL does. From sm_90 on, the fences of other kernels then do not
+/// wait for their stores to peers. Only speed depends on it, so errors are ignored.
+class RemoteDomain {
+ public:
+  explicit RemoteDomain(cudaStream_t stream) : stream_(stream) {
+    set(cudaLaunchMemSyncDomainRemote);
+  }
+  ~RemoteDomain() { set(cudaLaunchMemSyncDomainDefault); }
+  RemoteDomain(const RemoteDomain&) = delete;
+  RemoteDomain& operator=(const RemoteDomain&) = delete;
+
+ private:
+  void set(cudaLaunchMemSyncDomain domain) const {
+    cudaLaunchAttributeValue value{};
+    value.memSyncDomain = domain;
+    if (cudaStreamSetAttribute(stream_, cudaLaunchAttributeMemSyncDomain, &value) != cudaSuccess) {
+      cudaGetLastError();
+    }
+  }
+
+  const cudaStream_t stream_;
+};
+
 }  // namespace
 
 FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> streams)
@@ -64,7 +88,7 @@ FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> stream
 }
 
 FusedRank::~FusedRank() {
-  if (ends(streams_->compute())) return;
+  if (memory_.of.empty() || ends(streams_->compute())) return;
   keep_forever({signals_});
   keep_forever(memory_.of);
   keep_forever(vectors_.memory());
@@ -81,11 +105,17 @@ struct FusedRank::Call {
   void* shared = nullptr;
 };
 
+void FusedRank::set_limit(std::chrono::milliseconds limit) {
+  group_.limit = limit;
+  peers_.rest = 2 * limit;
+}
+
 std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) {
   if (!kernels::fuses(vector.plan, vector.dtype)) {
     return concat("no kernel does that for ", vector.plan.ranks, " vectors of ",
                   to_text(vector.dtype));
   }
+  if (std::string failure = self_test(gather); !failure.empty()) return failure;
   const bool measures = vector.plan.needs_distances;
   std::size_t wanted = 0;
   if (!kernels::has_all_columns(shape_of(vector)) &&
@@ -95,17 +125,22 @@ std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) 
   }
   // Reserve room to split later buckets. A fallback to messages would reduce earlier ones twice.
   if (!measures && !vector.whole) wanted = std::max(wanted, kLeastCut);
-  const std::string obstacle = share(kernels::control_bytes() + wanted, gather);
+  std::size_t bytes = kernels::control_bytes() + wanted;
+  if (bytes > vector.most_shared && measures) {
+    return concat("it needs more than ", vector.most_shared, " bytes of shared memory");
+  }
+  bytes = std::min(bytes, vector.most_shared);
+  const std::string obstacle = share(bytes, vector.most_shared, gather);
   // Without distances the columns are independent, so the vector can be split to fit.
   return measures || room() < kLeastCut ? obstacle : "";
 }
 
-std::string FusedRank::share(std::size_t bytes, const Gather& gather) {
+std::string FusedRank::share(std::size_t bytes, std::size_t most, const Gather& gather) {
   if (bytes <= memory_.bytes) return "";
   if (!obstacle_.empty() && bytes >= refused_) return obstacle_;
   const auto share = [&](std::size_t wanted) { return share_memory(peers_, wanted, gather); };
   // Blocks are never freed, so each new one has at least twice the size of the last if possible.
-  const std::size_t twice = 2 * memory_.bytes;
+  const std::size_t twice = std::min(2 * memory_.bytes, most);
   PeerMemory more = share(std::max(bytes, twice));
   if (!more.obstacle.empty() && bytes < twice) more = share(bytes);
   if (!more.obstacle.empty()) {
@@ -152,6 +187,7 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
                .out = made.out,
                .previous = vector.previous,
                .control = made.control,
+               .most_blocks = most_blocks_,
                .abort = signals_->abort_word(),
                .limit = group_.limit};
   made.memory = memory ? std::move(memory) : streams_->allocate(kernels::fused_bytes(made.call));
@@ -175,6 +211,7 @@ void FusedRank::copy_out(const FusedVector& vector, const Call& call) const {
 
 void FusedRank::enqueue_whole(const FusedVector& vector, Call& call) const {
   copy_in(vector, call);
+  const RemoteDomain remote(streams_->compute());
   kernels::fused_all_reduce(call.call, streams_->compute());
   copy_out(vector, call);
 }
@@ -198,6 +235,7 @@ FusedDecision FusedRank::all_reduce(const FusedVector& vector) {
 std::shared_ptr<void> FusedRank::measure(const FusedVector& vector, double* total) {
   const Call call = call_for(vector, shape_of(vector), 0);
   copy_in(vector, call);
+  const RemoteDomain remote(streams_->compute());
   kernels::fused_measure(call.call, total, streams_->compute());
   return call.memory;
 }
@@ -211,6 +249,7 @@ void FusedRank::combine(const FusedVector& vector, std::shared_ptr<void> kept,
     const std::size_t place = second_ ? room() / 2 / kAlignment * kAlignment : 0;
     Call call = call_for(vector, shape, place, std::move(kept));
     call.call.outcome = decision.outcome;
+    const RemoteDomain remote(streams_->compute());
     kernels::fused_combine(call.call, decision, streams_->compute());
     return copy_out(vector, call);
   }
@@ -230,9 +269,9 @@ void FusedRank::combine(const FusedVector& vector, std::shared_ptr<void> kept,
   } while (first < vector.d);
 }
 
-std::shared_ptr<FusedReducer> make_fused(const FusedGroup& group,
+std::shared_ptr<FusedReducer> make_fused(int rank, int ranks, std::chrono::milliseconds limit,
                                          std::shared_ptr<StreamPair> streams) {
-  return std::make_shared<FusedRank>(group, std::move(streams));
+  return std::make_shared<FusedRank>(FusedGroup{rank, ranks, limit}, std::move(streams));
 }
 
 }  // namespace byzccl::cuda

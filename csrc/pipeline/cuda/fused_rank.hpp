@@ -6,6 +6,7 @@
 #include <chrono>
 #include <cstddef>
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "csrc/device/cuda/open_vectors.hpp"
@@ -27,6 +28,8 @@ class FusedRank final : public FusedReducer {
   FusedRank(const FusedRank&) = delete;
   FusedRank& operator=(const FusedRank&) = delete;
 
+  void set_limit(std::chrono::milliseconds limit) override;
+  std::string self_test(const Gather& gather) override;
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
   FusedDecision all_reduce(const FusedVector& vector) override;
   std::shared_ptr<void> measure(const FusedVector& vector, double* total) override;
@@ -37,8 +40,14 @@ class FusedRank final : public FusedReducer {
   /// The arguments of a kernel call, and the tables that they point into.
   struct Call;
 
-  /// Sets up `bytes` of shared memory. Returns why that is impossible, or "" on success.
-  std::string share(std::size_t bytes, const Gather& gather);
+  /// The work of the first self_test(). It is defined in fused_self_test.cpp.
+  std::string run_self_test(const Gather& gather);
+  /// Returns this rank's failure in the self-test, or "".
+  std::string reduce_pattern(const Gather& gather);
+
+  /// Sets up `bytes` of shared memory, and spare room within `most`. Returns why that is
+  /// impossible, or "" on success.
+  std::string share(std::size_t bytes, std::size_t most, const Gather& gather);
   /// The bytes that follow the flags and counters in each rank's memory. Under `sharded`, they hold
   /// the rank's vector unless it is small.
   std::size_t room() const;
@@ -50,15 +59,17 @@ class FusedRank final : public FusedReducer {
   void enqueue_whole(const FusedVector& vector, Call& call) const;
   std::shared_ptr<void> copy(const void* from, std::size_t bytes) const;
 
-  const FusedGroup group_;
+  FusedGroup group_;
   const std::shared_ptr<StreamPair> streams_;
   const std::shared_ptr<FusedSignals> signals_;
   PeerGroup peers_;
   OpenVectors vectors_;
   PeerMemory memory_;
-  std::size_t refused_ = 0;  // the size that could not be shared; 0: none so far
-  std::string obstacle_;     // the reason for that failure
-  bool second_ = false;      // whether the latest output uses the second half of room()
+  std::optional<std::string> tested_;        // the result of self_test()
+  int most_blocks_ = kernels::kFusedBlocks;  // so many blocks fit on the device of every rank
+  std::size_t refused_ = 0;                  // the size that could not be shared; 0: none so far
+  std::string obstacle_;                     // the reason for that failure
+  bool second_ = false;  // whether the latest output uses the second half of room()
 };
 
 }  // namespace byzccl::cuda

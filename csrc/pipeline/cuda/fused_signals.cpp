@@ -2,50 +2,14 @@
 #include "csrc/pipeline/cuda/fused_signals.hpp"
 
 #include <byzccl/error.hpp>
-#include <cstddef>
-#include <mutex>
 #include <utility>
-#include <vector>
 
+#include "csrc/device/cuda/host_words.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "kernels/fused/launch_fused.hpp"
 
 namespace byzccl::cuda {
 namespace {
-
-/// A pool of words in pinned host memory that devices can access. It is never freed: cudaFreeHost()
-/// waits for all kernels, and those of another group may be waiting for the freeing thread.
-struct HostWords {
-  std::mutex mutex;
-  std::vector<unsigned*> free;
-
-  unsigned* take() {
-    const std::lock_guard lock(mutex);
-    if (free.empty()) add_page();
-    unsigned* const word = free.back();
-    free.pop_back();
-    *word = 0;
-    return word;
-  }
-  void give_back(unsigned* word) {
-    const std::lock_guard lock(mutex);
-    free.push_back(word);
-  }
-
- private:
-  void add_page() {
-    constexpr std::size_t kWords = 1024;
-    const BesideCaptures beside;
-    void* memory = nullptr;
-    check(cudaHostAlloc(&memory, kWords * sizeof(unsigned), cudaHostAllocDefault), "cudaHostAlloc");
-    for (std::size_t i = 0; i < kWords; ++i) free.push_back(static_cast<unsigned*>(memory) + i);
-  }
-};
-
-HostWords& host_words() {
-  static auto& the_words = *new HostWords;  // never destroyed: owners may outlive main
-  return the_words;
-}
 
 const char* what_it_missed(kernels::WaitPoint phase) {
   switch (phase) {
@@ -69,7 +33,7 @@ class FusedSignals::End final : public StreamEvent {
   End(std::shared_ptr<FusedSignals> signals, unsigned* found, cudaStream_t stream)
       : StreamEvent(stream), signals_(std::move(signals)), found_(found) {}
   ~End() override {
-    if (has_ended()) host_words().give_back(found_);  // else the copy may still write it
+    if (has_ended()) give_back_host_word(found_);  // else the copy may still write it
   }
   End(const End&) = delete;
   End& operator=(const End&) = delete;
@@ -94,19 +58,22 @@ class FusedSignals::End final : public StreamEvent {
   unsigned* const found_;
 };
 
-FusedSignals::FusedSignals(int rank) : rank_(rank), abort_(host_words().take()) {}
+FusedSignals::FusedSignals(int rank) : rank_(rank), abort_(take_host_word()) {}
 
-FusedSignals::~FusedSignals() { host_words().give_back(abort_); }
+FusedSignals::~FusedSignals() { give_back_host_word(abort_); }
 
 void FusedSignals::abort() noexcept {
   std::atomic_ref(*abort_).store(1, std::memory_order_relaxed);
 }
 
+const unsigned* FusedSignals::fault_word() const {
+  return control_ ? kernels::fault_word(control_.get()) : nullptr;
+}
+
 std::shared_ptr<const StreamEvent> FusedSignals::record_end(cudaStream_t stream) {
   if (!control_) return std::make_shared<StreamEvent>(stream);
-  unsigned* const fault = host_words().take();
-  check(cudaMemcpyAsync(fault, kernels::fault_word(control_.get()), sizeof *fault,
-                        cudaMemcpyDeviceToHost, stream),
+  unsigned* const fault = take_host_word();
+  check(cudaMemcpyAsync(fault, fault_word(), sizeof *fault, cudaMemcpyDeviceToHost, stream),
         "cudaMemcpyAsync");
   return std::make_shared<End>(shared_from_this(), fault, stream);
 }

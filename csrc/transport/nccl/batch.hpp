@@ -17,8 +17,10 @@ namespace byzccl::nccl {
 struct Link {
   std::shared_ptr<cuda::StreamPair> streams;
   std::shared_ptr<Ending> ending;     ///< aborts the communicator and drains the streams
-  std::chrono::milliseconds timeout;  ///< for connecting, which happens at the first message
+  std::chrono::milliseconds timeout;  ///< for connecting to a peer
   std::unique_ptr<Comm> comm;
+  /// Successive communicators share it, so that one rank can replace its communicator alone.
+  std::shared_ptr<FusedReducer> fused;
 };
 
 /// A copy to the host once a message has arrived.

@@ -26,12 +26,6 @@ class SpinBackoff {
   int rounds_ = 0;
 };
 
-ncclConfig_t non_blocking() {
-  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-  config.blocking = 0;
-  return config;
-}
-
 /// The peer of all messages; PeerError::kAny if there are several.
 int only_peer(std::span<const Transfer> messages) {
   const int first = messages.front().peer;
@@ -76,6 +70,12 @@ void check_remote(ncclResult_t result, const char* call, ncclComm_t comm) {
 }
 
 }  // namespace
+
+ncclConfig_t non_blocking() {
+  ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
+  config.blocking = 0;
+  return config;
+}
 
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   SpinBackoff backoff;
@@ -126,7 +126,7 @@ Comm::~Comm() {
   if (comm_ == nullptr) return;
   const cuda::BesideCaptures beside;
   if (finalize()) {
-    ncclCommDestroy(comm_);
+    release(comm_, ending_->device(), ncclCommDestroy);
   } else {
     abort();
   }
@@ -141,25 +141,6 @@ bool Comm::finalize() noexcept {
     backoff.pause();
   }
   return state == ncclSuccess;
-}
-
-ncclComm_t Comm::split(Deadline deadline) {
-  const char* const call = "ncclCommSplit";
-  ncclConfig_t config = non_blocking();
-  ncclComm_t& part = lasting_place<ncclComm_t>();
-  {
-    const std::lock_guard lock(mutex_);
-    if (comm_ == nullptr) throw aborted();
-    check(ncclCommSplit(comm_, 0, 0, &part, &config), call, comm_);
-  }
-  settle(call, PeerError::kAny, deadline);
-  try {
-    await(part, call, {deadline});
-  } catch (...) {
-    ncclCommAbort(part);
-    throw;
-  }
-  return part;
 }
 
 void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline) {

@@ -53,7 +53,8 @@ class Comm {
   /// Splits off a communicator with the ranks of `parent`, ordered by `rank`. `parent` must be
   /// idle.
   Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Patience& patience);
-  /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise.
+  /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise. It
+  /// does not depend on the peers' destructors (see release()).
   ~Comm();
   Comm(const Comm&) = delete;
   Comm& operator=(const Comm&) = delete;
@@ -65,9 +66,6 @@ class Comm {
   void sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline);
   /// Sets a callback that runs during waits for peers. It throws to end the wait.
   void interrupt_by(std::function<void()> check) { interrupt_ = std::move(check); }
-  /// Creates another communicator of the same ranks, which must all be idle. The caller owns it.
-  /// @throws the same as launch()
-  ncclComm_t split(Deadline deadline);
   /// @throws PeerError after abort(), or for an asynchronous error of NCCL
   void poll();
   /// Aborts all operations, including those on the streams. Returns when NCCL and the work that
@@ -86,6 +84,9 @@ class Comm {
   ncclComm_t comm_ = nullptr;  // null: aborted
   std::function<void()> interrupt_;
 };
+
+/// The configuration of byzccl's communicators, whose calls return without waiting for peers.
+ncclConfig_t non_blocking();
 
 /// Waits until the operation on `comm` has completed. @throws NcclError, PeerError
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience);

@@ -6,7 +6,32 @@
 
 namespace byzccl::nccl {
 
+void release(ncclComm_t comm, int device, ncclResult_t (*end)(ncclComm_t)) noexcept {
+  // NCCL's proxy threads notice the end within half a second each.
+  constexpr std::chrono::seconds kLongestWait{2};
+  try {
+    struct Progress {
+      std::mutex mutex;
+      Condition changed;
+      bool ended = false;
+    };
+    const auto progress = std::make_shared<Progress>();
+    Thread([=] {
+      const cuda::BesideCaptures beside;
+      cudaSetDevice(device);
+      end(comm);
+      const std::lock_guard lock(progress->mutex);
+      progress->ended = true;
+      progress->changed.notify_all();
+    }).detach();
+    std::unique_lock lock(progress->mutex);
+    progress->changed.wait_for(lock, kLongestWait, [&] { return progress->ended; });
+  } catch (const std::exception&) {  // No thread is available, and a leak is better than a hang.
+  }
+}
+
 void Ending::begin(ncclComm_t comm) noexcept {
+  streams_->mark_aborted();  // first, because the abort lets the work behind the messages run
   {
     const std::lock_guard lock(mutex_);
     deadline_ = Clock::now() + patience_;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The teardown of an aborted NCCL communicator.
+// The teardown of NCCL communicators, which never blocks the caller beyond a time limit.
 
 #pragma once
 
@@ -15,6 +15,11 @@
 
 namespace byzccl::nccl {
 
+/// Calls `end`, which is ncclCommDestroy or ncclCommAbort, on a separate thread, and waits for it
+/// for 2 seconds at most. Both can block until the other ranks of the node have ended their
+/// communicators too, which the thread then waits for. No work may be left on `comm`.
+void release(ncclComm_t comm, int device, ncclResult_t (*end)(ncclComm_t)) noexcept;
+
 /// Aborts a communicator and waits for its streams, on a separate thread. Both ncclCommAbort(),
 /// even on a non-blocking communicator, and that wait block for as long as a kernel of another
 /// communicator stalls the device. The caller therefore waits only for a limited time, while the
@@ -25,9 +30,11 @@ class Ending : public std::enable_shared_from_this<Ending> {
   Ending(std::shared_ptr<cuda::StreamPair> streams, std::chrono::milliseconds patience)
       : streams_(std::move(streams)), patience_(patience) {}
 
+  int device() const { return streams_->device(); }
   /// Keeps `memory` alive for the work on the streams. Call it before begin().
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
-  /// Starts the teardown. Call it once. No call may be using `comm`, now or later.
+  /// Marks the streams as aborted and starts the teardown. Call it once. No call may be using
+  /// `comm`, now or later.
   void begin(ncclComm_t comm) noexcept;
   /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.
   void wait() noexcept;

@@ -8,9 +8,11 @@
 #include <functional>
 #include <vector>
 
+#include "csrc/device/cuda/load_kernels.hpp"
 #include "csrc/faults/failure_poller.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
 #include "csrc/transport/nccl/staged_control.hpp"
+#include "csrc/transport/nccl/warm_up.hpp"
 
 namespace byzccl {
 namespace {
@@ -74,6 +76,16 @@ std::shared_ptr<Link> make_link(milliseconds timeout) {
   return link;
 }
 
+/// Creates the transport over a link whose communicator has just been made, and warms it up.
+std::shared_ptr<Transport> open_transport(const std::shared_ptr<Link>& link,
+                                          std::shared_ptr<Transport> control,
+                                          const CommunicatorOptions& options) {
+  auto transport = nccl::make_transport(link, std::move(control));
+  cuda::load_kernels();
+  nccl::warm_up(*transport, *link, options);
+  return transport;
+}
+
 using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 
 /// Returns the transport that `join` creates. If that fails, the other ranks learn of it at once
@@ -121,8 +133,8 @@ UniqueId unique_id() {
   return id;
 }
 
-std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
-                                          milliseconds timeout) {
+std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control, milliseconds timeout,
+                                          const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
   return join_over(*control, timeout, [&](const Comm::Patience& patience) {
     const std::shared_ptr<Link> link = make_link(timeout);
@@ -130,12 +142,13 @@ std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
     const UniqueId id = greet(*control, own, patience.deadline);
     link->comm = std::make_unique<Comm>(to_nccl(id), control->rank(), control->size(), link->ending,
                                         patience);
-    return nccl::make_transport(link, control);
+    return open_transport(link, control, options);
   });
 }
 
 std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transport> control,
-                                          milliseconds timeout) {
+                                          milliseconds timeout,
+                                          const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
   BYZCCL_CHECK(comm != nullptr, "there is no communicator to split");
   return join_over(*control, timeout, [&](const Comm::Patience& patience) {
@@ -143,21 +156,22 @@ std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transp
     const std::shared_ptr<Link> link = make_link(timeout);
     greet(*control, {}, patience.deadline);
     link->comm = std::make_unique<Comm>(comm, control->rank(), link->ending, patience);
-    return nccl::make_transport(link, control);
+    return open_transport(link, control, options);
   });
 }
 
 std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size,
-                                          milliseconds timeout) {
+                                          milliseconds timeout,
+                                          const CommunicatorOptions& options) {
   BYZCCL_CHECK(size >= 1 && rank >= 0 && rank < size, "no rank ", rank, " of ", size);
   const std::shared_ptr<Link> link = make_link(timeout);
   try {
     link->comm = std::make_unique<Comm>(to_nccl(id), rank, size, link->ending,
                                         Comm::Patience{Clock::now() + timeout});
+    return open_transport(link, nccl::staged_control(link, rank, size), options);
   } catch (const PeerError& error) {
     throw TransportError(concat("no NCCL group of ", size, " ranks: ", error.what()));
   }
-  return nccl::make_transport(link, nccl::staged_control(link, rank, size));
 }
 
 }  // namespace byzccl

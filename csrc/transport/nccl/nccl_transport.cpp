@@ -35,7 +35,9 @@ class NcclTransport final : public Transport {
  public:
   NcclTransport(std::shared_ptr<Link> link, std::shared_ptr<Transport> control)
       : link_(std::move(link)), control_(std::move(control)), batches_(link_) {
-    link_->streams->set_peer_windows(make_windows(link_));
+    link_->streams->set_peer_windows(make_windows(rank(), size(), link_->timeout));
+    link_->fused = cuda::make_fused(rank(), size(), link_->timeout, link_->streams);
+    link_->streams->set_fused(link_->fused);
   }
 
   int rank() const override { return control_->rank(); }

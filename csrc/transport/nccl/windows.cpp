@@ -2,9 +2,12 @@
 #include "csrc/transport/nccl/windows.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <utility>
+
+#include "csrc/transport/nccl/comm.hpp"
 
 #if NCCL_VERSION_CODE >= NCCL_VERSION(2, 27, 0)
 
@@ -22,17 +25,31 @@ namespace byzccl::nccl {
 namespace {
 
 /// The longest wait for the peers. It is shorter than they would wait for this rank if it fails.
-constexpr std::chrono::seconds kPatience{10};
+constexpr std::chrono::seconds kLongestWindowWait{10};
+
+static_assert(sizeof(cuda::PeerWindows::Id) == sizeof(ncclUniqueId));
 
 /// A communicator that is used only for windows. The one that carries messages can be aborted while
-/// kernels still use the memory, which would destroy its windows.
+/// kernels still use the memory, which would destroy its windows. It is not split from that one
+/// either, because NCCL stores the error of a failed split in the parent.
 struct WindowComm {
-  explicit WindowComm(ncclComm_t made) : comm(made) {}
-  ~WindowComm() { ncclCommAbort(comm); }  // waits for no peer
+  WindowComm() = default;
+  ~WindowComm() {
+    if (comm != nullptr) release(comm, device, ncclCommAbort);
+  }
   WindowComm(const WindowComm&) = delete;
   WindowComm& operator=(const WindowComm&) = delete;
 
-  const ncclComm_t comm;
+  void join(const cuda::PeerWindows::Id& id, int rank, int size, Deadline deadline) {
+    const char* const call = "ncclCommInitRankConfig";
+    ncclConfig_t config = non_blocking();
+    check(ncclCommInitRankConfig(&comm, size, std::bit_cast<ncclUniqueId>(id), rank, &config),
+          call);
+    await(comm, call, {deadline});
+  }
+
+  const int device = cuda::current_device();
+  ncclComm_t comm = nullptr;
 };
 
 /// Keeps the memory of all ranks mapped for as long as any pointer to it exists.
@@ -49,7 +66,10 @@ struct OpenWindow {
 
 class Windows final : public cuda::PeerWindows {
  public:
-  explicit Windows(const std::shared_ptr<Link>& link) : link_(link) {}
+  Windows(int rank, int size, std::chrono::milliseconds timeout)
+      : rank_(rank),
+        size_(size),
+        patience_(std::min<std::chrono::milliseconds>(timeout / 2, kLongestWindowWait)) {}
 
   std::shared_ptr<void> allocate(std::size_t bytes) override {
     const cuda::BesideCaptures beside;
@@ -61,30 +81,29 @@ class Windows final : public cuda::PeerWindows {
             }};
   }
 
-  std::vector<std::shared_ptr<void>> open(std::shared_ptr<void> memory,
-                                          std::size_t bytes) override {
+  Id make_id() override {
+    ncclUniqueId id{};
+    if (rank_ == 0 && comm_.expired()) check(ncclGetUniqueId(&id), "ncclGetUniqueId");
+    return std::bit_cast<Id>(id);
+  }
+
+  std::vector<std::shared_ptr<void>> open(std::shared_ptr<void> memory, std::size_t bytes,
+                                          const Id& id) override {
     const cuda::BesideCaptures beside;
-    const std::shared_ptr<Link> link = link_.lock();
-    if (!link) throw NcclError("the transport is gone");
-    const Deadline deadline =
-        Clock::now() + std::min<std::chrono::milliseconds>(link->timeout / 2, kPatience);
+    const Deadline deadline = Clock::now() + patience_;
     auto opened = std::make_shared<OpenWindow>();
     opened->comm = comm_.lock();
     if (!opened->comm) {
-      opened->comm = std::make_shared<WindowComm>(link->comm->split(deadline));
+      opened->comm = std::make_shared<WindowComm>();
+      opened->comm->join(id, rank_, size_, deadline);
       comm_ = opened->comm;
     }
-    const ncclComm_t comm = opened->comm->comm;
-    opened->window = open_window(comm, memory.get(), bytes, deadline);
+    opened->window = open_window(opened->comm->comm, memory.get(), bytes, deadline);
     opened->memory = std::move(memory);
-    int rank = 0;
-    int size = 0;
-    check(ncclCommUserRank(comm, &rank), "ncclCommUserRank", comm);
-    check(ncclCommCount(comm, &size), "ncclCommCount", comm);
     std::vector<std::shared_ptr<void>> all;
-    for (int peer = 0; peer < size; ++peer) {
+    for (int peer = 0; peer < size_; ++peer) {
       void* at = opened->memory.get();  // the local address, not the window's alias of it
-      if (peer != rank) {
+      if (peer != rank_) {
         check(ncclGetPeerDevicePointer(opened->window, 0, peer, &at), "ncclGetPeerDevicePointer");
       }
       if (at == nullptr) throw NcclError(concat("NCCL does not reach the memory of rank ", peer));
@@ -98,14 +117,16 @@ class Windows final : public cuda::PeerWindows {
                                   Deadline deadline) {
     ncclWindow_t& window = lasting_place<ncclWindow_t>();
     const char* const call = "ncclCommWindowRegister";
-    check(ncclCommWindowRegister(comm, memory, bytes, &window, NCCL_WIN_COLL_SYMMETRIC), call,
-          comm);
+    // NCCL_WIN_COLL_SYMMETRIC would also set up NCCL's own symmetric kernels, which are not used.
+    check(ncclCommWindowRegister(comm, memory, bytes, &window, NCCL_WIN_DEFAULT), call, comm);
     await(comm, call, {deadline});
     if (window == nullptr) throw NcclError("NCCL has no symmetric windows among these ranks");
     return window;
   }
 
-  const std::weak_ptr<Link> link_;
+  const int rank_;
+  const int size_;
+  const std::chrono::milliseconds patience_;
   std::weak_ptr<WindowComm> comm_;
 };
 
@@ -116,16 +137,17 @@ bool has_windows() {
 
 }  // namespace
 
-std::shared_ptr<cuda::PeerWindows> make_windows(const std::shared_ptr<Link>& link) {
-  return has_windows() ? std::make_shared<Windows>(link) : nullptr;
+std::shared_ptr<cuda::PeerWindows> make_windows(int rank, int size,
+                                                std::chrono::milliseconds timeout) {
+  return has_windows() ? std::make_shared<Windows>(rank, size, timeout) : nullptr;
 }
 
 }  // namespace byzccl::nccl
 
 #else
 
-std::shared_ptr<byzccl::cuda::PeerWindows> byzccl::nccl::make_windows(
-    const std::shared_ptr<Link>&) {
+std::shared_ptr<byzccl::cuda::PeerWindows> byzccl::nccl::make_windows(int, int,
+                                                                      std::chrono::milliseconds) {
   return nullptr;
 }
 

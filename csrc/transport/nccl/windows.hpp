@@ -3,15 +3,16 @@
 
 #pragma once
 
+#include <chrono>
 #include <memory>
 
 #include "csrc/device/cuda/peer_windows.hpp"
-#include "csrc/transport/nccl/batch.hpp"
 
 namespace byzccl::nccl {
 
 /// Returns null if the loaded NCCL cannot report the addresses of peers' windows (before 2.29).
-/// @param link  the link of the ranks; it may be destroyed before the result
-std::shared_ptr<cuda::PeerWindows> make_windows(const std::shared_ptr<Link>& link);
+/// @param timeout  the timeout of the transport
+std::shared_ptr<cuda::PeerWindows> make_windows(int rank, int size,
+                                                std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::nccl

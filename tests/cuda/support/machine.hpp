@@ -4,8 +4,11 @@
 
 #pragma once
 
+#include <chrono>
 #include <cstdlib>
+#include <utility>
 
+#include "csrc/device/cuda/stream_pair.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
 namespace byzccl::test {
@@ -14,20 +17,41 @@ namespace byzccl::test {
 class Devices {
  public:
   explicit Devices(int count, bool peers_reach = true) {
-    cuda_on_cpu::machine() = {.devices = count, .peers_reach = peers_reach};
+    cuda_on_cpu::machine() = {.devices = count, .peers_reach = peers_reach, .multiprocessors = 64};
   }
   ~Devices() { cuda_on_cpu::machine() = {}; }
   Devices(const Devices&) = delete;
   Devices& operator=(const Devices&) = delete;
 };
 
-/// BYZCCL_FUSED, until the end of a test.
-class Wish {
+/// Sets an environment variable until the end of a test.
+class Variable {
  public:
-  explicit Wish(const char* value) { setenv("BYZCCL_FUSED", value, 1); }
-  ~Wish() { unsetenv("BYZCCL_FUSED"); }
-  Wish(const Wish&) = delete;
-  Wish& operator=(const Wish&) = delete;
+  Variable(const char* name, const char* value) : name_(name) { setenv(name, value, 1); }
+  ~Variable() { unsetenv(name_); }
+  Variable(const Variable&) = delete;
+  Variable& operator=(const Variable&) = delete;
+
+ private:
+  const char* const name_;
+};
+
+/// BYZCCL_FUSED, until the end of a test.
+struct Wish : Variable {
+  explicit Wish(const char* value) : Variable("BYZCCL_FUSED", value) {}
+};
+
+/// Shortens the limit of the fused kernels' self-test, for a test in which it must expire.
+class ShortSelfTest {
+ public:
+  ShortSelfTest()
+      : before_(std::exchange(cuda::self_test_limit(), std::chrono::milliseconds(200))) {}
+  ~ShortSelfTest() { cuda::self_test_limit() = before_; }
+  ShortSelfTest(const ShortSelfTest&) = delete;
+  ShortSelfTest& operator=(const ShortSelfTest&) = delete;
+
+ private:
+  const std::chrono::milliseconds before_;
 };
 
 }  // namespace byzccl::test

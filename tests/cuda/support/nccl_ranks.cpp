@@ -31,7 +31,7 @@ class Parent {
 }  // namespace
 
 void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
-              std::chrono::milliseconds timeout) {
+              std::chrono::milliseconds timeout, const CommunicatorOptions& options) {
   auto ends = local_transports(n);
   const UniqueId id = unique_id();
   ncclUniqueId parents;
@@ -40,18 +40,26 @@ void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
     cudaSetDevice(number % cuda_on_cpu::machine().devices);
     std::shared_ptr<Transport> control = std::move(ends[static_cast<std::size_t>(number)]);
     std::shared_ptr<Transport> transport;
-    if (way == Way::kControl) transport = nccl_transport(std::move(control), timeout);
-    if (way == Way::kId) transport = nccl_transport(id, number, n, timeout);
+    if (way == Way::kControl) transport = nccl_transport(std::move(control), timeout, options);
+    if (way == Way::kId) transport = nccl_transport(id, number, n, timeout, options);
     if (way == Way::kSplit) {
       const Parent parent(parents, number, n);
-      transport = nccl_transport(parent.get(), std::move(control), timeout);
+      transport = nccl_transport(parent.get(), std::move(control), timeout, options);
     }
     NcclRank rank(std::move(transport));
     fn(rank);
   });
-  if (cuda_on_cpu::nccl_communicators() != 0) {
+  if (!communicators_end()) {
     throw std::runtime_error("a communicator was neither destroyed nor aborted");
   }
+}
+
+bool communicators_end() {
+  const Deadline deadline = in(30'000);
+  while (cuda_on_cpu::nccl_communicators() != 0 && Clock::now() < deadline) {
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+  return cuda_on_cpu::nccl_communicators() == 0;
 }
 
 std::optional<PeerError> peer_error(const std::function<void()>& fn) {

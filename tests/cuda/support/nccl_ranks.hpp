@@ -37,9 +37,13 @@ struct NcclRank {
 };
 
 /// Calls fn(rank) for each of n ranks, on threads of their own, which take turns at the devices of
-/// the emulator; afterwards no NCCL communicator may be left.
+/// the emulator; afterwards no NCCL communicator may be left. `options` go to nccl_transport().
 void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way = Way::kControl,
-              std::chrono::milliseconds timeout = std::chrono::seconds(60));
+              std::chrono::milliseconds timeout = std::chrono::seconds(60),
+              const CommunicatorOptions& options = {});
+
+/// Whether all NCCL communicators end soon. Threads of the library may still be ending them.
+bool communicators_end();
 
 inline Deadline in(int ms) { return Clock::now() + std::chrono::milliseconds(ms); }
 

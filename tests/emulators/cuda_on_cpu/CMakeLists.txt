@@ -17,7 +17,7 @@ target_compile_options(cuda_on_cpu PUBLIC -Wno-unknown-pragmas)
 file(GLOB gpu_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/kernels/*.cu
   ${PROJECT_SOURCE_DIR}/kernels/*/*.cu
   ${PROJECT_SOURCE_DIR}/csrc/device/cuda/*.cpp ${PROJECT_SOURCE_DIR}/csrc/pipeline/cuda/*.cpp
-  ${PROJECT_SOURCE_DIR}/csrc/transport/nccl/*.cpp)
+  ${PROJECT_SOURCE_DIR}/csrc/transport/nccl/*.cpp library/*.cpp)
 set_source_files_properties(${gpu_sources} PROPERTIES LANGUAGE CXX)
 add_library(gpu_on_cpu OBJECT ${gpu_sources})
 byzccl_unity_build(16 gpu_on_cpu)

@@ -5,6 +5,8 @@
 // - The messages of a group start and end together. Everything else on the stream waits.
 // - The first group between two ranks ends only when both have entered it, because connections are
 //   established then.
+// - ncclCommDestroy() waits until every connected peer has finalized, destroyed or aborted its
+//   communicator, as it does among the processes of a node.
 // - A non-blocking communicator is in progress until it has been polled often enough. Enqueued work
 //   reaches the stream only then, so an event recorded too early misses it.
 // - Mismatched sizes, and using a communicator while it is in progress, after it was finalized, or
@@ -27,6 +29,9 @@ struct NcclWorld {
   /// An abort becomes ncclRemoteError at the other ranks. Without, they wait: NCCL does either.
   bool tells_peers = false;
   int fails_at_launch = 0;  ///< the k-th group from now, over all ranks, fails to launch; 0: none
+  /// Once so many communicators exist over all ranks, new ones fail; 0: no limit. The error of a
+  /// split stays with its parent, as in NCCL.
+  int most_communicators = 0;
 };
 
 /// Set while there is no communicator.
@@ -49,5 +54,9 @@ struct WorldScope {
 
 /// Communicators that were neither destroyed nor aborted.
 int nccl_communicators();
+
+/// The connections that have been made so far, counting each direction of each pair of ranks. NCCL
+/// takes device memory for each.
+int nccl_connections();
 
 }  // namespace cuda_on_cpu

@@ -2,12 +2,20 @@
 #include "cuda_on_cpu/nccl_clique.hpp"
 
 #include <algorithm>
+#include <atomic>
 #include <chrono>
 #include <thread>
 
 #include "cuda_on_cpu/nccl.hpp"
 
 namespace cuda_on_cpu {
+namespace {
+
+std::atomic<int> connections{0};
+
+}  // namespace
+
+int nccl_connections() { return connections; }
 
 NcclWorld& nccl_world() {
   static auto& world = *new NcclWorld;  // never destroyed: an abort may end after main
@@ -48,9 +56,26 @@ void Clique::meet(int rank, const std::vector<Message>& messages) {
   const std::lock_guard lock(mutex_);
   End& end = ends_[rank];
   for (const Message& message : messages) {
-    (message.sends ? end.sends_to : end.takes_from).insert(message.peer);
+    const bool is_new = (message.sends ? end.sends_to : end.takes_from).insert(message.peer).second;
+    if (is_new && message.sends) ++connections;
   }
   changed_.notify_all();
+}
+
+void Clique::close(int rank) {
+  const std::lock_guard lock(mutex_);
+  ends_[rank].closed = true;
+  changed_.notify_all();
+}
+
+void Clique::wait_closed(int rank) {
+  std::unique_lock lock(mutex_);
+  changed_.wait(lock, [&] {
+    return std::all_of(ends_.begin(), ends_.end(), [&](const End& peer) {
+      return peer.closed || peer.aborted ||
+             !(peer.sends_to.contains(rank) || peer.takes_from.contains(rank));
+    });
+  });
 }
 
 bool Clique::connected_locked(int rank, const std::vector<Message>& messages) const {

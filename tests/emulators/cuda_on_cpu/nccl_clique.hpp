@@ -43,6 +43,11 @@ class Clique {
   bool connected(int rank, const std::vector<Message>& messages);
   void wait_connected(int rank, const std::vector<Message>& messages);
 
+  /// Closes the rank's connections to its peers.
+  void close(int rank);
+  /// Waits until no peer is connected to the rank.
+  void wait_closed(int rank);
+
   /// Moves the messages of one group, on the thread of the rank's stream.
   /// @throws std::runtime_error if sizes disagree
   void move(int rank, const std::vector<Message>& messages);
@@ -77,6 +82,7 @@ class Clique {
     bool joined = false;
     int device = 0;
     bool aborted = false;
+    bool closed = false;
     int moving = 0;  // groups under way
     ncclResult_t error = ncclSuccess;
     std::uint64_t random = 0;

@@ -68,6 +68,7 @@ ncclResult_t ncclComm::poll() {
   }
   joined_ = true;
   finalized_ = finalizing_;
+  if (finalized_) clique->close(rank);
   if (splitting_) finish_split(*std::exchange(splitting_, std::nullopt));
   if (launching_) return enqueue(*std::exchange(launching_, std::nullopt));
   return ncclSuccess;

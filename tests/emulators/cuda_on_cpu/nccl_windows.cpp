@@ -49,6 +49,7 @@ std::atomic<int> open_count{0};
 struct ncclWindow_vidmem {
   std::shared_ptr<Round> round;
   int device = 0;
+  std::vector<std::byte> nowhere;  // what an isolated rank reaches in place of its peers
 };
 
 cuda_on_cpu::NcclWindows& cuda_on_cpu::nccl_windows() {
@@ -82,8 +83,8 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* memory, std::size_t b
   const std::lock_guard lock(windows().mutex);
   const auto block = windows().allocated.find(memory);
   if (block == windows().allocated.end() || block->second->bytes < bytes ||
-      flags != NCCL_WIN_COLL_SYMMETRIC) {
-    return refuse(ncclInvalidArgument, "the double has symmetric windows of ncclMemAlloc alone");
+      flags != NCCL_WIN_DEFAULT) {
+    return refuse(ncclInvalidArgument, "the emulator has only default windows of ncclMemAlloc");
   }
   if (cuda_on_cpu::nccl_windows().refuses == comm->rank) return ncclUnhandledCudaError;
   // The rank's k-th window goes with the k-th ones of the others.
@@ -98,10 +99,11 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* memory, std::size_t b
   const std::shared_ptr<Round> round = rounds[k];
   round->blocks[rank] = block->second;
   if (++round->here == comm->clique->size()) rounds[k] = nullptr;  // from now on windows keep it
-  return comm->begin_other([round, window, device = comm->device, size = comm->clique->size()] {
+  const std::size_t lost = cuda_on_cpu::nccl_windows().isolated == comm->rank ? bytes : 0;
+  return comm->begin_other([=, device = comm->device, size = comm->clique->size()] {
     const std::lock_guard also_lock(windows().mutex);
     if (round->here < size) return false;
-    *window = new ncclWindow_vidmem{round, device};
+    *window = new ncclWindow_vidmem{round, device, std::vector<std::byte>(lost)};
     ++open_count;
     return true;
   });
@@ -121,7 +123,8 @@ ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t window) {
 extern "C" ncclResult_t ncclGetPeerDevicePointer(ncclWindow_t window, std::size_t offset, int peer,
                                                  void** pointer) {
   const std::lock_guard lock(windows().mutex);
-  void* const memory = window->round->blocks[static_cast<std::size_t>(peer)]->memory;
+  void* memory = window->round->blocks[static_cast<std::size_t>(peer)]->memory;
+  if (!window->nowhere.empty()) memory = window->nowhere.data();
   const bool reached =
       cuda_on_cpu::machine().peers_reach && cuda_on_cpu::reaches(window->device, memory);
   *pointer = reached ? static_cast<std::byte*>(memory) + offset : nullptr;

@@ -12,6 +12,7 @@ namespace cuda_on_cpu {
 struct NcclWindows {
   bool symmetric = true;  ///< false: there is no window, and no error, as between some devices
   int refuses = -1;       ///< the rank whose memory cannot be registered
+  int isolated = -1;      ///< the rank whose pointers to its peers' windows do not reach them
 };
 
 /// Set while nothing registers.

@@ -33,6 +33,7 @@ using cuda_on_cpu::is_captured;
 namespace {
 
 std::atomic<std::size_t> copied{0};
+std::atomic<std::size_t> launches_in_default_domain{0};
 
 // cudaFree() waits for all of them.
 struct Streams {
@@ -88,6 +89,13 @@ cudaError_t answer(cudaError_t error) {
 
 void fail_event_queries(int count) { failing_queries = count; }
 
+std::size_t cooperative_launches_in_default_domain() { return launches_in_default_domain; }
+
+bool stream_exists(cudaStream_t stream) {
+  const std::lock_guard lock(streams().mutex);
+  return streams().all.contains(stream);
+}
+
 cudaError_t enqueue(cudaStream_t stream, std::function<void()> work) {
   if (is_captured(stream)) return answer(capture(stream, std::move(work)));
   return answer(stream_of(stream).enqueue(std::move(work), false));
@@ -102,6 +110,11 @@ cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cud
     return answer(cudaErrorInvalidConfiguration);
   }
   if (!is_of(stream, current_device())) return answer(cudaErrorInvalidResourceHandle);
+  if (shape.cooperative) {
+    const auto room = static_cast<unsigned>(machine().multiprocessors);
+    if (room > 0 && shape.blocks.x > room) return answer(cudaErrorInvalidConfiguration);
+    if (stream_of(stream).domain == cudaLaunchMemSyncDomainDefault) ++launches_in_default_domain;
+  }
   return enqueue(stream, [shape, body = std::move(lane)] { run_grid(shape, body); });
 }
 
@@ -160,6 +173,13 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
   *stream = new CUstream_st(priority);
   const std::lock_guard lock(streams().mutex);
   streams().all.insert(*stream);
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamSetAttribute(cudaStream_t stream, cudaLaunchAttributeID attribute,
+                                   const cudaLaunchAttributeValue* value) {
+  if (attribute != cudaLaunchAttributeMemSyncDomain) return answer(cudaErrorInvalidValue);
+  stream_of(stream).domain = value->memSyncDomain;
   return cudaSuccess;
 }
 

@@ -17,6 +17,11 @@ struct Machine {
   int devices = 1;
   bool peers_reach = true;        ///< devices can reach each other's memory
   std::size_t largest_block = 0;  ///< that cudaMalloc() gives; 0: any
+  /// Each holds one block of a cooperative launch. With 0, devices report one and any grid fits.
+  int multiprocessors = 0;
+  /// If it is not negative, an IPC handle opens, but only its first so many bytes (a multiple of
+  /// the page size) reach the peer. This happens on PCIe with ACS or an IOMMU.
+  std::ptrdiff_t working_ipc_bytes = -1;
 };
 Machine& machine();
 
@@ -26,6 +31,12 @@ void fail_event_queries(int count);
 
 /// Bytes of all copies between two places on a device so far.
 std::size_t copied_on_device();
+
+/// The number of cooperative launches so far in the default memory synchronization domain.
+std::size_t cooperative_launches_in_default_domain();
+
+/// Whether the stream has been created and not destroyed.
+bool stream_exists(cudaStream_t stream);
 
 /// Passes on the result of a runtime call: an error stays as the thread's last one.
 cudaError_t answer(cudaError_t error);

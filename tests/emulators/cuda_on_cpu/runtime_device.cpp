@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The devices of the runtime emulator. They are small, so that benchmarks finish quickly on them.
 
+#include <algorithm>
 #include <cstdlib>
 #include <mutex>
 #include <set>
@@ -13,13 +14,14 @@ using cuda_on_cpu::machine;
 
 namespace {
 
-constexpr int kMultiprocessors = 1;
 constexpr int kCacheBytes = 4096;
 constexpr std::size_t kMemoryBytes = std::size_t{1} << 30;
 
 thread_local int the_current_device = 0;
 
 bool exists(int device) { return device >= 0 && device < machine().devices; }
+
+int multiprocessors() { return std::max(1, machine().multiprocessors); }
 
 }  // namespace
 
@@ -80,13 +82,13 @@ cudaError_t cudaDeviceEnablePeerAccess(int peer, unsigned flags) {
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   if (!exists(device)) return answer(cudaErrorInvalidDevice);
   const cudaUUID_t uuid{{'d', static_cast<char>('0' + device)}};
-  *properties = {"device double", uuid, kMemoryBytes, 9, 0, kMultiprocessors, kCacheBytes};
+  *properties = {"device double", uuid, kMemoryBytes, 9, 0, multiprocessors(), kCacheBytes};
   return cudaSuccess;
 }
 
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device) {
   if (!exists(device)) return answer(cudaErrorInvalidDevice);
-  *value = attribute == cudaDevAttrL2CacheSize ? kCacheBytes : kMultiprocessors;
+  *value = attribute == cudaDevAttrL2CacheSize ? kCacheBytes : multiprocessors();
   return cudaSuccess;
 }
 

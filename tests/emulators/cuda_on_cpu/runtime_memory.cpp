@@ -181,6 +181,12 @@ cudaError_t cudaIpcOpenMemHandle(void** memory, cudaIpcMemHandle_t handle, unsig
   void* const mapped = mmap(nullptr, shared.bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   close(file);
   if (mapped == MAP_FAILED) return answer(cudaErrorMemoryAllocation);
+  if (const std::ptrdiff_t working = machine().working_ipc_bytes; working >= 0) {
+    void* const rest = mmap(static_cast<std::byte*>(mapped) + working,
+                            shared.bytes - static_cast<std::size_t>(working),
+                            PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
+    if (rest == MAP_FAILED) return answer(cudaErrorMemoryAllocation);
+  }
   const std::lock_guard lock(ledger().mutex);
   ledger().opened[mapped] = shared.bytes;
   *memory = mapped;

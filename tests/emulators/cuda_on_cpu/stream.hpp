@@ -5,6 +5,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <atomic>
 #include <condition_variable>
 #include <cstddef>
 #include <cstdio>
@@ -52,6 +53,7 @@ struct CUstream_st {
   }
 
   const int device = cuda_on_cpu::current_device();
+  std::atomic<cudaLaunchMemSyncDomain> domain = cudaLaunchMemSyncDomainDefault;
 
  private:
   struct Task {

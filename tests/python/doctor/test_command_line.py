@@ -111,9 +111,9 @@ def test_doctor_names_a_wrong_setting():
 
 def test_doctor_says_whether_gpus_reduce_by_one_kernel():
     def body():
-        assert "BYZCCL_FUSED=1 tries it" in cuda.fused().value
-        os.environ["BYZCCL_FUSED"] = "1"
         assert cuda.fused().value == "one kernel on each GPU where it can be"
+        os.environ["BYZCCL_FUSED"] = "0"
+        assert cuda.fused().value == "not used: BYZCCL_FUSED is 0"
         os.environ["BYZCCL_FUSED"] = "yes"
         assert cuda.fused().broken
         with tempfile.NamedTemporaryFile("w") as table:

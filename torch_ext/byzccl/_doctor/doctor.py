@@ -28,7 +28,7 @@ from byzccl.options import ALGORITHMS, CommunicatorOptions, default_algorithm
 
 ENVIRONMENT = {
     "BYZCCL_ALGORITHM": "the algorithm where a program names none; sharded if not set",
-    "BYZCCL_FUSED": "1: GPUs of one machine reduce by one kernel each; or a table of when",
+    "BYZCCL_FUSED": "0: GPUs never reduce by fused kernels; or a table of when they do",
     "BYZCCL_NUM_THREADS": "threads of C++ programs; Python uses as many as torch",
     "LOCAL_WORLD_SIZE": 'ranks on each node, for ranks_per_voter="node"; torchrun sets it',
     "OMP_NUM_THREADS": "threads of torch; torchrun sets it to 1",

@@ -40,10 +40,6 @@ inline void __syncwarp() { __shfl_xor_sync(~0u, 0, 0); }
 
 inline void __nanosleep(unsigned) { cuda_on_cpu::back_off(); }
 
-enum cudaLaunchAttributeID { cudaLaunchAttributeCooperative = 2 };
-union cudaLaunchAttributeValue {
-  int cooperative;
-};
 struct cudaLaunchAttribute {
   cudaLaunchAttributeID id;
   cudaLaunchAttributeValue val;

@@ -22,7 +22,7 @@
 
 typedef struct ncclComm* ncclComm_t;
 typedef struct ncclWindow_vidmem* ncclWindow_t;
-#define NCCL_WIN_COLL_SYMMETRIC 0x01
+#define NCCL_WIN_DEFAULT 0x00
 
 struct ncclUniqueId {
   char internal[NCCL_UNIQUE_ID_BYTES];

@@ -1,0 +1,142 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/transport/nccl/warm_up.hpp"
+
+#include <algorithm>
+#include <cstdlib>
+#include <memory>
+#include <span>
+#include <string_view>
+#include <vector>
+
+#include "csrc/may_fuse.hpp"
+
+namespace byzccl::nccl {
+namespace {
+
+// The bits of the byte that a rank sends to each peer.
+constexpr std::byte kWantsConnection{1};
+constexpr std::byte kWantsSelfTest{2};
+
+/// Whether a communicator with these options sends payload between the two ranks.
+bool exchanges_payload(int rank, int peer, int size, const CommunicatorOptions& options) {
+  const int stride = std::max({options.parts, options.ranks_per_voter, 1});
+  if (rank / stride == peer / stride) return true;
+  const int distance = std::abs(rank - peer);
+  if (options.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
+  return distance % stride == 0;
+}
+
+bool wants_self_test(const Transport& control, const CommunicatorOptions& options) {
+  for (int peer = 0; peer < control.size(); ++peer) {
+    if (peer != control.rank() && !control.reaches(peer)) return false;
+  }
+  return may_fuse(options);
+}
+
+/// Sends row k of `out` to rank k, for every peer that `control` reaches, and returns the rows that
+/// they have sent. The other rows are those of `out`.
+std::vector<std::byte> all_to_all(Transport& control, const std::vector<std::byte>& out,
+                                  Deadline deadline) {
+  const std::size_t bytes = out.size() / static_cast<std::size_t>(control.size());
+  std::vector<std::byte> in = out;
+  std::vector<std::unique_ptr<Work>> works;
+  try {
+    control.start_batch();
+    for (int peer = 0; peer < control.size(); ++peer) {
+      if (peer == control.rank() || !control.reaches(peer)) continue;
+      const std::size_t row = bytes * static_cast<std::size_t>(peer);
+      works.push_back(control.recv(peer, &in[row], bytes));
+      works.push_back(control.send(peer, &out[row], bytes));
+    }
+    control.end_batch();
+    for (const auto& work : works) work->wait(deadline);
+  } catch (...) {
+    control.abort();  // before the buffers are freed
+    throw;
+  }
+  return in;
+}
+
+/// The FusedReducer keeps the outcome, which is the same on all ranks.
+void run_self_test(Transport& control, Link& link, const CommunicatorOptions& options) {
+  std::vector<std::byte> gathered;
+  cuda::self_test(*link.fused, options.timeout, [&](std::span<const std::byte> own) {
+    std::vector<std::byte> out;
+    for (int rank = 0; rank < control.size(); ++rank) out.insert(out.end(), own.begin(), own.end());
+    gathered = all_to_all(control, out, Clock::now() + link.timeout + cuda::self_test_limit());
+    return std::span<const std::byte>(gathered);
+  });
+}
+
+/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection.
+void connect(Link& link, const std::vector<int>& peers) {
+  if (peers.empty()) return;
+  const cudaStream_t stream = link.streams->comm();
+  const std::shared_ptr<void> memory = cuda::allocate(peers.size() + 1, stream);
+  auto* const bytes = static_cast<std::byte*>(memory.get());
+  std::vector<Transfer> messages;
+  for (std::size_t i = 0; i < peers.size(); ++i) {
+    messages.push_back({false, peers[i], bytes + i + 1, 1});
+    messages.push_back({true, peers[i], bytes, 1});
+  }
+  try {
+    cuda::check(cudaMemsetAsync(bytes, 0, 1, stream), "cudaMemsetAsync");
+    link.comm->launch(messages, stream, Clock::now() + link.timeout);
+    cuda::Event done;
+    done.record(stream);
+    for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
+      link.comm->poll();
+      if (Clock::now() > deadline) {
+        throw PeerError(PeerError::kAny, true, "some rank did not connect in time");
+      }
+      pause_for(std::chrono::microseconds(100));
+    }
+  } catch (...) {
+    link.ending->keep(memory);
+    throw;
+  }
+}
+
+void warn_if_blocking(const CommunicatorOptions& options) {
+  const char* const blocking = std::getenv("NCCL_COMM_BLOCKING");
+  if (blocking == nullptr || std::string_view(blocking) != "1" || !options.warn) return;
+  try {
+    options.warn(
+        "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does not apply while "
+        "ranks connect, and a lost rank can hang the others: unset it");
+  } catch (const std::exception&) {  // CommunicatorOptions::warn says that exceptions are ignored.
+  }
+}
+
+}  // namespace
+
+void warm_up(Transport& transport, Link& link, const CommunicatorOptions& options) {
+  Transport& control = transport.control();
+  const int rank = control.rank();
+  const int size = control.size();
+  if (rank == 0) warn_if_blocking(options);
+  try {
+    std::vector<std::byte> own(static_cast<std::size_t>(size),
+                               wants_self_test(control, options) ? kWantsSelfTest : std::byte{});
+    for (int peer = 0; peer < size; ++peer) {
+      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, size, options)) {
+        own[peer] |= kWantsConnection;
+      }
+    }
+    const std::vector<std::byte> theirs = all_to_all(control, own, Clock::now() + link.timeout);
+    bool all_want_test = true;
+    std::vector<int> peers;
+    for (int peer = 0; peer < size; ++peer) {
+      const std::byte both = own[peer] & theirs[peer];
+      all_want_test = all_want_test && (both & kWantsSelfTest) != std::byte{};
+      if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
+    }
+    if (all_want_test) run_self_test(control, link, options);
+    connect(link, peers);
+  } catch (...) {
+    transport.abort();
+    throw;
+  }
+}
+
+}  // namespace byzccl::nccl

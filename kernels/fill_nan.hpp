@@ -1,0 +1,20 @@
+// SPDX-License-Identifier: MIT
+// The last kernel of an exchange between devices.
+
+#pragma once
+
+#include <cuda_runtime_api.h>
+
+#include <cstddef>
+#include <span>
+
+namespace byzccl::kernels {
+
+/// Fills `results` with NaN if either word is not 0 when the kernel runs, and otherwise touches
+/// nothing.
+/// @param faulted  may be null
+/// @param results  vectors of any floating-point dtype in device memory
+void fill_nan_if(const unsigned* aborted, const unsigned* faulted,
+                 std::span<const std::span<std::byte>> results, cudaStream_t stream);
+
+}  // namespace byzccl::kernels
