@@ -317,6 +317,7 @@ class ReducerHook:
         weight_cap: float = 2.0,
         momentum: float = 0.0,
         enforce: bool = True,
+        keeps_launch_order: bool = False,
     ) -> None: ...
     @property
     def begun(self) -> int: ...

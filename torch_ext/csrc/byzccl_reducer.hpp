@@ -48,6 +48,9 @@ struct ReducerHookOptions {
   /// converted back to their own dtype.
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;  ///< as Ballot::enforce
+  /// Makes the hook wait until each bucket's work is enqueued on the device. Set it if the backward
+  /// pass also launches NCCL collectives, because NCCL needs one launch order on all ranks.
+  bool keeps_launch_order = false;
 };
 
 /// Statistics over all steps of a hook.
@@ -76,10 +79,10 @@ struct StepReport {
 
 /// The communication hook of one Reducer. The rule selects once per step, over the whole gradient.
 ///
-/// Each bucket's exchange starts as soon as the Reducer passes the bucket in, and the hook never
-/// blocks. After the last parameter that the Reducer manages, the hook's own thread waits for the
-/// reduction and completes the buckets' futures, on which the Reducer waits. Each bucket's buffer
-/// then holds the aggregate.
+/// Each bucket's exchange starts as soon as the Reducer passes the bucket in, and the hook blocks
+/// only with `keeps_launch_order`. After the last parameter that the Reducer manages, the hook's
+/// own thread waits for the reduction and completes the buckets' futures, on which the Reducer
+/// waits. Each bucket's buffer then holds the aggregate.
 ///
 /// If a reduction fails, the backward pass throws a std::runtime_error whose message names the type
 /// of the library's error. error() returns the original exception.

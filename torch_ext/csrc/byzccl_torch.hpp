@@ -47,11 +47,13 @@ std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> back
 /// Creates a transport for tensors on the CUDA device `device`, with its own NCCL communicator.
 /// `control` connects the same ranks and carries all messages in host memory. All ranks must call
 /// this together. A rank that keeps the others waiting for longer than `timeout` is blamed.
+/// `options` are as in nccl_transport().
 ///
 /// @throws InvalidArgument if `device` is not a CUDA device, CudaError if this build lacks CUDA or
 ///         NCCL, TransportError, NcclError; `control` is aborted in each case
 std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at::Device device,
-                                          std::chrono::milliseconds timeout);
+                                          std::chrono::milliseconds timeout,
+                                          const CommunicatorOptions& options = {});
 
 /// Wraps `inner` and delays every outgoing message by `delay`. This simulates a slow network for
 /// tests and experiments.

@@ -12,7 +12,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C, _compatibility, report
-from byzccl._distributed import injection, jobs
+from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas, among_ranks
 from byzccl._inputs import votes
@@ -22,7 +22,7 @@ from byzccl._training.voters import ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers
+from byzccl.ddp import _buffers, _checkpoints
 from byzccl.ddp._copies import Copied, connect, release
 from byzccl.ddp._managed import check_not_split, managed_device, managed_parameters
 from byzccl.ddp._survival import check_start, check_survival
@@ -58,6 +58,10 @@ class Robust:
     cleanly, unless the error was a TransportError other than QuorumLostError: then rebuild the
     model's DDP. An exception from `tamper` is raised when the step is complete: an Exception as
     RuntimeError, and any other unchanged.
+
+    On a CUDA device a reduction can also fail after `backward()` has returned. The gradients then
+    become NaN and the next step raises. If the optimizer has applied them, the model's
+    `state_dict()` raises Error.
     """
 
     def __init__(
@@ -90,6 +94,7 @@ class Robust:
         ids = set(map(id, managed))
         self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
         """This holds only the parameters whose gradients are reduced."""
+        on_cuda = communicator.device.type == "cuda"
         self._hook = _C.ReducerHook(
             model.reducer,
             communicator._open(),
@@ -101,7 +106,10 @@ class Robust:
             weight_cap=step.weight_cap,
             momentum=step.momentum,
             enforce=step.enforce,
+            keeps_launch_order=on_cuda and launch_order.matters_for(model),
         )
+        if on_cuda:
+            _checkpoints.guard(model.module, self)
         self._reducer = weakref.ref(model.reducer)
         coverage.guard(model.reducer, managed)
         self._coverage = coverage.Coverage([model.module])

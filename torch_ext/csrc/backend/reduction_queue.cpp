@@ -48,6 +48,12 @@ bool ReductionWork::uses(const at::Tensor& tensor) const {
                                             tensor.storage().unsafeGetStorageImpl()) > 0;
 }
 
+void ReductionWork::wait_until_enqueued() {
+  if (!results_.front().is_cuda()) return;
+  std::unique_lock lock(mutex_);
+  cv_.wait(lock, [&] { return completed_; });
+}
+
 /// As in torch's own Works, the future completes first, so it is always complete after wait().
 void ReductionWork::end(const std::exception_ptr& error) noexcept {
   try {
@@ -188,7 +194,8 @@ void ReductionQueue::connect() {
   MeetingResult met = meet(meeting_options_);
   options_.ranks_per_voter = met.ranks_per_voter;
   transport_ = c10d_transport(std::move(met.backend), meeting_options_.store, met.store_host);
-  if (!device_.is_cpu()) transport_ = cuda_transport(transport_, device_, meeting_options_.timeout);
+  if (device_.is_cpu()) return;
+  transport_ = cuda_transport(transport_, device_, meeting_options_.timeout, options_);
 }
 
 /// A communicator's timeout is fixed, so a different timeout needs a new communicator over the same

@@ -50,6 +50,10 @@ class ReductionWork final : public c10d::Work {
   /// Whether the reduction reads or writes the storage of `tensor`.
   bool uses(const at::Tensor& tensor) const;
 
+  /// Blocks the host until a CUDA reduction has been enqueued or has failed. It does not order any
+  /// stream, does not throw the reduction's error, and returns at once for the CPU.
+  void wait_until_enqueued();
+
   void synchronize() override { future_->wait(); }
   std::vector<at::Tensor> result() override { return results_; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override { return future_; }

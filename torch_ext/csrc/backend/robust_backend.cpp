@@ -126,7 +126,16 @@ std::vector<c10::intrusive_ptr<ReductionWork>> RobustBackend::pending_sums() {
   return all;
 }
 
+/// NCCL needs all ranks to launch the work of its communicators in one order.
+void RobustBackend::wait_until_sums_are_enqueued() {
+  for (const auto& sum : pending_sums()) {
+    const auto without_lock = release_lock();
+    sum->wait_until_enqueued();
+  }
+}
+
 void RobustBackend::before_forwarding(const Tensors& tensors) {
+  if (!tensors.empty() && tensors.front().is_cuda()) wait_until_sums_are_enqueued();
   for (const auto& sum : pending_sums()) {
     const auto is_used = [&](const at::Tensor& tensor) { return sum->uses(tensor); };
     if (std::none_of(tensors.begin(), tensors.end(), is_used)) continue;
@@ -137,10 +146,11 @@ void RobustBackend::before_forwarding(const Tensors& tensors) {
   }
 }
 
-/// The inner barrier begins at once, so that it keeps its place among the forwarded calls. It is
-/// waited for first, so that its timeout applies if a rank is missing.
+/// The inner barrier begins within this call, so that it keeps its place among the forwarded calls.
+/// It is waited for first, so that its timeout applies if a rank is missing.
 WorkPtr RobustBackend::barrier(const c10d::BarrierOptions& options) {
   const auto sums = pending_sums();
+  wait_until_sums_are_enqueued();
   std::vector<WorkPtr> works{ForwardingBackend::barrier(options)};
   works.insert(works.end(), sums.begin(), sums.end());
   return join(std::move(works));

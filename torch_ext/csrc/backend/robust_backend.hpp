@@ -64,7 +64,8 @@ struct Host {
 /// tensors. The rule selects separately in each call.
 ///
 /// Robust sums use their own connections, which the first sum opens. A barrier waits for all
-/// pending sums, and any other forwarded call waits for those that use the same storage.
+/// pending sums, and any other forwarded call waits for those that use the same storage. A
+/// forwarded call on a CUDA device also waits until all earlier sums have been enqueued.
 class RobustBackend final : public ForwardingBackend {
  public:
   /// @param store  shared by the backends of all ranks, and used by nobody else
@@ -130,6 +131,7 @@ class RobustBackend final : public ForwardingBackend {
   WorkPtr submit(std::unique_ptr<Reduction> reduction, c10d::OpType type, const char* title,
                  const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
   std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
+  void wait_until_sums_are_enqueued();
   void before_forwarding(const Tensors& tensors) override;
   void end_queues();
   std::shared_ptr<void> release_lock() const {

@@ -80,7 +80,7 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                                        const Rule& rule, NamedTensors parameters,
                                        bool buckets_may_be_skipped, py::object tamper,
                                        std::optional<at::ScalarType> compress, double weight_cap,
-                                       double momentum, bool enforce) {
+                                       double momentum, bool enforce, bool keeps_launch_order) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -88,7 +88,8 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                              buckets_may_be_skipped,
                              tamper_by(std::move(tamper)),
                              compress,
-                             enforce};
+                             enforce,
+                             keeps_launch_order};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -119,7 +120,8 @@ void bind_reducer(py::module_& m) {
       .def(py::init(&attach_to), py::arg("reducer"), py::arg("communicator"), py::arg("rule"),
            py::arg("parameters"), py::arg("buckets_may_be_skipped") = false,
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
-           py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true)
+           py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
+           py::arg("keeps_launch_order") = false)
       .def(
           "use_rule", [](ReducerHook& hook, const Rule& rule) { hook.use_rule(rule); },
           py::arg("rule"))

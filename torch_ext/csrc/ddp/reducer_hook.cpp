@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // ReducerHook and its helpers: the settings of a step (StepChoices) and worker momentum. The part
-// that the Reducer calls runs in the backward pass, so it must not block, throw, or run Python
-// other than the `tamper` callback. The hook's own thread waits for the reductions.
+// that the Reducer calls runs in the backward pass, so it must not throw, run Python other than
+// the `tamper` callback, or block unless it keeps the launch order. The hook's own thread waits for
+// the reductions.
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
@@ -16,6 +17,7 @@
 #include <utility>
 #include <vector>
 
+#include <byzccl/in_call_order.hpp>
 #include "csrc/recovery/survival.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
@@ -121,6 +123,7 @@ class ReducerHook::Impl {
         managed_(count_managed(reducer)),
         communicator_(std::move(communicator)),
         may_skip_(options.buckets_may_be_skipped),
+        keeps_launch_order_(options.keeps_launch_order),
         tamper_(std::move(options.tamper)),
         compression_(options.compress),
         outputs_(options.parameters),
@@ -226,6 +229,7 @@ class ReducerHook::Impl {
     }
     // Add the bucket even after a failure, because the other ranks wait for it.
     if (!step_.exchange) return;
+    const InCallOrder order(keeps_launch_order_);
     try {
       step_.watched.add(bucket);
       entry.sent = compression_.compress(entry.buffer);
@@ -241,6 +245,7 @@ class ReducerHook::Impl {
   void finish() {
     if (step_.buckets.empty()) return;
     ReducerStep step = std::exchange(step_, {});
+    const InCallOrder order(keeps_launch_order_);
     try {
       if (step.exchange) step.pending = step.exchange->finish();
     } catch (const std::exception&) {
@@ -302,6 +307,7 @@ class ReducerHook::Impl {
   const std::int64_t managed_;
   const std::weak_ptr<Communicator> communicator_;
   const bool may_skip_;
+  const bool keeps_launch_order_;
   const std::function<void(const at::Tensor&)> tamper_;
   const Compression compression_;
   PreviousOutputs outputs_;

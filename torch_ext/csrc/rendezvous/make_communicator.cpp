@@ -12,18 +12,18 @@ namespace {
 
 std::shared_ptr<Transport> transport_of(MeetingResult met,
                                         const c10::intrusive_ptr<c10d::Store>& store,
-                                        at::Device device, std::chrono::milliseconds timeout,
+                                        at::Device device, const CommunicatorOptions& options,
                                         const TransportWrapper& wrap = nullptr) {
   auto transport = c10d_transport(std::move(met.backend), store, met.store_host);
   if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
-  return cuda_transport(std::move(transport), device, timeout);
+  return cuda_transport(std::move(transport), device, options.timeout, options);
 }
 
 }  // namespace
 
 std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device) {
-  return transport_of(meet(meeting), meeting.store, device, meeting.timeout);
+  return transport_of(meet(meeting), meeting.store, device, {.timeout = meeting.timeout});
 }
 
 std::unique_ptr<Communicator> make_communicator(MeetingResult met,
@@ -31,7 +31,7 @@ std::unique_ptr<Communicator> make_communicator(MeetingResult met,
                                                 CommunicatorOptions options, at::Device device,
                                                 const TransportWrapper& wrap) {
   options.ranks_per_voter = met.ranks_per_voter;
-  auto transport = transport_of(std::move(met), store, device, options.timeout, wrap);
+  auto transport = transport_of(std::move(met), store, device, options, wrap);
   return std::make_unique<Communicator>(std::move(transport), std::move(options), device);
 }
 

@@ -77,10 +77,11 @@ std::vector<std::uint64_t> digests_on_cuda(std::span<const VectorView> vectors, 
 }
 
 std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at::Device device,
-                                          std::chrono::milliseconds timeout) {
+                                          std::chrono::milliseconds timeout,
+                                          const CommunicatorOptions& options) {
   try {
     BYZCCL_CHECK(device.is_cuda(), "cuda_transport needs a CUDA device, got ", device.str());
-    return part_for(device).transport(control, device, timeout);
+    return part_for(device).transport(control, device, timeout, options);
   } catch (...) {
     control->abort();  // notifies the other ranks immediately
     throw;

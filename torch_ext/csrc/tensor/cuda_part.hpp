@@ -20,7 +20,8 @@ struct CudaPart {
   CUstream_st* (*current_stream)(at::Device device);
   void (*record_current_stream)(const at::Tensor& tensor);
   std::shared_ptr<Transport> (*transport)(std::shared_ptr<Transport> control, at::Device device,
-                                          std::chrono::milliseconds timeout);
+                                          std::chrono::milliseconds timeout,
+                                          const CommunicatorOptions& options);
   CudaBuild (*build)();
 };
 

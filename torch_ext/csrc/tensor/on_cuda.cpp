@@ -23,9 +23,10 @@
 namespace byzccl::torch {
 namespace {
 
-/// Scratch memory from torch's caching allocator, so that byzccl and torch share one cache and a
-/// CUDA graph allocates from its own pool. A block belongs to the stream that it was allocated for,
-/// on which the work of its next owner is ordered after ours.
+/// Scratch memory from torch's caching allocator, so that torch can release it when memory runs out
+/// and a CUDA graph allocates from its own pool. A cached block is reused only on the stream that
+/// it was allocated for, so its next owner's work is ordered after ours. The allocator remembers
+/// that stream, which is why a communicator's streams are never destroyed (see PooledStream).
 class TorchMemory final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
@@ -93,12 +94,13 @@ std::function<Report()> explain(const at::Tensor& stack, const Rule& rule,
 
 std::shared_ptr<Transport> transport([[maybe_unused]] std::shared_ptr<Transport> control,
                                      at::Device device,
-                                     [[maybe_unused]] std::chrono::milliseconds timeout) {
+                                     [[maybe_unused]] std::chrono::milliseconds timeout,
+                                     [[maybe_unused]] const CommunicatorOptions& options) {
   at::globalContext().lazyInitDevice(at::kCUDA);  // initializes torch's allocator if needed
   const c10::cuda::CUDAGuard guard(device);
   use_torch_memory();
 #ifdef BYZCCL_WITH_NCCL
-  return nccl_transport(std::move(control), timeout);
+  return nccl_transport(std::move(control), timeout, options);
 #else
   throw CudaError(
       "this byzccl was built without NCCL, over which CUDA tensors travel among ranks: build it "
