@@ -6,6 +6,7 @@
 #include <byzccl/communicator.hpp>
 #include <byzccl/dtype.hpp>
 #include <cstdint>
+#include <cstdlib>
 #include <string>
 #include <vector>
 
@@ -24,7 +25,8 @@ struct Options {
   DType dtype = DType::kFloat32;
   std::string rule;  ///< never empty once parsed
   Algorithm algorithm = Algorithm::kSharded;
-  Fused fused = Fused::kAuto;
+  /// A run that is labelled "sharded" or "ring" must not fuse unless the user has asked for it.
+  Fused fused = std::getenv("BYZCCL_FUSED") == nullptr ? Fused::kNever : Fused::kAuto;
   std::string fused_table;  ///< as in CommunicatorOptions
   Integrity integrity = Integrity::kNone;
   std::string tune;   ///< file of a PathTable; empty: none is made

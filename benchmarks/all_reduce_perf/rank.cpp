@@ -134,7 +134,10 @@ class Rank {
     return meeting_.id(communicator);
   }
 
-  std::shared_ptr<Transport> connect() { return nccl_transport(id(0), rank_, options_.ranks()); }
+  std::shared_ptr<Transport> connect() {
+    return nccl_transport(id(0), rank_, options_.ranks(), kNcclTimeout,
+                          {.algorithm = options_.algorithm, .fused = options_.fused});
+  }
 
   void upload(const Vector& from, void* to) const {
     check(cudaMemcpyAsync(to, from.data(), from.size(), cudaMemcpyHostToDevice, stream_.get()),

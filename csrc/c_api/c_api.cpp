@@ -83,8 +83,9 @@ class Rank {
   /// The device of `setup` must be current.
   explicit Rank(const Setup& setup)
       : setup_(setup),
-        communicator_(nccl_transport(setup.id, setup.rank, setup.size, setup.options.timeout),
-                      setup.options),
+        communicator_(
+            nccl_transport(setup.id, setup.rank, setup.size, setup.options.timeout, setup.options),
+            setup.options),
         times_ranks_(setup.size) {}
 
   int device() const { return setup_.device; }
