@@ -111,8 +111,8 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
           "cudaMemcpyAsync");
     synchronize(stream);
   }
-  std::vector<const void*> rows;
-  for (int i = 0; i < n; ++i) rows.push_back(row(i));
+  std::vector<const void*> rows(static_cast<std::size_t>(n));
+  for (int i = 0; i < n; ++i) rows[i] = row(i);
   const std::vector<double> distances =
       explain(rows, d, DType::kFloat32, rule, row(n), stream).read().distances;
   const std::vector<std::byte> expected = read_bytes(row(n), bytes, stream);
@@ -120,7 +120,7 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
   // The ranks leave this gather together, so the limit covers only the kernels.
   most_blocks_ = std::clamp(fewest_multiprocessors(gather), 1, kernels::kFusedBlocks);
   const Deadline deadline = Clock::now() + self_test_limit();
-  const std::string late =
+  std::string late =
       concat("the GPUs did not reach each other within ", self_test_limit().count(), " ms");
   FusedDecision decision;
   std::string failure;
