@@ -31,9 +31,9 @@ Algorithm parse_algorithm(std::string_view text);
 /// device instead of sending messages. No result depends on it.
 enum class Fused : std::uint8_t {
   kNever,
-  /// Fuses where that is possible and fastest, provided that there is a `fused_table` or the
-  /// environment variable BYZCCL_FUSED is 1 or the path of such a table. Otherwise it never fuses,
-  /// because no GPU has run these kernels yet.
+  /// Fuses where that is possible, if a self-test passes on all ranks. A `fused_table`, or the one
+  /// that the environment variable BYZCCL_FUSED names, limits it to the sizes where it is fastest.
+  /// Without a `fused_table`, BYZCCL_FUSED=0 turns it off.
   kAuto,
   kRequire,  ///< a call that cannot be fused throws InvalidArgument with the reason
 };
