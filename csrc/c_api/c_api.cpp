@@ -193,7 +193,9 @@ class Rank {
 
   void await_last() {
     const cuda::DeviceScope scope(device());
-    if (!report_) report_ = last_->report();
+    if (report_) return;
+    report_ = last_->report();
+    times_ranks_.wait();
   }
 
   /// Runs `body`. Its first error ends the communicator, and is thrown by all later calls.

@@ -37,6 +37,9 @@ class Multiplier {
     used_.hold(stream_.get());
   }
 
+  /// Waits until the device has finished all multiplications.
+  void wait() const { cuda::synchronize(stream_.get()); }
+
  private:
   cuda::Stream stream_;  // frees share_ after its last use, when the caller's stream may be gone
   cuda::Event used_;

@@ -58,6 +58,7 @@ void CommunicatorFailure::give_up(std::string_view reason) noexcept {
     reason_ = collective::printable(reason);
   }
   collective::announce(*transport_, std::string(reason));
+  in_flights_.mark_aborted();
   transport_->abort();
 }
 

@@ -25,15 +25,21 @@ class InFlight {
  public:
   /// @param end    the event after all of its work; null if it already failed, and fail() follows
   /// @param ready  the event after the caller's work that it depends on; null if that is done
+  /// @param aborted  set before the transport is aborted; null if that cannot happen any more
   InFlight(std::shared_ptr<const DeviceEvent> end, std::shared_ptr<const DeviceEvent> ready,
-           std::string context)
-      : end_(std::move(end)), ready_(std::move(ready)), context_(std::move(context)) {}
+           std::string context, std::shared_ptr<const std::atomic<bool>> aborted = nullptr)
+      : end_(std::move(end)),
+        ready_(std::move(ready)),
+        context_(std::move(context)),
+        aborted_(std::move(aborted)) {}
 
   const DeviceEvent& end() const { return *end_; }
-  /// Whether the device has finished the work. Once true, it stays true.
+  /// Whether the device has finished the work. Once true, it stays true. An abort also completes
+  /// end(), so it does not become true after one, and the caller waits for the worker's error.
   /// @throws CudaError if the device cannot be queried
   bool reached() const {
-    if (!reached_ && end_ != nullptr && end_->reached()) reached_ = true;
+    if (!reached_ && end_ != nullptr && end_->reached() && !(aborted_ && *aborted_))
+      reached_ = true;
     return reached_;
   }
   bool is_ready() const { return ready_ == nullptr || ready_->reached(); }
@@ -82,6 +88,7 @@ class InFlight {
   const std::shared_ptr<const DeviceEvent> end_;
   const std::shared_ptr<const DeviceEvent> ready_;
   const std::string context_;
+  const std::shared_ptr<const std::atomic<bool>> aborted_;
   mutable std::atomic<bool> reached_{false};
   mutable std::mutex mutex_;
   mutable Condition failed_;
@@ -90,12 +97,19 @@ class InFlight {
   std::shared_ptr<const Transport> held_;
 };
 
-/// A queue of InFlight objects in order of completion. It is not thread-safe.
+/// A queue of InFlight objects in order of completion. Only mark_aborted() is thread-safe.
 class InFlights {
  public:
   explicit InFlights(std::chrono::milliseconds timeout) : timeout_(timeout), poller_(timeout) {}
 
-  void add(std::shared_ptr<InFlight> in_flight) { in_order_.push_back(std::move(in_flight)); }
+  /// Appends an entry. The arguments are those of InFlight.
+  std::shared_ptr<InFlight> add(std::shared_ptr<const DeviceEvent> end,
+                                std::shared_ptr<const DeviceEvent> ready, std::string context) {
+    return in_order_.emplace_back(
+        std::make_shared<InFlight>(std::move(end), std::move(ready), std::move(context), aborted_));
+  }
+  /// Call it before another thread than the worker aborts the transport.
+  void mark_aborted() noexcept { *aborted_ = true; }
   bool empty() const { return in_order_.empty(); }
   /// The oldest entry. The queue must not be empty.
   const InFlight& front() const { return *in_order_.front(); }
@@ -112,6 +126,7 @@ class InFlights {
                 const std::shared_ptr<const Transport>& held) noexcept;
 
  private:
+  const std::shared_ptr<std::atomic<bool>> aborted_ = std::make_shared<std::atomic<bool>>(false);
   std::deque<std::shared_ptr<InFlight>> in_order_;
   const std::chrono::milliseconds timeout_;
   std::optional<Deadline> deadline_;  // for the oldest entry, once its timeout has started

@@ -3,13 +3,13 @@
 
 #include <algorithm>
 #include <bit>
+#include <byzccl/in_call_order.hpp>
 #include <byzccl/nodes.hpp>
 #include <chrono>
 #include <functional>
 #include <optional>
 #include <utility>
 
-#include <byzccl/in_call_order.hpp>
 #include "csrc/collective/agreement.hpp"
 #include "csrc/communicator/arguments.hpp"
 #include "csrc/communicator/device_of.hpp"
@@ -245,9 +245,7 @@ void Worker::finish(Request& request) {
 std::shared_ptr<InFlight> Worker::track(const Request& request) {
   std::shared_ptr<const DeviceEvent> end = device_->record_event();
   if (!end) return nullptr;
-  auto in_flight = std::make_shared<InFlight>(std::move(end), request.ready, request.context());
-  in_flights_.add(in_flight);
-  return in_flight;
+  return in_flights_.add(std::move(end), request.ready, request.context());
 }
 
 /// Waits until all enqueued work is done. @throws as InFlights::watch()

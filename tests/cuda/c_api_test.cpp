@@ -312,7 +312,8 @@ TEST_CASE("byzcclCommInit gives up on a missing rank, and does not abort the par
   run_program(2, [&](Program& c) {
     c.config.timeoutMs = c.rank == 0 ? 100 : 1000;
     Floats x(1);
-    ncclAllReduce(x.data(), x.data(), 1, ncclFloat32, ncclSum, c.parent, c.stream);  // connects
+    // This connects the parent.
+    c.succeeds(ncclAllReduce(x.data(), x.data(), 1, ncclFloat32, ncclSum, c.parent, c.stream));
     if (c.rank == 1) failed.wait();
     const ncclResult_t result = c.try_init("mean");
     if (c.rank == 0) failed.count_down();

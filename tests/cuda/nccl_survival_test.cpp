@@ -18,6 +18,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
+#include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 #include "tests/cuda/support/surviving_ranks.hpp"
@@ -120,6 +121,24 @@ TEST_CASE(
     check_results(results, has_failed ? std::set<int>{0, 2, 3} : std::set<int>{0, 1, 2, 3});
   }
   CHECK(batch > 2 * kSteps);
+}
+
+TEST_CASE("ranks that fuse continue without a lost one, and fuse again") {
+  constexpr int kSize = 4;
+  const WorldScope scope;
+  const test::Devices devices(kSize);
+  MeetingPlace place;
+  Results results(kSize);
+  test::run(kSize, [&](int number) {
+    cudaSetDevice(number);
+    SurvivingRank rank(place, number, kSize, {.timeout = 10 * kStopTimeout});
+    for (int step = 0; step < (number == 1 ? 1 : kSteps); ++step) {
+      Bytes& x = results[static_cast<std::size_t>(number)].emplace_back(vector_of(number, step));
+      rank.all_reduce(x, Rule::parse(kStopRule));
+      expect(rank.was_fused(), "the step must be fused");
+    }
+  });
+  check_results(results, {0, 2, 3});
 }
 
 TEST_CASE("a rank falls silent, and another one ends while the others connect anew") {

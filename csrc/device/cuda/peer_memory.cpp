@@ -78,7 +78,8 @@ std::string machine() {
 /// Users set these where the driver reports peer access that does not work.
 /// @throws Error if the environment forbids NCCL to use peer access
 void check_peer_access_allowed() {
-  for (const auto& [name, off] : {std::pair{"NCCL_P2P_DISABLE", "1"}, {"NCCL_P2P_LEVEL", "LOC"}}) {
+  for (const auto& [name, off] :
+       {std::pair{"NCCL_P2P_DISABLE", "1"}, {"NCCL_P2P_LEVEL", "LOC"}, {"NCCL_P2P_LEVEL", "0"}}) {
     const char* const value = std::getenv(name);
     if (value != nullptr && std::string_view(value) == off) throw Error(concat(name, " is ", off));
   }

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Tests what the caller sees when an exchange fails and the device does not release its vectors.
 
+#include "csrc/communicator/in_flight.hpp"
+
 #include <chrono>
 #include <memory>
 #include <string>
@@ -31,6 +33,23 @@ TEST_CASE("report() raises the failure of an exchange that never had an end on t
   CHECK(said.find("may still read and write them") != std::string::npos);
   CHECK(pending.done());
   CHECK(pending.in_use());
+}
+
+class CompletedEvent final : public DeviceEvent {
+ public:
+  bool reached() const override { return true; }
+  void hold(CUstream_st*) const override {}
+};
+
+TEST_CASE("an event that an abort has completed does not count as finished work") {
+  InFlights in_flights(std::chrono::seconds(1));
+  const auto finished = in_flights.add(std::make_shared<CompletedEvent>(), nullptr, "before");
+  const auto aborted = in_flights.add(std::make_shared<CompletedEvent>(), nullptr, "after");
+  REQUIRE(finished->reached());
+  in_flights.mark_aborted();
+  CHECK(finished->reached());
+  CHECK_FALSE(aborted->reached());
+  CHECK(aborted->in_use());
 }
 
 }  // namespace

@@ -113,13 +113,13 @@ class ForwardingBackend : public c10d::Backend {
     return on(in, out, [&](auto& inner) { return inner.alltoall(out, in, options); });
   }
   WorkPtr send(Tensors& tensors, int to, int tag) override {
-    return on(tensors, [&](auto& inner) { return inner.send(tensors, to, tag); });
+    return between_two(tensors, [&](auto& inner) { return inner.send(tensors, to, tag); });
   }
   WorkPtr recv(Tensors& tensors, int from, int tag) override {
-    return on(tensors, [&](auto& inner) { return inner.recv(tensors, from, tag); });
+    return between_two(tensors, [&](auto& inner) { return inner.recv(tensors, from, tag); });
   }
   WorkPtr recvAnysource(Tensors& tensors, int tag) override {
-    return on(tensors, [&](auto& inner) { return inner.recvAnysource(tensors, tag); });
+    return between_two(tensors, [&](auto& inner) { return inner.recvAnysource(tensors, tag); });
   }
   /// If the caller specifies devices, the accelerator's backend runs the barrier.
   WorkPtr barrier(const c10d::BarrierOptions& options) override {
@@ -295,7 +295,7 @@ class ForwardingBackend : public c10d::Backend {
     return work;
   }
   /// Called before a call that reads or writes `tensors` is forwarded.
-  virtual void before_forwarding(const Tensors& tensors) = 0;
+  virtual void before_forwarding(const Tensors& tensors, bool is_collective) = 0;
   void drop_inner() { inner_.clear(); }
 
  private:
@@ -314,14 +314,19 @@ class ForwardingBackend : public c10d::Backend {
   WorkPtr on(const Tensors& where, const Call& call) {
     return on(where, Tensors(), call);
   }
+  template <class Call>
+  WorkPtr between_two(const Tensors& where, const Call& call) {
+    return on(where, Tensors(), call, /*is_collective=*/false);
+  }
   /// Forwards a call to the backend for the device of `where`. `others` are its other tensors.
   template <class Where, class Others, class Call>
-  WorkPtr on(const Where& where, const Others& others, const Call& call) {
+  WorkPtr on(const Where& where, const Others& others, const Call& call,
+             bool is_collective = true) {
     c10d::Backend& inner = of(type_of(where));
     Tensors all;
     append(all, where);
     append(all, others);
-    before_forwarding(all);
+    before_forwarding(all, is_collective);
     WorkPtr work = call(inner);
     return &inner == &main() ? work : begun(std::move(work));
   }

@@ -134,8 +134,10 @@ void RobustBackend::wait_until_sums_are_enqueued() {
   }
 }
 
-void RobustBackend::before_forwarding(const Tensors& tensors) {
-  if (!tensors.empty() && tensors.front().is_cuda()) wait_until_sums_are_enqueued();
+void RobustBackend::before_forwarding(const Tensors& tensors, bool is_collective) {
+  // A send must not wait: its receiver may make its own sum only after the message has arrived.
+  if (is_collective && !tensors.empty() && tensors.front().is_cuda())
+    wait_until_sums_are_enqueued();
   for (const auto& sum : pending_sums()) {
     const auto is_used = [&](const at::Tensor& tensor) { return sum->uses(tensor); };
     if (std::none_of(tensors.begin(), tensors.end(), is_used)) continue;

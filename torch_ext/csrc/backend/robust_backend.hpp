@@ -65,7 +65,7 @@ struct Host {
 ///
 /// Robust sums use their own connections, which the first sum opens. A barrier waits for all
 /// pending sums, and any other forwarded call waits for those that use the same storage. A
-/// forwarded call on a CUDA device also waits until all earlier sums have been enqueued.
+/// forwarded collective on a CUDA device also waits until all earlier sums have been enqueued.
 class RobustBackend final : public ForwardingBackend {
  public:
   /// @param store  shared by the backends of all ranks, and used by nobody else
@@ -132,7 +132,7 @@ class RobustBackend final : public ForwardingBackend {
                  const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
   std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
   void wait_until_sums_are_enqueued();
-  void before_forwarding(const Tensors& tensors) override;
+  void before_forwarding(const Tensors& tensors, bool is_collective) override;
   void end_queues();
   std::shared_ptr<void> release_lock() const {
     return host_.release_lock ? host_.release_lock() : nullptr;

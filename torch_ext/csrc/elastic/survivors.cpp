@@ -27,10 +27,10 @@ class MetSurvivors final : public recovery::Survivors {
                c10::intrusive_ptr<c10d::Store> store, std::optional<Job> job)
       : communicator_(communicator),
         device_(communicator->device()),
-        timeout_(communicator->options().timeout),
+        options_(communicator->options()),
         store_(std::move(store)) {
     // A store that hangs must not make this rank late for the others.
-    if (job) newcomers_.emplace(std::move(*job), timeout_ / 4);
+    if (job) newcomers_.emplace(std::move(*job), options_.timeout / 4);
   }
 
   std::unique_ptr<recovery::KeyStore> store(std::chrono::milliseconds limit) override {
@@ -47,9 +47,9 @@ class MetSurvivors final : public recovery::Survivors {
 
   std::shared_ptr<Transport> connect(const Place& place) override {
     const auto store = c10::make_intrusive<c10d::PrefixStore>(place.prefix, store_);
-    return torch::connect({store, place.rank, place.size, timeout_,
+    return torch::connect({store, place.rank, place.size, options_.timeout,
                            c10::DeviceTypeName(device_.type(), true), place.interrupt},
-                          device_);
+                          device_, options_);
   }
 
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport,
@@ -73,7 +73,7 @@ class MetSurvivors final : public recovery::Survivors {
 
   const std::weak_ptr<Communicator> communicator_;
   const at::Device device_;
-  const std::chrono::milliseconds timeout_;
+  const CommunicatorOptions options_;
   const c10::intrusive_ptr<c10d::Store> store_;
   std::optional<Newcomers> newcomers_;
 };

@@ -22,8 +22,9 @@ std::shared_ptr<Transport> transport_of(MeetingResult met,
 
 }  // namespace
 
-std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device) {
-  return transport_of(meet(meeting), meeting.store, device, {.timeout = meeting.timeout});
+std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device,
+                                   const CommunicatorOptions& options) {
+  return transport_of(meet(meeting), meeting.store, device, options);
 }
 
 std::unique_ptr<Communicator> make_communicator(MeetingResult met,

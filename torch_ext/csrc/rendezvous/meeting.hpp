@@ -55,7 +55,8 @@ MeetingResult meet(const MeetingOptions& meeting);
 
 /// Runs the rendezvous and returns a transport for tensors on `device`.
 /// @throws as meet()
-std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device);
+std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device,
+                                   const CommunicatorOptions& options);
 
 /// Wraps the transport for messages in host memory, for example to inject faults.
 using TransportWrapper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport>)>;
