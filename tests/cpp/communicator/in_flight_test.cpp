@@ -38,7 +38,7 @@ TEST_CASE("report() raises the failure of an exchange that never had an end on t
 class CompletedEvent final : public DeviceEvent {
  public:
   bool reached() const override { return true; }
-  void hold(CUstream_st*) const override {}
+  void wait() const override {}
 };
 
 TEST_CASE("an event that an abort has completed does not count as finished work") {

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
 # The CUDA emulator, and the kernels compiled against it by the host compiler.
 find_package(Threads REQUIRED)
-file(GLOB double_sources CONFIGURE_DEPENDS *.cpp)
-list(FILTER double_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
-add_library(cuda_on_cpu STATIC ${double_sources})
+file(GLOB emulator_sources CONFIGURE_DEPENDS *.cpp)
+list(FILTER emulator_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
+add_library(cuda_on_cpu STATIC ${emulator_sources})
 target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests/emulators)
 target_include_directories(cuda_on_cpu PRIVATE ${PROJECT_SOURCE_DIR}/include)
 target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)

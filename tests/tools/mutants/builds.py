@@ -29,7 +29,7 @@ MUTATED = {
     ),
 }
 # The emulator's own test detects mutants of its memory orders.
-FLAGS = ("tests/cuda/device_double_test.cpp",)
+FLAGS = ("tests/cuda/device_emulator_test.cpp",)
 PROGRAMS = {
     "kernels": (
         "strips_test",
@@ -111,7 +111,7 @@ CAREFUL = (
     "integrity_kernels_test",
 )
 """The programs that run under ASan, to detect out-of-bounds accesses."""
-THREADED = ("device_double_test", "fused_all_reduce_test", "fused_mixes_test")
+THREADED = ("device_emulator_test", "fused_all_reduce_test", "fused_mixes_test")
 """The programs that run under TSan, to detect mutants of memory orders and barriers."""
 
 
