@@ -7,7 +7,7 @@ include(${CMAKE_CURRENT_LIST_DIR}/TorchWheel.cmake)
 set(BYZCCL_CUDA_ARCHITECTURES "" CACHE STRING
   "GPU architectures; by default TORCH_CUDA_ARCH_LIST, else the GPUs present, else 80;90;100")
 
-# Leaves this file. That is an error if CUDA was asked for.
+# Returns from this file, or fails if CUDA was explicitly requested.
 macro(byzccl_without_cuda reason)
   if(BYZCCL_CUDA STREQUAL "ON")
     message(FATAL_ERROR "BYZCCL_CUDA is ON, but ${reason}")
@@ -16,8 +16,8 @@ macro(byzccl_without_cuda reason)
   return()
 endmacro()
 
-# A wheel has no use for kernels that torch's CUDA runtime cannot run. So it takes the first nvcc of
-# torch's major version, starting with the one that pip installs beside torch.
+# A wheel's kernels must run on torch's CUDA runtime. So use the first nvcc with the same major CUDA
+# version as torch, starting with the one that pip installs next to torch.
 if(DEFINED SKBUILD)
   byzccl_find_torch_wheel()
   set(major ${BYZCCL_TORCH_CUDA_MAJOR})
@@ -76,14 +76,14 @@ ${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION} on the PATH, or set CMAKE
 endif()
 
 byzccl_cuda_architectures("${BYZCCL_CUDA_ARCHITECTURES}" ${CMAKE_CUDA_COMPILER}
-  BYZCCL_CUDA_ARCHITECTURES)  # The result hides the cache entry.
+  BYZCCL_CUDA_ARCHITECTURES)  # The result shadows the cache entry.
 if(NOT BYZCCL_CUDA_ARCHITECTURES)
   byzccl_without_cuda("byzccl needs compute capability 8.0 or later, and TORCH_CUDA_ARCH_LIST or \
 this machine has only older GPUs")
 endif()
 message(STATUS "CUDA architectures: ${BYZCCL_CUDA_ARCHITECTURES}")
 set(CMAKE_CUDA_ARCHITECTURES ${BYZCCL_CUDA_ARCHITECTURES})
-set(CMAKE_CUDA_RUNTIME_LIBRARY Shared)  # one in a process
+set(CMAKE_CUDA_RUNTIME_LIBRARY Shared)  # one CUDA runtime per process
 enable_language(CUDA)
 find_package(CUDAToolkit REQUIRED)
 

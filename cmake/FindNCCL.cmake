@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
-# Target NCCL::NCCL and NCCL_VERSION. Looked for in NCCL_ROOT, then in the wheel that torch brings
-# for Python_EXECUTABLE (its library is the one that a process with torch has loaded), then in the
-# CUDA toolkit and where the system keeps libraries.
+# Defines the target NCCL::NCCL and NCCL_VERSION. Searches NCCL_ROOT, then the NCCL wheel installed
+# with torch for Python_EXECUTABLE (the library that a process with torch has already loaded), then
+# the CUDA toolkit and the system's library paths.
 
 set(wheel "")
 if(Python_EXECUTABLE)
@@ -17,7 +17,7 @@ set(places ${NCCL_ROOT} $ENV{NCCL_ROOT} $ENV{NCCL_HOME} ${wheel} ${CUDAToolkit_T
   ${CUDAToolkit_LIBRARY_ROOT} ${CUDAToolkit_BIN_DIR}/..)
 
 find_path(NCCL_INCLUDE_DIR nccl.h HINTS ${places} PATH_SUFFIXES include)
-# The wheel has no link without a number.
+# The wheel has no unversioned libnccl.so symlink.
 find_library(NCCL_LIBRARY NAMES libnccl.so.2 nccl HINTS ${places} PATH_SUFFIXES lib lib64)
 
 if(NCCL_INCLUDE_DIR)

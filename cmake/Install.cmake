@@ -39,8 +39,8 @@ if(TARGET byzccl_torch)
   install(EXPORT byzcclTorchTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
   install(FILES cmake/TorchWheel.cmake DESTINATION ${package_dir})
 
-  # Highway's library comes along (where it is a shared one): the machine that a wheel is installed
-  # on need not have it.
+  # Bundle Highway if it is a shared library, because the machine that installs the wheel may lack
+  # it.
   set(python_libraries byzccl byzccl_attack byzccl_torch byzccl_python)
   if(BYZCCL_TORCH_WITH_CUDA)
     list(APPEND python_libraries byzccl_cuda byzccl_torch_cuda)
@@ -48,7 +48,7 @@ if(TARGET byzccl_torch)
   install(TARGETS ${python_libraries} RUNTIME_DEPENDENCY_SET python_needs
     LIBRARY DESTINATION byzccl COMPONENT python NAMELINK_SKIP EXCLUDE_FROM_ALL)
   if(CMAKE_CROSSCOMPILING)  # CMake would search this machine's folders
-    file(GLOB highway ${HWY_LIBRARY}.?)  # by the name that programs ask for
+    file(GLOB highway ${HWY_LIBRARY}.?)  # the file named by its soname
     cmake_path(GET highway FILENAME name)
     file(REAL_PATH ${highway} highway)
     install(FILES ${highway} DESTINATION byzccl RENAME ${name} COMPONENT python EXCLUDE_FROM_ALL)

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
-# byzccl_find_torch_wheel(): torch as its wheel (or the LibTorch archive) lays it out, as targets
-# wheel::c10, wheel::torch_cpu, wheel::torch_python, and wheel::c10_cuda where it has CUDA. By hand:
-# find_package(Torch) wants nvcc, and changes flags for everybody. Also part of the installed package.
+# byzccl_find_torch_wheel() finds torch in the layout of its wheel or the LibTorch archive. It
+# defines the targets wheel::c10, wheel::torch_cpu, wheel::torch_python and, with CUDA,
+# wheel::c10_cuda. find_package(Torch) is avoided because it requires nvcc and changes global flags.
+# This file is also part of the installed package.
 
 # Sets BYZCCL_TORCH_ROOT (the folder with include/ and lib/; what the caller has set stays),
 # BYZCCL_TORCH_VERSION ("2.11") and BYZCCL_TORCH_CUDA_MAJOR ("13"; empty: torch has no CUDA) in the
@@ -22,7 +23,7 @@ function(byzccl_find_torch_wheel)
   else()
     set(root "")
   endif()
-  # The runtime's soname, which c10_cuda asks for: the version without a need to run Python.
+  # Read the CUDA version from the runtime soname that c10_cuda needs, to avoid running Python.
   set(cuda_major "")
   if(root AND EXISTS ${root}/lib/libc10_cuda.so)
     file(STRINGS ${root}/lib/libc10_cuda.so sonames REGEX "libcudart\\.so\\.[0-9]+")

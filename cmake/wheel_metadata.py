@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 def defined(header: Path, name: str) -> str:
-    """The value that a header gives to a macro."""
+    """Returns the value of a macro that is defined in a header."""
     found = re.search(rf'^#define {name} "?([\w.]+)"?', header.read_text(), re.MULTILINE)
     if not found:
         raise RuntimeError(f"{header} does not define {name}")
@@ -51,7 +51,7 @@ def torch_folder() -> Path | None:
 
 
 def torch_minor() -> str:
-    """Of the torch that CMake compiles against, such as "2.15"."""
+    """Returns the version of the torch that CMake compiles against, such as "2.15"."""
     folder = torch_folder()
     if folder is None:
         raise RuntimeError("byzccl is compiled against the installed torch, and there is none")

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// byzccl_all_reduce_perf: the robust all-reduce of vectors on GPUs beside NCCL's sum, with the
-// options and columns of nccl-tests.
+// byzccl_all_reduce_perf: compares the robust all-reduce on GPUs with NCCL's sum, using the options
+// and columns of nccl-tests.
 
 #include <byzccl/error.hpp>
 #include <cstdio>

@@ -53,7 +53,7 @@ int run_rank(Meeting& meeting, int rank, const RankFunction& fn) {
   }
 }
 
-/// The rest waits at the meeting for the one that failed.
+/// If one child fails, the others are killed, because they would wait for it at the barrier.
 int wait_for(std::vector<pid_t> children) {
   for (std::size_t left = children.size(); left > 0; --left) {
     int status = 0;
@@ -82,7 +82,7 @@ int run_ranks(int ranks, bool as_threads, const RankFunction& fn) {
     }
     return 0;
   }
-  std::fflush(nullptr);  // or each child prints it again
+  std::fflush(nullptr);  // otherwise each child repeats the buffered output
   std::vector<pid_t> children;
   for (int rank = 0; rank < ranks; ++rank) {
     const pid_t child = fork();

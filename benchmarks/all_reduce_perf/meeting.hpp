@@ -12,7 +12,7 @@ namespace byzccl::bench {
 
 inline constexpr int kMaxRanks = 256;
 
-/// In memory that forked processes share.
+/// A barrier and per-rank results, in memory that forked processes share.
 class Meeting {
  public:
   /// A rank's results, for the others; read it after arrive().
@@ -27,9 +27,9 @@ class Meeting {
   Meeting(const Meeting&) = delete;
   Meeting& operator=(const Meeting&) = delete;
 
-  /// Returns when every rank has come.
+  /// Returns when every rank has arrived.
   void arrive();
-  /// Of communicator 0 or 1; rank 0 sets it.
+  /// The ID of communicator 0 or 1. Rank 0 sets it.
   UniqueId& id(int communicator);
   Note& note(int rank);
 
@@ -41,9 +41,9 @@ class Meeting {
 /// The work of one rank; returns 0 if all went well.
 using RankFunction = std::function<int(Meeting&, int rank)>;
 
-/// Calls fn for each rank, in a process or a thread of its own. Returns 0 if all did; otherwise
-/// what the first other one returned, or 1 for an exception, which is on stderr: the rest is
-/// killed. Before CUDA's first call in this process.
+/// Calls fn for each rank in its own process or thread. Returns 0 if all ranks return 0. Otherwise
+/// it kills the remaining ranks and returns the first nonzero result, or 1 for an exception, which
+/// is printed to stderr. Call it before this process first uses CUDA.
 int run_ranks(int ranks, bool as_threads, const RankFunction& fn);
 
 }  // namespace byzccl::bench

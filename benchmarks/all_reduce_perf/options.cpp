@@ -83,7 +83,8 @@ Options parse_options(int argc, char** argv) {
     if (algorithm == "fused") options.fused = Fused::kRequire;
     if (!options.tune.empty()) {
       if (app.count("--minbytes") == 0) options.min_bytes = std::int64_t{4} << 10;
-      // Beyond the 200 MB from which a kernel's copies should cost more than it saves.
+      // Go past 200 MB, where the fused kernel's copies are expected to cost more than fusing
+      // saves.
       if (app.count("--maxbytes") == 0) options.max_bytes = std::int64_t{512} << 20;
       if (app.count("--stepfactor") + app.count("--stepbytes") == 0) options.factor = 2;
     }

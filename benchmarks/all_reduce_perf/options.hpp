@@ -15,12 +15,12 @@ namespace byzccl::bench {
 struct Options {
   std::int64_t min_bytes = std::int64_t{32} << 20;
   std::int64_t max_bytes = std::int64_t{32} << 20;
-  std::int64_t step_bytes = std::int64_t{1} << 20;  ///< unless there is a factor
+  std::int64_t step_bytes = std::int64_t{1} << 20;  ///< ignored if a factor is set
   int factor = 0;
   int iterations = 20;
   int warmup = 5;
   bool check = true;
-  int threads = 1;  ///< ranks are threads x gpus, a process each
+  int threads = 1;  ///< there are threads x gpus ranks, one process each
   int gpus = 1;
   DType dtype = DType::kFloat32;
   std::string rule;  ///< never empty once parsed
@@ -29,27 +29,27 @@ struct Options {
   Fused fused = std::getenv("BYZCCL_FUSED") == nullptr ? Fused::kNever : Fused::kAuto;
   std::string fused_table;  ///< as in CommunicatorOptions
   Integrity integrity = Integrity::kNone;
-  std::string tune;   ///< file of a PathTable; empty: none is made
-  int byzantine = 0;  ///< the last ranks
+  std::string tune;   ///< output file for a PathTable; empty: no tuning
+  int byzantine = 0;  ///< the number of malicious ranks, which come last
   std::string attack = "sign_flip";
-  bool registered = false;  ///< vectors lie in memory of Communicator::allocate()
+  bool registered = false;  ///< vectors are allocated with Communicator::allocate()
   bool as_threads = false;  ///< ranks are threads of one process, a GPU each
   int timeout_seconds = 60;
   std::string json;
   std::string commit;
 
   int ranks() const { return threads * gpus; }
-  /// As --algorithm has it.
+  /// The algorithm, spelled as for --algorithm.
   std::string way() const {
     const bool is_fused = fused == Fused::kRequire && algorithm == Algorithm::kSharded;
     return is_fused ? "fused" : std::string(to_text(algorithm));
   }
-  /// Bytes of each line, ascending.
+  /// The size in bytes of each table row, in ascending order.
   std::vector<std::int64_t> sizes() const;
 };
 
-/// Reads the arguments. Ends the program after --help and after a mistake. @throws InvalidArgument
-/// if the rule does not suit the ranks.
+/// Parses the arguments. Exits after --help or a usage error.
+/// @throws InvalidArgument if the rule does not support the number of ranks
 Options parse_options(int argc, char** argv);
 
 }  // namespace byzccl::bench

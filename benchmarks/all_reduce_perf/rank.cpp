@@ -32,7 +32,7 @@ void check_nccl(ncclResult_t result, const char* call) {
   if (result != ncclSuccess) throw Error(concat(call, " failed: ", ncclGetErrorString(result)));
 }
 
-/// Before NCCL's first call in this process.
+/// Must be called before this process first uses NCCL.
 void choose_device(const Options& options, int rank) {
   int devices = 0;
   check(cudaGetDeviceCount(&devices), "cudaGetDeviceCount");
@@ -80,7 +80,7 @@ class PlainSum {
   ncclComm_t comm_ = nullptr;
 };
 
-/// One rank: its communicators, and how it measures a line.
+/// One rank: its communicators, and the measurement of one size.
 class Rank {
  public:
   Rank(const Options& options, Meeting& meeting, int rank)
@@ -100,7 +100,7 @@ class Rank {
     }
   }
 
-  /// Leaves this rank's note of it at the meeting.
+  /// Measures one size and stores the result in this rank's Meeting::Note.
   void measure(std::int64_t bytes) {
     const std::int64_t d = bytes / static_cast<std::int64_t>(size_of(options_.dtype));
     const std::vector<Vector> x = make_vectors(options_, d);
@@ -151,7 +151,7 @@ class Rank {
     check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
   }
 
-  /// Seconds of one call, enqueued one behind the other, begun by all ranks together.
+  /// Returns the seconds per call. All ranks start together and enqueue the calls back to back.
   double time(const std::function<void()>& call) const {
     for (int i = 0; i < options_.warmup; ++i) call();
     check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
@@ -170,10 +170,10 @@ class Rank {
   const cuda::Stream stream_;
   Communicator communicator_;
   const PlainSum sum_;
-  std::shared_ptr<void> registered_;  // for all sizes; null: each has plain memory
+  std::shared_ptr<void> registered_;  // one buffer for all sizes; null: each size uses plain memory
 };
 
-/// The slowest rank counts.
+/// Combines the results of all ranks, taking the times of the slowest.
 Meeting::Note worst(Meeting& meeting, int ranks) {
   Meeting::Note all = meeting.note(0);
   for (int rank = 1; rank < ranks; ++rank) {
@@ -203,7 +203,7 @@ std::vector<Meeting::Note> measure_sizes(const Options& options, Meeting& meetin
   return notes;
 }
 
-/// None, if there is no such file.
+/// Returns an empty table if the file does not exist.
 PathTable read_table(const std::string& name) {
   std::ifstream file(name);
   return PathTable::parse(std::string(std::istreambuf_iterator<char>(file), {}), name);
@@ -226,7 +226,7 @@ void tune(const Options& options, Meeting& meeting, int rank) {
     try {
       const std::vector<Meeting::Note> notes = measure_sizes(way, meeting, rank);
       for (std::size_t k = 0; k < notes.size(); ++k) sizes[k].seconds[path] = notes[k].seconds;
-    } catch (const InvalidArgument& error) {  // on all ranks alike
+    } catch (const InvalidArgument& error) {  // thrown on every rank
       if (rank == 0) std::printf("# %s\n", error.what());
     }
   }

@@ -10,9 +10,9 @@ namespace byzccl::bench {
 
 inline constexpr int kNothingRun = 77;
 
-/// On GPU rank mod (number of GPUs). Ranks that share one tell NCCL that they are hosts of their
-/// own, which it would refuse otherwise (before 2.30): their messages go over sockets. Rank 0
-/// prints a line for each size, and writes the JSON. Returns 0, or kNothingRun without a GPU.
+/// Runs on GPU `rank` mod the number of GPUs. NCCL before 2.30 rejects ranks that share a GPU, so
+/// such ranks pose as separate hosts and communicate over sockets. Rank 0 prints a row for each
+/// size and writes the JSON. Returns 0, or kNothingRun if there is no GPU.
 int measure_as_rank(const Options& options, Meeting& meeting, int rank);
 
 }  // namespace byzccl::bench

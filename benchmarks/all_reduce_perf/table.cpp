@@ -66,7 +66,7 @@ void Table::add(std::int64_t bytes, const Meeting::Note& note) {
   const std::int64_t element = static_cast<std::int64_t>(size_of(options_.dtype));
   const std::int64_t d = bytes / element;
   const double n = options_.ranks();
-  const double per_bus = 2 * (n - 1) / n;  // as nccl-tests counts an all-reduce
+  const double per_bus = 2 * (n - 1) / n;  // the bus bandwidth factor of nccl-tests
   const auto rate = [&](double seconds) {
     return static_cast<double>(d * element) / seconds / 1e9;
   };

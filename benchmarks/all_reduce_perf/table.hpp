@@ -13,15 +13,15 @@ namespace byzccl::bench {
 
 class Table {
  public:
-  /// Prints the head.
+  /// Prints the header.
   explicit Table(const Options& options);
-  /// Prints the line of a size, and saves the JSON.
+  /// Prints the row for one size and saves the JSON.
   void add(std::int64_t bytes, const Meeting::Note& note);
 
  private:
   const Options& options_;
-  const int gpus_;   ///< that the ranks share
-  const bool nvls_;  ///< NCCL may let switches add: NCCL_NVLS_ENABLE is not 0
+  const int gpus_;   ///< the number of GPUs that the ranks share
+  const bool nvls_;  ///< NCCL may reduce in the switches: NCCL_NVLS_ENABLE is not 0
   Record record_;
 };
 

@@ -12,13 +12,13 @@
 
 namespace byzccl::bench {
 
-/// One size. The paths that cannot be taken are left out.
+/// The times for one size. Unavailable paths are omitted.
 struct TimedPaths {
   std::int64_t bytes = 0;
   std::map<Path, double> seconds;
 };
 
-/// A path gives way to one that is at least 5 % faster: less may be noise.
+/// Switches to another path only if it is at least 5 % faster, because a smaller gain may be noise.
 inline std::vector<PathTable::Line> fastest_paths(int ranks, Algorithm algorithm,
                                                   const std::vector<TimedPaths>& sizes) {
   constexpr double kNoise = 1.05;

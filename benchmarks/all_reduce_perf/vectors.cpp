@@ -16,7 +16,7 @@ std::uint64_t mixed(std::uint64_t z) {
   return z ^ z >> 33;
 }
 
-/// In [-8, 8]: ranks share the larger part.
+/// Returns a value in [-8, 8], whose larger component is common to all ranks.
 int value_of(int rank, std::int64_t c) {
   const auto column = static_cast<std::uint64_t>(c);
   const int common = static_cast<int>(mixed(column) % 13) - 6;

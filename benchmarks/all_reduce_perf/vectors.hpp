@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The ranks' vectors: whole numbers, so that honest distances are exact in every order.
+// The ranks' vectors. They hold integers, so honest distances are exact in any summation order.
 
 #pragma once
 
@@ -14,14 +14,14 @@ namespace byzccl::bench {
 
 using Vector = std::vector<std::byte>;
 
-/// x [ranks, d] in host memory: honest ranks hold whole numbers in [-8, 8] about a common vector,
-/// the last `byzantine` ranks what the attack makes of those.
+/// Returns x [ranks, d] in host memory. Honest ranks hold integers in [-8, 8] around a common
+/// vector. The last `byzantine` ranks hold what the attack derives from those.
 std::vector<Vector> make_vectors(const Options& options, std::int64_t d);
 
-/// aggregate() of them, on the CPU.
+/// Returns aggregate() of the vectors, computed on the CPU.
 Vector aggregate_on_host(const Options& options, const std::vector<Vector>& x, std::int64_t d);
 
-/// Elements whose bits differ.
+/// Counts the elements whose bits differ.
 long long count_wrong(const Vector& got, const Vector& expected, DType dtype);
 
 }  // namespace byzccl::bench

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// aggregate on device pointers and a stream against aggregate on the CPU.
+// Compares aggregate() on device pointers and a stream with aggregate() on the CPU.
 
 #include <byzccl/cuda.hpp>
 #include <byzccl/error.hpp>
@@ -24,7 +24,7 @@ using test::Row;
 
 constexpr std::int64_t kLargest = test::kInstrumented ? 1300 : 12'300;
 
-/// Infinite if only one is NaN: a maximum would pass over that.
+/// Returns infinity if only one value is NaN, because a maximum would ignore a NaN difference.
 double apart(double a, double b) {
   return std::isnan(a) != std::isnan(b) ? INFINITY : std::fabs(a - b);
 }
@@ -44,7 +44,7 @@ struct Uploaded {
   test::DeviceRows rows;
 };
 
-/// Vectors around a common one, the last two far away.
+/// Returns vectors around a common center. The last two are outliers.
 std::vector<Row> attacked(int n, std::int64_t d, DType dtype) {
   test::SplitMix random(21);
   return test::make_stack(n, d, dtype, [&](int i, std::int64_t) {
@@ -85,7 +85,7 @@ TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
         CHECK(gpu.broken == cpu.broken);
         CHECK(gpu.nan_columns == cpu.nan_columns);
         CHECK(gpu.distances.size() == cpu.distances.size());
-        if (d <= 1) continue;  // margins of a column or none are what they are
+        if (d <= 1) continue;  // with at most one column, selection margins are arbitrary
         REQUIRE(gpu.weights.size() == cpu.weights.size());
         for (std::size_t i = 0; i < cpu.weights.size(); ++i) {
           CHECK(std::fabs(gpu.weights[i] - cpu.weights[i]) < 1e-5);
@@ -133,7 +133,8 @@ TEST_CASE("every rule decides on a device as on the CPU") {
     if (test::kTsan && dtype != DType::kFloat32) continue;
     const auto rows = attacked(n, d, dtype);
     std::vector<Rule> rules = test::every_rule(n);
-    rules.push_back(Rule::parse("monna(f=2)"));  // of one rank's own view: no collective has it
+    // Depends on the local rank, so no collective supports it.
+    rules.push_back(Rule::parse("monna(f=2)"));
     for (const Rule& rule : rules) {
       CAPTURE(to_text(rule), to_text(dtype));
       check_as_cpu(rows, d, dtype, rule);
@@ -157,7 +158,7 @@ TEST_CASE("columns of rows that are formed, in 16 bits, for every size of the ne
 }
 
 TEST_CASE("a NaN stays out of the rows that are formed, whichever vector alone has it") {
-  constexpr int n = 8;  // as many as the kernel has places for: none is filled with another vector
+  constexpr int n = 8;  // fills all of the kernel's slots, so none is padded with another vector
   for (int broken = 0; broken < (test::kInstrumented ? 1 : n); ++broken) {
     test::SplitMix random(5);
     const auto rows = test::make_stack(n, 40, DType::kFloat32, [&](int i, std::int64_t column) {
@@ -221,7 +222,7 @@ TEST_CASE("aggregate waits for nothing, whatever the rule reads") {
       cuda::aggregate(vectors, d, DType::kFloat32, Rule::parse(text), out.get(), device.stream(),
                       {.previous = device.x()[8]});
     };
-    call();  // the kernels are loaded
+    call();  // loads the kernels
     test::wait_for(device.stream());
     test::Gate gate(device.stream());
     call();

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The library while a CUDA graph is captured somewhere in the process: it goes on, and the graph is
-// none the worse for it.
+// The library keeps working while a CUDA graph is captured elsewhere in the process, and does not
+// invalidate the capture.
 
 #include <atomic>
 #include <byzccl/byzccl.hpp>
@@ -30,7 +30,7 @@ using test::Way;
 
 constexpr milliseconds kSoon{2};
 
-/// All of `count` ranks come here before one goes on.
+/// A barrier for `count` ranks.
 class Meeting {
  public:
   explicit Meeting(int count) : count_(count) {}
@@ -56,15 +56,15 @@ TEST_CASE("an all_reduce behind a long kernel does not spoil a graph that is cap
     communicator.use_stream(stream.get());
     const float own = static_cast<float>(communicator.rank());
     std::vector<float> x(3000, own);
-    median(communicator, x).report();  // connects
+    median(communicator, x).report();  // establishes the connections
     x.assign(x.size(), own);
     Gate kernel(stream.get());
     Pending pending = median(communicator, x);
-    pending.wait();  // it is enqueued
+    pending.wait();  // the call is now enqueued
     meeting.meet();
     if (communicator.rank() == 0) {
       Elsewhere capture;
-      std::this_thread::sleep_for(milliseconds(60));  // the worker looks every 5
+      std::this_thread::sleep_for(milliseconds(60));  // the worker polls every 5 ms
       expect(!pending.done() && pending.in_use(), "it is behind the kernel");
       expect(capture.end() == cudaSuccess, "the capture was spoilt");
     }
@@ -91,7 +91,7 @@ TEST_CASE("a communicator is made, used and destroyed beside a capture") {
           expect(pending.report().n == 2, "no report");
           expect(pending.done(), "it is done");
         }
-        // Given up with work under way, too.
+        // Also test an abort with work in flight.
         if (communicator.rank() == 0) communicator.abort("enough");
       },
       way);
@@ -106,7 +106,7 @@ TEST_CASE("the thread that captures may ask, and let go of what is done") {
     std::optional<Pending> pending = median(*communicator, x);
     pending->wait();
     cudaGraph_t graph = nullptr;
-    // One thread's capture forbids the other's calls alike.
+    // A global capture also forbids unsafe calls on the other thread.
     expect(cudaStreamBeginCapture(stream.get(), cudaStreamCaptureModeGlobal) == cudaSuccess, "");
     while (!pending->done()) std::this_thread::sleep_for(kSoon);
     expect(pending->report().n == 2, "no report");
@@ -124,7 +124,7 @@ TEST_CASE("aggregate and its report come beside a capture, the first of a device
   std::thread([] {
     const int n = 9;
     const std::int64_t d = 300;
-    cudaSetDevice(1);  // whose pool is not there yet
+    cudaSetDevice(1);  // this device has no memory pool yet
     std::vector<std::vector<float>> rows;
     std::vector<const void*> x;
     for (int i = 0; i < n; ++i) {

@@ -25,7 +25,7 @@ __global__ void find_lowest(const double* values, const std::uint8_t* left_out, 
 
 __global__ void sort_lines(int n, const double* D, std::uint8_t* neighbors, std::uint8_t* seen) {
   sort_neighbors(SortingTeam<kThreads>{}, n, D, neighbors);
-  // The nearest row of another warp's line.
+  // Read the nearest neighbour from a row of D that another warp sorted.
   const int line = static_cast<int>(threadIdx.x + 32) % kThreads;
   seen[threadIdx.x] = neighbors[line * n];
 }
@@ -66,7 +66,7 @@ TEST_CASE("every thread sees all lines sorted, and rows at the same distance in 
       CHECK(neighbors == right);
       for (int i = 0; i < kThreads; ++i) CHECK(seen[i] == right[(i + 32) % kThreads * size]);
     };
-    // Longer lines pass the same barriers, and take a minute where lanes are threads.
+    // Longer rows of D use the same barriers, and take a minute when lanes are OS threads.
     if (n <= 97) {
       test::each_way(check);
     } else {

@@ -288,7 +288,8 @@ TEST_CASE("Different calls end the communicator on all ranks") {
 }
 
 TEST_CASE("A rank that stops calling causes ncclRemoteError, and leaves the parent usable") {
-  const test::Wish messages("0");  // The fused self-test would have to pass within the timeout too.
+  // Disable fusing, or its self-test would also have to pass within the timeout.
+  const test::Wish messages("0");
   std::latch failed(1);
   run_program(2, [&](Program& c) {
     c.config.timeoutMs = 3000;

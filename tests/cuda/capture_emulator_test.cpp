@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Captures of the runtime emulator itself: what they forbid, whom, and what a graph does.
+// Stream capture in the runtime emulator: which calls it forbids on which threads, and graph
+// replay.
 
 #include <cuda_runtime_api.h>
 
@@ -122,7 +123,7 @@ TEST_CASE("what only enqueues is safe, beside a capture and in it") {
   CHECK(cudaStreamSynchronize(other.stream) == cudaSuccess);
   CHECK(cudaStreamSynchronize(captured.stream) == cudaSuccess);
   CHECK(values[0] == 0);
-  CHECK(values[1] == 1);  // it was captured, and not done
+  CHECK(values[1] == 1);  // the work was captured, not executed
   for (int turn = 0; turn < 2; ++turn) {
     values[1] = 1;
     CHECK(cudaGraphLaunch(executable, captured.stream) == cudaSuccess);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// integrity="checked" and "audited" with vectors on devices: the same bits as without, over every
-// way to NCCL.
+// integrity="checked" and "audited" with device vectors give the same bits as no checks, however
+// the NCCL communicator was created.
 
 #include <byzccl/byzccl.hpp>
 #include <cstddef>
@@ -29,7 +29,7 @@ struct Setting {
   Way way = Way::kControl;
 };
 
-/// [ranks] what every call leaves on a rank, one behind the other.
+/// Returns, for each rank, the concatenated outputs of all calls.
 std::vector<Bytes> results(const Setting& setting, Integrity integrity) {
   const int n = setting.n;
   std::vector<std::string> rules{concat("mda(f=", (n - 1) / 2, ")"), "mean", "median",
@@ -51,7 +51,7 @@ std::vector<Bytes> results(const Setting& setting, Integrity integrity) {
         Bytes x = own;
         communicator.all_reduce(x.data(), d, kF32, rule).report();
         keep(x);
-        if (test::kTsan) continue;  // a digest is 256 threads
+        if (test::kTsan) continue;  // a checksum takes 256 threads
         x = own;
         communicator.reduce(x.data(), d, kF32, rule, n - 1).report();
         if (communicator.rank() == n - 1) keep(x);
@@ -82,7 +82,7 @@ TEST_CASE("no result depends on the integrity that ranks with devices ask for") 
   CAPTURE(setting.n, to_text(setting.algorithm));
   const std::vector<Bytes> plain = results(setting, Integrity::kNone);
   if (!test::kTsan) CHECK(results(setting, Integrity::kChecked) == plain);
-  CHECK(results(setting, Integrity::kAudited) == plain);  // checks, too
+  CHECK(results(setting, Integrity::kAudited) == plain);  // includes the checks
 }
 
 TEST_CASE("ranks check each other where there is nothing but NCCL") {

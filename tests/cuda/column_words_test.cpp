@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The words that columns are sorted in: every element of 16 bits in both halves, and the order of
-// all values with one another, of the two zeros as well.
+// The packed words in which columns are sorted. Covers every 16-bit element in both halves of a
+// word, and the relative order of all values, including the two zeros.
 
 #include "kernels/combine/column_words.cuh"
 
@@ -85,7 +85,7 @@ void check_pairs(float largest, float smallest) {
       const std::uint32_t less = values[std::min(i, j)], more = values[std::max(i, j)];
       const std::uint32_t other_less = values[last - std::max(i, j)];
       const std::uint32_t other_more = values[last - std::min(i, j)];
-      // Another pair of values in the upper halves, in an order of its own.
+      // The upper halves hold another pair of values, in an independent order.
       PairWord<T> low{values[i] | values[last - i] << 16};
       PairWord<T> high{values[j] | values[last - j] << 16};
       compare_exchange(low, high);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The CUDA device against the CPU's: the same columns and sums bit for bit, the
-// same decisions from the same D.
+// Compares the CUDA device with the CPU device: columns and sums are bit-identical, and the same D
+// gives the same decisions.
 
 #include <algorithm>
 #include <byzccl/cuda_device.hpp>
@@ -66,7 +66,7 @@ void compare(const std::string& text, int n, std::int64_t d, DType dtype, bool b
   for (std::size_t i = 0; i < D.size(); ++i) worst = std::max(worst, far_apart(D[i], device_D[i]));
   CHECK(worst < (dtype == DType::kFloat64 ? 1e-12 : 1e-5));
   if (c.plan.rows > 0) {
-    // Scales come from norms, whose last bits differ from kind to kind.
+    // Scales come from norms, whose last bits differ between the CPU and the CUDA device.
     if (c.plan.needs_norms) {
       test::write(gpu.decision.scales, cpu.decision.scales, c.plan.n * sizeof(double),
                   device.stream.get());
@@ -126,7 +126,8 @@ TEST_CASE("every kind of plan has the CPU's outcome") {
   }
 }
 
-#if !defined(__SANITIZE_THREAD__)  // a lane is a thread there, and these would not show races
+// Under TSan each lane is a thread, and these cases would show no races.
+#if !defined(__SANITIZE_THREAD__)
 
 TEST_CASE("one column has the CPU's outcome") {
   for (const std::string& rule : kRules) {
@@ -164,7 +165,7 @@ TEST_CASE("zeros may be all that has weight, and need not have all of it") {
     const Case c{byzccl::plan(Rule::parse("centered_clipping(tau=2)"), 5),
                  test::random_stack(5, 40, dtype), 40, dtype};
     DeviceSide device(c);
-    rules::Outcome outcome;  // as where the weights of the vectors are too small for a float64
+    rules::Outcome outcome;  // as when the vectors' weights underflow float64
     outcome.rows = 1;
     outcome.previous_weight = 0.75;
     test::write(device.side.decision.outcome, &outcome, sizeof outcome, device.stream.get());
@@ -179,7 +180,7 @@ TEST_CASE("the most vectors there may be are formed, and sorted, within their ta
   compare("clip(tau=1)+mean", 256, 5, DType::kFloat32, false);
   compare("clip(tau=1)+median", 256, 5, DType::kFloat32, false);
   compare("clip(tau=1)+krum(f=1)", 256, 5, DType::kFloat32, false);
-  // In registers, every place of the largest network.
+  // Fill every slot of the largest sorting network that runs in registers.
   compare("trimmed_mean(f=0)", 64, 5, DType::kFloat32, false);
 }
 
@@ -307,7 +308,7 @@ TEST_CASE("Results become NaN if either word is set, and no byte beside them cha
     results.emplace_back(static_cast<std::byte*>(memory.get()) + first, bytes);
     if (fails) std::fill_n(&want[first], bytes, std::byte{0xff});
   };
-  for (std::size_t i = 0; i < 130; ++i) add(14 * i, 2 * (i % 7));  // more than one launch takes
+  for (std::size_t i = 0; i < 130; ++i) add(14 * i, 2 * (i % 7));  // more than fit in one launch
   add(2048, 2046);
   const auto* const word = static_cast<const unsigned*>(words.get());
   kernels::fill_nan_if(word, word + 1, results, stream.get());

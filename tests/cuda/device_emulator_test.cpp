@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The device emulator itself: what it must find, and what it must get right.
+// Tests of the device emulator itself: the errors it must detect and the results it must compute.
 
 #include <algorithm>
 #include <chrono>
@@ -57,7 +57,7 @@ TEST_CASE("a block exchanges through shared memory") {
   each_way([] { CHECK(!reversed(5).empty()); });
 }
 
-#if !defined(__SANITIZE_THREAD__)  // there it is a race, and ends the program
+#if !defined(__SANITIZE_THREAD__)  // under TSan this is a data race, which ends the program
 
 TEST_CASE("without its barrier a block reads what is not there yet") {
   std::set<cuda_on_cpu::Place> barriers;
@@ -76,7 +76,7 @@ struct Copied {
   Pack<int, 4> values[kThreads];
 };
 
-// A lane's values come when it waits for them, not before; others see them after a barrier.
+// A lane's copies complete only when it waits for them. Other lanes see them after a barrier.
 __global__ void copy_and_reverse(const Pack<int, 4>* from, int behind, int* to) {
   auto& shared = shared_memory<Copied>();
   copy_async(shared.values[threadIdx.x], from + threadIdx.x);
@@ -174,7 +174,7 @@ TEST_CASE("what hangs or breaks a GPU is an error") {
   unsigned flag = 0;
   device().patience = std::chrono::seconds(1);
   CHECK_THROWS_AS(run_kernel({2, 32, 0}, leave_early, &out), DeviceError);
-  if (!device().os_threads) {  // as fibers only: threads meet wherever they are
+  if (!device().os_threads) {  // only fibers detect barriers at different source locations
     CHECK_THROWS_AS(run_kernel({2, 32, 0}, part_ways, &out), DeviceError);
   }
   CHECK_THROWS_AS(run_kernel({1, 32, 0}, wait_for_nobody, &flag), DeviceError);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The digest of a vector on a stream is the host's, and a previous output that is not finite
-// becomes zeros without a word to the host.
+// A vector's checksum on a stream equals the host's, and a non-finite previous output is zeroed
+// without involving the host.
 
 #include <byzccl/cuda.hpp>
 #include <byzccl/dtype.hpp>
@@ -24,7 +24,7 @@ namespace {
 
 using test::Row;
 
-// The last one is more than a block takes at a time, of any type.
+// The last size exceeds what a block processes at a time, for every dtype.
 const std::vector<std::int64_t> kColumns =
     test::kTsan ? std::vector<std::int64_t>{0, 1, 7}
                 : std::vector<std::int64_t>{0, 1, 2, 3, 4, 5, 7, 8, 9, 4100, 6144, 33'001};
@@ -36,7 +36,7 @@ Row random_row(std::int64_t d, DType dtype, std::size_t offset) {
   return row;
 }
 
-/// As the host and the device see it, which must be alike.
+/// Computes the checksum on the host and on the device, and checks that they agree.
 Digest digest_of(const Row& row, std::int64_t d, DType dtype) {
   const cuda::Stream stream;
   const test::DeviceRow on_device(row, stream.get());

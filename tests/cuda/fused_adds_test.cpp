@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Exchanges of several adds that go by kernels, on the emulators: the bits and reports of messages,
-// and messages on all ranks alike from where it cannot be.
+// Fused exchanges of several buckets, on the emulators. They give the same bits and reports as the
+// message path, and all ranks fall back to messages from the point where fusing is impossible.
 
 #include <byzccl/byzccl.hpp>
 #include <cmath>
@@ -30,7 +30,7 @@ struct Add {
   std::int64_t d;
   DType dtype = kF32;
   Bytes previous = {};  ///< empty: none
-  int broken = 0;       ///< so many ranks send NaN
+  int broken = 0;       ///< the number of ranks that send NaN
 };
 
 /// The vectors and the report that a rank ends with.
@@ -68,7 +68,7 @@ std::vector<std::vector<Ended>> exchange(int n, const std::vector<Rule>& rules,
   return all;
 }
 
-/// Compares with messages. Returns for each rule whether kernels reduced.
+/// Compares the results with the message path. Returns, for each rule, whether it was fused.
 std::vector<bool> check(int n, const std::vector<Rule>& rules, const std::vector<Add>& adds,
                         const CommunicatorOptions& options) {
   CommunicatorOptions by_messages = options;
@@ -90,7 +90,7 @@ std::vector<bool> check(int n, const std::vector<Rule>& rules, const std::vector
   return fused;
 }
 
-/// Options by which small vectors go in one shot, by shards and round a ring.
+/// Options that select the one-shot, sharded and ring paths for small vectors.
 std::vector<CommunicatorOptions> ways(int n) {
   return {{}, {.fused_table = concat(n, " sharded 0 kernel")}, {.algorithm = Algorithm::kRing}};
 }
@@ -186,7 +186,8 @@ TEST_CASE("where there is no memory for a larger add, a rule without distances c
   }
   const Devices devices(2);
   const test::Wish wish("1");
-  cuda_on_cpu::machine().largest_block = std::size_t{10} << 20;  // 8 MiB of it are flags and slots
+  // Flags and slots take 8 MiB of this.
+  cuda_on_cpu::machine().largest_block = std::size_t{10} << 20;
   const std::vector<Rule> rules = {Rule::parse("mda(f=0)"), Rule::parse("median"),
                                    Rule::parse("mean")};
   const std::int64_t large = (std::int64_t{9} << 18) / 4;  // 2.25 MiB

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The fused all-reduce against the bits of cuda::aggregate.
+// Checks that the fused all-reduce is bit-identical to cuda::aggregate.
 
 #include <byzccl/cuda.hpp>
 #include <deque>
@@ -27,7 +27,7 @@ using test::shapes;
 #if defined(__SANITIZE_THREAD__)
 
 TEST_CASE("the blocks of a fused all-reduce have no race") {
-  const FusedRanks ranks(3);  // of two, each is ordered after the other by what it receives
+  const FusedRanks ranks(3);  // with two ranks, the data they exchange would already order them
   for (const char* rule : {"krum(f=0)", "cge(f=0)", "median"}) {
     // Twice in a row, and more strips than a rank has blocks.
     for (int call = 0; call < 2; ++call) {
@@ -39,7 +39,7 @@ TEST_CASE("the blocks of a fused all-reduce have no race") {
 
 #else
 
-/// One of each way through the kernels.
+/// Returns one rule for each code path through the kernels.
 std::vector<Rule> some_rules(int n) {
   std::vector<Rule> rules;
   for (const char* text : {"mean", "median", "cge(f=0)", "centered_clipping(tau=1,f=0)"}) {
@@ -67,7 +67,7 @@ TEST_CASE("a fused all-reduce has the bits of aggregate for every rule") {
 
 TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slow-on-ptx]") {
   if (!test::kAsan) check_every_rule(16, {.most_blocks = 2});
-  const FusedRanks ranks(15);  // these have one more line of D
+  const FusedRanks ranks(15);  // these rules need one more row of D
   std::int64_t turn = 0;
   for (const char* rule :
        {"cge(f=1)", "clipped_mean(f=1,threshold=1)", "centered_clipping(tau=1,f=1)"}) {
@@ -77,7 +77,7 @@ TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slo
 }
 
 TEST_CASE("a fused all-reduce takes every type, size and alignment, also in place") {
-  std::int64_t turn = 0;  // of 5 rules, so each has both
+  std::int64_t turn = 0;  // the number of rules is odd, so each gets both sets of shapes
   for (const int n : {3, 7}) {
     if (test::kAsan && n == 7) continue;
     const FusedRanks ranks(n);
@@ -95,7 +95,7 @@ TEST_CASE("a fused all-reduce takes up to 16 ranks") {
   for (const int n : {13, 16}) {
     if (test::kAsan && n == 16) continue;
     const FusedRanks ranks(n);
-    std::int64_t turn = 0;  // both kernels have both
+    std::int64_t turn = 0;  // both kernels get both sets of shapes
     for (const DType dtype : {DType::kFloat32, DType::kBFloat16}) {
       for (const char* rule : {"krum(f=1)", "median"}) {
         check_fused(ranks, shapes(turn++), 5 * 1024 + 9, dtype, Rule::parse(rule),
@@ -179,7 +179,7 @@ TEST_CASE("one-shot and sharded calls may follow each other without the host") {
   const FusedRanks ranks(3);
   std::deque<FusedRun> runs;
   std::vector<Row> want;
-  // Each call has other vectors: a rank that is ahead must not disturb the others.
+  // Each call uses different vectors, because a rank that is ahead must not disturb the others.
   for (const FusedShape shape :
        {FusedShape::kOneShot, FusedShape::kOneShot, FusedShape::kSharded, FusedShape::kOneShot,
         FusedShape::kSharded, FusedShape::kOneShot, FusedShape::kOneShot}) {

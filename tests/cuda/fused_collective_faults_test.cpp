@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks and devices that hang or give up while all_reduce is one kernel on every rank.
+// Ranks and devices that hang or abort during a fused all_reduce.
 
 #include <cuda_runtime_api.h>
 
@@ -36,7 +36,7 @@ constexpr DType kF32 = DType::kFloat32;
 constexpr std::chrono::milliseconds kTimeout{test::kInstrumented ? 5000 : 1500};
 
 struct Fault {
-  std::string said;  ///< empty: the call went well
+  std::string said;  ///< empty: the call succeeded
   std::vector<int> suspects;
 };
 
@@ -49,7 +49,7 @@ Fault fault_of(Pending pending) {
   return {};
 }
 
-/// Its rank looks at nothing while it is stuck.
+/// A transport whose rank polls nothing while it is stuck.
 class StuckTransport final : public test::PassingTransport {
  public:
   using PassingTransport::PassingTransport;
@@ -66,8 +66,9 @@ struct Way {
   int adds;
 };
 
-/// One of three ranks stops in its second call, and its device with it. Returns whether both others
-/// name it. On a busy machine the host's time may be up before the kernel's: then nobody is named.
+/// One of three ranks stops in its second call, together with its device. Returns whether both
+/// other ranks blame it. On a busy machine the host may time out before the kernel, and then no
+/// rank is blamed.
 bool stop_a_rank(const Way& way) {
   constexpr int kLate = 1;
   const Devices devices(3);
@@ -116,7 +117,7 @@ bool stop_a_rank(const Way& way) {
 
 TEST_CASE("a rank that stops, and its device with it, is the only one that others name") {
   const std::string shards = "3 sharded 0 kernel";
-  const int several = test::kTsan ? 1 : 3;  // there more kernels take longer than ranks wait
+  const int several = test::kTsan ? 1 : 3;  // under TSan, more kernels would exceed the timeout
   const Way way =
       GENERATE_COPY(Way{Algorithm::kSharded, "", 1},  // in one shot
                     Way{Algorithm::kSharded, shards, 1}, Way{Algorithm::kSharded, shards, several},
@@ -129,7 +130,8 @@ TEST_CASE("a rank that stops, and its device with it, is the only one that other
 
 TEST_CASE("after a time-out, the next communicator fuses again") {
   stop_a_rank({Algorithm::kSharded, "", 1});
-  std::this_thread::sleep_for(2 * kTimeout);  // then the memory that holds the fault is used again
+  // By then the memory that records the fault has been reused.
+  std::this_thread::sleep_for(2 * kTimeout);
   const Devices devices(3);
   test::run_nccl(3, [&](NcclRank& rank) {
     Communicator communicator(rank.transport, {.fused = Fused::kRequire});
@@ -227,7 +229,7 @@ TEST_CASE("a rank that gives up ends the kernels of the others at once") {
       communicator.use_stream(stream.get());
       test::Gate gate(stream.get());
       Pending pending = call();
-      pending.wait();  // all ranks have enqueued it, and this one's kernel does not begin
+      pending.wait();  // all ranks have enqueued the call, but this rank's kernel does not start
       const std::jthread gives_up([&] { communicator.abort("it has had enough"); });
       while (ended < 2) std::this_thread::sleep_for(std::chrono::milliseconds(5));
       gate.open();

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// all_reduce of a communicator as one kernel on every rank, on the emulators: the bits and reports
-// of messages, and messages on all ranks alike where it cannot be.
+// A communicator's fused all_reduce, on the emulators. It gives the same bits and reports as the
+// message path, and all ranks fall back to messages when fusing is impossible.
 
 #include <cuda_runtime_api.h>
 
@@ -30,7 +30,7 @@ using test::expect;
 using test::NcclRank;
 using test::Wish;
 
-/// Options by which small vectors go in one shot, by shards and round a ring.
+/// Options that select the one-shot, sharded and ring paths for small vectors.
 std::vector<CommunicatorOptions> ways(int n) {
   return {{}, {.fused_table = concat(n, " sharded 0 kernel")}, {.algorithm = Algorithm::kRing}};
 }
@@ -113,7 +113,8 @@ TEST_CASE("auto fuses unless BYZCCL_FUSED is 0, which require overrides") {
                                                       : "one kernel on each GPU where it can be"));
     const std::size_t copied = cuda_on_cpu::copied_on_device();
     test::run_nccl(2, [](NcclRank&) {});
-    CHECK((cuda_on_cpu::copied_on_device() > copied) == (value != "0"));  // by the self-test
+    // The self-test makes these copies.
+    CHECK((cuda_on_cpu::copied_on_device() > copied) == (value != "0"));
     for (const Fused fused : {Fused::kAuto, Fused::kRequire}) {
       test::run_nccl(2, [&](NcclRank& rank) {
         Communicator communicator(rank.transport, {.fused = fused});
@@ -131,7 +132,7 @@ TEST_CASE("auto fuses unless BYZCCL_FUSED is 0, which require overrides") {
         "which cannot be read");
 }
 
-/// Whether all_reduce of d elements is a kernel.
+/// Whether an all_reduce of d elements is fused.
 bool fuses(Communicator& communicator, std::int64_t d) {
   Bytes x(static_cast<std::size_t>(d) * sizeof(float));
   return communicator.all_reduce(x.data(), d, kF32, Rule::parse("mean")).report().fused;
@@ -148,7 +149,7 @@ TEST_CASE("a table says from which size on vectors travel in messages") {
       expect(fuses(communicator, d) == (d == 100 || d == 199), concat("d = ", d));
     }
   });
-  test::run_nccl(2, [](NcclRank& rank) {  // what must be a kernel is one
+  test::run_nccl(2, [](NcclRank& rank) {  // Fused::kRequire overrides the size limit
     Communicator communicator(rank.transport, {.fused = Fused::kRequire});
     expect(fuses(communicator, 200), "messages");
   });
@@ -171,7 +172,8 @@ TEST_CASE("ranks whose tables say different things are told") {
   });
 }
 
-/// Every rank is told why a call cannot be one kernel, and the communicator goes on.
+/// Checks that every rank reports why a call cannot be fused, and that the communicator stays
+/// usable.
 void expect_refusal(const std::string& reason,
                     const std::function<Pending(Communicator&, Bytes&)>& call, int parts = 1) {
   const int n = 2;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Fused all-reduces in which a rank never comes, stops on the way, or is told to abort: on the
-// device emulator, whose memory a test may write as that rank would have.
+// Fused all-reduces in which a rank never arrives, stops midway, or is aborted. They run on the
+// device emulator, where a test can write the memory that this rank would have written.
 
 #include <atomic>
 #include <chrono>
@@ -27,12 +27,12 @@ constexpr int kRanks = 3;
 constexpr int kStopped = 1;
 constexpr std::int64_t kColumns = 3 * 1024 + 7;  // a shard for each rank
 
-/// How far the stopped rank came.
+/// How far the stopped rank got.
 struct Stop {
   FusedShape shape;
-  WaitPoint phase;  ///< in which the others miss it
+  WaitPoint phase;  ///< the phase in which the others wait for it in vain
   unsigned chunks = 0;
-  int blocks = 3;  ///< of each rank
+  int blocks = 3;  ///< per rank
 };
 
 constexpr Stop kStops[] = {
@@ -41,13 +41,14 @@ constexpr Stop kStops[] = {
     {FusedShape::kRing, WaitPoint::kPass},     {FusedShape::kRing, WaitPoint::kPass, 1, 1},
     {FusedShape::kRing, WaitPoint::kPass, 2}};
 
-/// One that decides in its kernel, two between two kernels, and one that decides nothing.
+/// One rule that decides inside its kernel, two that decide between kernels, and one with no
+/// decision.
 std::vector<std::string> rule_texts() {
   if (test::kTsan) return {"krum(f=0)"};
   return {"krum(f=0)", "mda(f=1)", "bulyan(f=0)", "median"};
 }
 
-/// For each rule that has the phase.
+/// Runs the check for each rule that has the phase.
 template <class Check>
 void for_each_stop(Check&& check) {
   for (const std::string& text : rule_texts()) {
@@ -69,7 +70,7 @@ unsigned meetings_before(WaitPoint phase, const Rule& rule) {
   return phase == WaitPoint::kSums ? 1 : phase == WaitPoint::kDone ? 1 + sums : 0;
 }
 
-/// Writes the notes that the stopped rank has left with the others.
+/// Writes the progress flags that the stopped rank would have left in its peers' memory.
 void leave_traces(const FusedRanks& ranks, const Rule& rule, const Stop& stop) {
   const auto control = [&](int rank) -> PeerControl& { return control_of(ranks, rank); };
   const unsigned meetings = meetings_before(stop.phase, rule);
@@ -80,7 +81,7 @@ void leave_traces(const FusedRanks& ranks, const Rule& rule, const Stop& stop) {
   }
 }
 
-/// Returns when the kernel of `rank` has come to the phase of `stop`, or has failed.
+/// Returns when the kernel of `rank` has reached the phase of `stop`, or has failed.
 void await_phase(const FusedRanks& ranks, int rank, const Rule& rule, const Stop& stop) {
   PeerControl& own = control_of(ranks, rank);
   const bool ring = stop.shape == FusedShape::kRing;
@@ -103,13 +104,14 @@ bool are_untouched(const FusedRun& run, const std::vector<Row>& before) {
   return same;
 }
 
-/// After a call that failed in `phase`: nobody has written an output, nor does in later calls.
+/// Checks that no rank wrote an output in a call that failed in `phase`, or does so in later calls.
 void check_outputs(const FusedRanks& ranks, const FusedRun& run, WaitPoint phase,
                    const std::vector<Row>& before) {
   // In the last phase the others have stored their parts already.
   if (phase != WaitPoint::kDone) CHECK(are_untouched(run, before));
   const std::vector<Row> after = outputs(run);
-  for (const int rank : {0, 2}) run.enqueue(rank);  // nothing happens until all start anew
+  // Later calls do nothing until all ranks restart.
+  for (const int rank : {0, 2}) run.enqueue(rank);
   for (const int rank : {0, 2}) CHECK(ranks.fault(rank).rank >= 0);
   CHECK(are_untouched(run, after));
 }
@@ -145,7 +147,8 @@ TEST_CASE("a rank that told only some that it had come is named by those as well
     const int other = kRanks - stopped - told;
     const FusedRanks ranks(kRanks);
     FusedRun run(ranks, rows, kColumns, DType::kFloat32, Rule::parse("krum(f=0)"), {});
-    // It goes on to the sums, where it misses the other one, which still waits for the vectors.
+    // This rank proceeds to the sums and waits there for `other`, which still waits for the
+    // vectors.
     control_of(ranks, told).come[stopped] = 2;
     run.calls()[told].limit = std::chrono::milliseconds(300);
     for (const int rank : {told, other}) run.enqueue(rank);
@@ -174,7 +177,7 @@ TEST_CASE("in a ring, a rank neither overwrites chunks nor ends before they were
   const FusedRun run(
       ranks, test::random_stack(2, d, DType::kFloat32), d, DType::kFloat32, Rule::parse("mean"),
       {.shape = FusedShape::kRing, .most_blocks = 1, .limit = std::chrono::milliseconds(100)});
-  control_of(ranks, 0).channels[0].stored = 1000;  // rank 1 sends all, and takes nothing
+  control_of(ranks, 0).channels[0].stored = 1000;  // rank 1 sends everything and receives nothing
   run.enqueue(0);
   CHECK(ranks.fault(0).rank == 1);
   CHECK(control_of(ranks, 1).channels[0].stored == (d == kColumns ? kernels::kRingSlots : 1));
@@ -187,8 +190,9 @@ TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns
   PeerControl& own = control_of(ranks, 0);
   kernels::nan_counts_of(&own, 0)[1] = 5;
   kernels::nan_counts_of(&own, 1)[1] = 7;
-  kernels::nan_counts_of(&own, 0)[2] = 100;  // no rank's
-  own.come[1] = 4;  // an even number of meetings a call, so these cannot say whose turn it is
+  kernels::nan_counts_of(&own, 0)[2] = 100;  // this slot belongs to no rank
+  // Each call has an even number of barriers, so this count cannot give the call's parity.
+  own.come[1] = 4;
   for (const std::int64_t so_far : {5, 12}) {
     run.enqueue(0);
     CHECK(run.nan_columns(0) == so_far);

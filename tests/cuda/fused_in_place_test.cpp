@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Vectors that peers reach where they lie, on the emulators: the same bits, and no copies.
+// Vectors that peers access in place, on the emulators: the bits are the same, and nothing is
+// copied.
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
@@ -86,7 +87,7 @@ TEST_CASE("vectors in memory of the communicator are reduced where they lie") {
   const auto of_peers = [](Communicator& c) { return c.allocate(kBytes); };
   for (const int adds : {1, 2}) {
     CAPTURE(adds);
-    // There and back again, on each rank.
+    // Each rank copies its vector in and the result out.
     const std::size_t copies = 2 * kRules * kRanks * static_cast<std::size_t>(adds) * kBytes;
     CHECK(reduce(elsewhere, adds) == reduce(of_peers, adds) + copies);
   }
@@ -116,7 +117,7 @@ TEST_CASE("ranks may reduce one vector by all_reduce, or by an exchange with one
     return;
   }
   const Devices devices(kRanks);
-  constexpr std::int64_t kMany = 300'000;  // more than the ranks share without a vector
+  constexpr std::int64_t kMany = 300'000;  // exceeds the memory that the ranks share by default
   test::run_nccl(kRanks, [&](NcclRank& rank) {
     Communicator communicator(rank.transport,
                               {.fused = Fused::kRequire, .fused_table = "3 sharded 0 kernel"});

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Fused calls that are measured one by one, and decided over together.
+// Fused calls that compute distances one at a time and then share one decision.
 
 #include <byzccl/cuda.hpp>
 #include <byzccl/rules/select.hpp>
@@ -22,7 +22,7 @@ using test::FusedRun;
 using test::FusedSetting;
 using test::Row;
 
-/// Of one rank: the decision over the distances of all calls, and what lives as long.
+/// One rank's decision over the distances of all calls, and the objects that must live as long.
 struct Decided {
   std::shared_ptr<void> total, D, memory, scratch;
   rules::Decision decision;
@@ -54,7 +54,8 @@ TEST_CASE("calls whose vectors are alike change nothing in what is decided over 
   for (int rank = 0; rank < n; ++rank) {
     alike.push_back(std::move(test::random_stack(1, d, DType::kFloat32, 12).front()));
   }
-  for (const char* text : {"krum(f=0)", "mda(f=1)"}) {  // one that decides in its kernel alone
+  // Only one of them decides inside its kernel.
+  for (const char* text : {"krum(f=0)", "mda(f=1)"}) {
     const Rule rule = Rule::parse(text);
     const Row want = test::aggregated(rows, d, DType::kFloat32, rule);
     for (const FusedShape shape : {FusedShape::kSharded, FusedShape::kRing, FusedShape::kOneShot}) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Functions that all ranks of a fused all-reduce compute alike on the host: which rules fuse, how
-// rows and pairs are laid out, who holds up a ring.
+// Host functions that all ranks of a fused all-reduce evaluate identically: which rules fuse, how
+// rows and pairs are laid out, and which rank stalls a ring.
 
 #include "kernels/fused/fused_memory.hpp"
 
@@ -23,7 +23,7 @@ TEST_CASE("rules fuse as far as registers hold the lines of D") {
   CHECK(does_fuse("krum(f=1)", 16));
   CHECK(!does_fuse("krum(f=1)", 17));
   CHECK(does_fuse("cge(f=1)", 15));
-  CHECK(!does_fuse("cge(f=1)", 16));  // with the line of the norms
+  CHECK(!does_fuse("cge(f=1)", 16));  // the norms need one more row
   CHECK(does_fuse("clipped_mean(f=1)", 15));
   CHECK(!does_fuse("clipped_mean(f=1)", 16));
   CHECK(does_fuse("krum(f=1)", 8, DType::kFloat64));
@@ -50,7 +50,7 @@ TEST_CASE("rules fuse unless their D is of something else than the vectors as th
 template <class T, int N>
 void check_rows(DType dtype) {
   if constexpr (N <= kRegisterRows<Compute<T>>) {
-    // Threads share columns alike, or the bits differ.
+    // Columns must be divided among threads in the same way, or the bits differ.
     constexpr int kKernel[] = {8, 14, 16};
     const int rows = kernel_rows(N, dtype);
     CHECK(std::count(std::begin(kKernel), std::end(kKernel), rows) == 1);
@@ -103,7 +103,7 @@ TEST_CASE("a fault is a word that is not 0") {
 }
 
 TEST_CASE("a channel is held up by the neighbour that owes it something") {
-  const unsigned most = ~0u;  // counts wrap
+  const unsigned most = ~0u;  // counters wrap around
   CHECK(Channel{.stored = most, .received = most, .awaited = Neighbor::kLeft}.held_up_by() ==
         Neighbor::kLeft);
   CHECK(Channel{.stored = 0, .received = most, .awaited = Neighbor::kLeft}.held_up_by() ==
@@ -120,7 +120,7 @@ TEST_CASE("the parts of a call's memory do not overlap, and slots lie behind the
     for (const std::int64_t d : {0, 1, 100'000}) {
       for (const FusedShape shape :
            {FusedShape::kSharded, FusedShape::kRing, FusedShape::kOneShot}) {
-        const bool krum = n >= 3 && d != 1;  // each block decides; else one kernel does
+        const bool krum = n >= 3 && d != 1;  // Krum decides in each block, MDA in a separate kernel
         const Plan plan = byzccl::plan(Rule::parse(krum ? "krum(f=0)" : "mda(f=0)"), n);
         const FusedColumns columns(plan, d, shape, n - 1);
         const FusedMemory at = fused_memory(plan, columns, DType::kFloat32, shape, 5, 100);

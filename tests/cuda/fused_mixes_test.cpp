@@ -31,7 +31,8 @@ TEST_CASE("the blocks that sort sums have no race") {
 
 TEST_CASE("rules that sort sums of vectors fuse for every type and alignment, also in place") {
   std::int64_t turn = 0;
-  for (const int n : {7, 9}) {  // for both networks; float64 has no room for the D of 9
+  // Covers both sorting networks; the D of 9 float64 vectors does not fit.
+  for (const int n : {7, 9}) {
     if (test::kAsan && n == 9) continue;
     const FusedRanks ranks(n);
     for (const DType dtype : test::kEveryDType) {
@@ -46,11 +47,12 @@ TEST_CASE("rules that sort sums of vectors fuse for every type and alignment, al
 }
 
 TEST_CASE("all ranks agree with aggregate on the sign of a zero") {
-  const int n = GENERATE(3, 8);      // places of the network are left, or none
-  const std::int64_t d = 6 * 6 * 6;  // every column of these values, in the first three rows
+  const int n = GENERATE(3, 8);      // with and without unused slots in the sorting network
+  const std::int64_t d = 6 * 6 * 6;  // every combination of these values in the first three rows
   const FusedRanks ranks(n);
   for (const DType dtype : {DType::kFloat32, DType::kFloat64}) {
-    const double tiny = dtype == DType::kFloat32 ? 0x1p-149 : 0x1p-1074;  // a third of it is a zero
+    // A third of it rounds to zero.
+    const double tiny = dtype == DType::kFloat32 ? 0x1p-149 : 0x1p-1074;
     const double values[] = {0.0, -0.0, tiny, -tiny, 1, -1};
     const auto rows = test::make_stack(n, d, dtype, [&](int rank, std::int64_t column) {
       return rank > 2 ? -0.0 : values[column / (rank == 0 ? 1 : rank == 1 ? 6 : 36) % 6];
@@ -79,7 +81,7 @@ TEST_CASE("every rank hears how many columns became NaN, whoever combined them")
   for (const FusedShape shape : kShapes) {
     CAPTURE(rule, static_cast<int>(shape));
     FusedRun run(ranks, rows, d, DType::kFloat32, Rule::parse(rule), {.shape = shape});
-    for (const int calls : {1, 2}) {  // of one exchange
+    for (const int calls : {1, 2}) {  // calls per exchange
       run.enqueue();
       for (int rank = 0; rank < 3; ++rank) CHECK(run.nan_columns(rank) == 4 * calls);
     }

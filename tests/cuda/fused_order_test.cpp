@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The fused all-reduce on the device emulator alone: other orders of lanes and blocks.
+// The fused all-reduce under different schedules of lanes and blocks, on the device emulator only.
 
 #include <cstring>
 #include <deque>
@@ -22,14 +22,14 @@ using test::Row;
 constexpr int kRanks = 3;
 constexpr std::int64_t kColumns = 6 * 1024 + 3;  // more strips than blocks
 
-/// Two calls in a row; empty if a rank failed, or lanes waited for ever.
+/// Returns the outputs of two consecutive calls, or nothing if a rank failed or lanes deadlocked.
 std::vector<std::byte> outputs(const std::vector<Row>& rows, const char* rule, FusedShape shape) {
   const FusedRanks ranks(kRanks);
   const FusedRun run(ranks, rows, kColumns, DType::kFloat32, Rule::parse(rule),
                      {.shape = shape, .most_blocks = 2, .limit = std::chrono::seconds(2)});
   for (int call = 0; call < 2; ++call) run.enqueue();
   bool ended = true;
-  // All of them, whatever one says: they read each other's memory.
+  // Wait for all ranks even if one has failed, because they read each other's memory.
   for (int rank = 0; rank < kRanks; ++rank) {
     ended = cudaStreamSynchronize(ranks.stream(rank)) == cudaSuccess && ended;
   }
@@ -74,7 +74,7 @@ TEST_CASE("one-shot calls take what was sent for them, though the next vector is
                        FusedSetting{.shape = FusedShape::kOneShot});
   }
   for (int rank = 0; rank < 2; ++rank) cuda::synchronize(ranks.stream(rank));
-  // Rank 1 has left both vectors, and waits at the start of the second call: its third meeting.
+  // Rank 1 has delivered both vectors and waits at the start of the second call, its third barrier.
   const auto inbox = [&](int of, unsigned call, int from) {
     return kernels::inbox_of(static_cast<kernels::PeerControl*>(ranks.control()[of]), call, from);
   };

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are processes and share one device. A GPU runs kernels of several processes in turns,
-// so each waits while another is paused: slow, but the bits must be right.
+// Ranks that are processes and share one device. A GPU time-slices the kernels of different
+// processes, so each waits while another is paused. That is slow, but the bits must be right.
 
 #include <byzccl/cuda.hpp>
 #include <chrono>
@@ -22,9 +22,9 @@ using test::Row;
 
 constexpr int kRanks = 3;
 constexpr std::int64_t kColumns = 3 * 1024 + 5;
-constexpr std::size_t kVector = 16 << 10;  ///< bytes that a vector has in a rank's block
+constexpr std::size_t kVector = 16 << 10;  ///< bytes reserved for a vector in a rank's block
 
-/// The memory of all ranks: counts of control_bytes(), then the vector, then the output.
+/// The memory blocks of all ranks. Each holds the control counters, the vector, then the output.
 class Blocks {
  public:
   Blocks(int rank, const Gather& gather, cudaStream_t stream) : rank_(rank) {
@@ -70,7 +70,7 @@ Row aggregated(const std::vector<Row>& rows, const Rule& rule, cudaStream_t stre
   return out;
 }
 
-/// @return why it failed, or an empty text
+/// @return the reason for a failure, or an empty string
 std::string reduce(int rank, const Gather& gather) {
   const cuda::Stream stream;
   const Blocks blocks(rank, gather, stream.get());
@@ -98,12 +98,12 @@ std::string reduce(int rank, const Gather& gather) {
       call.memory = memory.get();
       const auto outcome = test::upload(std::vector<rules::Outcome>(1), stream.get());
       call.outcome = static_cast<rules::Outcome*>(outcome.get());
-      gather(std::as_bytes(std::span(&rank, 1)));  // nobody writes into an output that is read
+      gather(std::as_bytes(std::span(&rank, 1)));  // no rank may write an output that is being read
       kernels::fused_all_reduce(call, stream.get());
       cuda::synchronize(stream.get());
       const auto fault = test::download<unsigned>(
           kernels::fault_word(control[static_cast<std::size_t>(rank)]), 1, stream.get());
-      gather(std::as_bytes(std::span(&rank, 1)));  // the outputs of all are there
+      gather(std::as_bytes(std::span(&rank, 1)));  // all outputs are complete
       Row got(kColumns, DType::kFloat32);
       test::read(got.data(), out[static_cast<std::size_t>(rank)], got.bytes(), stream.get());
       if (fault.front() != 0 || !got.same_bits(want)) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The bits of D and of outputs, as the device emulator gave them when golden_bits.txt was written:
-// a GPU must give the same. BYZCCL_WRITE_GOLDEN=1 writes the file anew, which changes the contract;
-// BYZCCL_GOLDEN_BITS names it where the sources lie elsewhere than when this was built.
+// A GPU must reproduce the bits of D and of the outputs that the device emulator recorded in
+// golden_bits.txt. BYZCCL_WRITE_GOLDEN=1 rewrites the file, which changes the contract.
+// BYZCCL_GOLDEN_BITS gives its path if the sources have moved since the build.
 
 #include <byzccl/rules/grid.hpp>
 #include <cstdint>
@@ -58,7 +58,7 @@ class Run {
       D = device_->allocate(bytes);
       device_->pairwise_distances(
           plan_, decision, {x_.x(), d_, dtype_},
-          plan_.ranks <= 9 ? 9 * 1024 : 1024,  // of several strips, or of one
+          plan_.ranks <= 9 ? 9 * 1024 : 1024,  // a tile of several strips, or of one
           static_cast<double*>(pairs.get()));
       device_->assemble(static_cast<const double*>(pairs.get()), 1, plan_.lines, plan_.n,
                         static_cast<double*>(D.get()));
@@ -88,7 +88,7 @@ class Run {
   test::DeviceRows x_;
 };
 
-/// From the name of a case to its hashes.
+/// Maps the name of each case to its hashes.
 std::map<std::string, std::vector<std::uint64_t>> current() {
   std::map<std::string, std::vector<std::uint64_t>> found;
   for (const DType dtype : test::kEveryDType) {

@@ -62,14 +62,14 @@ TEST_CASE("aggregate is captured in a graph, and its replays follow the values")
       cuda::aggregate(x.x(), d, DType::kFloat32, rule, out.data(), stream.get(),
                       {.previous = before.data()});
     };
-    aggregate();  // the kernels are loaded
+    aggregate();  // loads the kernels
     const Graph graph(stream.get(), aggregate);
     for (const std::uint64_t seed : {2, 3}) {
       const auto values = test::random_stack(n, d, DType::kFloat32, seed);
       for (std::size_t i = 0; i < values.size(); ++i) {
         test::write(x[i].data(), values[i].data(), values[i].bytes(), stream.get());
       }
-      previous.set(d - 1, seed == 2 ? 0.5 : std::nan(""));  // a replay finds out, too
+      previous.set(d - 1, seed == 2 ? 0.5 : std::nan(""));  // a replay also detects the NaN
       test::write(before.data(), previous.data(), previous.bytes(), stream.get());
       aggregate();
       out.download(want);
@@ -81,7 +81,7 @@ TEST_CASE("aggregate is captured in a graph, and its replays follow the values")
   }
 }
 
-/// The counts by which ranks meet are on the device, so replays and plain calls may take turns.
+/// The barrier counters live on the device, so replays and plain calls may alternate.
 TEST_CASE("a fused all-reduce is captured in a graph on each rank, and the replays meet") {
   using kernels::FusedShape;
   const int n = 3;  // as krum needs
@@ -105,7 +105,7 @@ TEST_CASE("a fused all-reduce is captured in a graph on each rank, and the repla
         return outputs;
       };
       const auto call = [&](int rank) { run.enqueue(rank); };
-      reduce(1, call);  // the kernels are loaded
+      reduce(1, call);  // loads the kernels
       std::deque<Graph> graphs;
       for (int rank = 0; rank < n; ++rank) {
         graphs.emplace_back(ranks.stream(rank), [&] { run.enqueue(rank); });

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Digests of messages on a device are those that the host would take, and projections are the
-// host's but for rounding.
+// Message checksums on a device equal the host's, and projections match the host's up to rounding.
 
 #include <byzccl/dtype.hpp>
 #include <cmath>
@@ -27,7 +26,7 @@ using integrity::Projection;
 using integrity::Projector;
 using test::Row;
 
-/// Messages that lie one behind the other on a device, with `apart` bytes between them.
+/// Consecutive messages on a device, separated by `apart` bytes.
 class Messages {
  public:
   Messages(const std::vector<std::int64_t>& lengths, std::size_t apart) {
@@ -46,7 +45,7 @@ class Messages {
     }
   }
 
-  /// By the kernels, and by the host.
+  /// Compares the kernels' checksums with the host's.
   void check() const {
     const std::unique_ptr<Device> device = cuda::make_device(stream_.get());
     const auto chunks = test::download<rules::ChunkHashes>(device->hash_chunks(views_).get(),
@@ -71,7 +70,8 @@ class Messages {
 }  // namespace
 
 TEST_CASE("the digest of a message on a device is the host's") {
-  // Around a chunk's zeros, a chunk, what a warp takes at a time, and what a block does.
+  // Lengths around each boundary: a chunk's zeros, a chunk, and what a warp or a block reads at
+  // once.
   const std::vector<std::int64_t> lengths =
       test::kTsan ? std::vector<std::int64_t>{2, 1100}
                   : std::vector<std::int64_t>{0,    2,    62,   64,   66,   1022,   1024,
@@ -114,7 +114,7 @@ TEST_CASE("a projection on a device is the host's but for rounding") {
       CAPTURE(to_text(dtype), lengths[i]);
       const Projection host = Projector(5)(i, rows[i].data(), lengths[i], dtype);
       const double norm = std::sqrt(host.squares);
-      // All but the last term of the bound is for sums of vectors.
+      // Only the last term of the bound applies here. The others are for sums of vectors.
       const double bound = integrity::rounding_bound(DType::kFloat64, 0, lengths[i], 0, norm);
       CHECK(std::fabs(found[i].along - host.along) <= bound);
       CHECK(std::fabs(found[i].squares - host.squares) <= bound * norm);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Where the library takes device memory from, and what it says of its build.
+// Where the library allocates device memory, and what it reports about its build.
 
 #include <atomic>
 #include <byzccl/cuda.hpp>
@@ -19,7 +19,7 @@
 namespace byzccl {
 namespace {
 
-/// Takes from the runtime, and knows what is out.
+/// Allocates from the runtime and tracks outstanding allocations.
 class Ledger final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
@@ -48,7 +48,7 @@ class Ledger final : public cuda::Memory {
   std::map<void*, CUstream_st*> out_;
 };
 
-/// The pool again, whatever happens.
+/// Restores the default pool on scope exit.
 struct Reset {
   ~Reset() { cuda::set_memory(nullptr); }
 };
@@ -127,7 +127,7 @@ TEST_CASE("Messages go before computation") {
   cuda::check(cudaStreamGetPriority(streams->comm(), &of_messages), "cudaStreamGetPriority");
   cuda::check(cudaStreamGetPriority(streams->compute(), &of_computation), "cudaStreamGetPriority");
   CHECK(of_messages < of_computation);  // the lower number is the greater priority
-  CHECK(of_computation < 0);            // and before the backward pass
+  CHECK(of_computation < 0);            // and both take priority over the backward pass
 }
 
 TEST_CASE(

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// No result of a device is NaN without a word: over every rule, step and awkward input.
+// Every NaN result on a device is reported, for every rule, pre-aggregation and edge-case input.
 
 #include <byzccl/cuda.hpp>
 #include <string>
@@ -17,7 +17,7 @@ namespace {
 
 using test::Row;
 
-/// Every input with one text of `stride`, another one for each input: the emulator is slow.
+/// Checks each input with every `stride`-th rule, at varying offsets, because the emulator is slow.
 void check(const std::vector<std::string>& texts, int n, DType dtype, std::size_t stride) {
   const std::int64_t d = 9;
   const cuda::Stream stream;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Giving up where NCCL's own abort hangs, on the emulator: it takes a bounded time, and what the
-// device may still touch stays.
+// Aborting while NCCL's own abort hangs, on the emulator. It takes bounded time, and memory that
+// the device may still access is not freed.
 
 #include <nccl.h>
 
@@ -40,7 +40,7 @@ using test::kStopTimeout;
 using test::NcclRank;
 using test::Way;
 
-constexpr milliseconds kBusy{20'000};  // what a busy machine may add
+constexpr milliseconds kBusy{20'000};  // extra time allowed for a busy machine
 
 bool comes(const std::function<bool()>& condition) {
   const Deadline end = Clock::now() + kStopPatience;
@@ -48,7 +48,7 @@ bool comes(const std::function<bool()>& condition) {
   return condition();
 }
 
-/// Memory that says how much of it is out.
+/// An allocator that tracks its outstanding allocations.
 class Counted final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
@@ -88,7 +88,7 @@ struct CountedScope {
   std::shared_ptr<Counted> memory = std::make_shared<Counted>();
 };
 
-/// run_nccl(), whose check that no communicator is left comes too early here.
+/// Like run_nccl(), but without its check for leftover communicators, which would run too early.
 void run_two(Way way, const std::function<void(NcclRank&)>& fn) {
   auto ends = local_transports(2);
   const UniqueId id = unique_id();
@@ -109,7 +109,7 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     const int peer = 1 - rank.transport->rank();
     const auto landing = rank.device->allocate_receive_buffer(64);
     auto* const bytes = static_cast<std::byte*>(landing.get());
-    const auto exchange = [&] {  // connects
+    const auto exchange = [&] {  // establishes the connection
       rank.transport->start_batch();
       const auto received = rank.transport->recv(peer, bytes, 8);
       const auto given = rank.transport->send(peer, bytes + 8, 8);
@@ -120,7 +120,7 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     exchange();
     if (rank.transport->rank() == 1) {
       while (!gone) std::this_thread::sleep_for(milliseconds(2));
-      rank.transport->send(peer, bytes, 64);  // into what the other had given up
+      rank.transport->send(peer, bytes, 64);  // into the buffer that the peer has abandoned
       rank.device->record_event()->wait();
       sent = true;
       while (nccl_communicators() == 2) std::this_thread::sleep_for(milliseconds(2));
@@ -138,7 +138,7 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     received.reset();
     target.reset();
     rank.device.reset();
-    rank.transport.reset();  // nothing of it waits
+    rank.transport.reset();  // destruction must not block
     expect(Clock::now() - start < kStopTimeout + kBusy, "destruction took too long");
     expect(counted.memory->out > 1, "memory went that a message may still write");
     gone = true;
@@ -197,7 +197,7 @@ TEST_CASE("a communicator whose device does not let go raises in time and says s
                                      Rule::parse(kStopRule));
     };
     const CommunicatorOptions options{.timeout = kStopTimeout};
-    if (rank.transport->rank() == 1) {  // silent before its second payload
+    if (rank.transport->rank() == 1) {  // goes silent before its second payload
       const auto silent = std::make_shared<test::StoppingTransport>(rank.transport, 3);
       Communicator communicator(silent, options);
       call(communicator).report();
@@ -247,7 +247,7 @@ TEST_CASE("a question that fails is no answer: what is under way is not done") {
     rank.keep_busy();
     Pending pending = call();
     pending.wait();
-    cuda_on_cpu::fail_event_queries(2);  // of this thread alone
+    cuda_on_cpu::fail_event_queries(2);  // affects only this thread
     const bool done = pending.done();
     const bool in_use = pending.in_use();
     cuda_on_cpu::fail_event_queries(0);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Reductions over NCCL with a rank that stops between its header and its payload: all others name
-// it in time, and nothing hangs.
+// Reductions over NCCL in which a rank stops between its header and its payload. All other ranks
+// blame it in time, and nothing hangs.
 
 #include <cuda_runtime_api.h>
 
@@ -34,7 +34,7 @@ using test::kStopTimeout;
 using test::NcclRank;
 using test::run_nccl;
 
-/// The error on a rank that has not stopped; it may get some steps done before.
+/// Returns the error on a rank that did not stop. The rank may complete some steps first.
 std::optional<TransportError> failure_of(Communicator& communicator, Bytes& x,
                                          const std::string& rule) {
   const auto start = Clock::now();
@@ -51,7 +51,7 @@ std::optional<TransportError> failure_of(Communicator& communicator, Bytes& x,
   return std::nullopt;
 }
 
-/// The rank that stops before its batch of that number, until the others have ended.
+/// Runs the rank that stops before batch number `batch`, until the others have finished.
 void stop(NcclRank& rank, const CommunicatorOptions& options, int batch, const std::string& rule,
           const std::function<bool()>& others_ended) {
   Bytes x(4000);
@@ -171,7 +171,7 @@ TEST_CASE("a report of a step that failed on the device raises") {
         };
         call().report();
         Pending second = call();
-        second.wait();  // all of it is enqueued
+        second.wait();  // the whole call is enqueued
         const std::string said = test::message_of<TransportError>([&] { second.report(); });
         ++done;
         expect(said.find("rank 1") != std::string::npos, said);

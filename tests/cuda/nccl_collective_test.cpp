@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Every rule over the CUDA device and the transport over NCCL, on the emulators: on every rank the
-// bits of byzccl::cuda::aggregate, by every algorithm.
+// Every rule and algorithm over the CUDA device and the NCCL transport, on the emulators. Each rank
+// must get the same bits as byzccl::cuda::aggregate.
 
 #include <cuda_runtime_api.h>
 
@@ -59,7 +59,7 @@ Case make_case(int n, const Rule& rule, std::int64_t d, std::int64_t step) {
   return {rule, d, dtype, std::move(x), std::move(expected)};
 }
 
-/// All rules; lengths and dtypes take turns. Case k is step k.
+/// Covers all rules, cycling through lengths and dtypes. Case k is step k.
 std::vector<Case> cases_for(int n) {
   const std::vector<std::int64_t> lengths = test::kTsan
                                                 ? std::vector<std::int64_t>{7}
@@ -143,7 +143,8 @@ TEST_CASE("calls go on while the device works, in the order of the caller's stre
       const Bytes& own = krum.x[static_cast<std::size_t>(communicator.rank())];
       rank.slow.resize(std::size_t{8} << 20);
       for (std::size_t i = 0; i < x.size(); ++i) {
-        // The vector comes late on its stream, and its result is copied away there.
+        // The input is produced late on its stream, and the result is copied out on the same
+        // stream.
         cudaMemsetAsync(rank.slow.data(), 1, rank.slow.size(), stream.get());
         cudaMemcpyAsync(x[i].data(), own.data(), own.size(), cudaMemcpyDeviceToDevice,
                         stream.get());
@@ -159,7 +160,7 @@ TEST_CASE("calls go on while the device works, in the order of the caller's stre
     for (std::size_t i = 0; i < x.size(); ++i) {
       expect(got[i] == krum.expected.out, "another result");
       expect(all[i].done(), "not done");
-      // Read late: later calls came, and the communicator is gone.
+      // Read the reports late, after further calls and after the communicator is destroyed.
       test::expect_same_report(all[i].report(), krum.expected.report, "a report that is read late");
     }
   });
@@ -206,7 +207,7 @@ TEST_CASE("wait() returns while the vectors are still to come") {
   });
 }
 
-/// Work of the caller's on `stream` that takes that long, and then says so.
+/// Enqueues caller work on `stream` that takes `time` and then sets the flag.
 void be_late(cudaStream_t stream, std::chrono::milliseconds time, std::atomic<bool>& over) {
   cuda_on_cpu::enqueue(stream, [time, &over] {
     std::this_thread::sleep_for(time);

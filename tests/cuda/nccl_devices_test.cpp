@@ -57,7 +57,7 @@ TEST_CASE("a message out of memory that is closed to its receiver is an error") 
   run_nccl(2, [&](NcclRank& rank) {
     const int self = rank.transport->rank();
     const cuda::Stream stream;
-    void* memory = nullptr;  // of the runtime's own pool, as a caller may bring it
+    void* memory = nullptr;  // from the runtime's default pool, as a caller's memory may be
     cudaMallocAsync(&memory, 64, stream.get());
     const auto work =
         self == 0 ? rank.transport->send(1, memory, 64) : rank.transport->recv(0, memory, 64);

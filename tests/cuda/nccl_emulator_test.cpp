@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The NCCL emulator itself: what it must find, and what it must get right.
+// Tests of the NCCL emulator itself: the errors it must detect and the results it must compute.
 
 #include <nccl.h>
 
@@ -74,7 +74,7 @@ ncclUniqueId new_id() {
   return id;
 }
 
-/// fn(rank, its communicator), on a thread for each rank.
+/// Calls fn(rank, its communicator) on one thread per rank.
 void run_joined(int n, const std::function<void(int, Rank&)>& fn) {
   const ncclUniqueId id = new_id();
   test::run(n, [&](int number) {
@@ -86,7 +86,7 @@ void run_joined(int n, const std::function<void(int, Rank&)>& fn) {
   CHECK(nccl_communicators() == 0);
 }
 
-/// Both ranks meet, so that later groups launch whatever the peer does.
+/// Connects both ranks, so that later groups launch regardless of what the peer does.
 void meet(const Rank& rank, int peer) {
   char out = 1;
   char in = 0;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The transport over NCCL, on the emulator: ranks that do not come, fall silent, or give up.
+// The NCCL transport on the emulator, with ranks that never join, go silent, or abort.
 
 #include <nccl.h>
 
@@ -73,7 +73,7 @@ TEST_CASE("a rank that is lost while NCCL connects is named by all others") {
       const auto suspects = suspects_of([&] { nccl_transport(ends[rank], milliseconds(1500)); });
       return expect(suspects == std::vector<int>{3}, "another rank was named");
     }
-    UniqueId id{};  // it says that it is there, and is gone
+    UniqueId id{};  // this rank announces itself and then disappears
     for (int peer = 0; peer < 3; ++peer) {
       ends[3]->send(peer, id.data(), id.size());
       ends[3]->recv(peer, id.data(), id.size())->wait(in(20'000));
@@ -96,7 +96,7 @@ TEST_CASE("a rank that cannot join tells the others at once") {
   auto ends = local_transports(2);
   const auto start = Clock::now();
   test::run(2, [&](int rank) {
-    if (rank == 0) {  // a parent of one rank
+    if (rank == 0) {  // uses a single-rank parent communicator
       ncclUniqueId id;
       ncclGetUniqueId(&id);
       ncclComm_t alone = nullptr;
@@ -123,11 +123,12 @@ TEST_CASE("wrong arguments") {
   CHECK_THROWS_AS(nccl_transport(UniqueId{}, 0, 1), NcclError);
 }
 
-/// Among four ranks it leaves ranks 0 and 2 unconnected.
+/// With four ranks, a ring leaves ranks 0 and 2 unconnected.
 const CommunicatorOptions kRing{.algorithm = Algorithm::kRing};
 
 TEST_CASE("the first message to a silent rank ends at the timeout and names it") {
-  constexpr milliseconds kTimeout{test::kInstrumented ? 4000 : 1000};  // Joining must fit in it.
+  // The timeout must be long enough for the ranks to join.
+  constexpr milliseconds kTimeout{test::kInstrumented ? 4000 : 1000};
   std::atomic<bool> done{false};
   run_nccl(
       4,
@@ -160,7 +161,7 @@ TEST_CASE("abort from another thread releases the streams and who waits for them
         const auto behind = rank.device->record_event();
         expect(!behind->reached(), "a message that nobody sent");
         std::thread other([&] {
-          std::this_thread::sleep_for(milliseconds(30));  // mostly somebody waits by then
+          std::this_thread::sleep_for(milliseconds(30));  // by then another rank is usually waiting
           rank.transport->abort();
           rank.transport->abort();
         });
@@ -259,7 +260,7 @@ TEST_CASE("headers over NCCL itself: host memory, deadlines, no store") {
             works.push_back(control.send(peer, out.data(), out.size()));
           }
           control.end_batch();
-          out.assign(out.size(), std::byte{0});  // its copy travels
+          out.assign(out.size(), std::byte{0});  // the transport sends a copy
           for (const auto& work : works) work->wait(in(10'000));
           for (int peer = 0; peer < 3; ++peer) {
             expect(peer == self || got[peer] == Bytes(2000, std::byte(10 * round + peer)),

@@ -127,7 +127,7 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
   const Expected host = test::reduce_together(x, kFloat, rule, kSketched, 2);
   run_nccl(5, [&](NcclRank& end) {
     CommunicatorOptions options = kSketched;
-    options.chunk_bytes = 128;  // Each add is then long enough to be summed in two calls.
+    options.chunk_bytes = 128;  // Each bucket is then long enough to be summed in two calls.
     const auto summing = std::make_shared<Summing>(end.transport);
     Communicator communicator(summing, options);
     const cuda::Stream stream;

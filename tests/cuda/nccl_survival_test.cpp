@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks over the NCCL emulator lose some of them. The others abort their communicator, make a new
-// one, and repeat the step: with the bits that they would have alone.
+// Rank loss over the NCCL emulator. The survivors abort their communicator, create a new one and
+// repeat the step. They get the same bits as a group of only the survivors.
 
 #include <atomic>
 #include <barrier>
@@ -44,7 +44,7 @@ Bytes vector_of(int rank, int step) {
   return test::random_vector(rank, kColumns, DType::kFloat32, step);
 }
 
-/// The aggregate of these ranks alone, as a device has it that holds all their vectors.
+/// Returns the aggregate of only these ranks, computed on one device.
 Bytes alone(const std::set<int>& ranks, int step) {
   const cuda::Stream stream;
   std::vector<Bytes> x;
@@ -69,7 +69,7 @@ void train(SurvivingRank& rank, int number, Results& results) {
   }
 }
 
-/// The first steps have the aggregate of all; from some step on, all others have that of `left`.
+/// Checks that the first steps aggregate all ranks, and all later steps only the ranks in `left`.
 void check_results(const Results& results, const std::set<int>& left) {
   std::set<int> all;
   for (int rank = 0; rank < std::ssize(results); ++rank) all.insert(rank);
@@ -194,13 +194,13 @@ TEST_CASE("a rank goes on only with more than half of all, and if it agrees who 
   CHECK(said.ends_with(says));
 }
 
-/// Where a rank is when another one is lost.
+/// A rank's progress at the time when another rank is lost.
 struct Progress {
-  int settled;      ///< exchanges
-  bool has_result;  ///< of the one after those
+  int settled;      ///< the number of committed exchanges
+  bool has_result;  ///< whether the next exchange has its result
 };
 
-/// Of ranks 0 to 2, which lose rank 1. `together` is the meeting of those that are left.
+/// The survivors when ranks 0 to 2 lose rank 1. `together` is the barrier for the surviving ranks.
 class TwoOfThree final : public recovery::Survivors {
  public:
   TwoOfThree(MeetingPlace& place, std::barrier<>& together, int settled)
@@ -229,7 +229,7 @@ class TwoOfThree final : public recovery::Survivors {
   int left_;
 };
 
-/// How often the rank makes the exchange in which rank 1 is lost; 0: it gives up.
+/// Returns how often the rank runs the exchange in which rank 1 is lost, or 0 if it aborts.
 int exchanges_of(int rank, Progress at, MeetingPlace& place, std::barrier<>& together) {
   recovery::Survival survival(std::make_unique<TwoOfThree>(place, together, at.settled),
                               recovery::Members::all(3), rank, 3, {});
@@ -308,7 +308,7 @@ TEST_CASE("a rank whose device does not let go of the vectors does not go on") {
         test::message_of<CudaError>([&] { rank.all_reduce(x, Rule::parse(kStopRule)); });
     ++done;
     while (rank.in_use()) std::this_thread::sleep_for(milliseconds(2));
-    if (number == 2) return;  // the others have named it by then
+    if (number == 2) return;  // the others have blamed this rank by then
     expect(said.starts_with("rank 2 "), said);
     expect(said.find("the device did not let go") != std::string::npos, said);
   });

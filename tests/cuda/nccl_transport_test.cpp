@@ -56,7 +56,7 @@ TEST_CASE("messages of a pair arrive in the order of the sends, in batches") {
         std::vector<std::vector<int>> got(n, std::vector<int>(kEach, -1));
         std::vector<std::unique_ptr<Work>> works;
         for (int i = 0; i < kEach; ++i) {
-          if (i % 3 == 0) transport.start_batch();  // batches of three messages a pair
+          if (i % 3 == 0) transport.start_batch();  // batches of three messages per pair
           for (int offset = 1; offset < n; ++offset) {
             const int peer = (self + offset) % n;
             works.push_back(transport.recv(peer, &got[peer][i], sizeof(int)));
@@ -93,7 +93,7 @@ TEST_CASE("messages of every size arrive") {
   }
 }
 
-/// Gives up at the first message of payload, and tells its length.
+/// Aborts at the first payload message and records its length.
 class FirstMessage final : public test::PassingTransport {
  public:
   using PassingTransport::PassingTransport;
@@ -117,7 +117,8 @@ TEST_CASE("a communicator sends 32 MiB at once between devices") {
     });
     first[communicator.rank()] = transport->bytes;
   });
-  CHECK(std::max(first[0], first[1]) == std::size_t{32} << 20);  // one may stop the other
+  // One rank may abort the other before it sends.
+  CHECK(std::max(first[0], first[1]) == std::size_t{32} << 20);
 }
 
 TEST_CASE("a bucket that would take too much shared memory is sent as messages") {
@@ -241,7 +242,7 @@ TEST_CASE("what is sent after await_device() was written by the work before it")
     const auto received = rank.transport->recv(peer, landing.get(), value.size());
     const auto sent = rank.transport->send(peer, out.get(), value.size());
     rank.transport->end_batch();
-    // Waiting puts later work behind the messages, and returns at once.
+    // wait() orders later work after the messages and returns immediately.
     received->wait(in(0));
     sent->wait(in(0));
     device.clear(out.get(), value.size());

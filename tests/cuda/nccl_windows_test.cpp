@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Kernels that meet in NCCL's windows, on the emulators; where there are none, on any rank, all
-// meet in memory that CUDA's handles open. Other programs have an NCCL that knows no windows.
+// Fused kernels that synchronize through NCCL windows, on the emulators. If any rank lacks windows,
+// all use CUDA IPC memory. The other test programs link an NCCL emulator without windows.
 
 #include "cuda_on_cpu/nccl_windows.hpp"
 
@@ -32,7 +32,7 @@ using test::NcclRank;
 constexpr DType kF32 = DType::kFloat32;
 constexpr int kRanks = 3;
 
-/// How NCCL's windows are, until the end of a test.
+/// Sets the behaviour of NCCL's windows until the end of a test.
 struct WindowScope {
   explicit WindowScope(const cuda_on_cpu::NcclWindows& settings) { nccl_windows() = settings; }
   ~WindowScope() { nccl_windows() = {}; }
@@ -52,7 +52,7 @@ Bytes aggregated(std::int64_t d, const Rule& rule) {
   return out;
 }
 
-/// Two reductions, of which the second needs more memory. Each must be a kernel.
+/// Runs two reductions, the second of which needs more memory. Both must be fused.
 void reduce(bool by_windows, const CommunicatorOptions& way,
             std::chrono::milliseconds timeout = std::chrono::seconds(60)) {
   const Rule krum = Rule::parse("krum(f=0)");
@@ -117,7 +117,8 @@ TEST_CASE("a destructor does not wait for the abort of the communicator for wind
 }
 
 TEST_CASE("if peer access is reported but does not work, all ranks use messages and one says why") {
-  const bool tests_when_made = GENERATE(true, false);  // or else in the first call
+  // Otherwise the self-test runs in the first call.
+  const bool tests_when_made = GENERATE(true, false);
   const Devices devices(kRanks);
   const WindowScope windows({.isolated = 1});
   const test::ShortSelfTest short_test;
@@ -144,7 +145,7 @@ TEST_CASE("if peer access is reported but does not work, all ranks use messages 
 
 TEST_CASE("a rank that gives up leaves no window open") {
   const Devices devices(kRanks);
-  std::latch past_first_call(kRanks);  // an abort ends the calls that others are still in
+  std::latch past_first_call(kRanks);  // an abort would end calls that other ranks are still in
   test::run_nccl(kRanks, [&](NcclRank& rank) {
     Communicator communicator(rank.transport, {.fused = Fused::kRequire});
     Bytes x(4000);

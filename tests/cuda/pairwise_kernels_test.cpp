@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The distance kernels, on a GPU or the device emulator: against float64, and their bits against
-// themselves.
+// The distance kernels on a GPU or the device emulator: accuracy against float64, and bitwise
+// reproducibility.
 
 #include <byzccl/rule.hpp>
 #include <byzccl/rules/grid.hpp>
@@ -40,7 +40,7 @@ double relative_error(const std::vector<Row>& rows, std::int64_t d,
   return worst;
 }
 
-constexpr std::int64_t kTile = 1024;  // the smallest there is
+constexpr std::int64_t kTile = 1024;  // the smallest tile size
 
 /// @param offset  vector i starts (i + 1) * offset elements after an aligned address
 void check(int n, std::int64_t d, DType dtype, std::size_t offset = 0) {
@@ -59,7 +59,7 @@ TEST_CASE("the distance kernels have no race and stay within their memory") {
       for (const std::int64_t d : {1, 1024 + 3}) check(n, d, dtype);
     }
   }
-  check(65, 130, DType::kFloat32);  // of several blocks a strip
+  check(65, 130, DType::kFloat32);  // several blocks per strip
 }
 
 #else
@@ -71,7 +71,7 @@ TEST_CASE("distances agree with float64 for every n, dtype and number of columns
     for (const DType dtype : test::kEveryDType) {
       for (const std::int64_t d :
            {std::int64_t{0}, std::int64_t{1}, std::int64_t{n} - 1, kTile - 1, kTile, kTile + 1}) {
-        // 32,640 pairs: one type is enough for as many columns.
+        // 256 rows have 32,640 pairs, so one dtype is enough for the larger column counts.
         if (n < 256 || d < kTile || dtype == DType::kFloat32) check(n, d, dtype);
       }
       if (n < 128) check(n, 2 * kTile + 7, dtype);
@@ -82,7 +82,7 @@ TEST_CASE("distances agree with float64 for every n, dtype and number of columns
 
 TEST_CASE("distances agree with float64 for every alignment") {
   for (const DType dtype : test::kEveryDType) {
-    for (const int n : {2, 4, 8, 9, 16, 17, 40}) {  // of every width of a load
+    for (const int n : {2, 4, 8, 9, 16, 17, 40}) {  // covers every load width
       for (std::size_t offset = 1; offset * size_of(dtype) < 16; ++offset) {
         check(n, 3, dtype, offset);
         check(n, kTile + 1, dtype, offset);
@@ -116,7 +116,7 @@ TEST_CASE("the bits do not depend on alignment, shards, or a null row") {
       const PairSums shifted(test::random_stack(n, d, dtype, 5, size_of(dtype)), d, dtype);
       CHECK(shifted.of(shifted.x(), d, tile) == want);
 
-      // Three shards at once are three shards one by one.
+      // Computing three shards at once must equal computing them one at a time.
       const rules::Grid grid{3, d, tile, 6};
       const std::vector<double> all = device.of(device.x(), d, tile, 3);
       for (int k = 0; k < 3; ++k) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The distance kernels on the device emulator alone: other orders of lanes, and dropped barriers.
+// The distance kernels with other lane schedules and dropped barriers, on the device emulator only.
 
 #include <algorithm>
 #include <set>
@@ -28,7 +28,7 @@ TEST_CASE("the bits do not depend on the order of lanes") {
   }
 }
 
-#if !defined(__SANITIZE_THREAD__)  // where lanes are threads, barriers are not listed
+#if !defined(__SANITIZE_THREAD__)  // barriers are not collected when lanes are OS threads
 
 TEST_CASE("without any one of its barriers a distance pass gives other sums") {
   struct Pass {
@@ -37,7 +37,7 @@ TEST_CASE("without any one of its barriers a distance pass gives other sums") {
     std::int64_t d;
     std::size_t barriers;
   };
-  // 5 rows: more tiles than a block adds up at a time. 65 rows: of one tile, and many stages.
+  // With 5 rows, more tiles than a block sums at a time. With 65 rows, one tile and many stages.
   for (const Pass& pass : {Pass{5, 1024, 40 * 1024, 3}, Pass{65, 4096, 4096, 1}}) {
     const PairSums sums(test::random_stack(pass.n, pass.d, DType::kFloat32, 9), pass.d,
                         DType::kFloat32);

@@ -48,7 +48,7 @@ struct Call {
 constexpr Call kCalls[] = {
     {"krum(f=0)", 1030}, {"mean", test::kTsan ? 5'400 : 540'000}, {"median", 2050}};
 
-/// Runs one rank. Returns its failure, or an empty text.
+/// Runs one rank. Returns its error message, or an empty string.
 std::string reduce(int rank, const Gather& gather) {
   cuda_on_cpu::machine().devices = kRanks;
   cudaSetDevice(rank);

@@ -52,7 +52,7 @@ TEST_CASE("a summary on a device is the reference's for any length, first column
 }
 
 TEST_CASE("blocks share the rows of a long vector") {
-  const std::int64_t blocks = test::kInstrumented ? 2 : 10;  // More than 8 take turns when added.
+  const std::int64_t blocks = test::kInstrumented ? 2 : 10;  // more than 8 are summed in turns
   check_summary((blocks - 1) * 16 * rules::kSketchValues + 100, DType::kFloat32, 0, 0);
 }
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// How the distance kernels cut columns and pairs, for every n: each column once, each pair once,
-// within the limits of a block.
+// How the distance kernels partition columns and pairs, for every n: each column and each pair is
+// covered once, within the limits of a block.
 
 #include "kernels/distances/strips.hpp"
 
@@ -16,7 +16,7 @@
 namespace byzccl::kernels {
 namespace {
 
-constexpr std::size_t kMostShared = 48 << 10;  // without asking for more
+constexpr std::size_t kMostShared = 48 << 10;  // the limit without an opt-in
 
 bool covers(const Strips& cut) {
   std::int64_t next = 0;
@@ -26,7 +26,7 @@ bool covers(const Strips& cut) {
     if (span.begin != next || span.end > cut.columns || span.end - span.begin > cut.width) {
       return false;
     }
-    // Of one tile, and the tile that its number says.
+    // The strip must lie within one tile, the one that its index implies.
     const std::int64_t tile = strip / cut.per_tile;
     if (span.begin / cut.tile != tile || (span.end - 1) / cut.tile != tile) return false;
     next = span.end;
@@ -43,7 +43,7 @@ TEST_CASE("strips cover every column once, for every tile of the grid") {
                                    5 * tile + 513, std::int64_t{7} << 33}) {
         if (d > (std::int64_t{1} << 32) && tile < 65536) continue;
         const Strips cut = strips(d, tile, n);
-        if (d > 1'000'000'000) {  // too many to walk: the last ones
+        if (d > 1'000'000'000) {  // too many strips to check, so check only the last ones
           CHECK(cut.at(cut.count() - 1).end == d);
           continue;
         }
@@ -108,7 +108,7 @@ void check_cells(int n) {
         CHECK(pair.first < cut.group);
         CHECK(i < j);
         if (j >= n) continue;
-        // Where the kernel keeps it.
+        // Check the index at which the kernel stores the pair.
         CHECK(k == (cell.is_triangle() ? rules::pair_index(pair.first, pair.second, cut.group)
                                        : pair.first * kOctet + pair.second));
         ++seen[static_cast<std::size_t>(rules::pair_index(i, j, n))];

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The default build, how to run commands on it, and what its libraries ask for."""
+"""Helpers to run commands on the default build and to inspect its libraries' dependencies."""
 
 import os
 import re
@@ -15,7 +15,7 @@ BUILD = ROOT / "build"
 
 
 def run(*command: str | Path, cwd: Path | None = None, **environment: str) -> str:
-    """Its output; with the environment's `bin` first on the path. Fails with the output."""
+    """Returns a command's output, or fails with it. The environment's `bin` is first on PATH."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         [str(word) for word in command],
@@ -31,7 +31,7 @@ def run(*command: str | Path, cwd: Path | None = None, **environment: str) -> st
 
 
 def cached(name: str) -> str:
-    """A setting of the default build."""
+    """Returns a CMake cache entry of the default build."""
     text = (BUILD / "CMakeCache.txt").read_text()
     found = re.search(rf"^{name}:\w+=(.*)$", text, re.MULTILINE)
     assert found, f"{name} is not in the cache of {BUILD}"
@@ -85,7 +85,7 @@ def check_installation(python: Path) -> None:
 
 
 def dynamic_section(library: Path) -> dict[str, list[str]]:
-    """Of an ELF file: its NEEDED libraries and the folders of its RUNPATH."""
+    """Returns an ELF file's NEEDED libraries and the folders of its RUNPATH."""
     text = run("readelf", "--dynamic", "--wide", library)
     assert "(RPATH)" not in text
     return {

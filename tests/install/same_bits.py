@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Prints which processor this is, then results to the bit, which every processor must print alike.
+"""Prints the processor's name, then exact results, which must be identical on every processor.
 
-docs/internals/numerics.md promises that for rules by column, and for those that choose vectors: the
-last bits of a distance may differ, which changes no choice here.
+docs/internals/numerics.md promises this for coordinate-wise rules and for rules that select
+vectors. The last bits of a distance may differ, but that changes no selection here.
 """
 
 import hashlib

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A stranger's CMake project against the installed library, and its headers one by one."""
+"""Builds an external CMake project against the installed library, and each header by itself."""
 
 import os
 import shutil
@@ -24,7 +24,7 @@ STRANGER = Path(__file__).parent / "stranger"
 
 
 def configure(prefix: Path, tmp_path: Path, *settings: str) -> str:
-    """The stranger's project, copied to where no relative path leads into our sources."""
+    """Configures a copy of the external project, with no relative path to our sources."""
     shutil.copytree(STRANGER, tmp_path / "stranger", dirs_exist_ok=True)
     return run(
         "cmake",
@@ -56,10 +56,10 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
         if "libnccl.so.2" in dynamic_section(library)["NEEDED"]:
             assert "libnccl.so.2" in asked
             assert "libnccl.so.2" in dynamic_section(tmp_path / "build" / "tensors")["NEEDED"]
-        # The same CUDA at run time; the GPU is used, or its absence told in the runtime's words.
+        # The CUDA runtime is the same. The GPU is used, or the runtime's error reports its absence.
         assert other_runtime == "0"
         assert said == "krum(f=1) on a GPU: 2" or said.startswith("CudaError: cuda")
-    # None of our flags reached it.
+    # None of our compiler flags leak into the external project.
     commands = (tmp_path / "build" / "compile_commands.json").read_text()
     assert " -W" not in commands
     assert " -f" not in commands

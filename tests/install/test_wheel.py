@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The wheel: what is in it, what its libraries ask for, and that it works away from the sources."""
+"""The wheel: its contents, its libraries' dependencies, and that it works without the sources."""
 
 import platform
 import re
@@ -26,7 +26,7 @@ from installed import (
 LIBRARIES = {"_C.so", "libbyzccl.so.0.2", "libbyzccl_attack.so.0.2", "libbyzccl_torch.so"}
 if extension_has_cuda():
     LIBRARIES |= {"libbyzccl_cuda.so.0.2", "libbyzccl_torch_cuda.so"}
-# Of the system on every Linux, or loaded by `import torch` before ours.
+# Libraries that every Linux system has, or that `import torch` loads before ours.
 FROM_SYSTEM = {"libc.so.6", "libm.so.6", "libstdc++.so.6", "libgcc_s.so.1"}
 FROM_SYSTEM |= {"ld-linux-x86-64.so.2", "ld-linux-aarch64.so.1"}
 FROM_TORCH = {"libc10.so", "libtorch_cpu.so", "libtorch_python.so"}
@@ -42,9 +42,9 @@ def project_version() -> str:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built as `make wheel` does, but in a copy of the default build: its objects are up to date.
+    """Builds the wheel as `make wheel` does, in a copy of the default build to reuse its objects.
 
-    For ninja to see that, the copy lies beside the original and is compiled with its flags.
+    The copy is next to the original and uses the same flags, so that ninja sees it as up to date.
     """
     folder = tmp_path_factory.mktemp("dist")
     build = ROOT / "build-wheel"
@@ -65,7 +65,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def site(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder of packages with nothing of ours but the wheel's content."""
+    """A site-packages folder whose only byzccl files are those of the wheel."""
     folder = tmp_path_factory.mktemp("site")
     run(sys.executable, "-m", "pip", "install", "--no-deps", "--target", folder, wheel)
     return folder
@@ -136,23 +136,23 @@ def test_runs_the_example_of_the_readme(wheel: Path, tmp_path: Path) -> None:
 
 
 def hide_cuda_from(library: Path) -> None:
-    """Changes the names of all CUDA libraries that it asks for to one that no machine has.
+    """Renames the library's CUDA dependencies to a name that no machine has.
 
-    Without that the loader would find those of torch, which are loaded already.
+    Otherwise the loader would find torch's CUDA libraries, which are already loaded.
     """
     content = library.read_bytes()
     for name in dynamic_section(library)["NEEDED"]:
         if FROM_TORCH_WITH_CUDA.fullmatch(name):
             hidden = b"hidden".ljust(len(name), b"_")
             content = content.replace(b"\0%s\0" % name.encode(), b"\0%s\0" % hidden)
-    library.unlink()  # a process that runs on the old file keeps it
+    library.unlink()  # a running process keeps the old file
     library.write_bytes(content)
     assert not any(map(FROM_TORCH_WITH_CUDA.fullmatch, dynamic_section(library)["NEEDED"]))
 
 
 @pytest.mark.skipif(not extension_has_cuda(), reason="the default build has no CUDA")
 def test_a_wheel_with_cuda_works_without_cudas_libraries(site: Path, tmp_path: Path) -> None:
-    """As beside a torch for the CPU alone: everything works that takes no CUDA tensor."""
+    """As with a CPU-only torch, everything that takes no CUDA tensor must work."""
     without = tmp_path / "site"
     shutil.copytree(site, without)
     for name in ON_CUDA:

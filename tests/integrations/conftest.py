@@ -9,4 +9,4 @@ sys.path.insert(0, str(ROOT / "torch_ext"))
 
 import torch  # noqa: E402
 
-torch.set_num_threads(1)  # a thread of the parent's would be missing in its forks
+torch.set_num_threads(1)  # the parent's threads would be missing in its forks

@@ -142,7 +142,8 @@ def test_what_cannot_be_guarded_is_refused(monkeypatch):
         robustify(engine)
         refused(engine, "by a rule already")
 
-        engine.enable_backward_allreduce = False  # as an optimizer that communicates by itself
+        # Like an optimizer that does its own communication.
+        engine.enable_backward_allreduce = False
         with pytest.raises(byzccl.Error, match="no rule has reduced the gradients"):
             train(engine)
 

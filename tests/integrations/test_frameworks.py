@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""The programs of docs/examples/integrations, which docs/guide/frameworks.md quotes: with their
-attacker, and without one against what the framework does by itself."""
+"""Runs the programs in docs/examples/integrations, which docs/guide/frameworks.md quotes.
+
+Each runs with its attacker, and without one for comparison with the plain framework.
+"""
 
 import os
 import re
@@ -37,7 +39,7 @@ def plain_callback(trainer: object, rule: str) -> TrainerCallback:
     return callback
 
 
-# Makes each one robust, with the rule as last argument; beside it, a stand-in that changes nothing.
+# The call that makes each example robust (the rule is its last argument), and a no-op stand-in.
 ROBUST = {
     "lightning_trainer": ("RobustDDPStrategy", plain_strategy),
     "lightning_fabric": ("robustify", lambda model, rule: NOTHING),
@@ -47,7 +49,7 @@ ROBUST = {
 
 
 def run(name: str, *, rule: str | None = None, plain: bool = False, attacked: bool = True):
-    """The weights [8] that an example ends with, and in how many steps each rank had no say."""
+    """Returns an example's final weights [8], and the number of steps that excluded each rank."""
 
     def body(rank: int) -> str:
         example = load(name)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Replica groups of torchft, each a process with a store of its own, and torchft's lighthouse."""
+"""torchft's lighthouse and replica groups. Each group is a process with its own store."""
 
 import json
 import multiprocessing
@@ -217,7 +217,7 @@ def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
         for _ in range(4):
             assert step(manager, 50 if group == BAD else 1) == pytest.approx(1, abs=0.02)
         assert [(record.rank, record.ignored) for record in watch.suspects()] == [(BAD, True)]
-        # Only this group takes the suspect back, so it is outvoted.
+        # Only this group readmits the suspect, so it is outvoted.
         if group == 1:
             watch.release(BAD)
         values = [1, 2, 3, 0]

@@ -18,7 +18,7 @@ from torchrun import N, load
 
 
 def model_part(replicas: int = N) -> torch.nn.Module:
-    """As Trainer.__init__ makes it, on the CPU."""
+    """Builds the model as Trainer.__init__ does, but on the CPU."""
     torchtitan.distributed.parallel_dims.device_type = "cpu"
     config = JobConfig()
     config.activation_checkpoint.mode = "none"
@@ -40,7 +40,7 @@ def model_part(replicas: int = N) -> torch.nn.Module:
 
 
 def train(model: torch.nn.Module, rank: int) -> torch.Tensor:
-    """All parameters after three steps."""
+    """Returns all parameters after three steps."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     tokens = torch.Generator().manual_seed(rank)
     for _ in range(3):

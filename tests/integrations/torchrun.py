@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""The programs of docs/examples/integrations, and ranks as torchrun starts them, without importing
-everything anew."""
+"""Loads the programs in docs/examples/integrations and starts ranks as torchrun does.
+
+The ranks do not have to import everything again.
+"""
 
 import importlib.util
 import io

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The main of tests that run on a GPU. Where there is none they run nothing, say so, and end with
-// kNothingRun, which ctest and the suite count as "not run".
+// main() for the tests that need a GPU. Without one, it prints a notice and exits with kNothingRun,
+// which ctest and the suite count as "not run".
 
 #if defined(BYZCCL_CATCH2_V3)
 #include <catch2/catch_session.hpp>
@@ -19,7 +19,7 @@ namespace {
 
 constexpr int kNothingRun = 77;
 
-/// Asked in another process: after this one has used CUDA, processes that it forks cannot.
+/// Checks in a child process, because a process that has used CUDA cannot use it in its forks.
 bool has_device() {
   std::fflush(nullptr);
   const pid_t process = fork();
@@ -39,8 +39,9 @@ bool has_device() {
 }  // namespace
 
 int main(int argc, char** argv) {
-  // Kernels of ranks that share the device wait for each other. So each stream has a queue of its
-  // own, 8 by default, and no kernel is loaded while another runs, which may wait for that one.
+  // Kernels of ranks that share the device wait for each other. So give each stream its own
+  // hardware queue (the default is 8), and load kernels eagerly: a running kernel may wait for an
+  // unloaded one.
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
   setenv("CUDA_MODULE_LOADING", "EAGER", 0);
   if (!has_device()) return kNothingRun;

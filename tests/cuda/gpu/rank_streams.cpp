@@ -10,11 +10,11 @@
 namespace byzccl::test {
 namespace {
 
-/// A function of the driver; null where it has none of this name. Asked for by name, as programs
-/// that link the driver do not start without one.
+/// Looks up a driver function by name, or returns null. The driver is not linked, because the
+/// program could then not start on a machine without one.
 template <class Function>
 Function* driver_function(const char* name) {
-  constexpr unsigned kVersion = 12040;  // the first with green contexts
+  constexpr unsigned kVersion = 12040;  // the first version with green contexts
   void* found = nullptr;
   cudaDriverEntryPointQueryResult result{};
   const cudaError_t error =
@@ -50,7 +50,7 @@ struct GreenContexts {
   }
 };
 
-/// The device's multiprocessors in n equal parts; fewer parts where it has too few.
+/// Splits the device's SMs into n equal parts, or fewer if it has too few SMs.
 std::vector<CUdevResource> parts_of_device(const GreenContexts& driver, unsigned n) {
   CUdevResource all{};
   check(driver.resource(cuda::current_device(), &all, CU_DEV_RESOURCE_TYPE_SM),
@@ -81,7 +81,7 @@ std::shared_ptr<CUstream_st> stream_on(const GreenContexts& driver, CUdevResourc
 }  // namespace
 
 std::vector<std::shared_ptr<CUstream_st>> rank_streams(int n) {
-  cuda::check(cudaFree(nullptr), "cudaFree");  // makes the context that green ones belong to
+  cuda::check(cudaFree(nullptr), "cudaFree");  // creates the primary context for the green contexts
   const GreenContexts driver;
   std::vector<CUdevResource> parts;
   if (driver.are_there()) parts = parts_of_device(driver, static_cast<unsigned>(n));

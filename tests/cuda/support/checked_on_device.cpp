@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// support/checked_ranks.hpp over the NCCL emulator: the same bad links and liars, with vectors on
-// devices. A program that is linked with this has it in place of the host's.
+// Implements support/checked_ranks.hpp over the NCCL emulator: the same faulty links and malicious
+// ranks, with device vectors. A program that links this file uses it instead of the host version.
 
 #include <atomic>
 #include <byzccl/rules/message_digest.hpp>
@@ -15,7 +15,7 @@
 namespace byzccl::test::checked {
 namespace {
 
-/// The system's scheduler, but for what a rank draws: so a seed decides who audits whom.
+/// The system's scheduler with seeded random draws, so that the seed decides who audits whom.
 class SeededDraws final : public Scheduler {
  public:
   SeededDraws(std::uint64_t seed, int rank) : seed_(seed * 1000 + static_cast<unsigned>(rank)) {
@@ -44,7 +44,8 @@ class SeededDraws final : public Scheduler {
   std::atomic<std::uint64_t> drawn_{0};
 };
 
-/// Below a liar: its messages travel between devices or hosts, as the rank above it meant.
+/// The layer below a malicious transport. It routes each message between devices or between hosts,
+/// as the rank above intended.
 class Below final : public PassingTransport {
  public:
   using PassingTransport::PassingTransport;
@@ -52,7 +53,7 @@ class Below final : public PassingTransport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (to_host) return control().send(peer, data, bytes, channel);
-    // The device sends it later, when the liar has forgotten it.
+    // Keep a copy: the device sends later, after the malicious transport has released the data.
     const auto* const begin = static_cast<const std::byte*>(data);
     const Bytes& kept = sent_.emplace_back(begin, begin + bytes);
     return PassingTransport::send(peer, kept.data(), bytes, channel);
@@ -69,8 +70,8 @@ class Below final : public PassingTransport {
   std::deque<Bytes> sent_;
 };
 
-/// Above a liar, which sees all that the rank sends. Its vectors are there by then, and lie in
-/// memory that the emulator shares with the host.
+/// The layer above a malicious transport, which reads everything that the rank sends. The vectors
+/// are ready by then, in memory that the emulator shares with the host.
 class Above final : public PassingTransport {
  public:
   Above(std::shared_ptr<Transport> liar, std::shared_ptr<Below> below,
@@ -82,7 +83,7 @@ class Above final : public PassingTransport {
 
   std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
                                     const ContentTag& tag) override {
-    device_->read(nullptr, nullptr, 0);  // waits for it
+    device_->read(nullptr, nullptr, 0);  // waits for the device
     return inner().send_tagged(peer, data, bytes, tag);
   }
   Transport& control() override { return control_; }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Values on a device that the CUDA runtime alone reaches: what is written with these runs on a GPU
-// as it does on the emulator.
+// Device values that are accessed only through the CUDA runtime, so that tests written with them
+// run both on a GPU and on the emulator.
 
 #pragma once
 
@@ -19,14 +19,14 @@ inline void wait_for(cudaStream_t stream) {
   cuda::check(cudaStreamSynchronize(stream), "cudaStreamSynchronize");
 }
 
-/// Copies to the device; done when it returns.
+/// Copies to the device synchronously.
 inline void write(void* to, const void* from, std::size_t bytes, cudaStream_t stream) {
   if (bytes == 0) return;
   cuda::check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyHostToDevice, stream), "cudaMemcpyAsync");
   wait_for(stream);
 }
 
-/// Copies from the device; done when it returns, and so is all work before it.
+/// Copies from the device synchronously, after all earlier work on the stream.
 inline void read(void* to, const void* from, std::size_t bytes, cudaStream_t stream) {
   if (bytes > 0) {
     cuda::check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, stream),
@@ -49,8 +49,8 @@ std::vector<T> download(const void* from, std::size_t count, cudaStream_t stream
   return values;
 }
 
-/// A vector on the device, as far from an aligned address as on the host, and with nothing behind
-/// its last element.
+/// A device vector with the same misalignment as on the host, and no padding after its last
+/// element.
 class DeviceRow {
  public:
   DeviceRow(const Row& row, cudaStream_t stream)

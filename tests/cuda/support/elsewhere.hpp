@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A CUDA graph that another thread captures meanwhile, of a stream that nobody else uses.
+// A CUDA graph capture that runs concurrently on another thread, on an otherwise unused stream.
 
 #pragma once
 
@@ -12,7 +12,7 @@
 
 namespace byzccl::test {
 
-/// Begins in the constructor, in the mode that forbids other threads the most.
+/// The constructor starts the capture in global mode, which restricts other threads the most.
 class Elsewhere {
  public:
   Elsewhere() : thread_([this] { capture(); }) { begun_.get_future().wait(); }
@@ -22,7 +22,7 @@ class Elsewhere {
   Elsewhere(const Elsewhere&) = delete;
   Elsewhere& operator=(const Elsewhere&) = delete;
 
-  /// The result of cudaStreamEndCapture(): whether anybody has spoilt it.
+  /// Returns the result of cudaStreamEndCapture(), which shows whether the capture was invalidated.
   cudaError_t end() {
     over_.set_value();
     thread_.join();

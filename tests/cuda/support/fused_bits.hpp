@@ -31,8 +31,8 @@ inline Row aggregated(const std::vector<Row>& rows, std::int64_t d, DType dtype,
   return out;
 }
 
-/// The shapes of check number `turn`. A ring and one shot take turns: they differ only in how
-/// vectors arrive.
+/// Returns the shapes for check number `turn`. Ring and one-shot alternate, because they differ
+/// only in how the vectors arrive.
 inline std::vector<FusedShape> shapes(std::int64_t turn) {
   return {FusedShape::kSharded, turn % 2 == 0 ? FusedShape::kRing : FusedShape::kOneShot};
 }
@@ -59,7 +59,7 @@ inline void check_fused(const FusedRanks& ranks, const std::vector<FusedShape>& 
       CHECK(missing == -1);
       faults += missing != -1;
     }
-    REQUIRE(faults == 0);  // or the next ranks may wait as long again
+    REQUIRE(faults == 0);  // stop here, or the next ranks may each wait for the timeout again
   }
 }
 

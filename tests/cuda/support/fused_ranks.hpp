@@ -57,7 +57,7 @@ class FusedRun {
     for (const Row& row : rows) {
       vectors_.emplace_back(row, stream);
       x_.push_back(vectors_.back().data());
-      // As far from an aligned address as another row is.
+      // Give the output the misalignment of another row.
       outputs_.emplace_back(rows[outputs_.size() * 2 % rows.size()], stream);
       out_.push_back(setting.in_place ? vectors_.back().data() : outputs_.back().data());
     }
@@ -96,7 +96,7 @@ class FusedRun {
     return row;
   }
 
-  /// Of all calls so far, as `rank` has counted them.
+  /// The number of NaN columns that `rank` has counted over all calls so far.
   std::int64_t nan_columns(int rank) const {
     return download<rules::Outcome>(calls_[rank].outcome, 1, ranks_.stream(rank))[0].nan_columns;
   }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A stream that stands still for as long as a test wants.
+// Blocks a stream for as long as a test needs.
 
 #pragma once
 
@@ -13,13 +13,13 @@
 
 namespace byzccl::test {
 
-/// Holds a stream until it is let go, for ten seconds at most.
+/// Blocks a stream until open() is called, for at most ten seconds.
 class Gate {
  public:
   explicit Gate(cudaStream_t stream) {
     cuda::check(cudaLaunchHostFunc(stream, &Gate::wait, this), "cudaLaunchHostFunc");
   }
-  /// Whether the stream was still held.
+  /// Releases the stream. Returns whether it was still blocked.
   bool open() {
     const std::lock_guard lock(mutex_);
     open_ = true;

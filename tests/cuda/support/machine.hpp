@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The machine on which a test runs: how many devices the emulator has, and what the environment
-// says.
+// Scoped settings for a test: the emulator's number of devices, and environment variables.
 
 #pragma once
 
@@ -13,7 +12,7 @@
 
 namespace byzccl::test {
 
-/// That many devices, until the end of a test.
+/// Sets the number of devices until the end of a test.
 class Devices {
  public:
   explicit Devices(int count, bool peers_reach = true) {
@@ -36,12 +35,12 @@ class Variable {
   const char* const name_;
 };
 
-/// BYZCCL_FUSED, until the end of a test.
+/// Sets BYZCCL_FUSED until the end of a test.
 struct Wish : Variable {
   explicit Wish(const char* value) : Variable("BYZCCL_FUSED", value) {}
 };
 
-/// Shortens the limit of the fused kernels' self-test, for a test in which it must expire.
+/// Shortens the timeout of the fused kernels' self-test, for a test in which it must expire.
 class ShortSelfTest {
  public:
   ShortSelfTest()

@@ -13,7 +13,7 @@
 namespace byzccl::test {
 namespace {
 
-/// A communicator as a caller may bring it, which blocks.
+/// A blocking NCCL communicator, such as a caller may provide.
 class Parent {
  public:
   Parent(const ncclUniqueId& id, int rank, int size) {

@@ -17,7 +17,7 @@
 
 namespace byzccl::test {
 
-/// How a group comes together.
+/// How the NCCL communicator is created.
 enum class Way { kControl, kSplit, kId };
 
 /// One rank. Host memory serves as the device's: the emulator's memory is the host's.
@@ -36,13 +36,14 @@ struct NcclRank {
   Bytes slow;
 };
 
-/// Calls fn(rank) for each of n ranks, on threads of their own, which take turns at the devices of
-/// the emulator; afterwards no NCCL communicator may be left. `options` go to nccl_transport().
+/// Calls fn(rank) for each of n ranks on its own thread, assigning the emulator's devices
+/// round-robin. No NCCL communicator may remain afterwards. `options` are passed to
+/// nccl_transport().
 void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way = Way::kControl,
               std::chrono::milliseconds timeout = std::chrono::seconds(60),
               const CommunicatorOptions& options = {});
 
-/// Whether all NCCL communicators end soon. Threads of the library may still be ending them.
+/// Whether all NCCL communicators are gone soon. Library threads may still be destroying them.
 bool communicators_end();
 
 inline Deadline in(int ms) { return Clock::now() + std::chrono::milliseconds(ms); }

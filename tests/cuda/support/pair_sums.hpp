@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The sums that the distance kernels give, with a check that nothing beside them is written.
+// Runs the distance kernels and checks that they write nothing outside their sums.
 
 #pragma once
 
@@ -21,12 +21,12 @@ class PairSums {
 
   const std::vector<const void*>& x() const { return rows_.x(); }
 
-  /// Of all vectors, on the grid of as many ranks.
+  /// Returns the sums for all vectors, on the grid for one rank per vector.
   std::vector<double> of_all() const {
     return of(x(), d_, rules::grid(d_, static_cast<int>(x().size())).tile);
   }
 
-  /// sums [shards, pairs] between the given rows on the device.
+  /// Returns the sums [shards, pairs] between the given rows on the device.
   std::vector<double> of(const std::vector<const void*>& rows, std::int64_t d, std::int64_t tile,
                          int shards = 1) const {
     const int n = static_cast<int>(rows.size());

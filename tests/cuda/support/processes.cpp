@@ -19,7 +19,7 @@ namespace byzccl::test {
 namespace {
 
 constexpr int kMostRanks = 8;
-constexpr std::size_t kMostBytes = 4096;  ///< that a rank gives
+constexpr std::size_t kMostBytes = 4096;  ///< per rank and round
 constexpr unsigned kSeconds = 200;
 
 struct Board {
@@ -28,7 +28,7 @@ struct Board {
   char failures[kMostRanks][256];
 };
 
-/// Rounds take turns at two sides of the board: nobody is two rounds ahead of anybody.
+/// Rounds alternate between two buffers, which suffices because no rank gets two rounds ahead.
 class Rounds {
  public:
   Rounds(Board& board, int rank, int ranks) : board_(board), rank_(rank), ranks_(ranks) {}

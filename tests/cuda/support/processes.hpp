@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Ranks that are processes, and gather what they tell each other in memory that they share.
+// Ranks that are processes, with an all-gather through shared memory.
 
 #pragma once
 
@@ -10,9 +10,9 @@
 
 namespace byzccl::test {
 
-/// Forks a process for each rank, which returns its failure, or an empty text. Each gathers at most
-/// 4 KiB at a time. No thread may run before, and nothing may have touched a GPU.
-/// @return the failures of all ranks; empty if there is none
+/// Forks a process for each rank, which returns an error message or an empty string. Each gathers
+/// at most 4 KiB at a time. Call it before starting any thread or using a GPU.
+/// @return the errors of all ranks; empty if there are none
 std::string run_processes(int ranks,
                           const std::function<std::string(int rank, const Gather& gather)>& reduce);
 

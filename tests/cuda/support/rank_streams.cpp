@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// For the device emulator; tests/cuda/gpu has those for a GPU.
+// The version for the device emulator. The GPU version is in tests/cuda/gpu.
 #include "tests/cuda/support/rank_streams.hpp"
 
 namespace byzccl::test {

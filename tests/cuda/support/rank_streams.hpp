@@ -12,7 +12,7 @@
 
 namespace byzccl::test {
 
-/// Plain ones, of the current device.
+/// Returns n ordinary streams on the current device.
 inline std::vector<std::shared_ptr<CUstream_st>> plain_streams(int n) {
   std::vector<std::shared_ptr<CUstream_st>> streams;
   for (int i = 0; i < n; ++i) {
@@ -22,9 +22,9 @@ inline std::vector<std::shared_ptr<CUstream_st>> plain_streams(int n) {
   return streams;
 }
 
-/// One for each rank on the current device. The device emulator runs all kernels side by side. On a
-/// GPU each rank gets multiprocessors of its own where there are enough, so that its kernel need
-/// not wait until another one has ended.
+/// Returns one stream per rank on the current device. The device emulator runs all kernels
+/// concurrently. On a GPU with enough SMs, each rank gets its own, so that its kernel need not wait
+/// for another to finish.
 std::vector<std::shared_ptr<CUstream_st>> rank_streams(int n);
 
 }  // namespace byzccl::test

@@ -17,13 +17,13 @@
 
 namespace byzccl::test {
 
-// How long the others wait, and for which rule.
+// The timeout of the other ranks, and the rule that they use.
 inline constexpr std::chrono::milliseconds kStopTimeout{kTsan ? 5000 : kAsan ? 1800 : 600};
 inline const std::string kStopRule = kTsan ? "median" : "geometric_median";
-// In which all is over, on a busy machine too.
+// The time within which everything must finish, even on a busy machine.
 inline constexpr std::chrono::milliseconds kStopPatience{30'000};
 
-/// Its rank stops before a batch of payload, and stays silent until it is released; or fails there.
+/// A transport that stops before a payload batch and stays silent until released, or fails there.
 class StoppingTransport final : public PassingTransport {
  public:
   StoppingTransport(std::shared_ptr<Transport> inner, int batches)

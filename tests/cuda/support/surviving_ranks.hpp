@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Ranks over the NCCL emulator that go on without lost ones, as the extension has them: threads
-// with a store, and with new connections for whoever is left.
+// Ranks over the NCCL emulator that continue without lost ranks, as in the extension. They are
+// threads that share a store and create new connections among the survivors.
 
 #pragma once
 
@@ -26,8 +26,9 @@ namespace byzccl::test {
 /// The control paths and the store of all ranks.
 class MeetingPlace {
  public:
-  /// The control path of a rank, when all have come or time is up. As the extension's meeting does,
-  /// it asks `place.interrupt` meanwhile: others may have ended with their last result.
+  /// Returns a rank's control transport once all ranks have arrived or the timeout expires. Like
+  /// the extension's rendezvous, it polls `place.interrupt`, because other ranks may have exited
+  /// after their last result.
   std::shared_ptr<Transport> end(const recovery::Survivors::Place& place,
                                  std::chrono::milliseconds timeout) {
     const Deadline deadline = Clock::now() + timeout;
@@ -44,7 +45,7 @@ class MeetingPlace {
     return std::move(meeting.ends[static_cast<std::size_t>(place.rank)]);
   }
 
-  /// If it throws, the rank ends with that error, and the others miss it there.
+  /// If this hook throws, the rank exits with that error and is missing from the rendezvous.
   std::function<void(const std::string& prefix, int rank)> before_end = nullptr;
 
   class Keys final : public recovery::KeyStore {
@@ -78,7 +79,7 @@ class MeetingPlace {
 
  private:
   struct Meeting {
-    int come = 0;  ///< ranks
+    int come = 0;  ///< the number of ranks that have arrived
     std::vector<std::shared_ptr<Transport>> ends;
   };
 
@@ -87,10 +88,10 @@ class MeetingPlace {
   std::map<std::string, std::string> words_;
 };
 
-/// Puts a fault into the messages of a new connection.
+/// Injects a fault into the messages of a new connection.
 using Tamper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport> transport)>;
 
-/// The tests hold up no device but for good.
+/// No grace period is needed: these tests stall a device either permanently or not at all.
 constexpr std::chrono::milliseconds kPatience{0};
 
 class NcclSurvivors final : public recovery::Survivors {
@@ -143,7 +144,7 @@ class SurvivingRank {
         std::make_unique<recovery::Survival>(std::move(survivors), all, rank, size, options);
   }
 
-  /// Replaces x by the aggregate of all that are left.
+  /// Replaces x with the aggregate of the surviving ranks.
   void all_reduce(Bytes& x, const Rule& rule) {
     const Bytes given = x;
     survival_->settle([&](bool again) {

@@ -35,7 +35,7 @@ struct Side {
     device->clear(memory.get(), rules::decision_bytes(plan));
     decision = rules::decision_at(plan, memory.get());
   }
-  /// Waits for all work before.
+  /// Returns the decision, after waiting for all earlier work.
   std::vector<std::byte> decided(const Plan& plan) {
     std::vector<std::byte> bytes(rules::decision_bytes(plan));
     device->read(bytes.data(), memory.get(), bytes.size());
@@ -56,14 +56,14 @@ struct DeviceSide {
       : rows(c.rows, stream.get()),
         side(cuda::make_device(stream.get()), c.plan, {rows.x(), c.d, c.dtype}) {}
 
-  /// Combines on the device, as far from an aligned address as `out`, and replaces its values.
+  /// Combines on the device, with the same misalignment as `out`, and copies the result to `out`.
   void combine(const Plan& plan, Row& out) {
     const DeviceRow on_device(out, stream.get());
     side.device->combine(plan, side.decision, side.rows, on_device.data());
     on_device.download(out);
   }
 
-  /// Decides from a D of the host.
+  /// Decides from a D in host memory.
   void select(const Plan& plan, const std::vector<double>& D) {
     const auto memory = upload(D, stream.get());
     side.device->select(plan, {static_cast<const double*>(memory.get()), side.rows.dtype},
@@ -75,7 +75,8 @@ struct DeviceSide {
   Side side;
 };
 
-/// D by the device of a side, through norms and scales where the plan needs them; on the host.
+/// Computes D on a side's device, with norms and scales if the plan needs them. Returns a host
+/// copy.
 inline std::vector<double> distances(Side& side, const Plan& plan) {
   Device& device = *side.device;
   const std::int64_t tile = rules::grid(side.rows.columns, plan.ranks).tile;

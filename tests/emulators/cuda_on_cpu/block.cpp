@@ -11,11 +11,11 @@
 namespace cuda_on_cpu {
 namespace {
 
-// Where an array in shared memory that is read before it is written shows.
+// The fill byte for shared memory, which exposes reads of uninitialized values.
 constexpr int kGarbage = 0xcd;
 
-// The limits of every GPU since compute capability 8.0. Above 48 KiB of shared memory a kernel has
-// to ask first, which none of ours does.
+// The limits of every GPU since compute capability 8.0. A kernel must opt in to use more than 48
+// KiB of shared memory, and none of ours does.
 constexpr unsigned kMostThreads = 1024;
 constexpr std::size_t kMostShared = 48 << 10;
 
@@ -87,7 +87,7 @@ void end_copies() { current->copies(threadIdx.x).emplace_back(); }
 
 void make_copies(std::size_t behind) {
   LaneCopies& batches = current->copies(threadIdx.x);
-  // The batch that has not ended is none of those that are waited for.
+  // The open batch does not count as one of those to wait for.
   for (; batches.size() > behind + 1; batches.pop_front()) {
     for (const Copy& copy : batches.front()) {
       std::memcpy(copy.to, copy.from, copy.bytes - copy.zeros);

@@ -24,7 +24,7 @@ struct Copy {
   std::size_t zeros = 0;
 };
 
-/// Batches of a lane, in order; the last one has not ended.
+/// A lane's batches of copies, in order. The last one is still open.
 using LaneCopies = std::deque<std::vector<Copy>>;
 
 class Block {
@@ -63,7 +63,7 @@ inline std::string to_text(const std::source_location& place) {
   return std::string(place.file_name()) + ":" + std::to_string(place.line());
 }
 
-// Both are asked at every barrier of every lane: no text is made for them.
+// These two run at every barrier of every lane, so they avoid building strings.
 inline bool is_same(const std::source_location& a, const std::source_location& b) {
   return a.line() == b.line() &&
          (a.file_name() == b.file_name() || std::strcmp(a.file_name(), b.file_name()) == 0);
@@ -73,7 +73,7 @@ inline bool is_dropped(const std::source_location& place) {
   return dropped && dropped->second == place.line() && dropped->first == place.file_name();
 }
 
-/// As run_grid, in one of the two ways.
+/// The two implementations of run_grid().
 void run_fibers(const GridShape& shape, const std::function<void()>& lane);
 void run_os_threads(const GridShape& shape, const std::function<void()>& lane);
 

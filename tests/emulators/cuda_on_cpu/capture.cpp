@@ -20,7 +20,7 @@ namespace {
 
 struct Captures {
   std::mutex mutex;
-  std::map<CUstream_st*, Capture> all;  // by the stream that is captured
+  std::map<CUstream_st*, Capture> all;  // keyed by the captured stream
   std::map<cudaGraph_t, std::shared_ptr<CUgraph_st>> graphs;
 };
 

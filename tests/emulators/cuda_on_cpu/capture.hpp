@@ -19,7 +19,7 @@
 /// The captured work; a graph and everything that was made of it share it.
 struct CUgraph_st {
   std::vector<std::function<void()>> work;
-  std::vector<void*> memory;  ///< taken in it, and there for as long as it is
+  std::vector<void*> memory;  ///< allocated during the capture; lives as long as the graph
 };
 
 namespace cuda_on_cpu {
@@ -34,13 +34,12 @@ struct Capture {
 /// cudaSuccess if the calling thread may make an unsafe call now.
 cudaError_t check_unsafe();
 
-/// Adds to the capture of the stream, if there is one; then it says what became of that. The work
-/// is taken only then.
+/// Whether the stream is being captured. If so, capture() records work and returns the status.
 bool is_captured(CUstream_st* stream);
 cudaError_t capture(CUstream_st* stream, std::function<void()> work);
-/// The stream's capture is lost. Returns `error`.
+/// Invalidates the stream's capture. Returns `error`.
 cudaError_t spoil(CUstream_st* stream, cudaError_t error);
-/// Memory taken on a stream that is captured.
+/// Records memory that was allocated on a stream during its capture.
 void capture_memory(CUstream_st* stream, void* memory);
 
 }  // namespace cuda_on_cpu

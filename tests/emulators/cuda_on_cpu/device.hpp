@@ -19,7 +19,7 @@
 
 namespace cuda_on_cpu {
 
-/// A mistake that a real device answers by undefined behaviour or a hang.
+/// An error that causes undefined behaviour or a hang on a real device.
 class DeviceError : public std::runtime_error {
  public:
   using std::runtime_error::runtime_error;
@@ -29,7 +29,7 @@ struct GridShape {
   dim3 blocks;
   dim3 threads;
   std::size_t shared_bytes = 0;
-  bool cooperative = false;  ///< all blocks run at a time, however few others do
+  bool cooperative = false;  ///< all blocks run concurrently, regardless of Device::resident
   unsigned resident() const;
 };
 
@@ -47,16 +47,16 @@ struct Device {
   bool os_threads = kThreadSanitizer;
   std::uint64_t seed = 1;
   unsigned resident = 3;                ///< blocks that run at a time
-  std::chrono::seconds patience{60};    ///< with one block or spin loop
-  std::optional<Place> dropped = {};    ///< this barrier does nothing: a mutant
-  std::set<Place>* barriers = nullptr;  ///< collects the barriers that are met; fibers only
+  std::chrono::seconds patience{60};    ///< timeout for one block or spin loop
+  std::optional<Place> dropped = {};    ///< a barrier to skip, for mutation tests
+  std::set<Place>* barriers = nullptr;  ///< collects the barriers reached; fibers only
 };
 
-/// Set while no grid runs.
+/// The emulator's settings. Change them only while no grid runs.
 Device& device();
 
 /// Calls lane() once for each lane of the grid and returns when all have returned.
-/// @throws DeviceError if lanes wait for others that never come, or a launch limit is broken
+/// @throws DeviceError if lanes deadlock or a launch limit is exceeded
 void run_grid(const GridShape& shape, const std::function<void()>& lane);
 
 }  // namespace cuda_on_cpu

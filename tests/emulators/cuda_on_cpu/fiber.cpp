@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: MIT
-// A new stack is entered by setcontext(). From then on the compiler's own setjmp and longjmp
-// switch: swapcontext() makes two system calls for each switch, and both it and the C library's
-// longjmp have ASan clear the marks of a whole stack, which takes longer than what lanes do between
-// two barriers.
+// A new stack is entered with setcontext(). Later switches use the compiler's builtin setjmp and
+// longjmp. swapcontext() makes two system calls per switch, and both it and the C library's longjmp
+// make ASan unpoison a whole stack, which takes longer than a lane's work between two barriers.
 
 #include "cuda_on_cpu/fiber.hpp"
 
@@ -24,7 +23,7 @@ namespace {
 
 thread_local Fiber* entering = nullptr;
 
-/// Does not return, but must not say so: ASan would first clear the marks of the whole stack.
+/// Never returns, but must not be [[noreturn]], or ASan would first unpoison the whole stack.
 /// __builtin_longjmp and its __builtin_setjmp must be in different functions.
 [[gnu::noipa, gnu::no_sanitize_address, gnu::no_sanitize_thread]] void go_to(Fiber::Place& place) {
   __builtin_longjmp(place.data(), 1);
@@ -73,7 +72,7 @@ void Fiber::start(const std::function<void()>* body) {
   done_ = false;
 }
 
-// Never returns: marks that ASan gave its variables would stay on the caller's stack.
+// Never returns, so it is not instrumented: ASan's poisoning would stay on the caller's stack.
 [[gnu::noinline, gnu::no_sanitize_address, gnu::no_sanitize_thread]] void Fiber::enter() {
   entering = this;
   ucontext_t first;
@@ -87,7 +86,7 @@ void Fiber::start(const std::function<void()>* body) {
 
 void Fiber::run() {
   finish_switch(nullptr, &caller_stack_, &caller_bytes_);
-  while (true) {  // from start() to start()
+  while (true) {  // one iteration per start()
     try {
       (*body_)();
     } catch (...) {
@@ -133,7 +132,7 @@ Fiber& FiberPool::at(std::size_t i) {
 void FiberPool::clear() {
   fibers_.clear();
   for (std::byte* memory : stacks_) {
-    clear_marks(memory, kGrowth * stack_bytes_);  // others may get these addresses
+    clear_marks(memory, kGrowth * stack_bytes_);  // these addresses may be reused
     munmap(memory, kGrowth * stack_bytes_);
   }
   stacks_.clear();

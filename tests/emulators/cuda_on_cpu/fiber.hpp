@@ -16,7 +16,7 @@ namespace cuda_on_cpu {
 class Fiber {
  public:
   static constexpr std::size_t kStackBytes = 128 << 10;  ///< enough for a kernel
-  /// Where a stack goes on: the registers that __builtin_setjmp() keeps.
+  /// The point where a stack resumes: the registers that __builtin_setjmp() saves.
   using Place = std::array<void*, 5>;
 
   Fiber(std::byte* stack, std::size_t stack_bytes) : stack_(stack), stack_bytes_(stack_bytes) {}
@@ -24,8 +24,8 @@ class Fiber {
   Fiber(const Fiber&) = delete;
   Fiber& operator=(const Fiber&) = delete;
 
-  /// The next resume() calls body(), which must live until done(). For a fiber that is done, or
-  /// new.
+  /// Makes the next resume() call body(), which must live until done(). The fiber must be new or
+  /// done.
   void start(const std::function<void()>* body);
   /// Runs until suspend() or the end. @throws what body() threw
   void resume();
@@ -45,15 +45,15 @@ class Fiber {
   std::exception_ptr thrown_;
   Place here_ = {};
   Place caller_ = {};
-  void* fake_stack_ = nullptr;  // ASan's, of the fiber and of its caller
+  void* fake_stack_ = nullptr;  // ASan state of the fiber and its caller
   void* caller_fake_stack_ = nullptr;
   const void* caller_stack_ = nullptr;
   std::size_t caller_bytes_ = 0;
-  void* history_ = nullptr;  // TSan's, of the fiber and of its caller
+  void* history_ = nullptr;  // TSan state of the fiber and its caller
   void* caller_history_ = nullptr;
 };
 
-/// Fibers with their stacks, for one thread. Only what is touched of a stack costs memory.
+/// Fibers and their stacks, for one thread. Only the stack pages that are touched use memory.
 class FiberPool {
  public:
   explicit FiberPool(std::size_t stack_bytes = Fiber::kStackBytes) : stack_bytes_(stack_bytes) {}
@@ -61,9 +61,9 @@ class FiberPool {
   FiberPool(const FiberPool&) = delete;
   FiberPool& operator=(const FiberPool&) = delete;
 
-  /// Fiber `i`; there are more from then on, if need be.
+  /// Returns fiber `i`, growing the pool if necessary.
   Fiber& at(std::size_t i);
-  /// Forgets all fibers, also those that are suspended.
+  /// Discards all fibers, including suspended ones.
   void clear();
 
  private:

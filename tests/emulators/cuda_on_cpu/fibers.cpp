@@ -22,7 +22,7 @@ struct FiberLane {
   Fiber* fiber = nullptr;
 };
 
-/// The lanes that can go on.
+/// The runnable lanes.
 class Ready {
  public:
   void add(FiberLane* lane) { lanes_.push_back(lane); }
@@ -40,7 +40,7 @@ class Ready {
   std::minstd_rand random_{static_cast<unsigned>(device().seed)};
 };
 
-/// Lanes on their way to a barrier or a shuffle.
+/// The lanes that are waiting at a barrier or a shuffle.
 struct Meeting {
   unsigned size = 0;
   std::vector<FiberLane*> waiting = {};
@@ -63,7 +63,7 @@ class FiberBlock final : public Block {
     }
   }
 
-  /// Runs a lane until it waits or ends. True at the end of the block.
+  /// Runs a lane until it waits or finishes. Returns true when the whole block has finished.
   bool go_on(FiberLane* lane) {
     enter(lane->index);
     running_ = lane;
@@ -81,7 +81,7 @@ class FiberBlock final : public Block {
                std::source_location here) override {
     FiberLane* const lane = running_;
     Warp& warp = warps_[lane->index / kWarp];
-    // Two sets of slots: nobody is two shuffles ahead of anybody.
+    // Two sets of slots suffice, because no lane gets two shuffles ahead of another.
     auto& slots = warp.slots[lane->shuffles++ % 2];
     std::memcpy(&slots[lane->index % kWarp], value, bytes);
     meet(warp.meeting, here);
@@ -140,7 +140,7 @@ class FiberBlock final : public Block {
   bool backed_off_ = false;
 };
 
-/// Whether lanes have done nothing but back off for too long.
+/// Detects when lanes have only been spinning for too long.
 class Patience {
  public:
   bool is_over(bool backed_off) {
@@ -149,7 +149,7 @@ class Patience {
       return false;
     }
     if (spins_++ == 0) since_ = Clock::now();
-    // They wait for another grid's work, and that may need this processor.
+    // The lanes are waiting for another grid, which may need this CPU.
     if (spins_ % 64 == 0) std::this_thread::sleep_for(std::chrono::microseconds(50));
     return spins_ % 4096 == 0 && Clock::now() - since_ > device().patience;
   }
@@ -201,7 +201,7 @@ void run_fibers(const GridShape& shape, const std::function<void()>& lane) {
   try {
     run_lanes(shape, lane, pool);
   } catch (...) {
-    pool.clear();  // some lanes are suspended for good
+    pool.clear();  // some lanes will never be resumed
     throw;
   }
 }

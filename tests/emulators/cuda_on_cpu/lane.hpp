@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <source_location>
 
-// Set for the lane that runs. Plain variables, so that kernels name them as CUDA does.
+// Set for the running lane. They are plain variables, so that kernels use them as in CUDA.
 inline constinit thread_local uint3 threadIdx{};
 inline constinit thread_local uint3 blockIdx{};
 inline constinit thread_local dim3 blockDim{};
@@ -16,7 +16,7 @@ inline constinit thread_local dim3 gridDim{};
 
 namespace cuda_on_cpu {
 
-/// __syncthreads(). Lanes of a block must meet at the same place in the source.
+/// __syncthreads(). All lanes of a block must call it from the same source location.
 void block_barrier(std::source_location here);
 
 /// Exchanges values among the lanes of a warp. It orders no memory, as on a GPU: TSan sees none.
@@ -24,17 +24,18 @@ void shuffle_xor(unsigned mask, int lane_mask, const void* value, void* result, 
                  std::source_location here);
 
 /// Enqueues a copy into shared memory; the last `zeros` bytes become 0.
-/// @throws DeviceError unless both are aligned to `bytes`, of 4, 8 and 16
+/// @throws DeviceError unless `bytes` is 4, 8 or 16 and both pointers are aligned to it
 void copy_later(void* to, const void* from, std::size_t bytes, std::size_t zeros,
                 std::source_location here);
 
-/// Ends a batch: all that the lane has enqueued since the last call; it may be empty.
+/// Commits the copies that the lane has enqueued since the last call as a batch, which may be
+/// empty.
 void end_copies();
 
-/// Makes the lane's copies but those of its last `behind` batches.
+/// Performs the lane's copies, except those of its last `behind` batches.
 void make_copies(std::size_t behind);
 
-/// Lets others run. In every spin loop: a fiber that spins without it would hang the block.
+/// Yields to other lanes. Every spin loop must call it, or its fiber would hang the block.
 void back_off();
 
 /// The block's dynamic shared memory: garbage at the start of a block.

@@ -20,7 +20,7 @@ namespace {
 using cuda_on_cpu::Clique;
 using cuda_on_cpu::refuse;
 
-/// Ids that were given out and not yet used up, and the ranks that came with them.
+/// IDs that have been issued but not fully used, and the ranks that have joined with them.
 struct Ids {
   std::mutex mutex;
   unsigned long given = 0;
@@ -32,7 +32,7 @@ Ids& ids() {
   return the_ids;
 }
 
-/// Where aborts hang.
+/// Blocks aborts while hang_aborts() is in effect.
 class Hang {
  public:
   void set(bool hangs) {
@@ -52,7 +52,7 @@ class Hang {
 };
 
 Hang& hang() {
-  static auto& the_hang = *new Hang;  // as ids()
+  static auto& the_hang = *new Hang;  // never destroyed, like ids()
   return the_hang;
 }
 

@@ -24,9 +24,10 @@
 namespace cuda_on_cpu {
 
 struct NcclWorld {
-  std::uint64_t seed = 1;                        ///< of delays, polls, and the order of arrival
+  std::uint64_t seed = 1;                        ///< seeds delays, polls and the order of arrival
   std::chrono::microseconds longest_delay{100};  ///< before a group starts, and before a copy
-  /// An abort becomes ncclRemoteError at the other ranks. Without, they wait: NCCL does either.
+  /// Whether peers see an abort as ncclRemoteError. Otherwise they keep waiting. NCCL may do
+  /// either.
   bool tells_peers = false;
   int fails_at_launch = 0;  ///< the k-th group from now, over all ranks, fails to launch; 0: none
   /// Once so many communicators exist over all ranks, new ones fail; 0: no limit. The error of a
@@ -34,14 +35,14 @@ struct NcclWorld {
   int most_communicators = 0;
 };
 
-/// Set while there is no communicator.
+/// The emulator's settings. Change them only while no communicator exists.
 NcclWorld& nccl_world();
 
-/// From now on an abort hangs before it ends anything, as it may while another kernel holds the
-/// device; false lets go those that do. Any thread.
+/// With true, aborts hang before doing anything, as they may while another kernel occupies the
+/// device. With false, hanging aborts are released. It may be called from any thread.
 void hang_aborts(bool hang);
 
-/// Leaves the world as it should be.
+/// Restores the default settings on scope exit.
 struct WorldScope {
   WorldScope() = default;
   ~WorldScope() {

@@ -48,7 +48,7 @@ void add_up(const std::vector<std::byte>& x, std::size_t count, void* to) {
   }
 }
 
-/// @param scatters  `from` has a row of `count` elements for each rank, and not one for all
+/// @param scatters  `from` has one row of `count` elements per rank, instead of a single row
 ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, ncclDataType_t type,
                  ncclComm_t comm, cudaStream_t stream) {
   const std::optional<DType> dtype = dtype_of(type);

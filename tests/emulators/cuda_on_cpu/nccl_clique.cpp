@@ -159,7 +159,7 @@ std::uint64_t Clique::draw_locked(int rank, std::uint64_t limit) {  // SplitMix6
   return (z ^ (z >> 31)) % limit;
 }
 
-/// Now and then, so that a group of many messages does not take long.
+/// Pauses only occasionally, so that a group with many messages stays fast.
 void Clique::pause(std::unique_lock<std::mutex>& lock, int rank) {
   const auto longest = static_cast<std::uint64_t>(nccl_world().longest_delay.count());
   if (longest == 0 || draw_locked(rank, 4) != 0) return;

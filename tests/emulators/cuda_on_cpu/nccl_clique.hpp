@@ -32,14 +32,14 @@ class Clique {
 
   int size() const { return size_; }
 
-  /// False if the rank is taken.
+  /// Returns false if the rank has already joined.
   bool join(int rank, int device);
   bool complete();
   void wait_complete();
 
-  /// The rank has a group with these messages: its half of the connections.
+  /// Establishes the rank's half of the connections that these messages need.
   void meet(int rank, const std::vector<Message>& messages);
-  /// Whether the peers of all messages have met the rank in theirs.
+  /// Whether the peers of all these messages have established their halves too.
   bool connected(int rank, const std::vector<Message>& messages);
   void wait_connected(int rank, const std::vector<Message>& messages);
 
@@ -52,13 +52,14 @@ class Clique {
   /// @throws std::runtime_error if sizes disagree
   void move(int rank, const std::vector<Message>& messages);
 
-  /// Ends what the rank moves, now and later. Returns when no buffer of its is touched any more.
+  /// Cancels the rank's current and future transfers. Returns once its buffers are no longer
+  /// accessed.
   void abort(int rank);
   ncclResult_t error(int rank);
   void fail(int rank, ncclResult_t error);
 
-  /// The part of this clique that ranks with the same color make, ordered by key and rank; the
-  /// rank's k-th call meets the k-th calls of the others. Null until all have called.
+  /// The sub-clique of the ranks with the same color, ordered by key and rank. A rank's k-th split
+  /// is matched with the k-th split of the others. The clique is null until all ranks have called.
   struct Part {
     std::shared_ptr<Clique> clique;
     int rank = 0;
@@ -68,7 +69,7 @@ class Clique {
   void wait_split(std::size_t round);
   Part part(std::size_t round, int rank);
 
-  /// Below `limit`, drawn from the seed for one rank: the same in every run.
+  /// Returns a random number below `limit`. It is reproducible from the seed, for each rank.
   std::uint64_t draw(int rank, std::uint64_t limit);
 
  private:
@@ -83,11 +84,11 @@ class Clique {
     int device = 0;
     bool aborted = false;
     bool closed = false;
-    int moving = 0;  // groups under way
+    int moving = 0;  // groups in flight
     ncclResult_t error = ncclSuccess;
     std::uint64_t random = 0;
     std::size_t splits = 0;
-    std::set<int> sends_to, takes_from;  // peers met
+    std::set<int> sends_to, takes_from;  // connected peers
   };
 
   std::uint64_t draw_locked(int rank, std::uint64_t limit);

@@ -95,7 +95,7 @@ ncclResult_t ncclComm::enqueue(const cuda_on_cpu::Group& group) {
     return ncclSystemError;
   }
   outstanding->add();
-  // Counted down even if the stream has failed and skips it.
+  // The count is decremented even if the stream has failed and skips the work.
   const std::shared_ptr<void> counted(nullptr, [on = outstanding](void*) { on->remove(); });
   const cudaError_t error =
       cuda_on_cpu::enqueue(group.stream, [ranks = clique, own = rank, group, counted] {

@@ -55,7 +55,7 @@ struct Group {
   std::function<void()> after = nullptr;
 };
 
-/// Says on stderr why a call is refused.
+/// Prints to stderr why a call is rejected.
 ncclResult_t refuse(ncclResult_t result, const char* why);
 
 }  // namespace cuda_on_cpu
@@ -67,13 +67,13 @@ struct ncclComm {
   ncclComm(const ncclComm&) = delete;
   ncclComm& operator=(const ncclComm&) = delete;
 
-  /// ncclSuccess if a new operation may begin; else says why not, loudly.
+  /// Returns ncclSuccess if a new operation may begin. Otherwise it prints the reason.
   ncclResult_t ready(const char* call);
-  /// One look at what is under way; it goes on only here unless the communicator blocks.
+  /// Polls the operation in progress. A non-blocking communicator makes progress only here.
   ncclResult_t poll();
   ncclResult_t launch(cuda_on_cpu::Group group);
   ncclResult_t split(int color, int key, ncclComm** part, bool part_waits);
-  /// Another operation with all ranks, which has ended once done() says so.
+  /// Starts another kind of collective operation, which is complete once done() returns true.
   ncclResult_t begin_other(std::function<bool()> done);
   ncclResult_t finalize();
   void say(std::string message) { last_error = std::move(message); }
@@ -100,9 +100,9 @@ struct ncclComm {
   bool joined_ = false;
   std::optional<cuda_on_cpu::Group> launching_;
   std::optional<Split> splitting_;
-  std::function<bool()> other_done_;  // null: none is under way
+  std::function<bool()> other_done_;  // null: none is in progress
   bool finalizing_ = false;
   bool finalized_ = false;
-  std::uint64_t polls_ = 0;  // before what is under way may end
+  std::uint64_t polls_ = 0;  // polls left before the operation may complete
   std::optional<cudaStream_t> stream_;
 };

@@ -14,7 +14,7 @@
 
 namespace cuda_on_cpu {
 
-/// A posted message. The clique's mutex guards it, but for the bytes while it is `busy`.
+/// A posted message. The clique's mutex guards it, except for the bytes while it is `busy`.
 struct Clique::Place {
   Message message;
   bool busy = false;  // being copied
@@ -73,7 +73,7 @@ void Clique::withdraw(int rank, std::vector<Place>& places) {
   }
 }
 
-/// One of the receives whose send is there and which are next in their lane, by chance.
+/// Picks a random receive that is first in its lane and whose matching send has been posted.
 Clique::Place* Clique::find_arrival(int rank, std::vector<Place>& places) {
   const std::size_t count = places.size();
   const std::size_t first = draw_locked(rank, count);

@@ -26,14 +26,14 @@ struct Block {
 
 /// The windows that the ranks of a communicator have registered together.
 struct Round {
-  std::vector<std::shared_ptr<Block>> blocks;  // by rank; null: it has not come
+  std::vector<std::shared_ptr<Block>> blocks;  // by rank; null: not registered yet
   int here = 0;
 };
 
 struct Windows {
   std::mutex mutex;
   std::map<void*, std::shared_ptr<Block>> allocated;
-  /// By communicator. Null: all ranks have come.
+  /// The rounds of each communicator. A round is null once all ranks have registered.
   std::map<std::weak_ptr<Clique>, std::deque<std::shared_ptr<Round>>, std::owner_less<>> rounds;
 };
 
@@ -49,7 +49,8 @@ std::atomic<int> open_count{0};
 struct ncclWindow_vidmem {
   std::shared_ptr<Round> round;
   int device = 0;
-  std::vector<std::byte> nowhere;  // what an isolated rank reaches in place of its peers
+  // The memory that an isolated rank accesses instead of its peers'.
+  std::vector<std::byte> nowhere;
 };
 
 cuda_on_cpu::NcclWindows& cuda_on_cpu::nccl_windows() {
@@ -87,7 +88,7 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* memory, std::size_t b
     return refuse(ncclInvalidArgument, "the emulator has only default windows of ncclMemAlloc");
   }
   if (cuda_on_cpu::nccl_windows().refuses == comm->rank) return ncclUnhandledCudaError;
-  // The rank's k-th window goes with the k-th ones of the others.
+  // The rank's k-th window is matched with the k-th window of every other rank.
   auto& rounds = windows().rounds[comm->clique];
   const auto rank = static_cast<std::size_t>(comm->rank);
   std::size_t k = 0;
@@ -98,7 +99,7 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* memory, std::size_t b
   }
   const std::shared_ptr<Round> round = rounds[k];
   round->blocks[rank] = block->second;
-  if (++round->here == comm->clique->size()) rounds[k] = nullptr;  // from now on windows keep it
+  if (++round->here == comm->clique->size()) rounds[k] = nullptr;  // the windows now own the round
   const std::size_t lost = cuda_on_cpu::nccl_windows().isolated == comm->rank ? bytes : 0;
   return comm->begin_other([=, device = comm->device, size = comm->clique->size()] {
     const std::lock_guard also_lock(windows().mutex);
@@ -119,7 +120,7 @@ ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t window) {
   return ncclSuccess;
 }
 
-/// Null where the peer's memory is out of reach. It came with NCCL 2.29.
+/// Yields null if the peer's memory is inaccessible. This function was added in NCCL 2.29.
 extern "C" ncclResult_t ncclGetPeerDevicePointer(ncclWindow_t window, std::size_t offset, int peer,
                                                  void** pointer) {
   const std::lock_guard lock(windows().mutex);

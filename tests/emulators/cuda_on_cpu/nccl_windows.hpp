@@ -10,12 +10,13 @@
 namespace cuda_on_cpu {
 
 struct NcclWindows {
-  bool symmetric = true;  ///< false: there is no window, and no error, as between some devices
-  int refuses = -1;       ///< the rank whose memory cannot be registered
-  int isolated = -1;      ///< the rank whose pointers to its peers' windows do not reach them
+  /// false: registration succeeds without a window, as between some devices.
+  bool symmetric = true;
+  int refuses = -1;   ///< the rank whose memory cannot be registered
+  int isolated = -1;  ///< the rank whose pointers to its peers' windows do not reach them
 };
 
-/// Set while nothing registers.
+/// The window settings. Change them only while no registration is in progress.
 NcclWindows& nccl_windows();
 
 /// Open windows of all ranks.

@@ -44,8 +44,8 @@ class KeptThread {
   }};
 };
 
-/// Runs body(0) to body(count - 1) side by side, on threads that the caller's thread keeps: TSan
-/// takes long to start one. They order nothing that the caller does not: each thread has its own.
+/// Runs body(0) to body(count - 1) concurrently. The threads are reused, because TSan starts them
+/// slowly. Each calling thread has its own set, so reuse adds no ordering between callers.
 void run_side_by_side(unsigned count, const std::function<void(unsigned)>& body) {
   thread_local std::deque<KeptThread> threads;
   while (threads.size() < count) threads.emplace_back();
@@ -92,7 +92,7 @@ class ThreadBlock final : public Block {
                std::source_location here) override {
     Warp& warp = warps_[threadIdx.x / kWarp];
     const unsigned lane = threadIdx.x % kWarp;
-    // Two sets of slots: nobody is two shuffles ahead of anybody.
+    // Two sets of slots suffice, because no lane gets two shuffles ahead of another.
     const unsigned turn = warp.turns[lane]++;
     std::uint64_t word = 0;
     std::memcpy(&word, value, bytes);

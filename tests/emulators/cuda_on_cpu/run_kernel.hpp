@@ -17,8 +17,8 @@ void run_kernel(const cuda_on_cpu::GridShape& shape, void (*kernel)(Parameters..
   cuda_on_cpu::run_grid(shape, [&] { kernel(arguments...); });
 }
 
-/// Calls f() with lanes as threads of the operating system, and with lanes as fibers in several
-/// orders; under TSan only the first.
+/// Calls f() with lanes as OS threads, then with lanes as fibers in several orders. Under TSan it
+/// uses only OS threads.
 inline void each_way(const std::function<void()>& f) {
   cuda_on_cpu::Device& device = cuda_on_cpu::device();
   const cuda_on_cpu::Device before = device;

@@ -19,8 +19,8 @@ struct CUevent_st {
     std::condition_variable reached;
     std::size_t recorded = 0;
     std::size_t done = 0;
-    bool captured = false;  ///< where it was last recorded, a stream was captured
-    std::chrono::steady_clock::time_point when;  ///< it was last reached
+    bool captured = false;                       ///< it was last recorded on a stream under capture
+    std::chrono::steady_clock::time_point when;  ///< when it last completed
   };
   std::shared_ptr<State> state = std::make_shared<State>();
   const int device = cuda_on_cpu::current_device();
@@ -47,11 +47,11 @@ Streams& streams() {
 }
 
 CUstream_st& stream_of(cudaStream_t stream) {
-  static auto& default_stream = *new CUstream_st;  // never destroyed, as streams()
+  static auto& default_stream = *new CUstream_st;  // never destroyed, like streams()
   return stream == nullptr ? default_stream : *stream;
 }
 
-/// The default stream is every device's.
+/// The default stream belongs to every device.
 bool is_of(cudaStream_t stream, int device) {
   return stream == nullptr || stream->device == device;
 }
@@ -63,7 +63,7 @@ cudaError_t enqueue_cleanup(cudaStream_t stream, std::function<void()> work) {
   return answer(stream_of(stream).enqueue(std::move(work), true));
 }
 
-/// Whether the runtime answers at all how far a stream is.
+/// Checks whether the stream's progress may be queried now.
 cudaError_t check_question(cudaStream_t stream) {
   if (is_captured(stream)) {
     return answer(cuda_on_cpu::spoil(stream, cudaErrorStreamCaptureUnsupported));
@@ -104,7 +104,7 @@ cudaError_t enqueue(cudaStream_t stream, std::function<void()> work) {
 cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cudaStream_t stream) {
   constexpr unsigned kMostBlocks = 0x7fffffff;
   constexpr unsigned kMostThreads = 1024;
-  constexpr std::size_t kMostShared = 48 << 10;  // without asking for more
+  constexpr std::size_t kMostShared = 48 << 10;  // the limit without an opt-in
   if (shape.blocks.x == 0 || shape.blocks.x > kMostBlocks || shape.threads.x == 0 ||
       shape.threads.x > kMostThreads || shape.shared_bytes > kMostShared) {
     return answer(cudaErrorInvalidConfiguration);
@@ -224,7 +224,8 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   {
     const std::lock_guard lock(state->mutex);
     state->captured = is_captured(stream);
-    if (state->captured) return cudaSuccess;  // who waits for it comes after it: one stream
+    // A capture has one stream, so waiters are already ordered.
+    if (state->captured) return cudaSuccess;
     number = ++state->recorded;
   }
   return enqueue_cleanup(stream, [state, number] {

@@ -16,7 +16,7 @@ namespace cuda_on_cpu {
 struct Machine {
   int devices = 1;
   bool peers_reach = true;        ///< devices can reach each other's memory
-  std::size_t largest_block = 0;  ///< that cudaMalloc() gives; 0: any
+  std::size_t largest_block = 0;  ///< the limit for cudaMalloc(); 0: none
   /// Each holds one block of a cooperative launch. With 0, devices report one and any grid fits.
   int multiprocessors = 0;
   /// If it is not negative, an IPC handle opens, but only its first so many bytes (a multiple of
@@ -25,11 +25,10 @@ struct Machine {
 };
 Machine& machine();
 
-/// The calling thread's next so many questions how far an event is fail, as all do once a kernel
-/// has.
+/// Makes the calling thread's next `count` event queries fail, as all do after a kernel has failed.
 void fail_event_queries(int count);
 
-/// Bytes of all copies between two places on a device so far.
+/// The total bytes of all device-to-device copies so far.
 std::size_t copied_on_device();
 
 /// The number of cooperative launches so far in the default memory synchronization domain.
@@ -38,7 +37,7 @@ std::size_t cooperative_launches_in_default_domain();
 /// Whether the stream has been created and not destroyed.
 bool stream_exists(cudaStream_t stream);
 
-/// Passes on the result of a runtime call: an error stays as the thread's last one.
+/// Returns `error`, and records it as the thread's last error if it is one.
 cudaError_t answer(cudaError_t error);
 
 /// Does `work` on the stream, after all that was enqueued before, or captures it. Its exception
@@ -51,7 +50,7 @@ cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cud
 /// The calling thread's current device.
 int current_device();
 
-// Memory of a device, which is the host's. Only what came from a pool is closed to other devices.
+// Device memory is host memory. Only pool allocations are inaccessible to other devices.
 
 /// @param is_shared  other processes may map it
 cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared = false);

@@ -28,7 +28,7 @@ int multiprocessors() { return std::max(1, machine().multiprocessors); }
 namespace cuda_on_cpu {
 
 Machine& machine() {
-  // For programs that are no tests.
+  // Programs other than the tests set the number of devices through the environment.
   static const char* const devices = std::getenv("CUDA_ON_CPU_DEVICES");
   static auto& the_machine =  // never destroyed: an abort may end after main
       *new Machine{.devices = devices == nullptr ? 1 : std::atoi(devices)};

@@ -31,15 +31,16 @@ using cuda_on_cpu::machine;
 namespace {
 
 constexpr std::align_val_t kAlignment{256};
-/// Bytes behind each block. As elements of any type they are NaN, so a kernel that uses what it
-/// reads there computes NaN; a write there is found when the block is freed. ASan has its own.
+/// The guard bytes after each block. They are NaN in every element type, so a kernel that reads
+/// them computes NaN. A write to them is detected when the block is freed. ASan has its own red
+/// zones.
 #if defined(__SANITIZE_ADDRESS__)
 constexpr std::size_t kGuard = 0;
 #else
 constexpr std::size_t kGuard = 64;
 #endif
-/// Two bytes are 0xfff1. That is NaN in all types, and as a float64 a signalling one, whose bits
-/// change even where something is only added to it.
+/// Each pair of bytes is 0xfff1. That is NaN in all types, and a signalling NaN in float64, whose
+/// bits change even if a kernel only adds to it.
 std::byte guard_at(const std::byte* at) {
   return std::byte{reinterpret_cast<std::uintptr_t>(at) % 2 == 0 ? std::uint8_t{0xf1}
                                                                  : std::uint8_t{0xff}};
@@ -47,8 +48,8 @@ std::byte guard_at(const std::byte* at) {
 
 struct Block {
   std::size_t bytes;
-  cudaMemPool_t pool;  ///< null: it came from none
-  int file = -1;       ///< which other processes may map; -1: none
+  cudaMemPool_t pool;  ///< null: not from a pool
+  int file = -1;       ///< the file that other processes may map; -1: none
 };
 
 /// The content of a handle for other processes.
@@ -62,7 +63,7 @@ constexpr std::size_t kLeastShared = std::size_t{2} << 20;
 struct Ledger {
   std::mutex mutex;
   std::map<const std::byte*, Block> blocks;
-  std::map<void*, std::size_t> opened;  ///< bytes of other processes' blocks
+  std::map<void*, std::size_t> opened;  ///< the sizes of blocks opened from other processes
 };
 
 Ledger& ledger() {
@@ -70,7 +71,7 @@ Ledger& ledger() {
   return the_ledger;
 }
 
-/// Memory that other processes may map; null: there is none left.
+/// Allocates memory that other processes may map. Returns null on failure.
 std::byte* map_file(std::size_t bytes, int& file) {
   file = memfd_create("device memory", MFD_CLOEXEC);
   if (file < 0) return nullptr;
@@ -173,7 +174,7 @@ cudaError_t cudaIpcOpenMemHandle(void** memory, cudaIpcMemHandle_t handle, unsig
   if (flags != cudaIpcMemLazyEnablePeerAccess) return answer(cudaErrorInvalidValue);
   Shared shared{};
   std::memcpy(&shared, &handle, sizeof shared);
-  if (shared.process == getpid()) return answer(cudaErrorInvalidValue);  // as CUDA has it
+  if (shared.process == getpid()) return answer(cudaErrorInvalidValue);  // as in CUDA
   const std::string path =
       "/proc/" + std::to_string(shared.process) + "/fd/" + std::to_string(shared.file);
   const int file = open(path.c_str(), O_RDWR | O_CLOEXEC);

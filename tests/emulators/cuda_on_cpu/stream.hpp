@@ -31,7 +31,7 @@ struct CUstream_st {
     changed_.notify_all();
   }
 
-  /// `cleanup`: done even after a failure, so that nobody waits for ever.
+  /// Work with `cleanup` set runs even after a failure, so that no waiter hangs.
   cudaError_t enqueue(std::function<void()> work, bool cleanup) {
     const std::lock_guard lock(mutex_);
     if (error_ != cudaSuccess && !cleanup) return error_;
@@ -87,8 +87,8 @@ struct CUstream_st {
   std::mutex mutex_;
   std::condition_variable changed_;
   std::deque<Task> queue_;
-  std::size_t pending_ = 0;  // queued or under way
+  std::size_t pending_ = 0;  // queued or running
   bool ending_ = false;
   cudaError_t error_ = cudaSuccess;
-  std::jthread worker_;  // last: it ends before the rest goes
+  std::jthread worker_;  // declared last, so it is joined before the other members are destroyed
 };

@@ -21,8 +21,8 @@ namespace {
 
 using namespace ptx_on_cpu;
 
-/// PTX_COUNTS in the environment is a file that gets a line for each launch: the instructions of
-/// its warps, and the kernel.
+/// If PTX_COUNTS is set, it names a file that gets one line per launch: the number of warp
+/// instructions, and the kernel.
 void write_count(const Launch& launch, const RunningGrid& grid) {
   const char* const file = std::getenv("PTX_COUNTS");
   if (file == nullptr) return;
@@ -62,7 +62,7 @@ void __cudaRegisterFunction(void**, const char* function, char*, const char* ker
                             uint3*, dim3*, dim3*, int*) {
   name_kernel(function, kernel);
 }
-// Of launches in angle brackets, which byzccl has none of.
+// Needed only for <<<...>>> launches, which byzccl does not use.
 cudaError_t __cudaPopCallConfiguration(dim3*, dim3*, std::size_t*, void*) {
   return tell(cudaErrorNotSupported);
 }
@@ -110,7 +110,7 @@ cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* attributes, const void* fu
 }
 
 cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void* data) {
-  // On a thread of its own: it may wait for the host.
+  // The function runs on its own thread, because it may wait for the host.
   stream_of(stream).enqueue_turns([=, call = std::shared_future<void>()]() mutable {
     if (!call.valid()) call = std::async(std::launch::async, function, data);
     return call.wait_for(std::chrono::milliseconds(1)) == std::future_status::ready;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The library on a GPU, without torch: where there is none, the error that says so.
+// Uses the library on a GPU without torch. If there is no GPU, it expects an error that says so.
 
 #include <cuda_runtime_api.h>
 #include <byzccl/cuda.hpp>

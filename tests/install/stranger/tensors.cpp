@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The library over torch: a group of one rank. Its header comes first, as it must stand alone.
+// Uses the library with torch in a single-rank group. Its header is first: it must be
+// self-contained.
 
 #include <byzccl_torch.hpp>
 

@@ -48,7 +48,7 @@ def test_a_reader_that_has_seen_enough_gets_no_traceback():
 
 
 def by_itself(body) -> None:
-    """In a process of its own, which the threads of the doctor end with; no setting made."""
+    """Runs `body` with no settings in a new process, so that the doctor's threads end with it."""
 
     def rank(_):
         for name in doctor.ENVIRONMENT:
@@ -201,7 +201,7 @@ WITH = {
     "nccl_runtime": 22907,
     "cuda_unloadable": "",
 }
-# Built with CUDA, beside a torch for the CPU alone.
+# A CUDA build with a CPU-only torch.
 UNLOADABLE = {**WITHOUT, "cuda_unloadable": "libc10_cuda.so is missing"}
 
 

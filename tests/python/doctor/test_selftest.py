@@ -27,7 +27,7 @@ def printed(as_json: bool = False, file=None) -> tuple[int, str]:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    """Ranks are forked from here, and have it so, too."""
+    """The ranks are forked from this process, so they inherit these settings."""
     monkeypatch.setattr(selftest, "SIZES", (1, 300))
     monkeypatch.setattr(timing, "BYTES", (1000, 4000))
     for names in (("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")):
@@ -177,7 +177,7 @@ def test_without_rank_0_the_others_speak_for_themselves(monkeypatch):
 
 
 class Forked:
-    """In place of subprocess.Popen: Python and torch are there already."""
+    """Replaces subprocess.Popen with a fork, which avoids starting Python and importing torch."""
 
     def __init__(self, command: list[str], env: dict[str, str]) -> None:
         assert command[1:] == ["-m", "byzccl", "doctor", "--selftest"]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.attack: the list of attacks, adversaries with a memory, and ranks that lie in messages."""
+"""byzccl.attack: the list of attacks, stateful adversaries, and ranks that corrupt messages."""
 
 from datetime import timedelta
 
@@ -77,9 +77,10 @@ def test_a_rule_is_asked():
 
 
 def test_dissensus_stops_the_step_of_gossip():
-    """Mixing by the receiver's weights then leaves it where it was."""
+    """Mixing with the receiver's weights then leaves the receiver's vector unchanged."""
     rows = torch.randn(4, 9, dtype=torch.float64)
-    mixing = [0.1, 0.3, 0.2, 0.1, 0.2, 0.1]  # of 4 honest rows and 2 Byzantine neighbours
+    # The weights of 4 honest rows and 2 Byzantine neighbours.
+    mixing = [0.1, 0.3, 0.2, 0.1, 0.2, 0.1]
     who = {"n": 6, "f": 2, "rank": 4, "receiver": 1}
     for weights in (mixing, tuple(mixing), torch.tensor(mixing, dtype=torch.float64)):
         sent = craft(rows, "dissensus", weights=weights, **who)
@@ -113,7 +114,7 @@ def test_what_acts_otherwise_is_refused():
     run(1, body)
 
 
-# That all of it is so to the bit, for every kind of rule, is attack_transport_test's.
+# attack_transport_test checks the same bit for bit, for every kind of rule.
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("attack", ["equivocate", "tamper(scale=2)"])
 def test_a_lie_in_the_messages_goes_unnoticed(algorithm, attack):
@@ -131,7 +132,7 @@ def test_a_lie_in_the_messages_goes_unnoticed(algorithm, attack):
     right, flipped = [3.0] * N, [3.0 - 2 * (LIAR + 1) / N] * N
     if algorithm == "ring" and attack == "equivocate":
         assert results == [right if rank == LIAR else pytest.approx(flipped) for rank in range(N)]
-    elif attack == "equivocate":  # shards 4 and 1 are first and third from the liar on
+    elif attack == "equivocate":  # shards 4 and 1 are the first and third after the malicious rank
         wrong = [3.0, flipped[0], 3.0, 3.0, flipped[0]]
         assert results == [pytest.approx(wrong)] * N
     elif algorithm == "sharded":

@@ -12,7 +12,7 @@ ROUNDING = 1 + 1e-4
 
 
 def honest_and_bad(seed: int, f: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Honest vectors of an uneven cloud, and f colluders near to it or far away."""
+    """Returns an uneven cloud of honest vectors, and f colluders that are near it or far away."""
     draw = torch.Generator().manual_seed(seed)
     n, d = 4 * f + 3 + seed % 3, 1 + seed % 4
     honest = torch.randn(n - f, d, generator=draw) * torch.rand(d, generator=draw) * 3
@@ -24,7 +24,7 @@ def honest_and_bad(seed: int, f: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def farthest_kept(honest: torch.Tensor, x: torch.Tensor, rule: str) -> float:
-    """How far a vector with weight can lie from the nearest honest one."""
+    """Returns the largest distance from a vector with nonzero weight to the nearest honest one."""
     kept = byzccl.explain(x, rule).weights > 0
     return float(torch.cdist(x[kept], honest).min(1).values.max())
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The local operators: torch.ops.byzccl and their Python front."""
+"""The local operators: torch.ops.byzccl and their Python wrappers."""
 
 import json
 import math
@@ -17,7 +17,7 @@ CONFORMANCE = Path(__file__).resolve().parents[2] / "conformance"
 
 
 def known(rule: str) -> bool:
-    """A rule of the library, without steps before it."""
+    """Whether this is one of the library's rules, without pre-aggregation."""
     name = re.match(r"\s*([a-z_]+)", rule)
     return "+" not in re.sub(r"\(.*?\)", "", rule) and name is not None and name[1] in NAMES
 
@@ -164,7 +164,7 @@ def test_meta():
 
 
 def test_backward_raises():
-    def body(rank):  # in a process of its own: after a backward pass a process cannot fork ranks
+    def body(rank):  # runs in a child: after a backward pass a process cannot fork ranks
         x = torch.randn(5, 3, requires_grad=True)
         out = byzccl.aggregate(x, "median")
         assert out.requires_grad

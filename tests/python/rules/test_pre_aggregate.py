@@ -174,7 +174,7 @@ def test_mistakes_in_the_stack():
 
 
 def test_compiled_checked_and_without_a_gradient():
-    def body(rank):  # in a process of its own: after a backward pass a process cannot fork ranks
+    def body(rank):  # runs in a child: after a backward pass a process cannot fork ranks
         x = torch.randn(7, 5)
         operator = torch.ops.byzccl.pre_aggregate.default
         torch.library.opcheck(operator, (x, "arc+nnm(f=2)"))

@@ -71,7 +71,7 @@ class Net(torch.nn.Module):
 def make_ddp() -> DistributedDataParallel:
     torch.manual_seed(3)
     net = Net().to(memory_format=torch.channels_last)
-    # Small buckets: several, which DDP arranges anew after the first step.
+    # Use several small buckets, which DDP rebuilds after the first step.
     return DistributedDataParallel(net, bucket_cap_mb=0.001)
 
 

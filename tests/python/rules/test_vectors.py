@@ -28,7 +28,7 @@ def floats(state: dict) -> dict:
 
 
 class OverDlpack:
-    """An array of a library that torch has never heard of."""
+    """An array from a library that torch does not know."""
 
     def __init__(self, data: torch.Tensor) -> None:
         self.data = data
@@ -82,10 +82,10 @@ def flat(state: dict, dtype: torch.dtype = torch.float32) -> torch.Tensor:
 
 @pytest.mark.parametrize("rule", RULES)
 def test_state_dicts_are_one_vector_each(rule):
-    """One selection over all entries: were it made per key, it would differ here."""
+    """The rule selects once over all entries. A selection per key would give another result."""
     states = [floats(model(seed).state_dict()) for seed in range(5)]
     states[4]["0.bias"].fill_(1e6)
-    states[1] = OrderedDict(reversed(states[1].items()))  # the order of keys means nothing
+    states[1] = OrderedDict(reversed(states[1].items()))  # the order of keys does not matter
     out = byzccl.aggregate(states, rule)
     assert list(out) == list(states[0])
     rows = torch.stack([flat({key: state[key] for key in states[0]}) for state in states])
@@ -93,12 +93,12 @@ def test_state_dicts_are_one_vector_each(rule):
     assert torch.equal(byzccl.explain(states, rule).weights, byzccl.explain(rows, rule).weights)
     for key, value in out.items():
         assert value.shape == states[0][key].shape and value.dtype == torch.float32
-        assert value.untyped_storage().nbytes() == value.nbytes  # of its own
+        assert value.untyped_storage().nbytes() == value.nbytes  # it has its own storage
     model(0).load_state_dict(out, strict=False)
 
 
 def test_one_selection_over_all_entries():
-    """Rank 4 is the outlier of "a", rank 0 of "b" by less: per key, two would be left out."""
+    """Rank 4 is the outlier in "a", rank 0 a smaller one in "b". Per key, both would be cut."""
     rows = [{"a": torch.tensor([float(i)]), "b": torch.tensor([10.0 * (i == 0)])} for i in range(4)]
     rows.append({"a": torch.tensor([1000.0]), "b": torch.tensor([0.0])})
     assert byzccl.explain(rows, "mda(f=1)").excluded == (4,)
@@ -182,7 +182,7 @@ def test_a_read_only_field_of_a_packed_array():
 
 @pytest.mark.parametrize("rule", [*RULES, "bucketing(s=2)+median", "clip(tau=1)+mean", "mean"])
 def test_state_dicts_as_people_have_them(rule):
-    """Client 0 lies in every entry that the rule does not see."""
+    """Client 0 sends bad values in every entry that the rule does not see."""
     mask = torch.nn.Transformer.generate_square_subsequent_mask(3)
     states = [model(seed).state_dict() for seed in range(6)]
     plain = [floats(state) | {"scale": torch.tensor(k / 2)} for k, state in enumerate(states)]

@@ -158,7 +158,7 @@ def test_scheduled_replays_find_an_error_of_a_thousandth(noise):
         return job.outcomes()[N:], job.verdicts[-1].reason
 
     outcomes, reason = on_all(body)
-    # It is found as a witness of rank 0, and is then no witness of rank 1.
+    # The fault is found when the rank replays for rank 0, so it is not used to replay for rank 1.
     assert outcomes == [
         (4, 0, "healthy"),
         (4, BAD, "device"),

@@ -31,7 +31,7 @@ MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)
 
 
 def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
-    """A run in which one rank is far out from step 3 on, and once not finite."""
+    """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
     log = RunLog(path)
     log.start(rule, "warn", Limits(), MACHINES)
     suspicion = Suspicion(N, Limits())
@@ -46,7 +46,7 @@ def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
 
 
 class OneStep:
-    """The source of a watch, with a step in which ranks 1 and 3 had another shard of rank 2's."""
+    """A watch's source with one step, in which ranks 1 and 3 got a different shard from rank 2."""
 
     step, own = 0, None
 
@@ -340,6 +340,7 @@ def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
         logged = list(entries(file))
     steps = [entry["step"] for entry in logged if entry["event"] == "step"]
     before = [0, 1, 2, 3] if shared else []
-    assert [step for step in steps if step != 4] == [*before, 5, 6, 7]  # nobody may have logged 4
+    # Step 4 may not have been logged.
+    assert [step for step in steps if step != 4] == [*before, 5, 6, 7]
     others = [(entry["event"], entry.get("rank")) for entry in logged if entry["event"] != "step"]
     assert others == [("start", None), ("suspect", 3)]

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which ranks are suspects, as the reports tell."""
+"""Which ranks become suspects, based on the reports."""
 
 import math
 import pickle
@@ -72,7 +72,7 @@ def test_a_gradient_that_is_not_finite_makes_a_suspect_at_once(value):
 
 
 def test_of_a_step_that_failed_closed_those_are_named_that_are_not_finite():
-    """All rows count as broken then. A GradScaler makes such steps on purpose."""
+    """All rows then count as broken. A GradScaler causes such steps on purpose."""
     bad = {1: math.nan, 4: math.inf, 6: math.nan}
     assert after(bad, bad).suspects() == []
     assert after(bad, bad, bad).suspects() == [1, 4, 6]
@@ -139,7 +139,7 @@ def test_a_rank_that_sends_zeros_is_a_suspect_until_it_has_stopped_for_m_steps(r
 
 def test_zeros_that_are_no_fault():
     assert after(*[dict.fromkeys(range(N), 0.0)] * 3).suspects() == []
-    assert after(*[dict.fromkeys(range(4), 0.0)] * 3).suspects() == []  # most ranks
+    assert after(*[dict.fromkeys(range(4), 0.0)] * 3).suspects() == []  # most ranks send zeros
     assert after(*[{3: 1e-12}] * 3).suspects() == []
     joined, absent, partly = (Suspicion(N, Limits()) for _ in range(3))
     for step in range(3):
@@ -193,7 +193,7 @@ def test_a_report_that_was_pickled_without_the_newer_fields_can_be_observed():
 
 
 def equal_in(*steps: torch.Tensor, k: int = 3, rule: str = "mda(f=1)") -> list[list[tuple]]:
-    """The groups that each step makes known."""
+    """Returns the groups of ranks with equal vectors that each step reports."""
     equal = EqualGradients(k)
     return [equal.observe([byzccl.explain(stack, rule)]) for stack in steps]
 
@@ -212,7 +212,7 @@ def test_ranks_that_send_the_same_gradient_are_told_of_once():
     groups = ((0, 3, 6), (1, 4))
     assert equal_in(with_equal(0, *groups), k=1) == [[(0, 3, 6), (1, 4)]]
     assert equal_in(torch.ones(N, 5), k=1) == [[tuple(range(N))]]
-    # A third one joins two.
+    # A third rank joins a pair.
     assert equal_in(both[0], with_equal(1, (2, 4, 5)), k=1) == [[(2, 5)], [(2, 4, 5)]]
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""More suspects than the rule tolerates are a warning or an error, and healthy runs go on."""
+"""More suspects than the rule tolerates cause a warning or an error. Healthy runs continue."""
 
 import json
 import math
@@ -27,7 +27,7 @@ RULE = "guarded_mean(f=1)"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    """These tests need no testimony, and a watch in one process would wait for it in vain."""
+    """These tests need no self-reports, and a single-process watch would wait for them in vain."""
     monkeypatch.setattr("byzccl._watch.rank_watch._PATIENCE", 0.0)
 
 
@@ -70,7 +70,7 @@ class Steps:
 
 
 def until_it_raises(take_step, factor, rank, steps):
-    """The step whose forward pass raises, and the error's content."""
+    """Returns the step whose forward pass raises, and the error's content."""
     for step in range(steps):
         factor[0] = in_turn(rank, step)
         try:
@@ -82,7 +82,7 @@ def until_it_raises(take_step, factor, rank, steps):
 
 @pytest.mark.parametrize("late", [False, True], ids=["at once", "read late"])
 def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
-    """Late is how reports are read on a CUDA device. By then both ranks are well again."""
+    """`late` reads reports with a delay, as on CUDA. By then both ranks are healthy again."""
 
     def body(rank):
         factor = [1.0]
@@ -214,7 +214,7 @@ def test_what_good_ranks_do_ends_no_training(factor):
     ("rule", "ends"), [("median", True), ("mean", False), ("trimmed_mean(f=0)", False)]
 )
 def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
-    """Distances are those of another rule, as with `measure_every`."""
+    """The distances come from another rule, as with `measure_every`."""
     measured, steps = Steps(on_exceed="warn"), Steps()
     measured.train(20)
     try:
@@ -241,7 +241,7 @@ def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(m
 
 
 def test_healthy_training_with_small_batches_goes_on():
-    """A linear classifier. Once it is good, a hard sample puts its rank far out."""
+    """Once the linear classifier is accurate, a hard sample makes its rank an outlier."""
     draw = torch.Generator().manual_seed(0)
     labels = torch.randint(10, (5000,), generator=draw)
     samples = torch.randn(10, 20, generator=draw)[labels]

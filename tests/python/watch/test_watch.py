@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Which rank is bad, as a training run under DDP says it, among real processes."""
+"""The watch identifies the faulty rank in DDP training across real processes."""
 
 import json
 import logging
@@ -35,7 +35,7 @@ class Heard(logging.Handler):
 
 
 def robustified(rank, rule=RULE, factor=-100.0, **options):
-    """The gradients of rank BAD are multiplied."""
+    """Builds a robust DDP model in which rank BAD multiplies its gradients by `factor`."""
     ddp = model(**options)
     with inject(tamper=(lambda gradient: gradient.mul_(factor)) if rank == BAD else None):
         return ddp, byzccl.ddp.robustify(ddp, rule, timeout=SECONDS)
@@ -77,7 +77,7 @@ def test_a_bad_rank_is_named_once_without_asking():
 
 @pytest.mark.parametrize("late", [False, True], ids=["at once", "read late"])
 def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
-    """Late is how reports are read on a CUDA device, 64 at a time."""
+    """`late` reads reports with a delay, 64 at a time, as on a CUDA device."""
 
     def body(rank):
         heard = Heard()
@@ -89,7 +89,8 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
             spoil(ddp, "layers.0.bias")
         train(ddp, rank, 61 if late else 1)
         if late:
-            assert robust.suspects() == ()  # all ranks take them in before the same forward pass
+            # All ranks process the reports before the same forward pass.
+            assert robust.suspects() == ()
             train(ddp, rank, 1)
         return robust.suspects(), heard.lines
 
@@ -120,7 +121,7 @@ def scale(ddp, name: str, factor) -> None:
 
 
 def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most():
-    """Late is how reports are read on a CUDA device."""
+    """`late` reads reports with a delay, as on a CUDA device."""
     name = "layers.1.bias"
     cases = {
         "plain": ({}, {}),
@@ -269,7 +270,7 @@ def test_settings_a_file_and_a_callback(tmp_path):
         byzccl.watch(robust, log=path, threshold=4, k=1, m=5, on_suspect=told.append)
         train(ddp, rank, 3)
         robust.watch.close()
-        train(ddp, rank, 1)  # nobody looks
+        train(ddp, rank, 1)  # no report is read
         assert robust.suspects()[0].suspect_since == 0
         return told
 
@@ -310,7 +311,7 @@ def test_ranks_that_read_the_same_data_are_told_of_once(tmp_path):
 
 
 def test_an_ignored_rank_has_no_say_until_it_is_released():
-    """Its gradient would be welcome again from the fourth step on."""
+    """The rule would accept the rank's gradient again from the fourth step on."""
 
     def body(rank):
         factor = [-100.0]
@@ -342,7 +343,7 @@ def test_every_rank_raises_alike():
         with pytest.raises(byzccl.SuspectError, match=rf"rank {BAD} \(") as raised:
             train(ddp, rank, 9)
         assert raised.value.suspects == (BAD,)
-        train(ddp, rank, 2)  # who goes on is not stopped again
+        train(ddp, rank, 2)  # a run that continues is not stopped again
         return robust.report().step
 
     assert run(N, body) == [4] * N
@@ -359,7 +360,7 @@ def test_more_suspects_than_the_rule_tolerates_end_the_training(policy):
         with inject(tamper=(lambda g: g.fill_(math.nan)) if bad else None):
             robust = byzccl.ddp.robustify(ddp, RULE, timeout=SECONDS)
         byzccl.watch(robust, policy=policy)
-        for step in range(5):  # whose gradients are NaN, so they are not applied
+        for step in range(5):  # NaN gradients are not applied
             ddp.zero_grad()
             if step < 3:
                 once(ddp, rank, step)

@@ -35,7 +35,7 @@ T __shfl_xor_sync(unsigned mask, T value, int lane_mask,
   return result;
 }
 
-/// Orders no memory here: no kernel's own code counts on it, and CUB's twins have none to order.
+/// Orders no memory here. No kernel relies on that, and the emulated CUB has no accesses to order.
 inline void __syncwarp() { __shfl_xor_sync(~0u, 0, 0); }
 
 inline void __nanosleep(unsigned) { cuda_on_cpu::back_off(); }

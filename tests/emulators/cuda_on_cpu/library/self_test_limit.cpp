@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Linked into every program that runs the library on the emulator. Emulated kernels are too slow
-// for the limit of the fused kernels' self-test, above all under a sanitizer.
+// for the timeout of the fused kernels' self-test, especially under a sanitizer.
 
 #include <chrono>
 

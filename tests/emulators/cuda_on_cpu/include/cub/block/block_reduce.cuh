@@ -16,7 +16,7 @@ class BlockReduce {
 
   explicit BlockReduce(TempStorage& storage) : storage_(storage) {}
 
-  /// Thread 0 has the result; the others have no use for theirs.
+  /// Only thread 0 gets a valid result.
   template <class Op>
   T Reduce(T value, Op op) {
     storage_.value[threadIdx.x] = value;

@@ -10,7 +10,7 @@
 
 namespace cub {
 
-/// `other` = what the lane at this distance has, word by word.
+/// Sets `other` to the value of the lane at this distance, one word at a time.
 template <class T>
 void shuffle_words(const T& own, int distance, T& other) {
   static_assert(sizeof own % sizeof(std::uint64_t) == 0);

@@ -15,7 +15,7 @@ class WarpMergeSort {
 
   explicit WarpMergeSort(TempStorage& /*storage*/) {}
 
-  /// Lane l has items l kItems and on, before and after.
+  /// Lane l holds the items from index l * kItems on, before and after the sort.
   template <class Less>
   void StableSort(Key (&keys)[kItems], Value (&values)[kItems], Less less) {
     const int lane = static_cast<int>(threadIdx.x) % kLanes;

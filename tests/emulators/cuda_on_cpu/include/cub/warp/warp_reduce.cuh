@@ -14,7 +14,7 @@ class WarpReduce {
 
   explicit WarpReduce(TempStorage& /*storage*/) {}
 
-  /// Lane 0 has the result; the others have no use for theirs.
+  /// Only lane 0 gets a valid result.
   template <class Op>
   T Reduce(T value, Op op) {
     for (int distance = 1; distance < 32; distance *= 2) {
