@@ -45,22 +45,22 @@ target_link_libraries(byzccl_sketch_rate PRIVATE bench_figures byzccl_flags ${HW
 add_executable(byzccl_selection_cost cpu/selection_cost.cpp cpu/vectors.cpp)
 target_link_libraries(byzccl_selection_cost PRIVATE bench_figures byzccl_flags)
 
-set(gpu_bench_sources device.cpp figures.cpp goals.cpp kernels.cpp rates.cpp
-  timer.cpp vectors.cpp)
+set(gpu_bench_sources device.cpp figures.cpp goals.cpp kernels.cpp rates.cpp timer.cpp vectors.cpp)
 list(TRANSFORM gpu_bench_sources PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/gpu/)
 if(TARGET byzccl_cuda)
   add_subdirectory(gpu)
   set_source_files_properties(gpu/kernels.cpp DIRECTORY gpu PROPERTIES COMPILE_OPTIONS -O0)
 endif()
 
-set(all_reduce_perf_sources all_reduce_perf.cpp meeting.cpp options.cpp rank.cpp table.cpp vectors.cpp)
+# The program for GPUs and the one for the emulator share the parser.
+add_library(all_reduce_perf_options OBJECT EXCLUDE_FROM_ALL all_reduce_perf/options.cpp)
+target_link_libraries(all_reduce_perf_options PRIVATE bench_figures byzccl_flags)
+set(all_reduce_perf_sources all_reduce_perf.cpp meeting.cpp rank.cpp table.cpp vectors.cpp)
 list(TRANSFORM all_reduce_perf_sources PREPEND ${CMAKE_CURRENT_SOURCE_DIR}/all_reduce_perf/)
 list(APPEND all_reduce_perf_sources ${CMAKE_CURRENT_SOURCE_DIR}/gpu/device.cpp
   ${CMAKE_CURRENT_SOURCE_DIR}/gpu/goals.cpp)
 if(TARGET byzccl_cuda AND TARGET NCCL::NCCL)
   add_subdirectory(all_reduce_perf)
-  set_source_files_properties(all_reduce_perf/options.cpp DIRECTORY all_reduce_perf
-    PROPERTIES COMPILE_OPTIONS -O0)
 endif()
 
 # That it still runs, not how fast: tests run beside each other.
@@ -83,8 +83,9 @@ if(with_tests)
     --n 3,7 --d 300 --dtypes float32 --seconds 0 --rate-bytes 65536 --rate-rounds 10)
   set_tests_properties(gpu_bench_on_cpu PROPERTIES TIMEOUT 120)
   add_executable(all_reduce_perf_on_cpu ${all_reduce_perf_sources})
-  target_link_libraries(all_reduce_perf_on_cpu PRIVATE gpu_on_cpu bench_figures byzccl::byzccl
-    byzccl_flags)
+  target_link_libraries(all_reduce_perf_on_cpu PRIVATE all_reduce_perf_options gpu_on_cpu
+    bench_figures byzccl_flags)
+  byzccl_unity_build(16 gpu_bench_on_cpu all_reduce_perf_on_cpu)
   # Times on the emulator mean nothing.
   target_compile_options(gpu_bench_on_cpu PRIVATE -O0)
   target_compile_options(all_reduce_perf_on_cpu PRIVATE -O0)

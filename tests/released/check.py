@@ -343,7 +343,7 @@ def cmake(source):
     files = [source / "CMakeLists.txt", *sorted(source.glob("*/CMakeLists.txt"))]
     text = "".join(file.read_text() for file in [*files, *sorted(source.glob("cmake/*.cmake"))])
     headers = [
-        str(path.relative_to(source / "include")) for path in source.glob("include/**/*.hpp")
+        str(path.relative_to(source / "include")) for path in source.glob("include/**/*.h*")
     ]
     installed = (source / "cmake" / "Install.cmake").read_text()
     headers += re.findall(r"torch_ext/csrc/(\w+\.hpp)", installed)

@@ -4,6 +4,7 @@ find_package(Threads REQUIRED)
 file(GLOB emulator_sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER emulator_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
 add_library(cuda_on_cpu STATIC ${emulator_sources})
+byzccl_unity_build(16 cuda_on_cpu)
 target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests/emulators)
 target_include_directories(cuda_on_cpu PRIVATE ${PROJECT_SOURCE_DIR}/include)
 target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)
