@@ -342,9 +342,7 @@ def cmake(source):
     """The headers that are installed, the targets and the options."""
     files = [source / "CMakeLists.txt", *sorted(source.glob("*/CMakeLists.txt"))]
     text = "".join(file.read_text() for file in [*files, *sorted(source.glob("cmake/*.cmake"))])
-    headers = [
-        str(path.relative_to(source / "include")) for path in source.glob("include/**/*.h*")
-    ]
+    headers = [str(path.relative_to(source / "include")) for path in source.glob("include/**/*.h*")]
     installed = (source / "cmake" / "Install.cmake").read_text()
     headers += re.findall(r"torch_ext/csrc/(\w+\.hpp)", installed)
     options = re.findall(r"option\((BYZCCL_\w+)|set\((BYZCCL_\w+) [^\n]*CACHE", text)

@@ -154,7 +154,7 @@ class SurvivingRank {
     });
   }
 
-  bool was_fused() const { return last_ && last_->report().fused; }
+  bool was_fused() { return last_ && last_->report().fused; }
 
   /// Whether the device may still touch the last vector.
   bool in_use() const { return last_ && last_->in_use(); }
