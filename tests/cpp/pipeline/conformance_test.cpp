@@ -197,4 +197,3 @@ TEST_CASE("Conformance vectors") {
               not_compared.size());
   CHECK(not_compared.size() <= 30);
 }
-
