@@ -76,12 +76,13 @@ def test_signatures_show_the_options_with_their_defaults(entry):
 def test_the_integrations_have_the_default_rule():
     """The test reads the source code, because the frameworks may not be installed."""
     defaults = [
-        node.args.defaults[0].value
+        ast.unparse(node.args.defaults[0])
         for path in (Path(byzccl.__file__).parent / "integrations").glob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.FunctionDef) and node.args.defaults
+        if "rule" in [argument.arg for argument in node.args.args]
     ]
-    assert defaults == [DEFAULT_RULE] * 6
+    assert len(defaults) == 9 and set(defaults) <= {repr(DEFAULT_RULE), "DEFAULT_RULE"}
 
 
 @pytest.mark.parametrize(
