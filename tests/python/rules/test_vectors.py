@@ -151,14 +151,18 @@ def test_every_form_compiles(backend):
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace", "ignore::torch.jit.TracerWarning")
-@pytest.mark.parametrize("trace", [torch.jit.trace, lambda f, x: make_fx(f)(x)], ids=["jit", "fx"])
-def test_lists_and_dicts_can_be_traced(trace):
+@pytest.mark.parametrize("tracer", ["jit", "fx"])
+def test_lists_and_dicts_can_be_traced(tracer):
+    if tracer == "jit" and not hasattr(torch.jit, "trace"):
+        pytest.skip("this torch has no torch.jit.trace")
+
     def median(x):
         of_dicts = byzccl.aggregate([{"w": row, "n": row.long()} for row in x], "median")
         return byzccl.aggregate(list(x), "median"), of_dicts["w"], of_dicts["n"]
 
     wanted = (3 * STACK).median(0).values
-    got = trace(median, STACK)(3 * STACK)
+    traced = torch.jit.trace(median, STACK) if tracer == "jit" else make_fx(median)(STACK)
+    got = traced(3 * STACK)
     torch.testing.assert_close(got, (wanted, wanted, wanted.long()), rtol=0, atol=0)
 
 
