@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The teardown of NCCL communicators, which never blocks the caller beyond a time limit.
+// Tears down NCCL communicators. The caller never waits for longer than a timeout.
 
 #pragma once
 

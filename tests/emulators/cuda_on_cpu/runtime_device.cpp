@@ -82,7 +82,7 @@ cudaError_t cudaDeviceEnablePeerAccess(int peer, unsigned flags) {
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   if (!exists(device)) return answer(cudaErrorInvalidDevice);
   const cudaUUID_t uuid{{'d', static_cast<char>('0' + device)}};
-  *properties = {"device double", uuid, kMemoryBytes, 9, 0, multiprocessors(), kCacheBytes};
+  *properties = {"CUDA emulator", uuid, kMemoryBytes, 9, 0, multiprocessors(), kCacheBytes};
   return cudaSuccess;
 }
 

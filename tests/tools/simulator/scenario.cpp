@@ -228,8 +228,8 @@ std::string to_text(const Scenario& scenario) {
   for (const Villain& villain : scenario.villains) {
     text += concat("rank ", villain.rank);
     if (villain.halt) {
-      constexpr const char* kThen[] = {"for good", "and dies", "for half the time limit",
-                                       "for one and a half time limits"};
+      constexpr const char* kThen[] = {"permanently", "and dies", "for half the timeout",
+                                       "for one and a half timeouts"};
       text += concat(" stops after ", villain.halt->turns, " turns ",
                      kThen[static_cast<int>(villain.halt->then)]);
     }

@@ -40,8 +40,8 @@ constexpr std::size_t kNobodyBad = 0;
 constexpr std::size_t kSeveral = 1;
 constexpr std::size_t kHalts = 2;
 constexpr const char* kHaltNames[] = {"stops anywhere", "is killed anywhere",
-                                      "stops anywhere, half the time limit",
-                                      "stops anywhere, longer than the time limit"};
+                                      "stops anywhere, half the timeout",
+                                      "stops anywhere, longer than the timeout"};
 constexpr std::size_t kWhims = kHalts + std::size(kHaltNames);
 
 std::size_t row_of(const Scenario& scenario, const Play& play) {
