@@ -7,7 +7,7 @@
 namespace byzccl::collective {
 namespace {
 
-/// Shared memory lies outside the framework's allocator and is never freed. DDP's first step has
+/// Shared memory lies outside the framework's allocator and never shrinks. DDP's first step has
 /// one bucket with the whole gradient, which must not determine its size.
 constexpr std::size_t kMostSharedBytes = std::size_t{512} << 20;
 
