@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import weakref
-from typing import NamedTuple
 
 import torch.distributed as dist
 
@@ -13,31 +12,33 @@ from byzccl._inputs.arguments import group_of
 from byzccl.communicator import Communicator
 
 
-class _Job(NamedTuple):
-    core: _C.Job
-    rank: int
-    communicators: weakref.WeakSet[Communicator]
+class _JobGroup(_C.JobGroup):
+    """The link of a group that Python's Rendezvous has formed."""
 
-
-_of_group: weakref.WeakKeyDictionary[dist.ProcessGroup, _Job] = weakref.WeakKeyDictionary()
+    def __init__(
+        self, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
+    ) -> None:
+        super().__init__(job)
+        self.rank = rank
+        self.communicators = communicators
 
 
 def form(
     group: dist.ProcessGroup, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
 ) -> None:
     """Records that `group` is part of `job`. survive() will add to `communicators`."""
-    _of_group[group] = _Job(job, rank, communicators)
+    _C.set_job(group, _JobGroup(job, rank, communicators))
 
 
 def own_rank() -> int:
     """Returns this process's rank in the job, which is stable, or else its global rank."""
-    job = _of_group.get(group_of(None))
-    return dist.get_rank() if job is None else job.rank
+    link = _C.job_of(group_of(None))
+    return link.rank if isinstance(link, _JobGroup) else dist.get_rank()
 
 
 def survive(communicator: Communicator, group: dist.ProcessGroup) -> None:
     """Lets a communicator continue without lost ranks, and detect those that want to rejoin."""
-    job = _of_group.get(group)
-    communicator.survive(None if job is None else job.core)
-    if job is not None:
-        job.communicators.add(communicator)
+    link = _C.job_of(group)
+    communicator.survive(None if link is None else link.job)
+    if isinstance(link, _JobGroup):
+        link.communicators.add(communicator)

@@ -12,10 +12,6 @@ from byzccl import _C
 from byzccl._watch.self_report import SelfReport
 from byzccl._watch.suspicion import Floats
 
-_LATE = 64
-"""On a GPU, reports are read in batches of this many steps, because reading waits for the
-device."""
-
 
 class SeenReport:
     """A selection's report as a watch reads it: a _C.Report whose `waits` are by voter."""
@@ -78,8 +74,7 @@ class WatchedSelections:
         self._kept: deque[Selected] | None = None
         self.reads_late = False
         """Whether the gradients are on a GPU."""
-        self._every = 0
-        self._first = 0
+        self._schedule = _C.WatchSchedule()
         self._measuring = ""
         self.ignored: Sequence[int] = ()
         """The voters that all ranks leave out."""
@@ -87,8 +82,7 @@ class WatchedSelections:
     def measuring(self) -> str | None:
         """Returns the extra rule that measures distances in this step, or None."""
         watched = self._kept is not None  # otherwise no steps are counted
-        now = watched and self._every > 0 and (self._step - self._first) % self._every == 0
-        return self._measuring if now else None
+        return self._measuring if watched and self._schedule.measures(self._step) else None
 
     def add(self, module: str, chosen: _C.Pending, measured: _C.Pending | None) -> None:
         if self._kept is not None:
@@ -105,14 +99,14 @@ class WatchedSelections:
             return ()
         if kept[-1].step == self._step:
             self._step += 1
-        if self.reads_late and not all and self._step - kept[0].step < _LATE:
+        if self.reads_late and not all and not _C.WatchSchedule.ends_batch(self._step):
             return ()
         found = [selected for selected in kept if selected.step >= first]
         kept.clear()
         return found
 
     def measure(self, every: int, rule: _C.Rule) -> None:
-        self._every, self._measuring, self._first = every, rule.text, self._step
+        self._schedule, self._measuring = _C.WatchSchedule(every, self._step), rule.text
 
     def ignore(self, ranks: Sequence[int]) -> None:
         self.ignored = tuple(ranks)

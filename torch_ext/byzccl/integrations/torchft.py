@@ -65,7 +65,7 @@ class _Selections:
         self.members: tuple[bytes, ...] = ()
         """The members of the quorum that the watch numbers."""
         self.ignored: Sequence[int] = ()
-        self.every = 0
+        self.schedule = _C.WatchSchedule()
         self.uncommitted: list[Selected] = []
         self.last: Selected | None = None
         self._kept: list[Selected] | None = None
@@ -88,7 +88,7 @@ class _Selections:
 
     def measure(self, every: int, rule: _C.Rule) -> None:
         """Does not keep `rule`, because its f may not suit a later quorum."""
-        self.every = every
+        self.schedule = _C.WatchSchedule(every)
 
     def ignore(self, ranks: Sequence[int]) -> None:
         self.ignored = tuple(ranks)
@@ -273,7 +273,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
             return
         chosen: Any = _Explained(stack, self._rule, voters)
         measured: Any = None
-        if selections.every and step % selections.every == 0:
+        if selections.schedule.measures(step):
             f = min(tolerated(self._rule, len(voters)), (len(voters) - 1) // 2)
             measured = _Explained(stack, f"guarded_mean(f={f})", voters)
         selections.uncommitted.append(Selected(step, "", quorum.voters.own, chosen, measured))

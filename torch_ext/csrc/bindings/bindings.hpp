@@ -100,7 +100,7 @@ void bind_backend(py::module_& m);
 /// Adds Node.
 void bind_node(py::module_& m);
 
-/// Adds ReducerHook and StepStatistics. Communicator must already be bound.
+/// Adds ReducerHook, WatchSchedule and StepStatistics. Communicator must already be bound.
 void bind_reducer(py::module_& m);
 
 /// Adds Membership, Newcomers, and the functions of elastic/reduction_sequence.hpp and

@@ -35,6 +35,7 @@ using byzccl::torch::Communicator;
 using byzccl::torch::Exchange;
 using byzccl::torch::Holder;
 using byzccl::torch::Job;
+using byzccl::torch::JobGroup;
 using byzccl::torch::MeetingTuple;
 using byzccl::torch::NoGil;
 using byzccl::torch::Pending;
@@ -164,6 +165,13 @@ void bind_communicator(py::module_& m) {
            py::arg("ignored") = std::vector<int>());
 
   const py::class_<Job> job(m, "Job");  // opaque: from a Membership, for survive()
+  py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")
+      .def(py::init<Job>(), py::arg("job"))
+      .def_readonly("job", &JobGroup::job);
+  // The group's Python object owns the link.
+  m.def("set_job", &byzccl::torch::set_job, py::arg("group"), py::arg("link"),
+        py::keep_alive<1, 2>());
+  m.def("job_of", &byzccl::torch::job_of, py::arg("group"));
 
   // The holder is a shared_ptr because a Reducer's hook refers to the communicator weakly.
   py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")

@@ -18,6 +18,7 @@
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
+#include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
 
 namespace byzccl::torch {
@@ -151,6 +152,11 @@ void bind_reducer(py::module_& m) {
       .def("read_reports_late", &ReducerHook::read_reports_late, py::arg("late"))
       .def_property_readonly("begun", &ReducerHook::begun)
       .def_property_readonly("unread", &ReducerHook::unread);
+
+  py::class_<WatchSchedule>(m, "WatchSchedule")
+      .def(py::init<std::int64_t, std::int64_t>(), py::arg("every") = 0, py::arg("first") = 0)
+      .def("measures", &WatchSchedule::measures, py::arg("step"))
+      .def_static("ends_batch", &WatchSchedule::ends_batch, py::arg("steps"));
 
   py::class_<StepStatistics, Holder<StepStatistics>>(m, "StepStatistics")
       .def(py::init([](int ranks) { return Holder<StepStatistics>(new StepStatistics(ranks)); }),

@@ -3,13 +3,13 @@
 
 #include <utility>
 
+#include "torch_ext/csrc/ddp/watch_schedule.hpp"
+
 namespace byzccl::torch {
 namespace {
 
-/// The limit on unread reports, each of which holds device memory.
-constexpr std::size_t kMostUnread = 64;
 /// The limit on steps that are kept for a watcher, in case it never fetches them.
-constexpr std::size_t kMostKept = 2 * kMostUnread;
+constexpr std::size_t kMostKept = 2 * WatchSchedule::kBatchSteps;
 
 }  // namespace
 
@@ -48,9 +48,7 @@ void StepStatistics::add_unread(Reading reading) {
   {
     const std::lock_guard lock(mutex_);
     unread_.push_back(std::move(reading));
-    // Count the steps added, not those still unread, so that all ranks read at the same steps even
-    // if one has requested a report in between.
-    if (++late_ % kMostUnread != 0) return;
+    if (!WatchSchedule::ends_batch(++late_)) return;
   }
   read();
   const std::lock_guard lock(mutex_);

@@ -51,7 +51,7 @@ class StepStatistics {
   std::mutex reading_;  // serializes reading, to keep the step order; lock it before `mutex_`
   mutable std::mutex mutex_;
   std::deque<Reading> unread_;
-  std::size_t late_ = 0;  // the number of steps added through add_unread()
+  std::int64_t late_ = 0;  // the number of steps added through add_unread()
   StepCounts counts_;
   Step last_;
   bool watched_ = false;

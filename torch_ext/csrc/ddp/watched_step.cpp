@@ -192,18 +192,17 @@ void Watching::watch(bool on) {
 
 void Watching::measure(std::int64_t every, Rule rule, std::int64_t begun) {
   const std::lock_guard lock(mutex_);
-  every_ = every;
-  first_ = begun;
+  schedule_ = WatchSchedule(every, begun);
   rule_ = std::move(rule);
 }
 
 WatchedStep Watching::begin(std::int64_t begun, bool late) {
   const std::lock_guard lock(mutex_);
   WatchedStep step;
-  if (every_ > 0 && (begun - first_) % every_ == 0) step.measuring = rule_;
+  if (schedule_.measures(begun)) step.measuring = rule_;
   if (!watched_) return step;
   // As in the watch, only the steps that measure distances count.
-  const bool expects_outlier = (every_ == 0 || step.measuring) && *alert_ > 0;
+  const bool expects_outlier = (!schedule_.ever_measures() || step.measuring) && *alert_ > 0;
   if (expects_outlier) --*alert_;
   step.own.emplace(OwnGradient::Options{late, altered_, expects_outlier});
   step.threshold = rule_.threshold.value_or(kThreshold);

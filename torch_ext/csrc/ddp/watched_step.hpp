@@ -14,6 +14,7 @@
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
+#include "torch_ext/csrc/ddp/watch_schedule.hpp"
 
 namespace byzccl::torch {
 
@@ -105,8 +106,7 @@ class Watching {
       std::make_shared<std::atomic<std::int64_t>>(0);
   std::mutex mutex_;
   bool watched_ = false;
-  std::int64_t every_ = 0;  // 0: never
-  std::int64_t first_ = 0;  // the first step to measure
+  WatchSchedule schedule_;
   Rule rule_;
 };
 

@@ -2,6 +2,7 @@
 // The Rendezvous of C++ programs. Python's uses the same Membership and catch_up().
 
 #include <byzccl/error.hpp>
+#include <memory>
 #include <set>
 #include <utility>
 
@@ -18,7 +19,7 @@ namespace {
 /// Returns the sorted union of the ranks that `ask` gives for each communicator of the group. The
 /// group may be null.
 template <class Ask>
-std::vector<int> of_communicators(const c10::intrusive_ptr<JobGroup>& group, const Ask& ask) {
+std::vector<int> of_communicators(const std::shared_ptr<JobGroup>& group, const Ask& ask) {
   if (!group) return {};
   std::set<int> all;
   for (const auto& communicator : group->communicators) {
@@ -32,10 +33,11 @@ std::vector<int> of_communicators(const c10::intrusive_ptr<JobGroup>& group, con
 struct Rendezvous::State {
   Membership membership;
   const RendezvousOptions options;
-  c10::intrusive_ptr<JobGroup> group = {};
+  c10::intrusive_ptr<c10d::ProcessGroup> group = {};
+  std::shared_ptr<JobGroup> link = {};
 
   void leave() {
-    if (group) group->communicators.clear();  // the program may still hold the group
+    link.reset();
     group.reset();
   }
 };
@@ -51,8 +53,7 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
   parts_of(parameters, buffers, optimizer);  // finds usage errors before any rank waits
   const RendezvousOptions& options = state_->options;
   const auto enter = [&](const Membership::Group& met) {
-    const auto group = c10::make_intrusive<JobGroup>(met.store, met.rank, met.size, met.job);
-    connect_over_gloo(*group, options.timeout);
+    const auto group = make_process_group(met.store, met.rank, met.size, options.timeout);
     // A shard's owner or an unchecked relay could forge the majority's values, so use a checked
     // ring.
     const auto communicator = make_communicator(group, {.algorithm = Algorithm::kRing,
@@ -67,10 +68,12 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
     const std::int64_t common =
         catch_up(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{}, match);
     state_->group = group;
+    state_->link = std::make_shared<JobGroup>(JobGroup{met.job});
+    set_job(group, state_->link);
     return common;
   };
   const std::vector<int> left =
-      of_communicators(state_->group, [](const Communicator& each) { return each.left(); });
+      of_communicators(state_->link, [](const Communicator& each) { return each.left(); });
   return state_->membership.join(left, waiting(), step,
                                  {[this] { state_->leave(); }, enter, options.warn, nullptr});
 }
@@ -83,7 +86,7 @@ c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {
 std::vector<int> Rendezvous::ranks() const { return state_->membership.ranks(); }
 
 std::vector<int> Rendezvous::waiting() const {
-  return of_communicators(state_->group,
+  return of_communicators(state_->link,
                           [](const Communicator& each) { return each.survival()->waiting(); });
 }
 

@@ -1,29 +1,31 @@
 // SPDX-License-Identifier: MIT
-// The process group that a Rendezvous forms, and the store prefixes of any process group.
+// What byzccl records for a process group: its elastic job, and the store prefixes it has used.
 
 #pragma once
 
-#include <chrono>
 #include <memory>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 
 namespace byzccl::torch {
 
-/// A process group that knows its job, so that survive() can detect rejoining processes.
-class JobGroup final : public c10d::ProcessGroup {
- public:
-  JobGroup(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, Job whose)
-      : c10d::ProcessGroup(store, rank, size), job(std::move(whose)) {}
-
-  const Job job;
-  /// The communicators for which survive() was called. The group keeps them because they know the
-  /// next group's members, and a program destroys its replica before it joins that group.
-  std::vector<std::shared_ptr<Communicator>> communicators;
+/// Links a process group to the job whose Rendezvous has formed it.
+struct JobGroup {
+  Job job;
+  /// The communicators of survive(communicator, group). They are kept because they know the next
+  /// group's members, and a program destroys its replica before it joins that group.
+  std::vector<std::shared_ptr<Communicator>> communicators = {};
 };
+
+/// Records the job of `group`, so that survive() can detect rejoining processes. The caller owns
+/// `link`, because the record outlives the group and must not keep the job's store open.
+void set_job(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+             const std::shared_ptr<JobGroup>& link);
+
+/// Returns what set_job() has recorded, or null.
+std::shared_ptr<JobGroup> job_of(const c10::intrusive_ptr<c10d::ProcessGroup>& group);
 
 /// Returns the group's `store` under "<prefix>/<count>", where the count is the number of earlier
 /// calls with this group and prefix. Ranks that make their calls in the same order get the same
@@ -32,9 +34,5 @@ class JobGroup final : public c10d::ProcessGroup {
 c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                            const c10::intrusive_ptr<c10d::Store>& store,
                                            const std::string& prefix);
-
-/// Adds a Gloo backend to a group that has none.
-/// @throws TransportError
-void connect_over_gloo(c10d::ProcessGroup& group, std::chrono::milliseconds timeout);
 
 }  // namespace byzccl::torch

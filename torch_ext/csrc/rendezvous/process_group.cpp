@@ -6,6 +6,7 @@
 #include <string>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <unordered_map>
+#include <utility>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
@@ -14,18 +15,24 @@
 namespace byzccl::torch {
 namespace {
 
-struct Made {
+struct GroupRecord {
   c10::weak_intrusive_ptr<c10d::ProcessGroup> group;
   std::unordered_map<std::string, int> counts = {};  ///< by prefix
+  std::weak_ptr<JobGroup> job = {};
 };
 
-int next_number(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const std::string& prefix) {
+struct LockedRecord {
+  std::unique_lock<std::mutex> lock;
+  GroupRecord& record;
+};
+
+LockedRecord record_of(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   static std::mutex mutex;
-  static auto& all = *new std::unordered_map<const c10d::ProcessGroup*, Made>;
-  const std::lock_guard lock(mutex);
+  static auto& all = *new std::unordered_map<const c10d::ProcessGroup*, GroupRecord>;
+  std::unique_lock lock(mutex);
   std::erase_if(all, [](const auto& entry) { return entry.second.group.expired(); });
-  const Made first{c10::weak_intrusive_ptr<c10d::ProcessGroup>(group)};
-  return all.try_emplace(group.get(), first).first->second.counts[prefix]++;
+  const GroupRecord first{c10::weak_intrusive_ptr<c10d::ProcessGroup>(group)};
+  return {std::move(lock), all.try_emplace(group.get(), first).first->second};
 }
 
 /// Returns the group's store under an unused prefix, which is the same on all ranks.
@@ -37,30 +44,34 @@ c10::intrusive_ptr<c10d::Store> unused_store(const c10::intrusive_ptr<c10d::Proc
 
 }  // namespace
 
+void set_job(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+             const std::shared_ptr<JobGroup>& link) {
+  record_of(group).record.job = link;
+}
+
+std::shared_ptr<JobGroup> job_of(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  return record_of(group).record.job.lock();
+}
+
 c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                            const c10::intrusive_ptr<c10d::Store>& store,
                                            const std::string& prefix) {
-  return c10::make_intrusive<c10d::PrefixStore>(concat(prefix, "/", next_number(group, prefix)),
-                                                store);
-}
-
-void connect_over_gloo(c10d::ProcessGroup& group, std::chrono::milliseconds timeout) {
-  constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
-  const MeetingOptions meeting{group.getStore(), group.getRank(), group.getSize(),
-                               timeout,          "cpu",           nullptr};
-  const auto backend = meet(meeting).backend;
-  // As init_process_group("gloo") does: Gloo copies CUDA tensors to the host and back.
-  for (const auto device : {c10::DeviceType::CPU, c10::DeviceType::CUDA}) {
-    group.setBackend(device, kGloo, backend);
-  }
-  group.setDefaultBackend(kGloo);
+  const int count = record_of(group).record.counts[prefix]++;
+  return c10::make_intrusive<c10d::PrefixStore>(concat(prefix, "/", count), store);
 }
 
 c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
     const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
     std::chrono::milliseconds timeout) {
+  constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
   auto group = c10::make_intrusive<c10d::ProcessGroup>(store, rank, size);
-  connect_over_gloo(*group, timeout);
+  const MeetingOptions meeting{store, rank, size, timeout, "cpu", nullptr};
+  const auto backend = meet(meeting).backend;
+  // As init_process_group("gloo") does: Gloo copies CUDA tensors to the host and back.
+  for (const auto device : {c10::DeviceType::CPU, c10::DeviceType::CUDA}) {
+    group->setBackend(device, kGloo, backend);
+  }
+  group->setDefaultBackend(kGloo);
   return group;
 }
 
@@ -72,7 +83,7 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-  auto* const of_job = dynamic_cast<JobGroup*>(group.get());
+  const std::shared_ptr<JobGroup> of_job = job_of(group);
   survive(communicator, unused_store(group), of_job ? std::optional(of_job->job) : std::nullopt);
   if (of_job) of_job->communicators.push_back(communicator);
 }
