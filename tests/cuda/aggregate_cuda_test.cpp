@@ -272,7 +272,7 @@ TEST_CASE("a previous output is read on the device, and is zeros where it is not
   }
 }
 
-TEST_CASE("mistakes are told before anything is enqueued") {
+TEST_CASE("mistakes are reported before anything is enqueued") {
   const auto rows = attacked(5, 8, DType::kFloat32);
   const Uploaded device(rows);
   const Rule mean = Rule::parse("mean");

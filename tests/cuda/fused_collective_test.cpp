@@ -160,7 +160,7 @@ TEST_CASE("a table says from which size on vectors travel in messages") {
   std::filesystem::remove(file);
 }
 
-TEST_CASE("ranks whose tables say different things are told") {
+TEST_CASE("ranks whose tables differ get an error") {
   const Devices devices(2);
   const Wish wish("1");
   test::run_nccl(2, [](NcclRank& rank) {
@@ -216,7 +216,7 @@ TEST_CASE("what must be one kernel and cannot is refused on all ranks, with the 
                  });
 }
 
-TEST_CASE("ranks that do not reach each other's memory are told why") {
+TEST_CASE("ranks that do not reach each other's memory get the reason") {
   const auto mean = [](Communicator& c, Bytes& x) { return reduce_all(c, x, "mean"); };
   const std::string call = "all_reduce mean cannot be one kernel: ";
   {
@@ -275,7 +275,7 @@ TEST_CASE("vectors of the host are never reduced by kernels") {
   });
 }
 
-TEST_CASE("ranks that want different ways are told") {
+TEST_CASE("ranks that request different paths get an error") {
   const Devices devices(2);
   test::run_nccl(2, [](NcclRank& rank) {
     const Fused fused = rank.transport->rank() == 0 ? Fused::kNever : Fused::kRequire;

@@ -139,7 +139,7 @@ TEST_CASE("a rank that never comes, or stops in any phase, is named by all other
   });
 }
 
-TEST_CASE("a rank that told only some that it had come is named by those as well") {
+TEST_CASE("a rank that signalled its arrival to only some is named by those as well") {
   const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32);
   for (int stopped = 0; stopped < kRanks; ++stopped) {
     CAPTURE(stopped);
@@ -199,7 +199,8 @@ TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns
   }
 }
 
-TEST_CASE("the host ends a call in any phase, the others are told by whom, and nobody writes on") {
+TEST_CASE(
+    "the host ends a call in any phase, the others learn which rank it was, and nobody writes on") {
   const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32);
   for_each_stop([&](const Rule& rule, const Stop& stop) {
     const FusedRanks ranks(kRanks);

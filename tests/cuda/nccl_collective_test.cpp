@@ -272,7 +272,7 @@ TEST_CASE("an exchange in pieces selects once over NCCL, too") {
   });
 }
 
-TEST_CASE("ranks that disagree are told over NCCL, too, and go on") {
+TEST_CASE("ranks that disagree get an error over NCCL too, and continue") {
   run_nccl(
       2,
       [&](NcclRank& rank) {

@@ -207,7 +207,7 @@ TEST_CASE("sizes that disagree are an error on both ranks") {
   });
 }
 
-TEST_CASE("abort releases the stream, and the peer waits on or is told") {
+TEST_CASE("abort releases the stream, and the peer keeps waiting or gets an error") {
   const WorldScope scope;
   nccl_world().tells_peers = GENERATE(false, true);
   std::latch aborted{1};

@@ -252,7 +252,7 @@ TEST_CASE("what is sent after await_device() was written by the work before it")
   });
 }
 
-TEST_CASE("messages do not wait for work that nobody told them of") {
+TEST_CASE("messages do not wait for work that was not declared") {
   run_nccl(2, [&](NcclRank& rank) {
     const int peer = 1 - rank.transport->rank();
     std::byte out{1};

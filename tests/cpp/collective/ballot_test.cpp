@@ -127,14 +127,14 @@ std::vector<std::string> told(const char* rule, const std::function<Ballot(int r
   return messages;
 }
 
-TEST_CASE("if too few participate, every rank is told, and the next call works") {
+TEST_CASE("if too few participate, every rank gets an error, and the next call works") {
   for (const std::string& message : told<InvalidArgument>(
            "krum(f=0)", [](int rank) { return Ballot{.vote = {.participates = rank != 1}}; })) {
     CHECK(message == "krum needs n >= 2 f + 3, got n = 2, f = 0; not participating: 1");
   }
 }
 
-TEST_CASE("ranks that do not count alike are all told") {
+TEST_CASE("ranks that do not count alike all get an error") {
   for (const std::string& message : told<MismatchError>(
            "mean", [](int rank) { return Ballot{.weight_cap = rank == 1 ? 3.0 : 2.0}; })) {
     CHECK(message == "ranks disagree on weight_cap: 2 from ranks 0, 2; 3 from rank 1");

@@ -111,7 +111,7 @@ std::vector<std::string> told(const char* rule,
   return messages;
 }
 
-TEST_CASE("ranks that do not have the same previous output are all told") {
+TEST_CASE("ranks that do not have the same previous output all get an error") {
   const Bytes ones = test::constant_vector(1, 100, kF32);
   Bytes others = ones;
   others[399] = std::byte{0};
@@ -132,7 +132,7 @@ TEST_CASE("ranks that do not have the same previous output are all told") {
   }
 }
 
-TEST_CASE("a digest is told to its last digit") {
+TEST_CASE("a digest is printed in full") {
   std::vector<collective::Header> headers(2);
   headers[0].previous = 0x0123456789abcdefu;
   headers[1].previous = 0x0123456789abcdeeu;

@@ -143,7 +143,7 @@ TEST_CASE("adds of a rule by columns that were agreed on hold their result after
   }
 }
 
-TEST_CASE("a rank that restarted its count is told so, and the counts meet again") {
+TEST_CASE("a rank that restarted its count gets an error, and the counts meet again") {
   auto ends = local_transports(2);
   std::vector<std::string> messages(2);
   test::run(2, [&](int rank) {
@@ -197,7 +197,7 @@ void expect_refusal(const std::string& reason, const std::string& told,
   CHECK(messages[2] == told);
 }
 
-TEST_CASE("a mistake of one rank is told to all at once") {
+TEST_CASE("a mistake of one rank is reported to all at once") {
   const Rule mean = Rule::parse("mean");
   expect_refusal("x is null, but d = 1200", "rank 1 refused: x is null, but d = 1200",
                  [&](Communicator& c, Bytes& x, bool mistaken) {

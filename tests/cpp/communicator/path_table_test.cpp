@@ -60,7 +60,7 @@ std::string mistake(const std::string& text) {
   return "";
 }
 
-TEST_CASE("a mistake is told with its line") {
+TEST_CASE("a mistake is reported with its line") {
   CHECK(mistake("\n# none\n8 sharded 0") ==
         "t, line 3: a line has ranks, algorithm, bytes and path, got 3 words");
   CHECK(mistake("8 sharded 0 kernel\n257 sharded 0 kernel") ==

@@ -22,7 +22,7 @@ constexpr int kRanks = 3;
 constexpr int kLate = 0;
 constexpr milliseconds kTimeout{10'000};  // a rank warns after 1 s and polls twice a second
 
-TEST_CASE("each rank is told once of a rank that is late, and all go on with the same result") {
+TEST_CASE("each rank is warned once of a straggler, and all continue with the same result") {
   const test::Simulation simulation(1);
   auto ends = local_transports(kRanks);
   std::vector<Words> told(kRanks);

@@ -80,7 +80,7 @@ TEST_CASE("a column rule's exchange fails alike") {
               Saw::kSilence, "median");
 }
 
-TEST_CASE("a slow rank is not blamed for one that stopped") {
+TEST_CASE("a straggler is not blamed for one that stopped") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   // In a ring, the slow rank waits for the stopped one, and the others wait for the slow rank.
   const test::Plans plans = [](int rank) {
@@ -104,7 +104,7 @@ TEST_CASE("an echo that nobody owes yet accuses nobody") {
   }
 }
 
-TEST_CASE("a slow rank alone is waited for") {
+TEST_CASE("a straggler alone is waited for") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const test::Plans plans = only_culprit({.delay = milliseconds(3)});
   for (const Fate& fate : try_out({.algorithm = algorithm, .plan_of = plans})) {
@@ -113,7 +113,7 @@ TEST_CASE("a slow rank alone is waited for") {
   }
 }
 
-TEST_CASE("calls after a failure fail with the same words") {
+TEST_CASE("calls after a failure fail with the same message") {
   const FaultPlan plan{.kind = FaultPlan::Kind::kDie, .sends_before = 6};
   check_named(try_out({.plan_of = only_culprit(plan), .reductions = 3}), Saw::kClosing);
 }

@@ -75,7 +75,8 @@ class EndingStoreTransport final : public test::PassingTransport, private Store 
   const Deadline end_ = Clock::now() + std::chrono::milliseconds(10);
 };
 
-TEST_CASE("a rank that has read the verdict keeps it if the store ends while it waits for words") {
+TEST_CASE(
+    "a rank that has read the verdict keeps it if the store ends while it waits for reports") {
   const test::Simulation simulation(1);
   const auto ends = local_transports(3);
   const std::string first = judge_as(*ends[0], saw({Kind::kTimedOut, {2}})).what();
@@ -124,7 +125,7 @@ TEST_CASE("who gave up is named at once, and not contested for a rank that has y
   CHECK(std::string(error.what()) == "rank 1 gave up: out of memory (the words of rank 0)");
 }
 
-TEST_CASE("a verdict that nobody's words are a reason for is contested") {
+TEST_CASE("a verdict that no report supports is contested") {
   const auto ends = local_transports(4);
   ends[1]->store().put(kVerdictKey, "2 2 \nrank 2 is\x1b[1m bad\xff");
   const TransportError error = judge_as(*ends[0], saw({Kind::kGone, {3}}));
@@ -188,7 +189,7 @@ TEST_CASE("ranks that time out together blame none of them for writing last") {
   CHECK(named == std::vector<Ranks>{{3}, {3}, {3}, {}});
 }
 
-TEST_CASE("nobody waits for words that would change nothing") {
+TEST_CASE("nobody waits for reports that would change nothing") {
   const test::Simulation simulation(1);
   const auto time_to_judge = [&](const FaultReports& others, const FaultReport& own) {
     const auto ends = local_transports(4);
@@ -258,7 +259,7 @@ TEST_CASE("a late rank that answers is named alone if another one has waited for
   CHECK(error.suspects() == Ranks{3});
 }
 
-TEST_CASE("words of a rank that there is not are not heard") {
+TEST_CASE("reports of a nonexistent rank are ignored") {
   const auto ends = local_transports(3);
   ends[1]->store().put("byzccl/fault_report/3", to_text(FaultReport{Kind::kLied, {1}, "noise"}));
   ends[1]->store().put("byzccl/fault_report/-1", to_text(FaultReport{Kind::kLied, {1}, "noise"}));

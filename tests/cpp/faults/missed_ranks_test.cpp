@@ -73,7 +73,7 @@ TEST_CASE("a rank that answers is not gone, whatever one other rank says") {
   CHECK(suspects_of({fault_reports, {{1, Presence::kWaits}}}, 3).empty());
 }
 
-TEST_CASE("ranks that have waited for half of the time limit only confirm what another one says") {
+TEST_CASE("ranks that have waited for half of the timeout only confirm what another one says") {
   Statements words{{{1, {Kind::kGone, {2}}}}, {}};
   words.add(0, {Presence::kHere});
   for (const int rank : {2, 3}) words.add(rank, {Presence::kWaits, 0, 0});

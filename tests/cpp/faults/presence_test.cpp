@@ -93,7 +93,7 @@ TEST_CASE("a rank answers what it is at, once, and takes back that it waits neve
   CHECK(rank.transport.counted.puts == 2);
 }
 
-TEST_CASE("a rank says for which one it has waited for half of the time limit") {
+TEST_CASE("a rank says for which one it has waited for half of the timeout") {
   for (const bool judged : {false, true}) {
     const test::Simulation simulation(1);
     Rank rank;
@@ -142,7 +142,7 @@ TEST_CASE("a rank closes its connections when a verdict stands, and before it ha
   }
 }
 
-TEST_CASE("it takes longer to get stuck than to judge, however short the time limit is") {
+TEST_CASE("it takes longer to get stuck than to judge, however short the timeout is") {
   CHECK(time_to_be_stuck(kTimeout) == kTimeout / 2);
   CHECK(time_to_be_stuck(milliseconds(60)) == milliseconds(75));
 }

@@ -65,7 +65,7 @@ TEST_CASE("the first and the last character of each length are characters") {
   }
 }
 
-TEST_CASE("words too long for the store are cut between characters, and not lost") {
+TEST_CASE("a text that is too long for the store is cut between characters, and not lost") {
   for (const int offset : {0, 1, 2, 3}) {
     std::string words(static_cast<std::size_t>(offset), 'x');
     for (int i = 0; i < 3000; ++i) words += "\u20ac";
@@ -83,7 +83,7 @@ TEST_CASE("words too long for the store are cut between characters, and not lost
   }
 }
 
-TEST_CASE("a rank believes a verdict that somebody's words are a reason for") {
+TEST_CASE("a rank believes a verdict that a report supports") {
   const FaultReports fault_reports = {{0, {Kind::kGone, {3}}}, {1, {Kind::kTimedOut, {0, 3}}}};
   CHECK(agrees({{3}, ""}, {fault_reports, {}}, 0));
   CHECK(agrees({{3}, ""}, {fault_reports, {}}, 1));  // rank 0 has reported, so it is a victim too

@@ -111,7 +111,7 @@ TEST_CASE("a rank that tells one rank another sum is named with that rank") {
   }
 }
 
-TEST_CASE("ranks that were told different digests repair nothing, and wait for nobody") {
+TEST_CASE("ranks that received different digests repair nothing, and wait for nobody") {
   constexpr int kLiar = 2;
   const auto lie = [](int peer, Content content, Bytes& message) {
     if (content == Content::kCombined && peer == 0) message[2] ^= std::byte{1};

@@ -69,7 +69,7 @@ TEST_CASE("ranks that check each other get the same bits") {
   });
 }
 
-TEST_CASE("ranks that differ in integrity are told apart before any payload") {
+TEST_CASE("ranks that differ in integrity get an error before any payload") {
   auto ends = local_transports(2);
   std::vector<std::string> messages(2);
   test::run(2, [&](int rank) {

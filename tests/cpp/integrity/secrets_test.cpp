@@ -96,7 +96,7 @@ TEST_CASE("no seed of a witness and no key of a seal is ever used again") {
   }
 }
 
-TEST_CASE("no key of a seal is told while an owner still can choose its columns") {
+TEST_CASE("no key of a seal is revealed while an owner still can choose its columns") {
   for (std::uint64_t seed = 1; seed < 6; ++seed) {
     const Seen seen = audited_call(seed);
     CHECK_FALSE(seen.keys.empty());

@@ -57,7 +57,7 @@ TEST_CASE("a rank with another result is alone where the others are more") {
         Ranks{0, 1, 2, 3});
 }
 
-TEST_CASE("of two splits that as many ranks explain, the first is told") {
+TEST_CASE("of two splits that as many ranks explain, the first is reported") {
   CHECK(suspects({{1, 2, 3, 4, 5, 0},
                   {1, 2, 3, 4, 5, 0},
                   {1, 2, 3, 4, 5, 0},

@@ -135,7 +135,7 @@ std::string message_of(F&& f) {
   return "nothing was thrown";
 }
 
-TEST_CASE("mistakes of the caller are told with their numbers") {
+TEST_CASE("mistakes of the caller are reported with their numbers") {
   const auto rows = test::random_stack(3, 4, DType::kFloat32);
   std::vector<const void*> x = test::pointers(rows);
   float out[4];

@@ -40,7 +40,7 @@ TEST_CASE("worked case 2: Krum on a line") {
   CHECK(decided.selected() == Indices{2});
 }
 
-TEST_CASE("worked case 4: one row far out, infinite or NaN is broken") {
+TEST_CASE("worked case 4: one row that is huge, infinite or NaN is broken") {
   for (const double bad : {1e30, kNaN, 1e18, kInf}) {
     for (const std::string& rule : rules_at(7, 1)) {
       const Decided decided(rule, distances({{0}, {0}, {0}, {bad}, {0}, {0}, {0}}));

@@ -224,7 +224,7 @@ $END:
              "some threads wait for others that never come"));
 }
 
-TEST_CASE("threads that never come to a barrier are told of") {
+TEST_CASE("threads that never reach a barrier are reported") {
   CHECK(says(Output().fault_of("setp.lt.u32 %p1, %r1, 32;\n@%p1 bar.sync 0;\n"),
              "some threads wait for others that never come"));
   CHECK(says(Output().fault_of("setp.lt.u32 %p1, %r1, 3;\n@%p1 ret;\nbar.warp.sync -1;\n"),

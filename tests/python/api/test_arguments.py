@@ -157,7 +157,7 @@ ON_THE_GROUPS = [
 
 @pytest.mark.parametrize("wrong", [1.5, np.ones(LARGE), [torch.ones(LARGE)], Wide()], ids=type)
 @pytest.mark.parametrize("mistakes", [ON_ONES_OWN, ON_THE_GROUPS], ids=["own", "group"])
-def test_the_other_ranks_are_told(mistakes, wrong):
+def test_the_other_ranks_get_an_error(mistakes, wrong):
     """The other ranks promptly get the same message, and the next call works."""
 
     def body(rank):

@@ -84,7 +84,7 @@ def test_groups_beside_a_default_one_of_another_backend():
     run(N, body)
 
 
-def test_mistakes_are_told_when_the_group_is_made():
+def test_mistakes_are_reported_when_the_group_is_made():
     def body(rank):
         for options, said in (
             ({"rule": "krum(f=1)"}, "pg_options must be byzccl.Options, got dict"),
@@ -141,7 +141,7 @@ def test_a_region_of_coalesced_calls_waits_for_all_of_them():
     run(N, body)
 
 
-def test_ranks_that_disagree_are_told_and_go_on():
+def test_ranks_that_disagree_get_an_error_and_continue():
     def body(rank):
         group = dist.new_group(backend="byzccl", pg_options=byzccl.Options("median(f=1)"))
         with pytest.raises(ValueError, match="20 from ranks 0, 1; 21 from rank 2") as raised:
@@ -278,7 +278,7 @@ def test_a_group_ends_whatever_is_under_way(end):
     run(N, body)
 
 
-def test_a_forked_process_is_told(tmp_path):
+def test_a_forked_process_gets_an_error(tmp_path):
     def body(rank):
         group = dist.new_group(backend="byzccl", pg_options=byzccl.Options("median(f=1)"))
         summed(rank, group)

@@ -33,7 +33,7 @@ def in_a_fork(body) -> None:
     assert os.waitpid(pid, 0)[1] == 0
 
 
-def test_a_forked_child_is_told_and_does_not_hang():
+def test_a_forked_child_gets_an_error_and_does_not_hang():
     def body(rank):
         communicator = byzccl.Communicator(timeout=SECONDS)
         x = torch.full((5,), float(rank))

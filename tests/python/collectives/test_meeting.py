@@ -198,7 +198,7 @@ def test_a_rank_that_has_no_such_interface_is_named():
     run(3, body)
 
 
-def test_a_restart_on_the_store_of_a_failed_setup_is_told_the_remedy(monkeypatch):
+def test_a_restart_on_the_store_of_a_failed_setup_gets_the_remedy(monkeypatch):
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
     def join(rank, prefix="job"):
@@ -303,7 +303,7 @@ def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(dela
     run(4, body, lost={0, 2}, tcp=True)
 
 
-def test_a_signal_ends_the_wait_and_the_others_are_told():
+def test_a_signal_ends_the_wait_and_the_others_get_an_error():
     def body(rank):
         def raise_it(number, frame):
             raise KeyboardInterrupt

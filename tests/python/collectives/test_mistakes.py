@@ -55,7 +55,7 @@ MISTAKES = [wrong_rule, wrong_dtype, wrong_layout, sparse, sparse_previous, drop
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_of_one_rank_is_told_to_all(mistake):
+def test_a_mistake_of_one_rank_is_reported_to_all(mistake):
     def body(rank):
         communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
         start = time.monotonic()

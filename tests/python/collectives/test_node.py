@@ -158,7 +158,7 @@ def test_one_lost_rank_costs_its_vote_alone(number: signal.Signals, big: bool) -
         assert heard == [[0, 1, 2]] * 17
 
 
-def test_a_stopped_rank_that_goes_on_is_told_where() -> None:
+def test_a_stopped_rank_that_resumes_learns_where() -> None:
     def body(rank: int) -> int:
         node = byzccl.Node(count=COUNT)
         if rank == 0:
@@ -264,7 +264,7 @@ def test_nodes_beside_communicators_and_each_other() -> None:
     run(N, body)
 
 
-def test_ranks_whose_vectors_differ_are_told_so() -> None:
+def test_ranks_whose_vectors_differ_get_an_error() -> None:
     def body(rank: int) -> str:
         with byzccl.Node(count=COUNT + rank) as node:
             node.publish(0, 0, torch.ones(COUNT + rank), [1 - rank])

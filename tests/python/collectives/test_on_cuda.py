@@ -73,7 +73,7 @@ def test_what_takes_host_memory_alone_says_so():
         byzccl.pre_aggregate(pretended(X), "nnm")
 
 
-def test_ranks_on_different_devices_are_told():
+def test_ranks_on_different_devices_get_an_error():
     def body(rank):
         start = time.monotonic()
         with pytest.raises(byzccl.MismatchError, match=r"cpu on \[1\]; cuda on \[0, 2\]"):

@@ -236,7 +236,7 @@ def test_what_is_refused():
     run(1, body)
 
 
-def test_a_rank_with_other_buffers_is_told():
+def test_a_rank_with_other_buffers_gets_an_error():
     def body(rank):
         ddp = net()
         byzccl.ddp.robustify(ddp, "median", robust_buffers=True)

@@ -145,7 +145,7 @@ def test_a_rule_that_needs_its_previous_output():
     run(3, body)
 
 
-def test_ranks_that_compress_differently_are_told():
+def test_ranks_that_compress_differently_get_an_error():
     def body(rank):
         ddp = model()
         compress = "bf16" if rank == 1 else None

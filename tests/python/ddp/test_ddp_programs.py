@@ -157,7 +157,7 @@ def test_detailed_debugging_over_a_group_made_before():
     compare(3, program)
 
 
-def test_ranks_that_skip_other_buckets_are_told():
+def test_ranks_that_skip_other_buckets_get_an_error():
     def body(rank):
         ddp = model(
             find_unused_parameters=True, skip_all_reduce_unused_params=True, bucket_cap_mb=0.002

@@ -265,7 +265,7 @@ def test_doctor_tells_versions_of_nccl_apart():
 
 
 @pytest.mark.parametrize("name", launch_order.SETTINGS)
-def test_a_gpu_that_keeps_to_the_order_of_enqueuing_is_told(monkeypatch, name):
+def test_a_gpu_that_keeps_to_the_order_of_enqueuing_is_reported(monkeypatch, name):
     for other in launch_order.SETTINGS:
         monkeypatch.delenv(other, raising=False)
 

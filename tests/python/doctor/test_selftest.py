@@ -113,7 +113,7 @@ def test_a_file_that_cannot_be_written_does_not_lose_the_findings(tmp_path):
     assert status == 2 and "Nothing is broken" in said
 
 
-def test_a_rank_that_computes_wrongly_is_told_by_all(monkeypatch):
+def test_a_rank_that_computes_wrongly_is_reported_by_all(monkeypatch):
     port = free_port()
 
     def body(rank):

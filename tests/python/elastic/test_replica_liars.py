@@ -94,7 +94,7 @@ def test_a_liar_that_spoils_all_names_does_not_hide_that_replicas_differ():
     run(N, body)
 
 
-def test_a_rank_whose_word_is_spoiled_still_refuses_values_that_it_did_not_keep():
+def test_a_rank_whose_message_is_corrupted_still_refuses_values_that_it_did_not_keep():
     def body(rank):
         model, _ = replica(rank == NEW)
         with lying(LIES["nan"], rank == LIAR):
@@ -109,7 +109,7 @@ def test_a_rank_whose_word_is_spoiled_still_refuses_values_that_it_did_not_keep(
     run(N, body)
 
 
-def test_a_rank_whose_word_is_spoiled_still_refuses_the_values_of_other_tensors():
+def test_a_rank_whose_message_is_corrupted_still_refuses_the_values_of_other_tensors():
     def body(rank):
         model, _ = replica(rank == NEW)
         before = model.weight.tolist()

@@ -246,7 +246,7 @@ def test_mistakes():
     on_gpus(3, body)
 
 
-def test_a_rank_that_dies_is_told():
+def test_a_rank_that_dies_is_reported():
     def body(rank):
         group = byzccl.Communicator(device="cuda", timeout=timedelta(seconds=5))
         x = torch.ones(1_000_000, device="cuda")

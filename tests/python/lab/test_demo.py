@@ -108,7 +108,7 @@ def test_all_ranks_that_were_asked_for_lie(content):
     assert [run["byzantine"] for run in content["runs"]] == [[5, 6]] * len(content["runs"])
 
 
-def test_fewer_attackers_are_told():
+def test_fewer_attackers_are_reported():
     from byzccl.lab.demo import command
     from byzccl.lab.demo.runs import DemoSettings
 
@@ -178,7 +178,7 @@ def test_the_page_shows_what_is_there(out):
         (["--algorithm", "sketched", "--rules", "median"], "sketched cannot run median"),
     ],
 )
-def test_mistakes_are_told_before_anything_starts(call, arguments, message, tmp_path):
+def test_mistakes_are_reported_before_anything_starts(call, arguments, message, tmp_path):
     code, text = call("demo", *arguments, "--out", str(tmp_path / "out"))
     assert code == 2
     assert message in text

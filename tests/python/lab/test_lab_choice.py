@@ -83,7 +83,7 @@ def test_nothing_to_choose_from(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["attack", "seed", "rule", "nothing"])
-def test_what_cannot_be_chosen_over_is_told(store, name):
+def test_what_cannot_be_chosen_over_is_reported(store, name):
     with pytest.raises(ValueError, match=f'"{name}" cannot be chosen over'):
         choice.choose(store, [name])
 

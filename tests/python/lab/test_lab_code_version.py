@@ -62,6 +62,6 @@ def test_files_that_the_settings_name_count(tmp_path: Path):
     assert code_version.version_of(settings) != before
 
 
-def test_a_module_that_is_not_there_is_told():
+def test_a_module_that_is_not_there_is_reported():
     with pytest.raises(ValueError, match="no such module"):
         code_version.version_of({"model": "no_such_module:function"})

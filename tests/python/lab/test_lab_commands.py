@@ -247,7 +247,7 @@ def test_a_change_of_the_code_is_a_reason_and_a_comment_is_none(call, out, own):
     assert len(rows(out)) == 2
 
 
-def test_a_run_that_fails_is_told_and_tried_again(call, out, own):
+def test_a_run_that_fails_is_reported_and_tried_again(call, out, own):
     arguments = [*quick(model=f"{own.stem}:nothing {own.stem}:classifier"), "--out", out]
     code, text, _ = call("sweep", *arguments, "--json")
     content = json.loads(text)
@@ -261,7 +261,7 @@ def test_a_run_that_fails_is_told_and_tried_again(call, out, own):
     assert sorted(attempts for _, _, attempts in rows(out)) == [1, 2]
 
 
-def test_combinations_that_a_bound_forbids_are_left_out_and_told(call, out):
+def test_combinations_that_a_bound_forbids_are_left_out_and_reported(call, out):
     asked = quick(workers="7", byzantine="1 2", rule="mean bulyan")
     code, text, _ = call("sweep", *asked, "--out", out, "--json")
     content = json.loads(text)

@@ -92,14 +92,14 @@ def test_a_pickle_is_not_read(tmp_path):
     ],
 )
 @pytest.mark.parametrize("packed", [True, False])
-def test_a_broken_idx_file_is_told(tmp_path, content, packed):
+def test_a_broken_idx_file_is_reported(tmp_path, content, packed):
     path = tmp_path / ("x.gz" if packed else "x")
     path.write_bytes(gzip.compress(content) if packed else content)
     with pytest.raises(ValueError, match=r"not an idx file|says"):
         picture_files.read_bytes(path)
 
 
-def test_a_torn_gzip_file_is_told(tmp_path):
+def test_a_torn_gzip_file_is_reported(tmp_path):
     path = tmp_path / "x.gz"
     whole = gzip.compress(idx(np.zeros(1000, np.uint8)))
     damaged = whole[:10] + bytes([whole[10] | 6]) + whole[11:]
@@ -122,7 +122,7 @@ def test_a_torn_gzip_file_is_told(tmp_path):
         ("json:__doc__", ValueError, "is no function"),
     ],
 )
-def test_what_cannot_be_had_is_told(name, error, message):
+def test_what_cannot_be_had_is_reported(name, error, message):
     with pytest.raises(error, match=message):
         data.load(name)
 
@@ -181,7 +181,7 @@ def test_data_and_model_of_a_user():
 
 
 @pytest.mark.usefixtures("own")
-def test_what_is_wrong_with_a_users_own_is_told():
+def test_what_is_wrong_with_a_users_own_is_reported():
     with pytest.raises(ValueError, match=r"\[count, channels, side, side\]"):
         data.load("own_things:flat")
     with pytest.raises(ValueError, match="must return a Dataset"):
@@ -211,7 +211,7 @@ def test_resnet18_is_the_published_size():
     assert count == 11_173_962  # the same as with BatchNorm, since GroupNorm has as many weights
 
 
-def test_a_model_that_does_not_fit_is_told():
+def test_a_model_that_does_not_fit_is_reported():
     with pytest.raises(ValueError, match="side >= 4, got 3"):
         model.build("cnn", 3, 1)
     with pytest.raises(ValueError, match='unknown model "vgg"'):

@@ -106,7 +106,7 @@ def test_labels_need_not_be_0_to_9():
         ("dirichlet(alpha=1", "unknown partition"),
     ],
 )
-def test_mistakes_are_told(text, message):
+def test_mistakes_are_reported(text, message):
     with pytest.raises(ValueError, match=message):
         split(LABELS, 4, text, 0)
 

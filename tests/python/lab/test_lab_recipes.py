@@ -65,7 +65,7 @@ def test_a_pivot_has_means_over_seeds_and_the_worst_of_each_row() -> None:
     ]
 
 
-def test_overheads_are_told_against_plain_sgd() -> None:
+def test_overheads_are_reported_against_plain_sgd() -> None:
     convergence, throughput = contraction.tables(made_up("contraction"))
     assert [cell.text for cell in convergence.rows[0]][2:4] == ["20", "+0 %"]
     assert throughput.rows[0][2].text == "+0 %"

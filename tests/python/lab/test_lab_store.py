@@ -231,13 +231,13 @@ def test_kills_while_writing_leave_whole_rows(path):
         assert base.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 
 
-def test_what_is_no_store_is_told(path):
+def test_what_is_no_store_is_reported(path):
     path.write_bytes(b"what somebody else keeps here" * 100)
     with pytest.raises(ValueError, match="cannot be used as a store"):
         Store(path)
 
 
-def test_another_format_is_told(path):
+def test_another_format_is_reported(path):
     Store(path).close()
     with sqlite3.connect(path) as base:
         base.execute(f"PRAGMA user_version = {FORMAT + 1}")

@@ -190,7 +190,7 @@ def test_a_stage_ends_in_its_time(record):
 
 
 @pytest.mark.parametrize("words", [["--only", "kernel"], ["--bundle", "x", "--torch"]])
-def test_mistakes_are_told(words):
+def test_mistakes_are_reported(words):
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.gpu_suite", "run", *words],
         cwd=ROOT,

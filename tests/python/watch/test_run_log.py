@@ -194,7 +194,7 @@ def test_a_run_without_distances_has_no_heat_map(tmp_path, called):
     assert code == 0 and "<img" not in text and "no outlier is named" in text
 
 
-def test_what_cannot_be_read_is_told_in_a_line(tmp_path, called):
+def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, called):
     code, _, said = called("top", tmp_path / "none.jsonl")
     assert code == 2 and "No such file" in said
     path = tmp_path / "other.jsonl"

@@ -32,7 +32,7 @@ def after(*steps: dict[int, float] | None, rule: str = "krum(f=2)", **limits: fl
     return suspicion
 
 
-def test_a_rank_is_a_suspect_when_it_was_far_out_k_times():
+def test_a_rank_is_a_suspect_when_it_was_an_outlier_k_times():
     far = {5: 40.0}
     assert after(far, far).suspects() == []
     suspicion = after(far, None, far, far)
@@ -205,7 +205,7 @@ def with_equal(step: int, *groups: tuple[int, ...]) -> torch.Tensor:
     return stack
 
 
-def test_ranks_that_send_the_same_gradient_are_told_of_once():
+def test_ranks_that_send_the_same_gradient_are_reported_once():
     both = [with_equal(step, (2, 5)) for step in range(9)]
     assert equal_in(*both) == [[], [], [(2, 5)], *[[]] * 6]
     assert equal_in(*both[:2], vectors(2), *both[3:5]) == [[]] * 5

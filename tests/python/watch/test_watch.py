@@ -287,7 +287,7 @@ def test_settings_a_file_and_a_callback(tmp_path):
     assert suspect["rank"] == BAD and suspect["host"] == socket.gethostname()
 
 
-def test_ranks_that_read_the_same_data_are_told_of_once(tmp_path):
+def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
     path = tmp_path / "run.jsonl"
 
     def body(rank):
