@@ -59,4 +59,4 @@ def test_classes_have_the_members_that_the_stub_states():
                     "property"
                 ]
             else:
-                check_function(method, member)
+                check_function(method, getattr(compiled, name))

@@ -10,7 +10,7 @@ import torch
 import byzccl
 from byzccl import _C
 from byzccl._distributed import launch_order
-from byzccl.ddp import _checkpoints
+from byzccl._training import checkpoints
 from ranks import run
 from replicas import gradients, model, once
 
@@ -62,7 +62,7 @@ def test_a_model_is_not_saved_once_a_failed_reduction_has_left_nan_in_it():
     def body(rank):
         ddp = model()
         robust = byzccl.robustify(ddp, "mean")
-        _checkpoints.guard(ddp.module, robust)
+        checkpoints.guard(ddp.module, robust)
         robust._hook.read_reports_late(True)
         once(ddp, rank, 0)
         assert robust._hook.unread == 1

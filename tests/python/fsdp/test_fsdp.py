@@ -3,6 +3,7 @@
 
 import os
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import byzccl
+from byzccl._training import checkpoints
 from byzccl.attack import inject
 from ranks import run
 from shard_modes import MODES, compare
@@ -247,3 +249,25 @@ def test_a_rank_that_alters_results_is_named():
 
     results = run(3, body, limit=60)
     assert 2 in results[0] and results == [results[0]] * 3
+
+
+def test_a_model_with_nan_from_a_failed_reduction_is_not_saved():
+    def body(rank):
+        model = sharded()
+        robust = byzccl.robustify(model, "mean")
+        checkpoints.guard(model, robust)  # robustify does this on a CUDA device
+        once(model, rank, 0)
+        keys = model.state_dict().keys()
+
+        # On a CUDA device, a failure after the launch appears when the report is read.
+        failed = Mock(**{"report.side_effect": byzccl.TransportError("rank 1 is lost")})
+        robust._selections._pending[""] = failed
+        assert model.state_dict().keys() == keys  # The optimizer has skipped the step.
+        if rank == 0:  # The check must not wait for the other rank.
+            name, parameter = next(model.named_parameters())
+            parameter.detach().to_local().fill_(float("nan"))
+            for _ in range(2):
+                with pytest.raises(byzccl.Error, match=f"{name} contains NaN.*rank 1 is lost"):
+                    model.state_dict()
+
+    run(2, body)

@@ -17,12 +17,12 @@ from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas, among_ranks
 from byzccl._inputs import votes
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage, robust_state
+from byzccl._training import checkpoints, coverage, robust_state
 from byzccl._training.voters import ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers, _checkpoints
+from byzccl.ddp import _buffers
 from byzccl.ddp._copies import Copied, connect, release
 from byzccl.ddp._managed import check_not_split, managed_device, managed_parameters
 from byzccl.ddp._survival import check_start, check_survival
@@ -109,7 +109,7 @@ class Robust:
             keeps_launch_order=on_cuda and launch_order.matters_for(model),
         )
         if on_cuda:
-            _checkpoints.guard(model.module, self)
+            checkpoints.guard(model.module, self)
         self._reducer = weakref.ref(model.reducer)
         coverage.guard(model.reducer, managed)
         self._coverage = coverage.Coverage([model.module])
@@ -188,6 +188,10 @@ class Robust:
         """Returns the last step's report; None before the first. Waits for a CUDA device."""
         last = self._hook.report()
         return None if last is None else report.read(last)
+
+    def _wait_for_failure(self) -> BaseException | None:
+        self._hook.report()  # stores the error of a step that fails on the device
+        return self.error
 
     @property
     def lost(self) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage, robust_state
+from byzccl._training import checkpoints, coverage, robust_state
 from byzccl._training.voters import Voters, ranks, replicas
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
@@ -176,6 +176,13 @@ class Robust:
         """
         return self._selections.reports()
 
+    def _wait_for_failure(self) -> Exception | None:
+        try:
+            self.reports()
+        except Error as error:
+            return error
+        return self.error
+
     @property
     def excluded(self) -> tuple[int, ...]:
         """For each rank or replica, how many selections gave weight to others but not to it.
@@ -242,6 +249,8 @@ class _Steps:
                 coverage.guard_by_name(module, name)
             group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
         self._selections.before_step = self._before_step
+        if any(group.device.type == "cuda" for group in groups):
+            checkpoints.guard(model, robust)
         for module in {model, *outermost(model)}:
             # Prepend the hook, so that an error from it cannot interrupt FSDP's own hook.
             hook: Callable[..., None] = torch.compiler.disable(self._before_forward)

@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 
 from byzccl.errors import Error
 
-if TYPE_CHECKING:
-    from byzccl.ddp import Robust
+
+class _Robust(Protocol):
+    def _wait_for_failure(self) -> BaseException | None:
+        """Waits until the steps so far have finished, and returns the error if they failed."""
 
 
 class _Guard:
     """A state_dict pre-hook."""
 
-    def __init__(self, robust: Robust) -> None:
+    def __init__(self, robust: _Robust) -> None:
         self._robust = weakref.ref(robust)
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
@@ -31,22 +33,21 @@ class _Guard:
 
     def __call__(self, module: torch.nn.Module, prefix: str, keep_vars: bool) -> None:
         robust = self._robust()
-        if robust is None:
-            return
-        robust.report()  # waits until the steps so far have finished or failed
-        error = robust.error
+        error = None if robust is None else robust._wait_for_failure()
         if error is None:
             return
         # The parameters are sound if the step was skipped or a checkpoint has been loaded since.
         for name, parameter in module.named_parameters():
-            if parameter.requires_grad and parameter.isnan().any():
+            # A test of the whole DTensor would be a collective, in which a rank may be missing.
+            local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
+            if parameter.requires_grad and local.isnan().any():
                 raise Error(
                     f"the parameter {name} contains NaN after a failed reduction, so the model "
                     f"must not be saved; load the last checkpoint instead. The failure: {error}"
                 ) from error
 
 
-def guard(module: torch.nn.Module, robust: Robust) -> None:
+def guard(module: torch.nn.Module, robust: _Robust) -> None:
     """Makes `module.state_dict()` raise Error if a failed reduction has left NaN in a parameter."""
     # A ScriptModule refuses the method, but its state_dict() runs the hooks.
     torch.nn.Module.register_state_dict_pre_hook(module, _Guard(robust))
