@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch.distributed._composable.replicate_with_fsdp import replicate
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 import byzccl
 from byzccl.attack import inject
@@ -267,9 +266,6 @@ def test_refusals():
         mesh = mesh_of(2, 2)
         with pytest.raises(byzccl.InvalidArgument, match="n = 2, f = 1"):
             byzccl.robustify(sharded(mesh=mesh))
-        split = parallelize_module(net(), mesh["shard"], {"0": ColwiseParallel()})
-        with pytest.raises(byzccl.InvalidArgument, match="split by tensor or expert parallelism"):
-            byzccl.robustify(sharded(split, mesh=mesh["replicate"]), "mean")
         model = sharded(mesh=mesh["shard"])
         other = DeviceMesh("cpu", [[0, 2], [1, 3]], mesh_dim_names=("replicate", "shard"))
         with pytest.raises(byzccl.InvalidArgument, match="but the mesh has replicas on"):

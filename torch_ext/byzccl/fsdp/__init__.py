@@ -25,8 +25,9 @@ from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
-from byzccl.fsdp._hsdp import MeshCommunicator, Replicas, Unreduced
+from byzccl.fsdp._hsdp import MeshCommunicator, Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._selections import Selections, is_in_backward
+from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
 from byzccl.pending import Pending
 from byzccl.report import Report, read
@@ -89,6 +90,46 @@ class RobustReduceScatter(ReduceScatter):
             return self._communicator.reduce_scatter(unused, input_tensor, rule)
 
         if selections.select(self._name, start, measure):
+            output_tensor.mul_(_factor(op, selections.n))
+        else:
+            output_tensor.fill_(torch.nan)
+
+
+class _SplitReduceScatter(RobustReduceScatter):
+    """The reduce-scatter under tensor parallelism. Each tensor-parallel group is one vote."""
+
+    def __init__(
+        self,
+        group: ParameterGroup,
+        communicator: Communicator,
+        selections: Selections,
+        split: TensorParallel,
+    ) -> None:
+        super().__init__(group.name, communicator, selections)
+        self._group = group
+        self._split = split
+
+    def __call__(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: dist.ProcessGroup,
+        op: _ReduceOp,
+        async_op: bool = False,
+    ) -> None:
+        selections, layout = self._selections, self._split.layouts[self._group]
+        selections.begin(input_tensor)
+        packed = layout.pack(input_tensor, selections.n)
+
+        # Vectors in parts have only an all-reduce, of whose result this rank keeps its shard.
+        def start(rule: str) -> Pending:
+            return self._communicator._all_reduce(packed, rule, None, selections.ballot())
+
+        def measure(rule: str) -> Pending:
+            return self._communicator.all_reduce(layout.pack(input_tensor, selections.n), rule)
+
+        if selections.select(self._name, start, measure):
+            layout.unpack(packed[group.rank()], output_tensor)
             output_tensor.mul_(_factor(op, selections.n))
         else:
             output_tensor.fill_(torch.nan)
@@ -237,10 +278,11 @@ class _Steps:
 
     def __init__(
         self, model: torch.nn.Module, groups: list[ParameterGroup], robust: Robust,
-        replicas: Replicas | None,
+        replicas: Replicas | None, split: TensorParallel | None,
     ) -> None:  # fmt: skip
         self._robust = robust
         self._replicas = replicas
+        self._split = split
         self._selections = robust._selections
         self._coverage = coverage.Coverage([model])
         self._warned = False
@@ -261,6 +303,11 @@ class _Steps:
 
     def _before_reduction(self, group: ParameterGroup, ours: object) -> None:
         self._selections.enter()
+        if self._split is not None:
+            try:
+                self._split.prepare(group)
+            except InvalidArgument as error:
+                self._selections.fail_later(error)
         if self._reduction(group) is not ours:
             what = "reduce-scatter" if self._replicas is None else "all-reduce hook"
             self._selections.fail_later(
@@ -316,29 +363,58 @@ def _over_shards(
     return Robust(selections, found, ranks(found[0]) if len(several) == 1 else None)
 
 
+def _connect(
+    ranks: torch.Tensor,
+    like: ParameterGroup,
+    rule: RuleLike,
+    options: CommunicatorOptions,
+    step: StepOptions,
+) -> Robust:
+    """Makes each row of the global `ranks` [voters, parts] one voter."""
+    n, parts = ranks.shape
+    own = (ranks == dist.get_rank()).any(dim=1).nonzero().item()
+    options = replace(options, parts=parts)
+    selections = Selections(rule, n, int(own), options, step)
+    communicator = MeshCommunicator(ranks, like, options)
+    voters = replicas(communicator, parts, communicator.global_ranks)
+    return Robust(selections, [communicator], voters)
+
+
+def _over_split_shards(
+    groups: list[ParameterGroup],
+    rule: RuleLike,
+    options: CommunicatorOptions,
+    step: StepOptions,
+    split: TensorParallel,
+) -> Robust:
+    """Sets up FSDP with tensor parallelism: each tensor-parallel group's gradient is a vote."""
+    robust = _connect(split.ranks, groups[0], rule, options, step)
+    for group in groups:
+        reduction = _SplitReduceScatter(group, robust.communicators[0], robust._selections, split)
+        group.module.set_custom_reduce_scatter(reduction)
+    return robust
+
+
 def _over_replicas(
     groups: list[ParameterGroup],
     rule: RuleLike,
     options: CommunicatorOptions,
     step: StepOptions,
     mesh: DeviceMesh | None,
+    split: TensorParallel | None,
 ) -> tuple[Robust, Replicas]:
     """Sets up HSDP: each replica's gradient is a vote, and each rank gets a shard of the result."""
     meshes = [ranks_of(group.mesh if mesh is None else mesh) for group in groups]
     if not all(torch.equal(each, meshes[0]) for each in meshes):
         raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
-    n, shards = meshes[0].shape
-    own = (meshes[0] == dist.get_rank()).any(dim=1).nonzero().item()
-    options = replace(options, parts=shards)
-    selections = Selections(rule, n, int(own), options, step)
-    communicator = MeshCommunicator(meshes[0], groups[0], options)
-    reduction = Replicas(communicator, selections)
+    rows = in_shard_order(meshes[0], groups[0]) if split is None else split.ranks
+    robust = _connect(rows, groups[0], rule, options, step)
+    reduction = Replicas(robust.communicators[0], robust._selections, split)
     for group in groups:
         if group.replicate_group is not None:
             group.mesh.replicate_process_group = Unreduced(group.replicate_group)
         group.module.set_all_reduce_hook(partial(reduction.reduce, group))
-    voters = replicas(communicator, shards, communicator.global_ranks)
-    return Robust(selections, [communicator], voters), reduction
+    return robust, reduction
 
 
 def robustify(
@@ -366,7 +442,8 @@ def robustify(
 
     If the parameters are sharded over all ranks (FSDP), each rank is one vote, and n is the number
     of ranks. If there are several replicas (HSDP), each replica is one vote, and n is their number:
-    one bad rank makes its replica bad.
+    one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
+    parameters that are not sharded among them count as copies.
 
     byzccl.options describes the keywords.
 
@@ -375,11 +452,12 @@ def robustify(
     - fully_shard was applied to nothing in the model
     - other code has already changed how its gradients are reduced
     - its parameters have different meshes (under FSDP: meshes of different sizes)
-    - tensor or expert parallelism splits them, too
+    - tensor parallelism is combined with `mesh`, or uses several meshes or dimensions, as expert
+      parallelism does
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
-    - `weights` or `participating` is given under HSDP
+    - `weights` or `participating` is given under HSDP or tensor parallelism
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
@@ -393,11 +471,6 @@ def robustify(
     if not groups:
         raise InvalidArgument("nothing in the model has parameters under fully_shard")
     for group in groups:
-        if group.is_split_further:
-            raise InvalidArgument(
-                f'parameters of "{group.name}" are split by tensor or expert parallelism as well: '
-                "the ranks of one vote would select by themselves, and drift apart"
-            )
         if not group.reduces_by_torch:
             raise InvalidArgument(
                 f'the gradients of "{group.name}" are reduced by something else already: a custom '
@@ -406,9 +479,20 @@ def robustify(
     replicated = {group.replicate_group is not None for group in groups}
     if len(replicated) != 1:
         raise InvalidArgument("some parameters have replicas and some have none")
-    if mesh is None and replicated == {False}:
-        robust, reduction = _over_shards(groups, rule, options, step), None
+    split = None
+    if any(group.is_split_further for group in groups):
+        if mesh is not None:
+            raise InvalidArgument(
+                "mesh cannot be combined with tensor parallelism, because it lacks the "
+                "tensor-parallel ranks of each replica: give fully_shard both of its dimensions"
+            )
+        split = TensorParallel(groups)
+    reduction = None
+    if mesh is not None or replicated == {True}:
+        robust, reduction = _over_replicas(groups, rule, options, step, mesh, split)
+    elif split is not None:
+        robust = _over_split_shards(groups, rule, options, step, split)
     else:
-        robust, reduction = _over_replicas(groups, rule, options, step, mesh)
-    _Steps(model, groups, robust, reduction)
+        robust = _over_shards(groups, rule, options, step)
+    _Steps(model, groups, robust, reduction, split)
     return robust

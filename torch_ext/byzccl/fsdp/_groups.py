@@ -38,6 +38,23 @@ class ParameterGroup:
         """The parameters, as DTensors that hold this rank's shards."""
         return [parameter.sharded_param for parameter in self._inner.fsdp_params]
 
+    @property
+    def shard_sizes(self) -> list[int]:
+        """How many elements each parameter takes in the output of the reduce-scatter."""
+        return [p.padded_sharded_param_size.numel() for p in self._inner.fsdp_params]
+
+    def unreduced_gradients(self) -> list[torch.Tensor | None]:
+        """Returns each parameter's unsharded gradient, or None if FSDP will not reduce one."""
+        gradients: list[torch.Tensor | None] = []
+        for parameter in self._inner.fsdp_params:
+            gradient = None
+            if hasattr(parameter, "_unsharded_param"):  # FSDP has gathered it at least once
+                gradient = parameter.unsharded_accumulated_grad
+                if gradient is None:
+                    gradient = parameter.unsharded_param.grad
+            gradients.append(gradient)
+        return gradients
+
     def places(self) -> Iterator[tuple[torch.nn.Module, str]]:
         """Yields each module and name under which a parameter of the group is registered."""
         for parameter in self._inner.fsdp_params:

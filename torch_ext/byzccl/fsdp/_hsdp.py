@@ -20,6 +20,7 @@ from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections, at_end_of_backward, is_in_backward
+from byzccl.fsdp._tensor_parallel import Layout, TensorParallel
 from byzccl.options import CommunicatorOptions
 from byzccl.pending import Exchange, Pending
 
@@ -44,7 +45,9 @@ class Unreduced(dist.ProcessGroup):
 class _Reduced:
     """The gradient of one parameter group, from FSDP's reduction until the rule has selected."""
 
-    def __init__(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
+    def __init__(self, group: ParameterGroup, buffer: torch.Tensor, layout: Layout | None) -> None:
+        self._layout = layout
+        self._sent = buffer
         self.buffer = buffer
         """[d] The output of FSDP's reduction, from which FSDP creates the gradients."""
         self._stream = torch.cuda.current_stream(buffer.device) if buffer.is_cuda else None
@@ -56,17 +59,21 @@ class _Reduced:
         self._new: list[Any] = []
 
     def complete(self) -> torch.Tensor:
-        """Returns the buffer, and orders the current stream after FSDP's work on it.
+        """Returns the tensor to send, and orders the current stream after FSDP's work on it.
 
         Call this after FSDP has created the gradients.
         """
         if self._stream is not None:
             torch.cuda.current_stream(self.buffer.device).wait_stream(self._stream)
         self._new = [parameter.grad for parameter in self._parameters]
-        return self.buffer
+        if self._layout is not None:
+            self._sent = self._layout.pack(self.buffer)[0]
+        return self._sent
 
     def land(self) -> None:
         """Copies the aggregate from the buffer into the gradients that are not views of it."""
+        if self._layout is not None:
+            self._layout.unpack(self._sent, self.buffer)
         for gradient in self._new:
             if gradient is None:
                 continue
@@ -104,8 +111,14 @@ def _why_not_wait(group: ParameterGroup) -> str:
 class Replicas:
     """The all-reduce hook that applies the rule across replicas."""
 
-    def __init__(self, communicator: Communicator, selections: Selections) -> None:
+    def __init__(
+        self,
+        communicator: Communicator,
+        selections: Selections,
+        split: TensorParallel | None = None,
+    ) -> None:
         self._communicator = communicator
+        self._split = split
         self._selections = selections
         self._exchange: Exchange | None = None
         self._reduced: list[_Reduced] = []
@@ -124,10 +137,11 @@ class Replicas:
             # next reduction would overwrite it.
             buffer.record_stream(torch.cuda.current_stream(buffer.device))
         self._selections.begin(buffer)
+        layout = None if self._split is None else self._split.layouts[group]
         reason = _why_not_wait(group)
         if not reason:
             self._send()
-            self._reduced.append(_Reduced(group, buffer))
+            self._reduced.append(_Reduced(group, buffer, layout))
             at_end_of_backward(self._finish)
         else:
             if reason not in self._reasons:
@@ -139,11 +153,14 @@ class Replicas:
                     reason,
                 )
             self._finish()
-            self._copy(buffer)
+            sent = buffer if layout is None else layout.pack(buffer)[0]
+            self._copy(sent)
             ballot = self._selections.ballot()
-            self._select(
-                group.name, lambda rule: self._communicator._all_reduce(buffer, rule, None, ballot)
+            succeeded = self._select(
+                group.name, lambda rule: self._communicator._all_reduce(sent, rule, None, ballot)
             )
+            if succeeded and layout is not None:
+                layout.unpack(sent, buffer)
 
     def _send(self) -> None:
         """Adds the most recently reduced gradient to the exchange, which starts to send it."""
@@ -195,22 +212,28 @@ class Replicas:
         self._exchange, self._reduced, self._copies = None, [], []
 
 
+def in_shard_order(ranks: torch.Tensor, like: ParameterGroup) -> torch.Tensor:
+    """Returns `ranks` [replicas, shards] with each row in the order of the shards of `like`."""
+    shards = like.shard_group
+    own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
+    # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.
+    rows = ranks.sort().values if own == sorted(own) else ranks
+    if own not in rows.tolist():
+        raise InvalidArgument(
+            f"a replica lies on ranks {own}, but the mesh has replicas on {ranks.tolist()}"
+        )
+    return rows
+
+
 class MeshCommunicator(Communicator):
     """Numbers the ranks replica by replica, whatever their order in the job is."""
 
     def __init__(
         self, ranks: torch.Tensor, like: ParameterGroup, options: CommunicatorOptions
     ) -> None:
-        """Connects `ranks` [replicas, shards], with the device and the timeout of `like`."""
+        """Connects `ranks` [replicas, parts], with the device and the timeout of `like`."""
         shards = like.shard_group
-        own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
-        # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.
-        rows = (ranks.sort().values if own == sorted(own) else ranks).tolist()
-        if own not in rows:
-            raise InvalidArgument(
-                f"a replica lies on ranks {own}, but the mesh has replicas on {ranks.tolist()}"
-            )
-        self.global_ranks = [rank for row in rows for rank in row]
+        self.global_ranks: list[int] = ranks.flatten().tolist()
         """This maps each rank of the communicator to its global rank."""
         everybody = sorted(self.global_ranks)
         group = dist.group.WORLD

@@ -89,7 +89,8 @@ class Selections:
         if self._options.parts > 1 and (step.weights is not None or not step.participating):
             raise InvalidArgument(
                 "weights and participating are for DDP and FSDP: under HSDP the gradient of a "
-                "replica lies on several ranks, and all replicas count alike"
+                "replica lies on several ranks, and all replicas count alike. The same holds with "
+                "tensor parallelism"
             )
         self.step = step
 

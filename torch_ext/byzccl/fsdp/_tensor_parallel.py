@@ -1,0 +1,181 @@
+# SPDX-License-Identifier: MIT
+"""Tensor parallelism beside FSDP2 or HSDP: the ranks of a tensor-parallel group share one vote.
+
+The communicator's `parts` adds distances over these ranks. It needs disjoint parts of equal size,
+but FSDP's buffers also hold replicated parameters, and shards may be uneven. So each rank sends its
+shards, padded with zeros, and one slice of the replicated gradients. The ranks then gather the
+slices of the aggregate, which leaves their copies bitwise equal even if one rank's was faulty.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor
+
+from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp._groups import ParameterGroup
+
+_TOLERANCE = 0.1
+"""Copies of a gradient may differ by this share of its norm, as kernels may be nondeterministic."""
+
+
+class _Segment(NamedTuple):
+    """The place of one parameter's gradient in a rank's share of FSDP's buffer."""
+
+    size: int
+    largest: int
+    """The largest `size` in the tensor-parallel group."""
+    is_replicated: bool
+
+
+class Layout:
+    """Converts between FSDP's buffer of one reduction and this rank's part of the vote."""
+
+    def __init__(self, segments: list[_Segment], peers: dist.ProcessGroup) -> None:
+        self._segments = segments
+        self._peers = peers
+        self._sizes = [segment.size for segment in segments]
+        self._sharded = sum(s.largest for s in segments if not s.is_replicated)
+        replicated = sum(s.size for s in segments if s.is_replicated)
+        self._slice = -(-replicated // peers.size())
+
+    def pack(self, buffer: torch.Tensor, shards: int = 1) -> torch.Tensor:
+        """Returns a new tensor with one row for each of the FSDP shards that `buffer` holds."""
+        if buffer.numel() != shards * sum(self._sizes):
+            raise Error(
+                f"FSDP reduces {buffer.numel()} elements where byzccl expects "
+                f"{shards * sum(self._sizes)}, so it cannot find the replicated parameters"
+            )
+        packed = buffer.new_zeros(shards, self._sharded + self._slice)
+        replicated = buffer.new_zeros(shards, self._slice * self._peers.size())
+        pieces = buffer.view(shards, -1).split(self._sizes, dim=1)
+        for place, piece in zip(self._places(packed, replicated), pieces, strict=True):
+            place.copy_(piece)
+        own = replicated.narrow(1, self._slice * self._peers.rank(), self._slice)
+        packed[:, self._sharded :] = own
+        return packed
+
+    def unpack(self, row: torch.Tensor, output: torch.Tensor) -> None:
+        """Writes one row of the aggregate to `output`. This is a collective operation."""
+        replicated = row.new_empty(self._slice * self._peers.size())
+        if self._slice:
+            slices = list(replicated.split(self._slice))
+            dist.all_gather(slices, row[self._sharded :], group=self._peers)
+        torch.cat(self._places(row, replicated), out=output)
+
+    def _places(self, sharded: torch.Tensor, replicated: torch.Tensor) -> list[torch.Tensor]:
+        """Returns a view for each segment, along the last dimension of one of the two tensors."""
+        places, offsets = [], {False: 0, True: 0}
+        for size, largest, is_replicated in self._segments:
+            source = replicated if is_replicated else sharded
+            places.append(source.narrow(-1, offsets[is_replicated], size))
+            offsets[is_replicated] += largest
+        return places
+
+
+def _is_split(parameter: Any, group: ParameterGroup) -> bool:
+    """Returns whether the parameter lies on more ranks than FSDP has put it on."""
+    return bool(parameter.device_mesh.size() > group.mesh.mesh.size())
+
+
+def _mesh_of(groups: list[ParameterGroup]) -> DeviceMesh:
+    """Returns the mesh of the split parameters: FSDP's dimensions, then the tensor-parallel one."""
+    meshes: list[DeviceMesh] = [
+        p.device_mesh for group in groups for p in group.parameters if _is_split(p, group)
+    ]
+    ranks = meshes[0].mesh
+    own = int((ranks == dist.get_rank()).nonzero()[0, -1])
+    if not all(torch.equal(mesh.mesh, ranks) for mesh in meshes) or not all(
+        torch.equal(group.mesh.mesh.mesh, ranks[..., own]) for group in groups
+    ):
+        raise InvalidArgument(
+            "with tensor parallelism, all parameters must have the same data-parallel mesh, and "
+            "all split ones the same one-dimensional tensor-parallel mesh. Otherwise, as under "
+            "expert parallelism, the ranks that share a vote differ between parameters"
+        )
+    if not all((ranks.diff(dim=d) > 0).all() for d in range(ranks.ndim)):
+        raise InvalidArgument(
+            "with tensor parallelism, the ranks must ascend along each dimension of the mesh, "
+            f"because process groups may order them differently otherwise; got {ranks.tolist()}"
+        )
+    return meshes[0]
+
+
+def _is_replicated(parameter: Any, group: ParameterGroup) -> bool:
+    if not _is_split(parameter, group):
+        return True
+    placement = parameter.placements[-1]
+    if placement.is_partial():
+        raise InvalidArgument(
+            f'a parameter of "{group.name}" is Partial over the tensor-parallel ranks, so their '
+            "gradients are neither shards nor copies"
+        )
+    return bool(placement.is_replicate())
+
+
+class TensorParallel:
+    """The tensor-parallel dimension of a model under fully_shard."""
+
+    def __init__(self, groups: list[ParameterGroup]) -> None:
+        """This is a collective operation. Raises InvalidArgument for an unsupported mesh."""
+        mesh = _mesh_of(groups)
+        self.ranks: torch.Tensor = mesh.mesh.flatten(1)
+        """The global ranks [voters, parts]. The ranks of a column hold the same part."""
+        *self._data_parallel, self._peers = mesh.get_all_groups()
+        own = [
+            [(n, _is_replicated(p, g)) for n, p in zip(g.shard_sizes, g.parameters, strict=True)]
+            for g in groups
+        ]
+        everybody: list[Any] = [None] * self._peers.size()
+        dist.all_gather_object(everybody, own, group=self._peers)
+        copies = [[[n if same else None for n, same in g] for g in each] for each in everybody]
+        if any(each != copies[0] for each in copies):
+            raise InvalidArgument(
+                "the ranks of a tensor-parallel group must have the same parameters, and those "
+                "that are not sharded DTensors must have the same size, as they count as copies"
+            )
+        self._segments = {
+            group: [
+                _Segment(size, max(each[g][p][0] for each in everybody), is_replicated)
+                for p, (size, is_replicated) in enumerate(own[g])
+            ]
+            for g, group in enumerate(groups)
+        }
+        self.layouts: dict[ParameterGroup, Layout] = {}
+        """The layout of each group's current reduction."""
+        self._checked: set[ParameterGroup] = set()
+
+    def prepare(self, group: ParameterGroup) -> None:
+        """Called before FSDP reduces `group`. Raises InvalidArgument if supposed copies differ."""
+        # FSDP's buffer leaves out frozen and unused parameters, which may change in every step.
+        gradients = group.unreduced_gradients()
+        pairs = zip(self._segments[group], gradients, strict=True)
+        self.layouts[group] = Layout([s for s, g in pairs if g is not None], self._peers)
+        plain = [g for g in gradients if g is not None and not isinstance(g, DTensor)]
+        if plain and group not in self._checked:
+            if self._differ_in_every_replica(plain):
+                raise InvalidArgument(
+                    f'parameters of "{group.name}" that are not DTensors on the tensor-parallel '
+                    "mesh count as copies, but their gradients differ between its ranks. Give "
+                    "them the same values and inputs, or distribute them with parallelize_module"
+                )
+            self._checked.add(group)
+
+    @torch.no_grad()
+    def _differ_in_every_replica(self, gradients: list[torch.Tensor]) -> bool:
+        """A mistake in the program shows in all replicas, but a faulty rank only in its own."""
+        squares = torch.zeros(2, device=gradients[0].device)
+        for own in gradients:
+            first = own.clone(memory_format=torch.contiguous_format)
+            dist.broadcast(first, dist.get_global_rank(self._peers, 0), group=self._peers)
+            squares[0] += torch.linalg.vector_norm(own - first).float().square()
+            squares[1] += torch.linalg.vector_norm(first).float().square()
+        differ = (squares[:1] > _TOLERANCE**2 * squares[1:]).int()
+        dist.all_reduce(differ, dist.ReduceOp.MAX, group=self._peers)
+        for ranks in self._data_parallel:
+            dist.all_reduce(differ, dist.ReduceOp.MIN, group=ranks)
+        return bool(differ)
