@@ -93,8 +93,10 @@ void summarize(const rules::SketchedView& vector, void* summary, void* scratch,
 /// @param decision   views into device memory of decision_bytes(plan) bytes, 8-byte aligned
 /// @param scratch    rules::select_scratch_bytes(plan) bytes of device memory, 8-byte aligned; in
 ///                   use until the kernel has finished
+/// @param chosen     if it is set, the kernel uses this plan of the same rule instead, which an
+///                   earlier kernel has written. It does nothing if that plan has no vectors
 void select(const Plan& plan, const rules::Distances& distances, const rules::Decision& decision,
-            void* scratch, cudaStream_t stream);
+            void* scratch, cudaStream_t stream, const Plan* chosen = nullptr);
 
 /// Applies `weights` [ranks], which are positive and in host memory, to the single row of W.
 void weigh(std::span<const double> weights, const rules::Decision& decision, cudaStream_t stream);

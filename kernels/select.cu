@@ -28,7 +28,10 @@ using SelectTeam = SortingTeam<kSelectThreads>;
 /// registers.
 template <class R>
 __global__ void __launch_bounds__(kSelectThreads, 1)
-    select_kernel(Plan plan, rules::Distances distances, rules::Decision decision, void* scratch) {
+    select_kernel(Plan plan, const Plan* chosen, rules::Distances distances,
+                  rules::Decision decision, void* scratch) {
+  if (chosen != nullptr) plan = *chosen;
+  if (plan.ranks == 0) return;
   // The plan already has this kind; assigning it makes the kind a compile-time constant.
   Plan alone = rules::without_pre_aggregations(plan);
   alone.kind = kind_of<R>;
@@ -39,12 +42,14 @@ __global__ void __launch_bounds__(kSelectThreads, 1)
 /// of the pre-aggregations. The kernel is so large that, with a sorting team, the compiler would no
 /// longer inline everything and keep the state in registers.
 __global__ void __launch_bounds__(kSelectThreads, 1)
-    select_pre_aggregated_kernel(Plan plan, rules::Distances distances, rules::Decision decision,
-                                 void* scratch) {
+    select_pre_aggregated_kernel(Plan plan, const Plan* chosen, rules::Distances distances,
+                                 rules::Decision decision, void* scratch) {
+  if (chosen != nullptr) plan = *chosen;
+  if (plan.ranks == 0) return;
   rules::select(BlockTeam{}, plan, distances, decision, scratch);
 }
 
-using SelectKernel = void (*)(Plan, rules::Distances, rules::Decision, void*);
+using SelectKernel = void (*)(Plan, const Plan*, rules::Distances, rules::Decision, void*);
 
 /// Returns null for a coordinate-wise rule, which selects rows only after pre-aggregations.
 template <class R>
@@ -70,12 +75,12 @@ SelectKernel kernel_of(RuleKind kind, rules::List<R...>) {
 // launcher
 
 void select(const Plan& plan, const rules::Distances& distances, const rules::Decision& decision,
-            void* scratch, cudaStream_t stream) {
+            void* scratch, cudaStream_t stream, const Plan* chosen) {
   const SelectKernel kernel = plan.has_pre_aggregations() ? select_pre_aggregated_kernel
                                                           : kernel_of(plan.kind, rules::AllRules());
   launch("select", kernel,
          {.blocks = 1, .threads = kSelectThreads, .shared = sizeof(SortShared<kSelectThreads>)},
-         stream, plan, distances, decision, scratch);
+         stream, plan, chosen, distances, decision, scratch);
 }
 
 }  // namespace byzccl::kernels

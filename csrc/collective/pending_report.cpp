@@ -64,6 +64,21 @@ void read_norms_of_ranks(const PendingReport& pending, Device& device, Report& r
   report.zeros.erase(std::unique(report.zeros.begin(), report.zeros.end()), report.zeros.end());
 }
 
+std::size_t nan_counts_of(const PendingReport& pending) {
+  return pending.nan_counts > 0 ? pending.nan_counts
+                                : static_cast<std::size_t>(pending.selection.votes.ranks);
+}
+
+/// Visits the memory that PendingReport::read() reads.
+void for_each_block(PendingReport& pending, const BlockVisitor& visit) {
+  visit(pending.step, sizeof(std::int64_t));
+  pending.selection.for_each_block(visit);
+  for (PendingReport::OfAdd& add : pending.adds) add.selection.for_each_block(visit);
+  visit(pending.nan_columns, sizeof(std::int64_t) * nan_counts_of(pending));
+  visit(pending.norms_of_ranks,
+        sizeof(double) * pending.selection.votes.ranks * pending.ranks_per_voter);
+}
+
 }  // namespace
 
 void PendingReport::read(Device& device, Report& report) const {
@@ -87,8 +102,7 @@ void PendingReport::read(Device& device, Report& report) const {
 }
 
 std::int64_t PendingReport::count_nan_columns(Device& device) const {
-  std::vector<std::int64_t> counts(
-      nan_counts > 0 ? nan_counts : static_cast<std::size_t>(selection.votes.ranks));
+  std::vector<std::int64_t> counts(nan_counts_of(*this));
   device.read(counts.data(), nan_columns.get(), counts.size() * sizeof(std::int64_t));
   std::int64_t sum = 0;
   for (std::size_t r = 0; r < counts.size(); ++r) {
@@ -98,6 +112,30 @@ std::int64_t PendingReport::count_nan_columns(Device& device) const {
     sum += counts[r];
   }
   return sum;
+}
+
+void PendingReport::log_replays(PlannedDevice& device) {
+  std::vector<std::span<const std::byte>> pieces;
+  for_each_block(*this, [&](const std::shared_ptr<void>& block, std::size_t bytes) {
+    // PlannedDevice::end() writes `step` only after the log.
+    const void* const from = block == step ? static_cast<const void*>(device.step()) : block.get();
+    if (block) pieces.emplace_back(static_cast<const std::byte*>(from), bytes);
+  });
+  replays = device.log_replays(pieces);
+}
+
+std::vector<Report> PendingReport::read_replays(const Report& report) const {
+  std::vector<Report> reports;
+  if (!replays) return reports;
+  for (ReplayLog::Record& record : replays->take()) {
+    PendingReport on_host = *this;
+    std::byte* next = record.data();
+    for_each_block(on_host, [&](std::shared_ptr<void>& block, std::size_t bytes) {
+      if (block) block = {block, std::exchange(next, next + bytes)};
+    });
+    on_host.read(*make_cpu_device(), reports.emplace_back(report));
+  }
+  return reports;
 }
 
 }  // namespace byzccl::collective

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "csrc/device/device.hpp"
+#include "csrc/device/planned.hpp"
 #include "csrc/pipeline/decide.hpp"
 
 namespace byzccl::collective {
@@ -42,6 +43,7 @@ struct PendingReport {
 
   /// The step as an int64, if the device counts it. It is negative until a graph is replayed.
   std::shared_ptr<void> step = nullptr;
+  std::shared_ptr<ReplayLog> replays = nullptr;  ///< set by log_replays()
 
   /// Waits for the device and fills in `report` from the decision. An impossible NaN count does not
   /// throw here, because ranks read reports independently and one would fail alone.
@@ -50,6 +52,11 @@ struct PendingReport {
   /// Waits for the device and sums the counts of all ranks.
   /// @throws ProtocolError if a rank's count is impossible
   std::int64_t count_nan_columns(Device& device) const;
+
+  /// Makes every replay of the graph that is being captured keep a copy of these contents.
+  void log_replays(PlannedDevice& device);
+  /// Returns a copy of `report` for each record of ReplayLog::take(), filled in as by read().
+  std::vector<Report> read_replays(const Report& report) const;
 };
 
 }  // namespace byzccl::collective

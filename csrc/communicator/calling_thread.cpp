@@ -49,12 +49,9 @@ std::string Worker::why_not_capturable(const Task& task) {
   const Request& request = *task.request;
   const Declaration mine = declare_own(task, task.message, task.bucket.previous != nullptr ? 1 : 0);
   if (mine.refusal) return mine.header.reason;
-  if (plans_.find(request.position, mine.header) == nullptr) {
-    return "a CUDA graph cannot capture a call without a plan: make the same call once before the "
-           "capture, without weights or a previous output";
-  }
-  if (plan(request.call.rule, vectors_.size()).bucket == 0) return "";
-  return "a CUDA graph cannot capture bucketing, because every replay would form the same buckets";
+  if (plans_.find(request.position, mine.header) != nullptr) return "";
+  return "a CUDA graph cannot capture a call without a plan: make the same call once before the "
+         "capture";
 }
 
 /// Leaves no stale or partial result in an exchange that could not be enqueued completely.

@@ -59,6 +59,15 @@ class Pending::State {
     });
   }
 
+  std::vector<Report> take_replay_reports() const {
+    if (!wait_for(std::chrono::milliseconds(0))) return {};
+    return raise([&] {
+      const Result& result = outcome_->get();
+      check(result);
+      return result.pending_report.read_replays(result.report);
+    });
+  }
+
   bool wait_for(std::chrono::milliseconds time) const {
     constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 366);
     return outcome_->wait_for(std::min(time, kYear));  // A longer time could overflow the clock.
@@ -224,6 +233,7 @@ bool Pending::wait_for(std::chrono::milliseconds time) const { return state_->wa
 bool Pending::done() const { return state_->done(); }
 bool Pending::in_use() const { return state_->in_use(); }
 Report Pending::report() { return state_->report(); }
+std::vector<Report> Pending::take_replay_reports() { return state_->take_replay_reports(); }
 
 Exchange::Exchange(std::shared_ptr<State> state) : state_(std::move(state)) {}
 void Exchange::add(void* x, std::int64_t d, DType dtype, const void* previous) {

@@ -257,6 +257,7 @@ void Worker::finish(const Task& task) {
                 task.capture};
   if (std::exchange(has_open_check_, false)) {
     const auto step = result.pending_report.step = device_->allocate(sizeof(std::int64_t));
+    if (task.capture != 0) result.pending_report.log_replays(*planned_);
     auto end = planned_->end(request.outputs, static_cast<std::int64_t*>(step.get()));
     result.in_flight = task.capture != 0
                            ? in_flights_.add_captured(std::move(end))
@@ -323,6 +324,7 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
     return false;
   }
   if (adds) request.zeros = declared_zeros();
+  if (plan_check_.is_used() && !plan_check_.has_started()) start_checks(task);
   if (adds || !request.exchange) make_reduction(task, agreement.last);
   if (request.error) return false;
   if (plan == nullptr) {
@@ -367,8 +369,10 @@ void Worker::keep_plan(const Task& task, const collective::Header& own, bool las
       own.message == MessageKind::kAdd && request.exchange->takes_summaries(task.bucket);
   request.position =
       plans_.add(request.position, own, {headers_, member_headers_, last, takes_summaries});
-  if (plan_check_.has_started()) return;
-  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(request)).empty());
+}
+
+void Worker::start_checks(const Task& task) {
+  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(*task.request)).empty());
   // This connects and allocates for later checks, and sets the step on the device.
   if (planned_ != nullptr) check_plan(task, nullptr);
 }
@@ -456,6 +460,7 @@ std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, 
   }
   Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
   plan.step = request.step;
+  plan.device_step = device_step();
   if (task.adds()) {
     auto fused = fusing_.make_reduction(tools, {request.call, plan, votes, task.bucket, whole});
     request.fused = fused.get();

@@ -75,6 +75,7 @@ class Worker {
   const CallPlan* check_plan(const Task& task, const CallPlan* plan);
   collective::Agreement recall(const CallPlan& plan, Request& request);
   void keep_plan(const Task& task, const collective::Header& own, bool last);
+  void start_checks(const Task& task);
   const std::int64_t* device_step() const {
     return planned_ != nullptr ? planned_->step() : nullptr;
   }

@@ -30,6 +30,18 @@ struct PlanProgress {
   friend bool operator==(const PlanProgress&, const PlanProgress&) = default;
 };
 
+/// The copies of some device memory that the replays of a CUDA graph make.
+class ReplayLog {
+ public:
+  using Record = std::vector<std::byte>;
+  static constexpr unsigned kMostRecords = 16;
+
+  virtual ~ReplayLog() = default;
+  /// Returns the latest records that it has not returned before, oldest first. It waits for no
+  /// replay. Thread-safe.
+  virtual std::vector<Record> take() = 0;
+};
+
 class PlannedDevice {
  public:
   virtual ~PlannedDevice() = default;
@@ -45,6 +57,11 @@ class PlannedDevice {
   virtual void compare(const LaunchedPlan& plan, const float* numbers) = 0;
   /// A whole check without messages. The self-test of the fused kernels must have passed.
   virtual void check_fused(const LaunchedPlan& plan) = 0;
+
+  /// Call it in a capture, before end(). Each replay that has not failed then logs the
+  /// concatenation of `pieces`, whose addresses and sizes must be multiples of 8.
+  virtual std::shared_ptr<ReplayLog> log_replays(
+      std::span<const std::span<const std::byte>> pieces) = 0;
 
   /// Ends the work that follows a check, and acts as Device::fill_nan_if_aborted(). If that work
   /// fails, the returned event is not reached before the transport has been aborted.

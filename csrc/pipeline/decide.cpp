@@ -64,6 +64,12 @@ Selection decide_mean(const Votes& votes, Device& device) {
   return decide(plan(Rule(), votes), votes, DType::kFloat32, device, nullptr, unreported);
 }
 
+void Selection::for_each_block(const BlockVisitor& visit) {
+  visit(memory, rules::decision_bytes(plan));
+  visit(distances, sizeof(double) * plan.lines * plan.n);
+  visit(norms, sizeof(double) * plan.ranks);
+}
+
 void Selection::describe(const Rule& rule, Device& device, Report& report) const {
   std::vector<double> on_host(rules::decision_bytes(plan) / sizeof(double) + 1);
   device.read(on_host.data(), memory.get(), rules::decision_bytes(plan));

@@ -43,6 +43,9 @@ struct Sums {
 /// decision.scales before it requests the distances.
 using SourceOfSums = std::function<Sums(Squares squares, const rules::Decision& decision)>;
 
+/// Receives the owner and the size of a block of device memory. The owner may be null.
+using BlockVisitor = std::function<void(std::shared_ptr<void>& block, std::size_t bytes)>;
+
 /// A rule's decision. It stays on the device that computed it until it is read.
 struct Selection {
   Plan plan = {};
@@ -54,6 +57,8 @@ struct Selection {
   rules::Decision decision() const { return rules::decision_at(plan, memory.get()); }
   /// Fills the same fields as describe() in report.hpp, and the norms. Waits for the device.
   void describe(const Rule& rule, Device& device, Report& report) const;
+  /// Visits the memory that describe() reads.
+  void for_each_block(const BlockVisitor& visit);
 };
 
 /// Computes W from x. Never waits for the device.

@@ -13,6 +13,7 @@
 #include <cstdint>
 #include <memory>
 #include <string_view>
+#include <vector>
 
 struct CUstream_st;  // cudaStream_t is a pointer to it
 
@@ -46,6 +47,11 @@ class Pending {
   bool in_use() const;
   /// Waits for the reduction, also on a device, and returns its report.
   Report report();
+  /// Returns the reports of the replays that have finished since it was last called, oldest first.
+  /// Only the latest 16 are kept. It waits for no replay, and any thread may call it. The result is
+  /// empty unless a CUDA graph has captured the call.
+  /// @throws the error of the call, or of a failed replay
+  std::vector<Report> take_replay_reports();
 
  private:
   std::shared_ptr<State> state_;
@@ -65,7 +71,8 @@ class Exchange {
   ///
   /// `previous` [d], for a rule that needs it, is the last exchange's result for these columns. It
   /// must be the same on all ranks, must also stay untouched, and must not overlap x. Null counts
-  /// as zeros, and so does a vector with any non-finite element.
+  /// as zeros, and so does a vector with any non-finite element; with `planned` on a CUDA device,
+  /// only that element's bucket does.
   /// @throws InvalidArgument on a usage error, which ends the exchange on all ranks. The library
   ///         may access earlier buckets until a later call on the communicator is done or the
   ///         communicator is destroyed

@@ -235,6 +235,10 @@ struct Plan {
   bool separable = false;
   bool scales_outliers = false;  ///< W need not add up to 1, because outliers are scaled down
 
+  /// If it is set, kernels read the step from this device memory, and `step` is not used. Each
+  /// replay of a CUDA graph then draws new buckets.
+  const std::int64_t* device_step = nullptr;
+
   // For compatibility with release 0.1.0.
   bool has_steps() const { return has_pre_aggregations(); }
   /// A distance above this counts as infinite in a reach, in every dtype but float64.

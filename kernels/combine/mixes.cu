@@ -20,18 +20,25 @@ __global__ void __launch_bounds__(kThreads)
   list_row<kThreads>(ranks, decision, row, has_previous, mixes[row]);
 }
 
-struct Buckets {
-  std::uint8_t of[kMaxVectors];  ///< the row of each vector
+struct FormedShared {
+  CountShared<kThreads> count;  // must be first: list_vectors() expects offset 0
+  std::uint8_t order[kMaxVectors];
+  std::uint8_t bucket[kMaxVectors];  ///< the row of each vector
 };
 
 __global__ void __launch_bounds__(kThreads)
-    formed_kernel(int ranks, int rows, const __grid_constant__ Buckets buckets,
-                  const double* scales, Mix* mixes) {
+    formed_kernel(const __grid_constant__ Plan plan, const double* scales, Mix* mixes) {
+  auto& shared = shared_memory<FormedShared>();
+  const int ranks = plan.ranks;
+  const int rows = plan.n;
   const int row = static_cast<int>(blockIdx.x);
   const int rank = static_cast<int>(threadIdx.x);
+  if (plan.bucket > 0 && rank == 0) rules::assign_buckets(plan, shared.order, shared.bucket);
+  __syncthreads();
   const double scale = scales == nullptr || row == rows ? 1 : scales[row];
   const bool absent = scale < 0;
-  const bool used = rank < ranks && buckets.of[rank] == row && !absent;
+  const bool used =
+      rank < ranks && (plan.bucket > 0 ? shared.bucket[rank] : rank) == row && !absent;
   list_vectors<kThreads>(used ? 1 : 0, mixes[row]);
   if (rank != 0) return;
   if (row == rows) append(ranks, 1, mixes[row]);
@@ -51,18 +58,9 @@ void list_selected(const Plan& plan, const rules::Decision& decision, bool has_p
 
 void list_formed(const Plan& plan, const double* scales, bool has_previous, void* mixes,
                  cudaStream_t stream) {
-  Buckets buckets{};
-  if (plan.bucket > 0) {
-    std::uint8_t order[kMaxVectors];
-    rules::assign_buckets(plan, order, buckets.of);
-  } else {
-    for (int i = 0; i < plan.ranks; ++i) buckets.of[i] = static_cast<std::uint8_t>(i);
-  }
   launch("list_formed", formed_kernel,
-         {.blocks = plan.n + has_previous,
-          .threads = kThreads,
-          .shared = sizeof(CountShared<kThreads>)},
-         stream, plan.ranks, plan.n, buckets, scales, static_cast<Mix*>(mixes));
+         {.blocks = plan.n + has_previous, .threads = kThreads, .shared = sizeof(FormedShared)},
+         stream, plan, scales, static_cast<Mix*>(mixes));
 }
 
 }  // namespace byzccl::kernels

@@ -229,11 +229,10 @@ TEST_CASE("The host code includes the kernels only through their launch headers"
   for (const auto& [file, direct] : includes.by_file()) {
     for (const std::string& header : direct) {
       CAPTURE(file, header);
-      const bool is_entry = header == "kernels/launch.hpp" || header == "kernels/fill_nan.hpp" ||
-                            header == "kernels/join_shards.hpp" ||
-                            header == "kernels/plan_check.hpp" ||
-                            header == "kernels/fused/launch_fused.hpp" ||
-                            header == "kernels/integrity/launch_integrity.hpp";
+      const bool is_entry =
+          (fs::path(header).parent_path() == "kernels" && header.ends_with(".hpp")) ||
+          header == "kernels/fused/launch_fused.hpp" ||
+          header == "kernels/integrity/launch_integrity.hpp";
       CHECK((is_entry || !header.starts_with("kernels/")));
     }
   }

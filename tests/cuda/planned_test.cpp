@@ -200,12 +200,14 @@ TEST_CASE("a repeated call only launches, as often as the cost model assumes") {
 
 TEST_CASE("repeated calls and replays of a graph give the results of their steps") {
   using Case = std::tuple<std::string, std::string, int>;
-  const Case drawn =
-      GENERATE(Case{"sketched", "clipped_mean(f=1)", 2}, Case{"sketched", "mda(f=1)", 1},
-               Case{"sharded", "guarded_mean(f=1)", 2}, Case{"sharded", "mda(f=1)", 2},
-               Case{"ring", "median", 1}, Case{"sketched, by node", "clipped_mean(f=1)", 1},
-               Case{"sharded, by node", "median", 2}, Case{"fused sharded", "guarded_mean(f=1)", 2},
-               Case{"fused one-shot", "mda(f=1)", 2}, Case{"fused ring", "median", 1});
+  const Case drawn = GENERATE(
+      Case{"sketched", "clipped_mean(f=1)", 2}, Case{"sketched", "mda(f=1)", 1},
+      Case{"sharded", "guarded_mean(f=1)", 2}, Case{"sharded", "mda(f=1)", 2},
+      Case{"ring", "median", 1}, Case{"sketched, by node", "clipped_mean(f=1)", 1},
+      Case{"sharded, by node", "median", 2}, Case{"fused sharded", "guarded_mean(f=1)", 2},
+      Case{"fused one-shot", "mda(f=1)", 2}, Case{"fused ring", "median", 1},
+      Case{"sharded", "bucketing(s=2)+mda(f=0)", 1}, Case{"sketched", "bucketing(s=2)+mean", 1},
+      Case{"fused sharded", "bucketing(s=2)+median", 1});
   const std::string rule = std::get<1>(drawn);
   const int buckets = std::get<2>(drawn);
   CAPTURE(std::get<0>(drawn), rule, buckets);
@@ -228,14 +230,8 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
   }
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(4 * d);
-    const auto check = [&](int step, const std::function<Pending()>& call) {
-      std::ranges::copy(vectors_of(step, n, d)[rank.number], x.begin());
-      Pending pending = call();
-      cuda::synchronize(rank.stream);
-      const Report report = pending.report();
+    const auto check_report = [&](int step, const Report& report) {
       const Report& wanted = on_host[step].report;
-      expect(test::largest_difference(x, on_host[step].out, kFloat) < 1e-4,
-             concat("result ", step));
       expect(report.step == step && report.d == d && report.flagged == wanted.flagged,
              concat("report ", step));
       // Sketches with another seed would differ by a few percent.
@@ -243,6 +239,14 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
         expect(std::abs(report.distances[i] - wanted.distances[i]) <= 1e-4 * wanted.distances[i],
                concat("distances ", step));
       }
+    };
+    const auto check = [&](int step, const std::function<Pending()>& call) {
+      std::ranges::copy(vectors_of(step, n, d)[rank.number], x.begin());
+      Pending pending = call();
+      cuda::synchronize(rank.stream);
+      check_report(step, pending.report());
+      expect(test::largest_difference(x, on_host[step].out, kFloat) < 1e-4,
+             concat("result ", step));
     };
     const auto launch = [&] { return rank.reduce(x, rule, buckets); };
     check(0, launch);
@@ -257,6 +261,30 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
     check(1, replay);
     check(2, launch);
     check(3, replay);
+    const std::vector<Report> logged = captured->take_replay_reports();
+    expect(logged.size() == 2 && captured->take_replay_reports().empty(), "one report per replay");
+    check_report(1, logged[0]);
+    check_report(3, logged[1]);
+  });
+}
+
+TEST_CASE("the reports of the latest 16 replays are read while the next is stalled") {
+  run_ranks(options_of("sharded"), [](const Rank& rank) {
+    Bytes x(40);
+    Pending pending = rank.reduce(x, "mean");
+    pending.report();
+    expect(pending.take_replay_reports().empty(), "the call was not captured");
+    const Graph graph(rank.stream, [&] { pending = rank.reduce(x, "mean"); });
+    for (int i = 0; i < 19; ++i) graph.launch(rank.stream);
+    cuda::synchronize(rank.stream);
+    test::Gate gate(rank.stream);
+    graph.launch(rank.stream);
+    const std::vector<Report> early = pending.take_replay_reports();
+    const bool was_held = gate.open();
+    cuda::synchronize(rank.stream);
+    expect(was_held && early.size() == 16 && early[0].step == 4 && early[15].step == 19,
+           "the finished replays");
+    expect(pending.take_replay_reports().at(0).step == 20, "the stalled replay");
   });
 }
 
@@ -295,16 +323,12 @@ TEST_CASE("a call that cannot be captured says why, and leaves the communicator 
   options.planned = GENERATE(true, false);
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(40);
-    const auto refused = [&](const char* rule, const char* why) {
-      const Graph graph(rank.stream, [&] {
-        expect_text(message_of<InvalidArgument>([&] { rank.reduce(x, rule); }),
-                    options.planned ? why : "only with the option planned");
-      });
-    };
-    rank.reduce(x, "bucketing(s=2)+mean").report();
-    refused("bucketing(s=2)+mean", "the same buckets");
-    refused("median", "without a plan");
-    expect(rank.reduce(x, "median").report().step == (options.planned ? 1 : 3), "the next call");
+    rank.reduce(x, "mean").report();
+    const Graph graph(rank.stream, [&] {
+      expect_text(message_of<InvalidArgument>([&] { rank.reduce(x, "median"); }),
+                  options.planned ? "without a plan" : "only with the option planned");
+    });
+    expect(rank.reduce(x, "median").report().step == (options.planned ? 1 : 2), "the next call");
   });
 }
 

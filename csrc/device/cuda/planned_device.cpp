@@ -4,6 +4,7 @@
 #include <atomic>
 #include <utility>
 
+#include "csrc/device/cuda/replay_log.hpp"
 #include "csrc/device/cuda/stream_event.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/device/fused.hpp"
@@ -36,6 +37,7 @@ class CudaPlannedDevice final : public PlannedDevice {
       give_back_host_words(memory_.progress, word_count());
     } else if (streams_->was_captured()) {
       keep_forever({cache_, counters_});
+      keep_forever(kept_);
     }
   }
   CudaPlannedDevice(const CudaPlannedDevice&) = delete;
@@ -62,6 +64,13 @@ class CudaPlannedDevice final : public PlannedDevice {
   void check_fused(const LaunchedPlan& plan) override {
     follow_last_call();
     streams_->fused()->check_plan(check_of(plan));
+  }
+
+  std::shared_ptr<ReplayLog> log_replays(
+      std::span<const std::span<const std::byte>> pieces) override {
+    auto log = std::make_shared<CudaReplayLog>(streams_, pieces);
+    kept_.push_back(log);
+    return log;
   }
 
   std::shared_ptr<const DeviceEvent> end(std::span<const std::span<std::byte>> results,
@@ -121,6 +130,7 @@ class CudaPlannedDevice final : public PlannedDevice {
   const std::shared_ptr<StreamPair> streams_;
   const std::shared_ptr<ScratchCache> cache_;
   const std::shared_ptr<void> counters_;
+  std::vector<std::shared_ptr<void>> kept_;  // other memory to which graphs refer
   kernels::PlanMemory memory_;
   std::uint64_t last_capture_ = 0;
 };

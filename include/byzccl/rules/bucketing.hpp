@@ -23,7 +23,8 @@ struct SplitMix64 {
 /// Writes each vector's bucket to bucket [ranks]. A descending Fisher-Yates shuffle permutes the
 /// vectors, and each run of plan.bucket vectors forms a bucket. order [ranks] is scratch.
 BYZCCL_HD inline void assign_buckets(const Plan& plan, std::uint8_t* order, std::uint8_t* bucket) {
-  const std::uint64_t mixed_step = SplitMix64{static_cast<std::uint64_t>(plan.step)}.next();
+  const std::int64_t step = plan.device_step != nullptr ? *plan.device_step : plan.step;
+  const std::uint64_t mixed_step = SplitMix64{static_cast<std::uint64_t>(step)}.next();
   const std::uint64_t start = SplitMix64{static_cast<std::uint64_t>(plan.seed) ^ mixed_step}.next();
   SplitMix64 random{start};
   for (int i = 0; i < plan.ranks; ++i) order[i] = static_cast<std::uint8_t>(i);
