@@ -17,6 +17,12 @@ __device__ inline unsigned read_word(const unsigned* word) {
   return SystemFlag(*const_cast<unsigned*>(word)).load(::cuda::memory_order_relaxed);
 }
 
+/// The number that this rank compares with the others.
+__device__ inline unsigned own_number(const PlanCheck& check) {
+  if (check.digest == nullptr) return check.number;
+  return check.number | (static_cast<unsigned>(check.digest->words) & (check.number - 1));
+}
+
 // One thread calls each of the functions below.
 
 __device__ inline void enter_stage(const PlanMemory& memory, PlanStage stage) {

@@ -6,6 +6,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <byzccl/rules/digest.hpp>
 #include <cstdint>
 
 namespace byzccl::kernels {
@@ -40,13 +41,22 @@ struct PlanCheck {
   bool begins_step = false;   ///< whether it is the first check of an exchange
   bool is_replayed = false;   ///< whether it is part of a CUDA graph
   std::int64_t launched = 0;  ///< the host's count of steps, unless it is replayed
+  /// If it is set, `number` is a power of two, and bits of this digest fill the bits below it.
+  const rules::DigestSums* digest = nullptr;
 };
 
-/// Begins a check, and fills numbers [ranks] with zeros and this rank's plan. The sum of these
-/// arrays over all ranks is the input of compare_plans().
-void begin_plan_check(const PlanCheck& check, float* numbers, cudaStream_t stream);
+/// A row for each rank in device memory. The last value of a row is the rank's number.
+struct PlanTable {
+  float* rows = nullptr;
+  int row_values = 1;
+  int ranks_per_node = 1;  ///< The first ranks of all nodes come first, then the second, and so on.
+};
 
-/// Ends a check. If the plans differ, it holds the stream until the host has aborted.
-void compare_plans(const PlanCheck& check, const float* numbers, cudaStream_t stream);
+/// Begins a check, and fills the table with zeros and this rank's number.
+void begin_plan_check(const PlanCheck& check, const PlanTable& table, cudaStream_t stream);
+
+/// Ends a check once the table has the rows of all ranks. If the numbers differ, it holds the
+/// stream until the host has aborted.
+void compare_plans(const PlanCheck& check, const PlanTable& table, cudaStream_t stream);
 
 }  // namespace byzccl::kernels

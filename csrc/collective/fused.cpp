@@ -41,6 +41,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, Path path,
 
 void FusedReduction::add(const Bucket& bucket) {
   count(bucket);
+  next_.previous = bucket.previous;  // A planned call has copied it since prepare().
   Add& add = adds_.emplace_back(Add{bucket, next_, nullptr});
   if (!keeps_vectors()) {
     const Timed timed(tools_.phases.combine, static_cast<int>(adds_.size()) - 1);

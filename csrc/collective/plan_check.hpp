@@ -27,10 +27,8 @@ class PlanCheck {
 
   /// Checks begin once the ranks have compared their options in a first agreement.
   /// @param fused  whether the self-test of the fused kernels has passed
-  void start(bool fused) {
-    has_started_ = true;
-    is_fused_ = fused;
-  }
+  /// @param ranks_per_node  1 unless all nodes have equally many consecutive ranks
+  void start(bool fused, int ranks_per_node);
   bool has_started() const { return has_started_; }
 
   /// Returns whether all ranks have the same number. On a device it only enqueues the check and
@@ -38,13 +36,13 @@ class PlanCheck {
   /// @param summarized  the vector whose summary travels with the number
   /// @throws PeerError
   bool run(const LaunchedPlan& plan, const std::optional<rules::SketchedView>& summarized);
-  /// [ranks] The summaries of the last run().
-  std::shared_ptr<void> take_summaries() { return std::move(table_); }
+  /// The table of the last run(), whose rows begin with the summaries.
+  CheckTable take_summaries() { return std::move(table_); }
 
  private:
-  std::byte* row_of(int rank) const;
   void run_on_device(const LaunchedPlan& plan,
                      const std::optional<rules::SketchedView>& summarized);
+  void gather_by_nodes();
   bool run_on_host(unsigned number, const std::optional<rules::SketchedView>& summarized);
 
   Subgroup& everybody_;
@@ -53,7 +51,8 @@ class PlanCheck {
   std::size_t summary_bytes_ = 0;
   bool has_started_ = false;
   bool is_fused_ = false;
-  std::shared_ptr<void> table_;
+  int ranks_per_node_ = 1;  // With 1, the transport's sum completes the table.
+  CheckTable table_;
 };
 
 }  // namespace byzccl::collective

@@ -70,7 +70,7 @@ class Reduction {
   /// communicator. It then accepts them from use_summaries() instead.
   virtual bool takes_summaries(const Bucket& /*bucket*/) const { return false; }
   /// Gives the next add() the summaries [ranks] that have traveled with the plan check.
-  virtual void use_summaries(const std::shared_ptr<void>& /*summaries*/) {}
+  virtual void use_summaries(const CheckTable& /*summaries*/) {}
   /// Takes over the report of the buckets that `other` has decided and reduced one by one.
   void continue_after(const Reduction& other);
 
@@ -160,6 +160,10 @@ rules::SketchedView sketched_view(const Bucket& bucket, int index,
                                   const std::vector<Header>& headers, int part, std::int64_t step,
                                   const std::int64_t* device_step);
 
+/// Returns the number of consecutive ranks per node by the headers of `sketched`, or 1 if the
+/// layout is not uniform.
+int ranks_per_node(const std::vector<Header>& headers);
+
 /// Deliberately leaks a reduction whose memory the device may still access.
 void keep_forever(std::unique_ptr<Reduction> exchange);
 
@@ -175,7 +179,8 @@ std::unique_ptr<Reduction> make_reduction(const Tools& tools, const Call& call, 
 /// Creates a reduction that runs the call's algorithm on the voters' means
 /// (CommunicatorOptions::ranks_per_voter).
 /// @param members  the votes of the ranks in this rank's voter
+/// @param participates  whether this rank's vector counts in its voter
 std::unique_ptr<Reduction> make_voters(const Tools& tools, const Call& call, const Plan& plan,
-                                       const Votes& votes, std::span<const Vote> members);
+                                       const Votes& votes, const Votes& members, bool participates);
 
 }  // namespace byzccl::collective

@@ -41,17 +41,6 @@ std::size_t summary_bytes(DType dtype) {
   return rules::kSummaryValues * size_of(summary_dtype(dtype));
 }
 
-/// Returns the number of consecutive ranks per node, or 1 if the layout is not uniform.
-int ranks_per_node(const std::vector<Header>& headers) {
-  std::size_t size = 1;
-  while (size < headers.size() && headers[size].place == headers.front().place) ++size;
-  if (headers.size() % size != 0) return 1;
-  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
-    if (headers[rank].place != headers[rank - rank % size].place) return 1;
-  }
-  return static_cast<int>(size);
-}
-
 /// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
 struct Rounding {
   double relative;
@@ -108,10 +97,11 @@ class Sketched final : public Reduction {
   bool defers_results() const override { return call_.enforces && Reduction::defers_results(); }
 
   bool takes_summaries(const Bucket& bucket) const override {
-    return keeps_vectors() && tools_.parts.size() == 1 && bucket.dtype != DType::kFloat64;
+    return keeps_vectors() && tools_.parts.size() == 1 && bucket.dtype != DType::kFloat64 &&
+           bucket.previous == nullptr;
   }
 
-  void use_summaries(const std::shared_ptr<void>& summaries) override { given_ = summaries; }
+  void use_summaries(const CheckTable& summaries) override { given_ = summaries; }
 
   void add(const Bucket& bucket) override {
     count(bucket);
@@ -120,15 +110,16 @@ class Sketched final : public Reduction {
         adds_.emplace_back(Add{index, bucket,
                                sketched_view(bucket, index, tools_.headers, tools_.parts.rank(),
                                              plan_.step, tools_.device_step)});
-    add.summaries = std::exchange(given_, nullptr);
-    if (!add.summaries && (keeps_vectors() || checks_.on())) gather_summaries(add);  // 1. and 2.
+    add.summaries = std::exchange(given_, {});
+    if (!add.summaries.memory && (keeps_vectors() || checks_.on()))
+      gather_summaries(add);  // 1. and 2.
     if (decides_per_bucket()) {
       decide_for(add);  // 3. and 4.
     } else if (keeps_vectors()) {
       accumulate(measure(add, first_squares_, {}), first_squares_, total_);  // 3.
     }
     if (!defers_results()) sum(add);  // 5.
-    if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries.reset();
+    if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries = {};
   }
 
   void finish() override {
@@ -159,7 +150,7 @@ class Sketched final : public Reduction {
     Bucket bucket;
     rules::SketchedView view;
     /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
-    std::shared_ptr<void> summaries = nullptr;
+    CheckTable summaries = {};
     Selection applied = {};  ///< the weights of its sum, kept for the check
   };
 
@@ -188,12 +179,12 @@ class Sketched final : public Reduction {
     const Bucket& bucket = add.bucket;
     const std::size_t bytes = summary_bytes(bucket.dtype);
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
-    add.summaries = tools_.device.allocate((ranks + 1) * bytes);
-    gather(add.view, add.summaries.get(), add.index);
+    add.summaries = {tools_.device.allocate((ranks + 1) * bytes), bytes, votes_.ranks};
+    gather(add.view, add.summaries.row_of(0), add.index);
     if (bucket.previous == nullptr) return;
     rules::SketchedView previous = add.view;
     previous.x = bucket.previous;
-    tools_.device.summarize(previous, static_cast<std::byte*>(add.summaries.get()) + ranks * bytes);
+    tools_.device.summarize(previous, add.summaries.row_of(votes_.ranks));
   }
 
   /// The number of sums: those that the rule asks for, then the exact squared norm of each voter.
@@ -226,8 +217,7 @@ class Sketched final : public Reduction {
     const auto values_from = [&](int first) {
       std::vector<const void*> x;
       for (int row = 0; row < votes_.ranks + (has_previous(add) ? 1 : 0); ++row) {
-        const auto value = static_cast<std::size_t>(row) * rules::kSummaryValues + first;
-        x.push_back(static_cast<const std::byte*>(add.summaries.get()) + value * size_of(dtype));
+        x.push_back(add.summaries.row_of(row) + first * size_of(dtype));
       }
       return votes_.pick(x);
     };
@@ -332,7 +322,8 @@ class Sketched final : public Reduction {
     gather(own_result(add), of_result_.get(), add.index);
     const Summaries result(reader_.read(of_result_.get(), ranks * summary_bytes(dtype)), dtype);
     const std::size_t rows = ranks + (has_previous(add) ? 1 : 0);
-    const Summaries terms(reader_.read(add.summaries.get(), rows * summary_bytes(dtype)), dtype);
+    const Summaries terms(reader_.read(add.summaries.row_of(0), rows * summary_bytes(dtype)),
+                          dtype);
     Report decided;
     decided.d = add.bucket.d;
     add.applied.describe(call_.rule, tools_.device, decided);
@@ -383,12 +374,22 @@ class Sketched final : public Reduction {
   const Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
   RingSum sum_;
   std::deque<Add> adds_;
-  std::shared_ptr<void> given_;      // from use_summaries()
+  CheckTable given_;                 // from use_summaries()
   std::shared_ptr<void> total_;      // [count_of(first_squares_)] over the buckets so far
   std::shared_ptr<void> of_result_;  // [ranks] summaries; messages may arrive after a failure
 };
 
 }  // namespace
+
+int ranks_per_node(const std::vector<Header>& headers) {
+  std::size_t size = 1;
+  while (size < headers.size() && headers[size].place == headers.front().place) ++size;
+  if (headers.size() % size != 0) return 1;
+  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
+    if (headers[rank].place != headers[rank - rank % size].place) return 1;
+  }
+  return static_cast<int>(size);
+}
 
 /// The ranks that exchange sketches have the same headers, and so the same seed.
 rules::SketchedView sketched_view(const Bucket& bucket, int index,

@@ -15,7 +15,6 @@
 //
 // If the algorithm does not defer its results, 4 follows 3 in each add.
 
-#include <limits>
 #include <utility>
 #include <vector>
 
@@ -28,18 +27,16 @@ namespace {
 class Voters final : public Reduction {
  public:
   Voters(const Tools& tools, const Call& call, const Plan& plan, const Votes& votes,
-         std::span<const Vote> members)
+         const Votes& members, bool participates)
       : Reduction(tools, call, plan, votes),
         members_(tools.parts),
         inside_(tools.parts, tools.device),
         across_(make_reduction(tools, call, plan, votes)),
+        participates_(participates),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
-    // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
-    const Votes counted = count_votes(members, std::numeric_limits<double>::max());
     inside_.use_weight(
-        decide_mean(counted.voters.empty() ? plain_votes(members_.size()) : counted, tools.device),
-        counted.place_of(members_.rank()));
-    participates_ = counted.place_of(members_.rank()) >= 0;
+        decide_mean(members.voters.empty() ? plain_votes(members_.size()) : members, tools.device),
+        members.place_of(members_.rank()));
   }
 
   void add(const Bucket& bucket) override {
@@ -132,7 +129,7 @@ class Voters final : public Reduction {
   Subgroup& members_;
   RingSum inside_;
   const std::unique_ptr<Reduction> across_;
-  bool participates_ = true;
+  const bool participates_;
   std::vector<Bucket> adds_;
   const std::shared_ptr<void> norms_;  // [all ranks] float64, squared
   std::shared_ptr<void> nan_counts_;   // [members, nan_counts_of_part_] int64
@@ -142,8 +139,9 @@ class Voters final : public Reduction {
 }  // namespace
 
 std::unique_ptr<Reduction> make_voters(const Tools& tools, const Call& call, const Plan& plan,
-                                       const Votes& votes, std::span<const Vote> members) {
-  return std::make_unique<Voters>(tools, call, plan, votes, members);
+                                       const Votes& votes, const Votes& members,
+                                       bool participates) {
+  return std::make_unique<Voters>(tools, call, plan, votes, members, participates);
 }
 
 }  // namespace byzccl::collective

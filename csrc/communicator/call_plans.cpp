@@ -6,6 +6,7 @@
 #include <byzccl/error.hpp>
 
 #include "csrc/collective/differences.hpp"
+#include "csrc/device/planned.hpp"
 
 namespace byzccl {
 namespace {
@@ -24,6 +25,7 @@ bool holds_for_later_steps(const collective::Header& header) {
 
 CallPlans::Key CallPlans::key_of(unsigned position, collective::Header own) {
   own.step = 0;
+  if (own.weighs != 0) own.weight = own.abstains = 0;
   return {position, std::string(reinterpret_cast<const char*>(&own), sizeof own)};
 }
 
@@ -36,7 +38,8 @@ const CallPlan* CallPlans::find(Position position, const collective::Header& own
 CallPlans::Position CallPlans::add(Position position, const collective::Header& own,
                                    CallPlan plan) {
   if (!position || plans_.size() == kMostPlans) return std::nullopt;
-  if (!std::all_of(plan.headers.begin(), plan.headers.end(), holds_for_later_steps))
+  if (!plan.has_device_data &&
+      !std::all_of(plan.headers.begin(), plan.headers.end(), holds_for_later_steps))
     return std::nullopt;
   plan.number = static_cast<unsigned>(plans_.size()) + 1;
   by_call_[key_of(*position, own)] = &plans_.emplace_back(std::move(plan));
@@ -44,8 +47,9 @@ CallPlans::Position CallPlans::add(Position position, const collective::Header& 
 }
 
 std::string CallPlans::describe(unsigned number) const {
-  if (number == 0)
-    return "a call without a plan (new, invalid, in other peer memory or with a weight)";
+  if (number == 0) return "a call without a plan (new, invalid or in other peer memory)";
+  if (number >= LaunchedPlan::kFirstDigest)
+    return concat("a previous output with digest ", number - LaunchedPlan::kFirstDigest);
   if (number > plans_.size()) return "an unknown plan";
   const collective::Header& header = plans_[number - 1].headers.front();
   const std::string bucket =
@@ -53,7 +57,9 @@ std::string CallPlans::describe(unsigned number) const {
           ? concat("bucket ", header.index, " with ", header.count, " ", to_text(header.dtype))
           : concat("finish after ", header.index, " buckets");
   return concat("plan ", number, " of step ", header.step, " (",
-                to_text(header.operation, header.root), " ", header.rule, ", ", bucket, ")");
+                to_text(header.operation, header.root), " ", header.rule,
+                header.weighs != 0 ? " with weights" : "",
+                header.previous != 0 ? " with a previous output" : "", ", ", bucket, ")");
 }
 
 std::string CallPlans::describe_mismatch(std::span<const unsigned> numbers) const {

@@ -22,7 +22,9 @@ struct CallPlan {
   std::vector<collective::Header> member_headers;  ///< those within this rank's voter
   bool last = false;                               ///< as Agreement::last
   bool takes_summaries = false;                    ///< as Reduction::takes_summaries()
-  unsigned number = 0;                             ///< counted from 1
+  bool has_device_data =
+      false;            ///< the devices exchange its weights or compare its previous output
+  unsigned number = 0;  ///< counted from 1
 };
 
 class CallPlans {
@@ -33,7 +35,7 @@ class CallPlans {
 
   /// Returns the plan of the call that this rank declares by `own`, or null.
   const CallPlan* find(Position position, const collective::Header& own) const;
-  /// Keeps an agreement unless it depends on data of its step, such as weights, or there are too
+  /// Keeps an agreement unless the hosts need data of its step, such as weights, or there are too
   /// many. Returns the position after it.
   Position add(Position position, const collective::Header& own, CallPlan plan);
 

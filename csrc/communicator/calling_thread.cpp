@@ -34,8 +34,8 @@ void Worker::run_here(const Task& task) noexcept {
     in_flights_.drop_finished();
     carry_out(task);
     if (std::exchange(has_open_check_, false)) planned_->end({}, nullptr);
-    throw_if_interrupted();                     // An abort may have released this thread.
-    if (task.last()) request.exchange.reset();  // Its scratch returns before the cache is trimmed.
+    throw_if_interrupted();                   // An abort may have released this thread.
+    if (task.last()) request.free_scratch();  // It returns before the cache is trimmed.
   } catch (const std::exception&) {
     if (!failure_.has_ended()) fail_communicator(std::current_exception(), request.context());
     request.result = {};

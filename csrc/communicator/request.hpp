@@ -25,6 +25,10 @@ struct Request {
 
   /// The step and the call, for error messages.
   std::string context() const;
+  void free_scratch() noexcept {
+    exchange.reset();
+    previous.clear();
+  }
 
   const collective::Call call;
   const Ballot ballot;
@@ -42,7 +46,9 @@ struct Request {
   collective::FusedReduction* fused = nullptr;  ///< `exchange`, while it is fused
   std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
   std::vector<std::span<std::byte>> outputs;    ///< the memory of this rank's results
+  std::vector<std::shared_ptr<void>> previous;  ///< the device's copies of the previous outputs
   std::int64_t bytes_sent_before = 0;
+  bool votes_on_device = false;
   bool is_zero = true;     ///< all of this rank's buckets so far were found to be zero
   std::vector<int> zeros;  ///< the vectors that the latest bucket's headers declare zero
 

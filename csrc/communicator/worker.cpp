@@ -7,6 +7,7 @@
 #include <byzccl/nodes.hpp>
 #include <chrono>
 #include <functional>
+#include <limits>
 #include <optional>
 #include <utility>
 
@@ -79,6 +80,7 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       failure_(transport_, messenger_, in_flights_, failure_watch_),
       poller_(options.timeout) {
   if (planned_ != nullptr) {
+    voting_.emplace(everybody_, *device_, *planned_);
     transport_->interrupt_by([this] { throw_if_interrupted(); });
     thread_ = Thread([this] { watch_planned_calls(); });
   } else {
@@ -203,7 +205,7 @@ void Worker::run(const Task& task) noexcept {
 }
 
 void Worker::settle(Request& request) noexcept {
-  request.exchange.reset();
+  request.free_scratch();
   if (request.error && !request.result.in_flight) {
     request.outcome->fail(std::move(request.error));
   } else {
@@ -230,7 +232,7 @@ void Worker::carry_out(const Task& task) {
   messenger_.waits().enter(all_finish ? Stage::kLeaving : Stage::kTogether);
   if (task.adds()) {
     if (!previous.finite) request.exchange->forget_previous();
-    request.exchange->add(task.bucket);
+    request.exchange->add(check_previous(task));
     ++request.adds;
     if (device_->enqueues()) request.outputs.push_back(output_of(task));
     if (!task.finishes) return;
@@ -293,13 +295,26 @@ void Worker::watch() noexcept {
   }
 }
 
-/// The value is 0 if the task has no previous output.
+/// The value is 0 if the task has no previous output, and 1 if check_previous() compares it.
 Digest Worker::digest_previous(const Task& task) {
   const collective::Bucket& bucket = task.bucket;
   if (bucket.previous == nullptr || !task.refusal.empty()) return {};
+  if (planned_ != nullptr) return {.value = 1};
   drain_device(*task.request);  // Reading the digest has no timeout, so wait here first.
   const Timed timed(task.request->phases.headers);
   return device_->digest(bucket.previous, bucket.d, bucket.dtype);
+}
+
+/// Returns the task's bucket. In a planned call, the devices compare its previous output in a
+/// second check, and the bucket refers to a copy that is finite.
+collective::Bucket Worker::check_previous(const Task& task) {
+  collective::Bucket bucket = task.bucket;
+  if (planned_ == nullptr || bucket.previous == nullptr) return bucket;
+  const PreviousOnDevice previous =
+      planned_->take_previous(bucket.previous, bucket.d, bucket.dtype);
+  bucket.previous = task.request->previous.emplace_back(previous.copy).get();
+  plan_check_.run({.number = LaunchedPlan::kFirstDigest, .digest = previous.digest.get()}, {});
+  return bucket;
 }
 
 /// Exchanges headers, or recalls them from a plan. Then either all ranks continue, with
@@ -367,12 +382,15 @@ void Worker::keep_plan(const Task& task, const collective::Header& own, bool las
   Request& request = *task.request;
   const bool takes_summaries =
       own.message == MessageKind::kAdd && request.exchange->takes_summaries(task.bucket);
-  request.position =
-      plans_.add(request.position, own, {headers_, member_headers_, last, takes_summaries});
+  const bool has_device_data =
+      request.votes_on_device || (planned_ != nullptr && own.previous != 0);
+  request.position = plans_.add(
+      request.position, own, {headers_, member_headers_, last, takes_summaries, has_device_data});
 }
 
 void Worker::start_checks(const Task& task) {
-  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(*task.request)).empty());
+  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(*task.request)).empty(),
+                    collective::ranks_per_node(headers_));
   // This connects and allocates for later checks, and sets the step on the device.
   if (planned_ != nullptr) check_plan(task, nullptr);
 }
@@ -451,13 +469,8 @@ void Worker::make_reduction(const Task& task, bool whole) {
 std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, bool whole) {
   Request& request = *task.request;
   const collective::Tools tools = tools_for(request);
-  Votes votes = options_.parts > 1 ? plain_votes(vectors_.size())
-                                   : count_votes(collective::votes_of(headers_),
-                                                 collective::weight_cap_of(headers_.front()));
   const std::vector<int> ignored = collective::ignored_by(headers_.front());
-  if (options_.parts > 1) {
-    for (const int vector : ignored) std::erase(votes.voters, vector);
-  }
+  Votes votes = count_votes_of(request, ignored);
   Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
   plan.step = request.step;
   plan.device_step = device_step();
@@ -467,14 +480,36 @@ std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, 
     if (fused) return fused;
   }
   if (has_voters()) {
-    if (votes.weights.empty() && (takes_weights(plan) || !request.call.enforces)) {
+    if (!votes.on_device && votes.weights.empty() &&
+        (takes_weights(plan) || !request.call.enforces)) {
       votes.weights = participating_ranks(votes, headers_, options_.ranks_per_voter);
     }
     warn_if_unprotected(request.call, plan);
-    return collective::make_voters(tools, request.call, plan, votes,
-                                   collective::own_votes_of(member_headers_));
+    // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
+    constexpr double kNoCap = std::numeric_limits<double>::max();
+    const Votes members = votes.on_device
+                              ? voting_->of_members(kNoCap)
+                              : count_votes(collective::own_votes_of(member_headers_), kNoCap);
+    return collective::make_voters(tools, request.call, plan, votes, members,
+                                   request.ballot.vote.counts());
   }
   return collective::make_reduction(tools, request.call, plan, std::move(votes));
+}
+
+Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) {
+  if (options_.parts > 1) {
+    Votes votes = plain_votes(vectors_.size());
+    for (const int vector : ignored) std::erase(votes.voters, vector);
+    return votes;
+  }
+  Votes votes =
+      count_votes(collective::votes_of(headers_), collective::weight_cap_of(headers_.front()));
+  const Rule& rule = request.call.rule;
+  if (!voting_ || !collective::can_vote_on_device(rule, headers_)) return votes;
+  // Only a first call has this step's headers, and it reports too few voters as other calls do.
+  if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
+  request.votes_on_device = true;
+  return voting_->exchange(rule, request.ballot);
 }
 
 /// A rule without an f takes the largest that its voters allow, which is 0 on one or two nodes.

@@ -10,11 +10,13 @@
 #include <exception>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 #include <vector>
 
+#include "csrc/collective/device_voting.hpp"
 #include "csrc/collective/echoes.hpp"
 #include "csrc/collective/header.hpp"
 #include "csrc/collective/messenger.hpp"
@@ -71,6 +73,7 @@ class Worker {
   void settle(Request& request) noexcept;
   void carry_out(const Task& task);
   Digest digest_previous(const Task& task);
+  collective::Bucket check_previous(const Task& task);
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
   const CallPlan* check_plan(const Task& task, const CallPlan* plan);
   collective::Agreement recall(const CallPlan& plan, Request& request);
@@ -87,6 +90,7 @@ class Worker {
   std::vector<int> declared_zeros() const;
   void make_reduction(const Task& task, bool whole);
   std::unique_ptr<collective::Reduction> begin_exchange(const Task& task, bool whole);
+  Votes count_votes_of(Request& request, const std::vector<int>& ignored);
   void warn_if_unprotected(const collective::Call& call, const Plan& plan);
   std::span<std::byte> output_of(const Task& task) const;
   void finish(const Task& task);
@@ -131,7 +135,8 @@ class Worker {
   CallPlans plans_;
   collective::PlanCheck plan_check_;
   PlannedDevice* const planned_;  // If it is set, the calling thread runs the calls.
-  bool has_open_check_ = false;   // PlannedDevice::end() is due.
+  std::optional<collective::DeviceVoting> voting_;  // set with `planned_`
+  bool has_open_check_ = false;                     // PlannedDevice::end() is due.
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
   const std::uint64_t node_;  // the Header::place of a sketched bucket

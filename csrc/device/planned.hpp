@@ -20,6 +20,47 @@ struct LaunchedPlan {
   unsigned number = 0;       ///< 0: the call has no plan
   std::int64_t step = 0;     ///< the host's count of earlier exchanges
   bool begins_step = false;  ///< whether it is the first check of the exchange
+  /// If it is set, the check compares this digest in device memory. Its low bits are added to
+  /// `number`, which must be kFirstDigest.
+  const void* digest = nullptr;
+
+  /// It is above the number of any plan, and a float32 holds all numbers up to twice as much.
+  static constexpr unsigned kFirstDigest = 1U << 23;
+};
+
+/// The memory of a check by messages: a row for each rank, whose last float32 is the rank's number.
+struct CheckTable {
+  std::shared_ptr<void> memory;
+  std::size_t row_bytes = 0;
+  int ranks = 1;
+  int ranks_per_node = 1;  ///< The first ranks of all nodes come first, then the second, and so on.
+
+  std::byte* row_of(int rank) const {
+    const int row = rank % ranks_per_node * (ranks / ranks_per_node) + rank / ranks_per_node;
+    return static_cast<std::byte*>(memory.get()) + row_bytes * row;
+  }
+};
+
+/// A previous output as a rule uses it, in device memory.
+struct PreviousOnDevice {
+  std::shared_ptr<void> copy;    ///< all zeros if any element of the original is not finite
+  std::shared_ptr<void> digest;  ///< for LaunchedPlan::digest
+};
+
+/// The plans of one rule for 0 to n participating vectors, in device memory.
+struct PlansByCount {
+  const Plan* plans = nullptr;    ///< [n + 1]; Plan::ranks is 0 where the rule has too few vectors
+  std::size_t scratch_bytes = 0;  ///< the most that any of them needs to select
+};
+
+/// Votes that the host does not know. It launches as if all n vectors participated, and the device
+/// leaves the others out of the selection.
+struct VotesOnDevice {
+  PlannedDevice* device = nullptr;
+  /// [n] float64, as Votes::weights; 0 for a vector that does not participate
+  std::shared_ptr<void> weights = nullptr;
+  PlansByCount of_rule = {};
+  PlansByCount of_mean = {};
 };
 
 struct PlanProgress {
@@ -51,12 +92,31 @@ class PlannedDevice {
   /// @param capture  Device::capture_of() the caller's stream
   virtual std::shared_ptr<void> use_this_thread(std::uint64_t capture) = 0;
 
-  /// Begins a check, and writes numbers [ranks]. Sum them over all ranks, and call compare().
-  virtual void begin_check(const LaunchedPlan& plan, float* numbers) = 0;
+  /// Begins a check, and fills the table with zeros and this rank's number. Gather the rows of all
+  /// ranks, and call compare().
+  virtual void begin_check(const LaunchedPlan& plan, const CheckTable& table) = 0;
   /// If the plans differ, the device stops until the transport has been aborted.
-  virtual void compare(const LaunchedPlan& plan, const float* numbers) = 0;
+  virtual void compare(const LaunchedPlan& plan, const CheckTable& table) = 0;
   /// A whole check without messages. The self-test of the fused kernels must have passed.
   virtual void check_fused(const LaunchedPlan& plan) = 0;
+
+  virtual PreviousOnDevice take_previous(const void* x, std::int64_t columns, DType dtype) = 0;
+
+  /// Copies `plans` to the device for as long as this object lives, and waits for the copy.
+  virtual const Plan* upload(std::span<const Plan> plans) = 0;
+  /// Fills weights [ranks] with zeros and this rank's weight.
+  virtual void cast_vote(double weight, double* weights) = 0;
+  /// Returns VotesOnDevice::weights [voters]. Voter v has the sum of the `members` entries of
+  /// `weights` from v * members on.
+  virtual std::shared_ptr<void> count_votes(const double* weights, std::span<const int> voters,
+                                            int members, double weight_cap) = 0;
+  /// As Device::scale(), among the vectors that participate.
+  virtual void scale(const VotesOnDevice& votes, const Plan& plan, double* norms,
+                     const rules::Decision& decision) = 0;
+  /// As Device::select() and Device::weigh(), among the vectors that participate. If they are too
+  /// few for the rule, it fails closed.
+  virtual void select(const VotesOnDevice& votes, const Plan& plan,
+                      const rules::Distances& distances, const rules::Decision& decision) = 0;
 
   /// Call it in a capture, before end(). Each replay that has not failed then logs the
   /// concatenation of `pieces`, whose addresses and sizes must be multiples of 8.

@@ -35,7 +35,11 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
     norms = allocate_zeros(device, norm_bytes);
     double* const total = static_cast<double*>(norms.get());
     device.add_shards(static_cast<const double*>(parts.memory.get()), parts.shards, n, total);
-    device.scale(plan, total, decision);
+    if (votes.on_device) {
+      votes.on_device->device->scale(*votes.on_device, plan, total, decision);
+    } else {
+      device.scale(plan, total, decision);
+    }
   }
 
   // 2. x -> D [lines, n].
@@ -54,12 +58,17 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
   }
 
   // 3. D -> W [rows, n].
+  if (votes.on_device) {
+    votes.on_device->device->select(*votes.on_device, plan, {D, dtype}, decision);
+    return selection;
+  }
   device.select(plan, {D, dtype}, decision);
   if (votes.differ() && takes_weights(plan)) device.weigh(votes.weights, decision);
   return selection;
 }
 
-Selection decide_mean(const Votes& votes, Device& device) {
+Selection decide_mean(Votes votes, Device& device) {
+  if (votes.on_device) votes.on_device->of_rule = votes.on_device->of_mean;
   Phases unreported;
   return decide(plan(Rule(), votes), votes, DType::kFloat32, device, nullptr, unreported);
 }
@@ -68,6 +77,7 @@ void Selection::for_each_block(const BlockVisitor& visit) {
   visit(memory, rules::decision_bytes(plan));
   visit(distances, sizeof(double) * plan.lines * plan.n);
   visit(norms, sizeof(double) * plan.ranks);
+  if (votes.on_device) visit(votes.on_device->weights, sizeof(double) * plan.ranks);
 }
 
 void Selection::describe(const Rule& rule, Device& device, Report& report) const {
@@ -88,6 +98,10 @@ void Selection::describe(const Rule& rule, Device& device, Report& report) const
   } else if (distances && plan.has_norm_line() && !plan.has_pre_aggregations()) {
     describe_norms(votes, D.data() + n * n, report);
   }
+  if (!votes.on_device) return;
+  std::vector<double> weights(n);
+  device.read(weights.data(), votes.on_device->weights.get(), n * sizeof(double));
+  describe_participation(rule, votes, weights.data(), report);
 }
 
 }  // namespace byzccl

@@ -68,7 +68,7 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
                  const SourceOfSums& sums, Phases& phases);
 
 /// The decision of the plain mean of the voters, with their weights.
-Selection decide_mean(const Votes& votes, Device& device);
+Selection decide_mean(Votes votes, Device& device);
 
 /// Allocates zeroed memory on the device.
 std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes);

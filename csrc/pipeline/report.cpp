@@ -2,6 +2,7 @@
 #include "csrc/pipeline/report.hpp"
 
 #include <algorithm>
+#include <byzccl/error.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <cmath>
 #include <cstddef>
@@ -100,6 +101,29 @@ void describe_norms(const Votes& votes, const double* squares, Report& report) {
     double& norm = report.norms[static_cast<std::size_t>(voter)];
     norm = std::sqrt(rules::finite_sum_or_infinity(norm));
     if (norm == 0) report.zeros.push_back(voter);
+  }
+}
+
+void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
+                            Report& report) {
+  const int n = votes.ranks;
+  for (const int voter : votes.voters) {
+    if (*weights++ > 0) continue;
+    std::erase(report.participating, voter);
+    std::erase(report.zeros, voter);
+    for (std::vector<double>* values : {&report.scores, &report.reach, &report.norms}) {
+      if (!values->empty()) (*values)[voter] = kNotMeasured;
+    }
+    for (int other = 0; other < n && !report.distances.empty(); ++other) {
+      report.distances[voter * n + other] = report.distances[other * n + voter] = kNotMeasured;
+    }
+  }
+  if (!report.failed) return;
+  try {
+    plan(rule, {.ranks = n, .voters = report.participating},
+         n - static_cast<int>(votes.voters.size()));
+  } catch (const InvalidArgument& error) {
+    report.failure = error.what();
   }
 }
 

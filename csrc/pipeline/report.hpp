@@ -30,4 +30,9 @@ void describe(const Rule& rule, const Plan& plan, const Votes& votes, const doub
 /// Fills norms and zeros from the voters' squared norms [voters].
 void describe_norms(const Votes& votes, const double* squares, Report& report);
 
+/// Removes the voters whose entry in weights [voters] is 0 from a report of Votes::on_device. If
+/// too few remain for the rule, `failure` says so.
+void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
+                            Report& report);
+
 }  // namespace byzccl

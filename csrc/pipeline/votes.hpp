@@ -7,8 +7,11 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/vote.hpp>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
+
+#include "csrc/device/planned.hpp"
 
 namespace byzccl {
 
@@ -18,11 +21,15 @@ struct Votes {
   std::vector<int> voters = {};  ///< ascending
   /// [voters] in units of the lower median; empty: none are given.
   std::vector<double> weights = {};
+  /// If it is set, `voters` are all vectors that are not ignored, and it has their weights.
+  std::optional<VotesOnDevice> on_device = std::nullopt;
 
   /// Whether the voters' weights are not all equal.
   bool differ() const;
   /// Whether all vectors vote, with equal weights.
-  bool are_plain() const { return static_cast<int>(voters.size()) == ranks && !differ(); }
+  bool are_plain() const {
+    return static_cast<int>(voters.size()) == ranks && !differ() && !on_device;
+  }
   /// The index of a vector among the voters; -1 if it does not vote.
   int place_of(int vector) const;
   /// The voters' entries of x [ranks], followed by any entries of x beyond `ranks`.

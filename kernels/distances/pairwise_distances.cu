@@ -39,10 +39,12 @@ std::size_t norm_scratch_bytes(int rows, std::int64_t columns, std::int64_t tile
 void norms(const Vectors& rows, std::int64_t tile, int shards, double* sums, void* scratch,
            cudaStream_t stream) {
   const Strips cut = strips(rows.columns, tile, 2);
-  double* partials = static_cast<double*>(scratch);
+  const bool is_one_strip = cut.count() == 1 && shards == 1;  // Its sums are the result.
+  double* partials = is_one_strip ? sums : static_cast<double*>(scratch);
   if (rows.columns > 0) {
     with_dtype(rows.dtype, [&]<class T>(Type<T>) { launch_norms<T>(rows, cut, partials, stream); });
   }
+  if (is_one_strip) return;
   add_tiles(partials, grid_of(rows.columns, tile, shards), cut.per_tile,
             static_cast<std::int64_t>(rows.x.size()), sums, stream);
 }

@@ -16,6 +16,7 @@ __global__ void __launch_bounds__(kPlanCheckThreads)
     fused_plan_check_kernel(const __grid_constant__ PlanCheck check,
                             const __grid_constant__ Peers peers) {
   if (threadIdx.x == 0) count_check(check);
+  const unsigned number = own_number(check);
   // Two sets alternate, because a peer may begin its next check while this rank still compares.
   const auto plans_at = [&](int rank) {
     return peers.control[rank]->plans[check.memory.counters->checks % 2];
@@ -23,14 +24,14 @@ __global__ void __launch_bounds__(kPlanCheckThreads)
   PeerMeeting meeting(peers, shared_memory<MeetingShared>());
   const bool met = meeting.goes_on() && meeting.meet(WaitPoint::kReady, true, [&] {
     const int peer = static_cast<int>(threadIdx.x);
-    if (peer < peers.ranks) plans_at(peer)[peers.rank] = check.number;
+    if (peer < peers.ranks) plans_at(peer)[peers.rank] = number;
   });
   if (threadIdx.x != 0) return;
   unsigned& fault = peers.control[peers.rank]->fault;
   if (!met) return fail_by_fault(check.memory, read_word(&fault));
   const unsigned* const plans = plans_at(peers.rank);
   bool differs = false;
-  for (int rank = 0; rank < peers.ranks; ++rank) differs |= plans[rank] != check.number;
+  for (int rank = 0; rank < peers.ranks; ++rank) differs |= plans[rank] != number;
   if (!differs) return enter_stage(check.memory, PlanStage::kRunning);
   // The fused kernels behind this one exit at once.
   SystemFlag(fault).store(Fault{WaitPoint::kReady, peers.rank, true}.word(),

@@ -53,6 +53,42 @@ struct Reset {
   ~Reset() { cuda::set_memory(nullptr); }
 };
 
+TEST_CASE("Repeated calls keep all their scratch, and first calls a bounded amount") {
+  /// Counts blocks without backing them with memory.
+  struct Blocks final : cuda::Memory {
+    void* take(std::size_t /*bytes*/, CUstream_st* /*stream*/) override {
+      ++taken;
+      ++held;
+      return this;
+    }
+    void give_back(void* /*memory*/, CUstream_st* /*stream*/) noexcept override { --held; }
+    int taken = 0;
+    int held = 0;
+  };
+  const Reset reset;
+  const auto blocks = std::make_shared<Blocks>();
+  cuda::set_memory(blocks);
+  const auto cache = std::make_shared<cuda::ScratchCache>(std::make_shared<cuda::StreamPair>());
+  const auto allocations_of = [&](bool is_repeated, std::size_t count, std::size_t mebibytes) {
+    const cuda::ScratchCache::Use use(*cache, 0);
+    is_repeated ? cache->mark_repeated() : cache->trim();
+    std::vector<std::shared_ptr<void>> scratch(count);
+    for (auto& block : scratch) block = cache->take(mebibytes << 20);
+    return std::exchange(blocks->taken, 0);
+  };
+  // DDP's first step has one bucket, and its later steps have many.
+  CHECK(allocations_of(false, 1, 2400) == 1);
+  CHECK(blocks->held == 0);
+  CHECK(allocations_of(false, 100, 24) == 100);
+  CHECK(allocations_of(true, 100, 23) == 0);
+
+  CHECK(allocations_of(true, 1, 2400) == 1);
+  CHECK(allocations_of(false, 20, 128) == 20);
+  CHECK(allocations_of(false, 1, 128) == 0);
+  CHECK(blocks->held == 100 + 1 + 8);
+  CHECK(allocations_of(true, 1, 2400) + allocations_of(true, 100, 24) == 0);
+}
+
 TEST_CASE("All scratch comes from the memory that was set, and goes back to it") {
   const Reset reset;
   const cuda::Stream stream;

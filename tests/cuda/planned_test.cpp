@@ -7,6 +7,8 @@
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
+#include <cmath>
+#include <cstring>
 #include <fstream>
 #include <functional>
 #include <latch>
@@ -88,23 +90,45 @@ struct Rank {
   int number;
 
   /// Enqueues an all-reduce of x in so many buckets, and orders the stream after it.
-  Pending reduce(Bytes& x, const std::string& text, int buckets = 1,
-                 const Ballot& ballot = {}) const {
+  Pending reduce(Bytes& x, const std::string& text, int buckets = 1, const Ballot& ballot = {},
+                 const std::byte* previous = nullptr) const {
     const Rule rule = Rule::parse(text);
     const std::int64_t d = std::ssize(x) / 4;
     std::optional<Pending> pending;
     if (buckets == 1) {
-      pending = communicator.all_reduce(x.data(), d, kFloat, rule, nullptr, ballot);
+      pending = communicator.all_reduce(x.data(), d, kFloat, rule, previous, ballot);
     } else {
       Exchange exchange = communicator.begin(rule, ballot);
       for (int i = 0; i < buckets; ++i) {
         const std::int64_t begin = d * i / buckets;
-        exchange.add(x.data() + 4 * begin, d * (i + 1) / buckets - begin, kFloat);
+        exchange.add(x.data() + 4 * begin, d * (i + 1) / buckets - begin, kFloat,
+                     previous != nullptr ? previous + 4 * begin : nullptr);
       }
       pending = exchange.finish();
     }
     pending->wait();
     return *pending;
+  }
+
+  /// Checks that `call` has a plan and does nothing but launch, and returns its report.
+  Report only_launch(const std::function<Pending()>& call,
+                     cuda_on_cpu::Counts* counted = nullptr) const {
+    test::Gate gate(stream);
+    control.messages = control.store_accesses = 0;
+    cuda_on_cpu::counts_of_thread() = {};
+    const ThreadCount threads;
+    Pending pending = call();
+    const cuda_on_cpu::Counts counts = cuda_on_cpu::counts_of_thread();
+    const bool was_held = gate.open();
+    Report report = pending.report();
+    expect(report.planned, "the call has no plan");
+    expect(was_held && counts.waits == 0, "it has waited for the device");
+    expect(control.messages == 0, "it has sent host messages");
+    expect(control.store_accesses == 0, "it has accessed the store");
+    expect(counts.allocations == 0, concat("it has allocated ", counts.allocations, " times"));
+    expect(threads.started == 0, "it has started a thread");
+    if (counted != nullptr) *counted = counts;
+    return report;
   }
 };
 
@@ -121,9 +145,9 @@ CommunicatorOptions options_of(const std::string& path) {
           .planned = true};
 }
 
-/// Runs three voters.
-void run_ranks(const CommunicatorOptions& options, const std::function<void(const Rank&)>& body) {
-  const int n = 3 * options.ranks_per_voter;
+void run_ranks(const CommunicatorOptions& options, const std::function<void(const Rank&)>& body,
+               int voters = 3) {
+  const int n = voters * options.ranks_per_voter;
   const test::Devices devices(n);
   auto ends = local_transports(n);
   test::run(
@@ -154,9 +178,30 @@ void expect_text(const std::string& said, const std::string& part) {
 
 bool is_nan(const Bytes& x) { return x == Bytes(x.size(), std::byte{0xff}); }
 
+bool are_close(const std::vector<double>& got, const std::vector<double>& wanted) {
+  return std::ranges::equal(got, wanted, [](double a, double b) {
+    return a == b || std::abs(a - b) <= 1e-4 * std::abs(b) || (std::isnan(a) && std::isnan(b));
+  });
+}
+
+/// The host rounds differently. Sketches with another seed would differ by a few percent.
+void expect_report(const Report& got, const Report& wanted) {
+  const std::string step = concat(" of step ", wanted.step);
+  expect(got.step == wanted.step && got.d == wanted.d && got.failed == wanted.failed,
+         "the report" + step);
+  expect(got.participating == wanted.participating && got.flagged == wanted.flagged &&
+             got.broken == wanted.broken && got.zeros == wanted.zeros,
+         "the ranks" + step);
+  expect(are_close(got.distances, wanted.distances) && are_close(got.norms, wanted.norms),
+         "the distances" + step);
+  expect(are_close(got.weights, wanted.weights) && are_close(got.reach, wanted.reach) &&
+             are_close(got.scores, wanted.scores),
+         "the decision" + step);
+}
+
 /// TSan runs each lane as a thread, and cannot map memory for those of six ranks.
-bool skips(const CommunicatorOptions& options) {
-  if (!test::kTsan || options.ranks_per_voter == 1) return false;
+bool skips(const CommunicatorOptions& options, int voters = 3) {
+  if (!test::kTsan || voters * options.ranks_per_voter < 6) return false;
   WARN("skipped under TSan: six emulated ranks");
   return true;
 }
@@ -170,28 +215,20 @@ TEST_CASE("a repeated call only launches, as often as the cost model assumes") {
     const std::string rule = counted["rule"];
     const int buckets = counted["buckets"];
     CAPTURE(path, rule, buckets);
-    if (skips(options_of(path))) continue;
+    const int voters = path.ends_with("on many nodes") ? 6 : 3;
+    const test::Variable node("LOCAL_WORLD_SIZE", voters == 6 ? "2" : "6");
+    if (skips(options_of(path), voters)) continue;
     cuda_on_cpu::Counts of_first;
-    run_ranks(options_of(path), [&](const Rank& rank) {
+    const auto body = [&](const Rank& rank) {
       // Every rank owns columns, and the shards differ in size.
       Bytes x = test::random_vector(rank.number,
                                     std::int64_t{700} * rank.communicator.size() * buckets, kFloat);
-      expect(!rank.reduce(x, rule, buckets).report().planned, "the first call has no plan");
-      test::Gate gate(rank.stream);
-      rank.control.messages = rank.control.store_accesses = 0;
-      cuda_on_cpu::counts_of_thread() = {};
-      const ThreadCount threads;
-      Pending pending = rank.reduce(x, rule, buckets);
-      const cuda_on_cpu::Counts counts = cuda_on_cpu::counts_of_thread();
-      const bool was_held = gate.open();
-      expect(pending.report().planned, "the second call has a plan");
-      expect(was_held && counts.waits == 0, "it has waited for the device");
-      expect(rank.control.messages == 0, "it has sent host messages");
-      expect(rank.control.store_accesses == 0, "it has accessed the store");
-      expect(counts.allocations == 0, concat("it has allocated ", counts.allocations, " times"));
-      expect(threads.started == 0, "it has started a thread");
-      if (rank.number == 0) of_first = counts;
-    });
+      const auto call = [&] { return rank.reduce(x, rule, buckets); };
+      Pending first = call();  // It keeps the memory of its report.
+      expect(!first.report().planned, "the first call has no plan");
+      rank.only_launch(call, rank.number == 0 ? &of_first : nullptr);
+    };
+    run_ranks(options_of(path), body, voters);
     CHECK(of_first.kernels == counted["kernels"].get<int>());
     CHECK(of_first.copies == counted["copies"].get<int>());
     CHECK(of_first.nccl_groups == counted["nccl_groups"].get<int>());
@@ -230,21 +267,11 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
   }
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(4 * d);
-    const auto check_report = [&](int step, const Report& report) {
-      const Report& wanted = on_host[step].report;
-      expect(report.step == step && report.d == d && report.flagged == wanted.flagged,
-             concat("report ", step));
-      // Sketches with another seed would differ by a few percent.
-      for (std::size_t i = 0; i < wanted.distances.size(); ++i) {
-        expect(std::abs(report.distances[i] - wanted.distances[i]) <= 1e-4 * wanted.distances[i],
-               concat("distances ", step));
-      }
-    };
     const auto check = [&](int step, const std::function<Pending()>& call) {
       std::ranges::copy(vectors_of(step, n, d)[rank.number], x.begin());
       Pending pending = call();
       cuda::synchronize(rank.stream);
-      check_report(step, pending.report());
+      expect_report(pending.report(), on_host[step].report);
       expect(test::largest_difference(x, on_host[step].out, kFloat) < 1e-4,
              concat("result ", step));
     };
@@ -263,8 +290,8 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
     check(3, replay);
     const std::vector<Report> logged = captured->take_replay_reports();
     expect(logged.size() == 2 && captured->take_replay_reports().empty(), "one report per replay");
-    check_report(1, logged[0]);
-    check_report(3, logged[1]);
+    expect_report(logged[0], on_host[1].report);
+    expect_report(logged[1], on_host[3].report);
   });
 }
 
@@ -344,7 +371,7 @@ TEST_CASE("a report is read while a later call is stalled") {
   });
 }
 
-TEST_CASE("calls with weights, new calls and common mistakes are negotiated between planned ones") {
+TEST_CASE("new calls and common mistakes are negotiated between planned ones") {
   run_ranks(options_of(GENERATE("sharded", "sketched")), [](const Rank& rank) {
     const auto mean = [&](const Ballot& ballot, double wanted) {
       Bytes x = test::constant_vector(3 * rank.number, 10, kFloat);
@@ -353,16 +380,154 @@ TEST_CASE("calls with weights, new calls and common mistakes are negotiated betw
       return report.planned;
     };
     mean({}, 3);
-    for (const int absent : {0, 0, 2}) {
-      const Ballot ballot{.vote = {.weight = rank.number == absent ? 0 : 1}};
-      expect(!mean(ballot, absent == 0 ? 4.5 : 1.5), "weights have no plan");
-    }
+    expect(!mean({.vote = {.weight = rank.number == 0 ? 0 : 1}}, 4.5), "weights make a new call");
     expect_text(message_of<InvalidArgument>([&] { mean({.vote = {.participates = false}}, 0); }),
                 "only if all ranks give weights");
     Bytes other(rank.number == 1 ? 8 : 4);
     expect_text(message_of<MismatchError>([&] { rank.reduce(other, "mean"); }), "2 from rank 1");
     expect(mean({}, 3), "the plan still holds");
   });
+}
+
+TEST_CASE("weights change from step to step, and ranks abstain, within one plan") {
+  using Case = std::tuple<std::string, std::string, int, Ballot>;
+  const Case drawn = GENERATE(
+      Case{"sketched", "clipped_mean(f=1)", 2, {}},
+      Case{"sketched", "cge(f=1)", 1, {.weight_cap = 3}}, Case{"sharded", "guarded_mean(f=1)", 2, {}},
+      Case{"sharded", "arc(f=1)+nnm(f=1)+mda(f=1)", 1, {}},
+      Case{"sharded", "mda(f=1)", 1, {.ignored = {2}}},
+      Case{"sketched", "mda(f=1)", 1, {.enforce = false}}, Case{"ring", "multi_krum(f=0)", 1, {}},
+      Case{"ring", "arc+mean", 1, {}}, Case{"sharded", "aksel(f=1)", 1, {}},
+      Case{"sharded, by node", "guarded_mean(f=0)", 1, {}}, Case{"sketched, by node", "mean", 2, {}});
+  const std::string rule = std::get<1>(drawn);
+  const int buckets = std::get<2>(drawn);
+  CAPTURE(std::get<0>(drawn), rule);
+  const CommunicatorOptions options = options_of(std::get<0>(drawn));
+  constexpr int kRanks = 6;
+  const int voters = kRanks / options.ranks_per_voter;
+  if (skips(options, voters)) return;
+  // A negative weight stands for a rank that has one, but does not participate.
+  const std::vector<std::vector<double>> weights{
+      {1, 0, 2, 3, 1, 1}, {5, 1, 90, 3, 2, 4}, {0, -7, 3, 1, 0, 2}, {2, 2, 2, 2, 2, 0}};
+  const auto ballot_of = [&](int step, int rank) {
+    Ballot ballot = std::get<3>(drawn);
+    ballot.vote = {weights[step][rank] >= 0, std::abs(weights[step][rank])};
+    return ballot;
+  };
+  std::vector<std::vector<Bytes>> x;
+  std::vector<test::Expected> on_host;
+  for (CommunicatorOptions of_host = options; of_host.first_step < 4; ++of_host.first_step) {
+    const auto step = static_cast<int>(of_host.first_step);
+    x.push_back(vectors_of(step, kRanks, 100));
+    if (step == 2) x[step][0] = x[step][4] = Bytes(400, std::byte{0xff});
+    on_host.push_back(test::reduce_together(x[step], kFloat, Rule::parse(rule), of_host, buckets,
+                                            [&](int rank) { return ballot_of(step, rank); }));
+  }
+  const bool has_plan = !rule.starts_with("aksel");
+  const auto body = [&](const Rank& rank) {
+    for (int step = 0; step < 4; ++step) {
+      Bytes& own = x[step][rank.number];
+      const auto call = [&] {
+        return rank.reduce(own, rule, buckets, ballot_of(step, rank.number));
+      };
+      if (step == 3 && has_plan) {
+        std::optional<Pending> captured;
+        const Graph graph(rank.stream, [&] { captured = call(); });
+        graph.launch(rank.stream);
+        cuda::synchronize(rank.stream);
+        expect_report(captured->take_replay_reports().at(0), on_host[step].report);
+      } else {
+        expect_report(step > 0 && has_plan ? rank.only_launch(call) : call().report(),
+                      on_host[step].report);
+      }
+      expect(test::largest_difference(own, on_host[step].out, kFloat) < 1e-4,
+             concat("result ", step));
+    }
+  };
+  run_ranks(options, body, voters);
+}
+
+TEST_CASE("if too few ranks participate, a first call throws and a repeated call fails closed") {
+  run_ranks(options_of(GENERATE("sharded", "sketched")), [](const Rank& rank) {
+    Bytes x;
+    const auto reduce = [&](int participating) {
+      x = test::constant_vector(2, 10, kFloat);
+      return rank
+          .reduce(x, "mda(f=1)", 1, {.vote = {.weight = rank.number < participating ? 1 : 0}})
+          .report();
+    };
+    const std::string said = message_of<InvalidArgument>([&] { reduce(2); });
+    expect_text(said, "not participating: 2");
+    reduce(3);
+    for (const int participating : {2, 0}) {
+      const Report report = reduce(participating);
+      expect(report.failed && std::ssize(report.participating) == participating, "the report");
+      expect_text(report.failure, participating == 2 ? said : "not participating: 0, 1, 2");
+      float first = 0;
+      std::memcpy(&first, x.data(), sizeof first);
+      expect(std::isnan(first), "the output is not NaN");
+    }
+    expect(!reduce(3).failed && x == test::constant_vector(2, 10, kFloat), "the next call");
+  });
+}
+
+TEST_CASE("the devices compare previous outputs, and replace one that is not finite with zeros") {
+  const std::string path = GENERATE("sharded", "sketched", "fused sharded", "sharded, by node");
+  CAPTURE(path);
+  const CommunicatorOptions options = options_of(path);
+  if (skips(options)) return;
+  const std::string rule = "centered_clipping(f=1, tau=2)";
+  constexpr std::int64_t kColumns = 96;
+  // The voters are equal, so that the result does not depend on how the ranks are grouped.
+  const Bytes x = test::random_vector(1, kColumns, kFloat);
+  run_ranks(options, [&](const Rank& rank) {
+    Bytes own = x;
+    Bytes previous = test::constant_vector(1, kColumns, kFloat);
+    const auto call = [&] { return rank.reduce(own, rule, 2, {}, previous.data()); };
+    const auto check = [&](const char* what) {
+      Bytes wanted(x.size());
+      aggregate(std::vector<const void*>(3, x.data()), kColumns, kFloat, Rule::parse(rule),
+                wanted.data(), {.previous = previous.data()});
+      expect(test::largest_difference(own, wanted, kFloat) < (path == "sketched" ? 0.05 : 1e-5),
+             what);
+      own = x;
+    };
+    call().report();
+    check("the first call");
+    previous = test::constant_vector(-5, kColumns, kFloat);
+    rank.only_launch(call);
+    check("another previous output");
+    const Graph graph(rank.stream, call);
+    std::fill_n(previous.begin() + 2 * kColumns - 4, 8, std::byte{0xff});  // one in each bucket
+    graph.launch(rank.stream);
+    cuda::synchronize(rank.stream);
+    check("a previous output with NaN");
+    if (rank.number == 1) previous.back() ^= std::byte{1};
+    const std::string said = message_of<MismatchError>([&] { call().report(); });
+    expect_text(said, "a previous output with digest");
+    expect_text(said, "from rank 1");
+    expect(is_nan(own), "the output is not NaN");
+  });
+}
+
+TEST_CASE("on many nodes, sketches and plan numbers reach every rank in the order of the ranks") {
+  const test::Variable node("LOCAL_WORLD_SIZE", "2");
+  CommunicatorOptions options = options_of("sketched");
+  if (skips(options, 6)) return;
+  const std::vector<Bytes> x = vectors_of(1, 6, 100);
+  options.first_step = 1;
+  const test::Expected on_host = test::reduce_together(x, kFloat, Rule::parse("mda(f=1)"), options);
+  options.first_step = 0;
+  const auto body = [&](const Rank& rank) {
+    Bytes own(400);
+    const auto call = [&] { return rank.reduce(own, "mda(f=1)"); };
+    call().report();
+    own = x[rank.number];
+    expect_report(rank.only_launch(call), on_host.report);
+    if (rank.number == 3) own.resize(40);
+    expect_text(message_of<MismatchError>([&] { call().report(); }), "memory) from rank 3");
+  };
+  run_ranks(options, body, 6);
 }
 
 TEST_CASE("a rank that calls differently is named on every rank, and all outputs are NaN") {
@@ -378,7 +543,7 @@ TEST_CASE("a rank that calls differently is named on every rank, and all outputs
     const std::string said =
         message_of<MismatchError>([&] { rank.reduce(x, "mda(f=1)").report(); });
     expect_text(said, "mda(f=1), bucket 0 with 100 float32) from ranks 0, 2");
-    expect_text(said, has_plan ? "200 float32) from rank 1" : "with a weight) from rank 1");
+    expect_text(said, has_plan ? "200 float32) from rank 1" : "in other peer memory) from rank 1");
     expect(is_nan(x), "the output is not NaN");
     expect(message_of<MismatchError>([&] { rank.reduce(usual, "mda(f=1)"); }) == said,
            "a later call");

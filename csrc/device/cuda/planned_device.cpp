@@ -10,10 +10,21 @@
 #include "csrc/device/fused.hpp"
 #include "csrc/device/planned.hpp"
 #include "kernels/fill_nan.hpp"
+#include "kernels/launch.hpp"
 #include "kernels/plan_check.hpp"
+#include "kernels/votes.hpp"
 
 namespace byzccl::cuda {
 namespace {
+
+kernels::PlanTable table_of(const CheckTable& table) {
+  return {static_cast<float*>(table.memory.get()),
+          static_cast<int>(table.row_bytes / sizeof(float)), table.ranks_per_node};
+}
+
+kernels::CountedVotes votes_of(const VotesOnDevice& votes) {
+  return {static_cast<const double*>(votes.weights.get()), votes.of_rule.plans};
+}
 
 class CudaPlannedDevice final : public PlannedDevice {
  public:
@@ -35,10 +46,10 @@ class CudaPlannedDevice final : public PlannedDevice {
   ~CudaPlannedDevice() override {
     if (streams_->is_idle()) {
       give_back_host_words(memory_.progress, word_count());
-    } else if (streams_->was_captured()) {
-      keep_forever({cache_, counters_});
-      keep_forever(kept_);
+      return;
     }
+    keep_forever(kept_);
+    if (streams_->was_captured()) keep_forever({cache_, counters_});
   }
   CudaPlannedDevice(const CudaPlannedDevice&) = delete;
   CudaPlannedDevice& operator=(const CudaPlannedDevice&) = delete;
@@ -54,16 +65,57 @@ class CudaPlannedDevice final : public PlannedDevice {
     return std::make_shared<Scopes>(streams_->device(), *cache_, capture);
   }
 
-  void begin_check(const LaunchedPlan& plan, float* numbers) override {
-    follow_last_call();
-    kernels::begin_plan_check(check_of(plan), numbers, streams_->compute());
+  void begin_check(const LaunchedPlan& plan, const CheckTable& table) override {
+    begin(plan);
+    kernels::begin_plan_check(check_of(plan), table_of(table), streams_->compute());
   }
-  void compare(const LaunchedPlan& plan, const float* numbers) override {
-    kernels::compare_plans(check_of(plan), numbers, streams_->compute());
+  void compare(const LaunchedPlan& plan, const CheckTable& table) override {
+    kernels::compare_plans(check_of(plan), table_of(table), streams_->compute());
   }
   void check_fused(const LaunchedPlan& plan) override {
-    follow_last_call();
+    begin(plan);
     streams_->fused()->check_plan(check_of(plan));
+  }
+
+  PreviousOnDevice take_previous(const void* x, std::int64_t columns, DType dtype) override {
+    PreviousOnDevice previous{streams_->allocate(columns * size_of(dtype)),
+                              streams_->allocate(sizeof(rules::DigestSums))};
+    auto* const sums = static_cast<rules::DigestSums*>(previous.digest.get());
+    check(cudaMemsetAsync(sums, 0, sizeof *sums, streams_->compute()), "cudaMemsetAsync");
+    kernels::digest(x, columns, dtype, sums, previous.copy.get(), streams_->compute());
+    kernels::clear_odd(previous.copy.get(), columns, dtype, sums, streams_->compute());
+    return previous;
+  }
+
+  /// The other streams may be waiting for other ranks, and this wait has no timeout.
+  const Plan* upload(std::span<const Plan> plans) override {
+    const cudaStream_t side = streams_->side();
+    void* const copy = kept_.emplace_back(allocate_uncached(plans.size_bytes(), side)).get();
+    check(cudaMemcpyAsync(copy, plans.data(), plans.size_bytes(), cudaMemcpyHostToDevice, side),
+          "cudaMemcpyAsync");
+    synchronize(side);
+    return static_cast<const Plan*>(copy);
+  }
+  void cast_vote(double weight, double* weights) override {
+    kernels::cast_vote(weight, rank_, ranks_, weights, streams_->compute());
+  }
+  std::shared_ptr<void> count_votes(const double* weights, std::span<const int> voters, int members,
+                                    double weight_cap) override {
+    std::shared_ptr<void> counted = streams_->allocate(voters.size() * sizeof(double));
+    kernels::count_votes(weights, voters, members, weight_cap, static_cast<double*>(counted.get()),
+                         streams_->compute());
+    return counted;
+  }
+  void scale(const VotesOnDevice& votes, const Plan& plan, double* norms,
+             const rules::Decision& decision) override {
+    kernels::scale_voters(votes_of(votes), plan, norms, decision, streams_->compute());
+  }
+  void select(const VotesOnDevice& votes, const Plan& plan, const rules::Distances& distances,
+              const rules::Decision& decision) override {
+    const auto scratch =
+        streams_->allocate(kernels::voter_scratch_bytes(plan) + votes.of_rule.scratch_bytes);
+    kernels::select_voters(votes_of(votes), plan, distances, decision, scratch.get(),
+                           streams_->compute());
   }
 
   std::shared_ptr<ReplayLog> log_replays(
@@ -103,6 +155,16 @@ class CudaPlannedDevice final : public PlannedDevice {
  private:
   std::size_t word_count() const { return 2 + static_cast<std::size_t>(ranks_); }
 
+  void begin(const LaunchedPlan& plan) {
+    if (plan.digest != nullptr) return;  // The check of the plan has begun this call.
+    follow_last_call();
+    if (plan.number != 0) {
+      cache_->mark_repeated();
+    } else if (plan.begins_step) {
+      cache_->trim();
+    }
+  }
+
   /// Calls share counters and peer memory, so they must not overlap, on whatever streams graphs are
   /// replayed. As in NCCL, graphs wait for and record an event outside of them.
   void follow_last_call() {
@@ -122,7 +184,8 @@ class CudaPlannedDevice final : public PlannedDevice {
             .number = plan.number,
             .begins_step = plan.begins_step,
             .is_replayed = cache_->capture() != 0,
-            .launched = plan.step};
+            .launched = plan.step,
+            .digest = static_cast<const rules::DigestSums*>(plan.digest)};
   }
 
   const int rank_;
@@ -130,7 +193,7 @@ class CudaPlannedDevice final : public PlannedDevice {
   const std::shared_ptr<StreamPair> streams_;
   const std::shared_ptr<ScratchCache> cache_;
   const std::shared_ptr<void> counters_;
-  std::vector<std::shared_ptr<void>> kept_;  // other memory to which graphs refer
+  std::vector<std::shared_ptr<void>> kept_;  // memory that is not freed in the order of its kernels
   kernels::PlanMemory memory_;
   std::uint64_t last_capture_ = 0;
 };

@@ -1,17 +1,33 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/device/cuda/scratch_cache.hpp"
 
-#include <iterator>
+#include <algorithm>
+#include <bit>
+#include <limits>
 #include <utility>
 
+#include "csrc/device/cuda/memory.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
 
 namespace byzccl::cuda {
 namespace {
 
-/// The rest returns to the allocator, so that a framework can reclaim it. DDP's first step needs
-/// scratch for the whole gradient in one block, which later steps never use.
-constexpr std::size_t kMostCachedBytes = std::size_t{256} << 20;
+constexpr std::size_t kUnlimited = std::numeric_limits<std::size_t>::max();
+/// This bounds the memory of a program whose sizes never repeat.
+constexpr std::size_t kMostUnrepeatedBytes = std::size_t{1} << 30;
+/// A first call returns larger blocks to a framework's allocator. DDP's first step needs scratch
+/// for the whole gradient in one block, is never repeated, and precedes the optimizer's
+/// allocations.
+constexpr std::size_t kLargestFirstBlock = std::size_t{256} << 20;
+/// A report keeps its blocks while the caller holds it, so later calls need spare ones.
+constexpr std::size_t kSlabBytes = std::size_t{2} << 20;
+constexpr std::size_t kLargestInSlab = std::size_t{64} << 10;
+
+/// Rounds up by at most an eighth or the alignment, so that buckets of similar sizes share blocks.
+std::size_t size_class(std::size_t bytes) {
+  const std::size_t step = std::max<std::size_t>(256, std::bit_floor(bytes) / 8);
+  return (bytes + step - 1) / step * step;
+}
 
 thread_local ScratchCache* cache_in_use = nullptr;
 
@@ -21,10 +37,14 @@ ScratchCache::ScratchCache(std::shared_ptr<StreamPair> streams) : streams_(std::
 
 ScratchCache::Use::Use(ScratchCache& cache, std::uint64_t capture) {
   cache.capture_ = capture;
+  cache.is_repeated_ = false;
   cache_in_use = &cache;
 }
 
-ScratchCache::Use::~Use() { std::exchange(cache_in_use, nullptr)->trim(); }
+ScratchCache::Use::~Use() {
+  ScratchCache& cache = *std::exchange(cache_in_use, nullptr);
+  if (!cache.is_repeated_ && memory_source()) cache.free_unrepeated(kLargestFirstBlock, kUnlimited);
+}
 
 ScratchCache* ScratchCache::in_use_for(cudaStream_t stream) {
   const bool serves = cache_in_use != nullptr && cache_in_use->streams_->compute() == stream;
@@ -32,42 +52,56 @@ ScratchCache* ScratchCache::in_use_for(cudaStream_t stream) {
 }
 
 std::shared_ptr<void> ScratchCache::take(std::size_t bytes) {
-  std::shared_ptr<void> block = take_cached(bytes);
-  if (!block) block = allocate_block(bytes);
-  void* const at = block.get();
+  bytes = size_class(bytes);
+  Block block = take_cached(bytes);
+  if (!block.memory) block = allocate_block(bytes);
+  block.stays = block.stays || is_repeated_;
+  void* const at = block.memory.get();
   return {at, [self = shared_from_this(), capture = capture_, bytes,
                kept = std::move(block)](void*) mutable {
             const std::lock_guard lock(self->mutex_);
-            self->free_[capture].emplace(bytes, std::move(kept));
-            if (capture == 0) self->free_bytes_ += bytes;
+            auto& blocks = self->free_[capture];
+            // It is the next of its size to be taken, so that surplus blocks can be trimmed.
+            blocks.emplace_hint(blocks.lower_bound(bytes), bytes, std::move(kept));
           }};
 }
 
-std::shared_ptr<void> ScratchCache::take_cached(std::size_t bytes) {
+ScratchCache::Block ScratchCache::take_cached(std::size_t bytes) {
   const std::lock_guard lock(mutex_);
   auto found = free_[capture_].extract(bytes);
-  if (!found) return nullptr;
-  if (capture_ == 0) free_bytes_ -= bytes;
-  return std::move(found.mapped());
+  return found ? std::move(found.mapped()) : Block();
 }
 
-std::shared_ptr<void> ScratchCache::allocate_block(std::size_t bytes) const {
-  if (capture_ == 0) return allocate_uncached(bytes, streams_->compute());
-  // An allocation on a captured stream would belong to the graph, but reports outlive a replay.
-  const cudaStream_t side = streams_->side();
-  std::shared_ptr<void> block = allocate_uncached(bytes, side);
-  check(cudaMemsetAsync(block.get(), 0xff, bytes, side), "cudaMemsetAsync");
-  synchronize(side);
-  return block;
+ScratchCache::Block ScratchCache::allocate_block(std::size_t bytes) {
+  if (capture_ != 0) {
+    // An allocation on a captured stream would belong to the graph, but reports outlive a replay.
+    const cudaStream_t side = streams_->side();
+    Block block{allocate_uncached(bytes, side)};
+    check(cudaMemsetAsync(block.memory.get(), 0xff, bytes, side), "cudaMemsetAsync");
+    synchronize(side);
+    return block;
+  }
+  if (bytes > kLargestInSlab) return {allocate_uncached(bytes, streams_->compute())};
+  if (slab_left_ < bytes) {
+    slab_ = allocate_uncached(kSlabBytes, streams_->compute());
+    slab_left_ = kSlabBytes;
+  }
+  slab_left_ -= bytes;
+  return {{slab_, static_cast<std::byte*>(slab_.get()) + slab_left_}, true};
 }
 
-/// Frees the largest blocks first. Nothing may be freed on a stream while it is being captured.
-void ScratchCache::trim() {
+void ScratchCache::trim() { free_unrepeated(kUnlimited, kMostUnrepeatedBytes); }
+
+/// Keeps the smallest blocks. Nothing may be freed on a stream while it is being captured.
+void ScratchCache::free_unrepeated(std::size_t most_each, std::size_t most_in_all) {
   if (capture_ != 0) return;
   const std::lock_guard lock(mutex_);
-  for (Blocks& blocks = free_[0]; free_bytes_ > kMostCachedBytes;) {
-    free_bytes_ -= blocks.extract(std::prev(blocks.end())).key();
-  }
+  std::size_t in_all = 0;
+  std::erase_if(free_[0], [&](const auto& entry) {
+    if (entry.second.stays) return false;
+    in_all += entry.first;
+    return entry.first > most_each || in_all > most_in_all;
+  });
 }
 
 }  // namespace byzccl::cuda

@@ -38,18 +38,28 @@ class ScratchCache : public std::enable_shared_from_this<ScratchCache> {
   /// All bits of a captured block are 1 until the first replay. Any thread may release a block.
   std::shared_ptr<void> take(std::size_t bytes);
 
- private:
-  using Blocks = std::multimap<std::size_t, std::shared_ptr<void>>;  // by size
-
-  std::shared_ptr<void> take_cached(std::size_t bytes);
-  std::shared_ptr<void> allocate_block(std::size_t bytes) const;
+  /// Says that the current Use is a repeated call. The cache keeps its blocks from then on.
+  void mark_repeated() { is_repeated_ = true; }
+  /// Frees some of the blocks that no repeated call has used, if there are many.
   void trim();
+
+ private:
+  struct Block {
+    std::shared_ptr<void> memory;
+    bool stays = false;  ///< trim() does not free it
+  };
+
+  Block take_cached(std::size_t bytes);
+  Block allocate_block(std::size_t bytes);
+  void free_unrepeated(std::size_t most_each, std::size_t most_in_all);
 
   const std::shared_ptr<StreamPair> streams_;
   std::uint64_t capture_ = 0;
-  std::mutex mutex_;                               // guards the members below
-  std::map<std::uint64_t, Blocks> free_{{0, {}}};  // by capture
-  std::size_t free_bytes_ = 0;                     // in free_[0]
+  bool is_repeated_ = false;
+  std::shared_ptr<void> slab_;  // Small blocks are cut from it.
+  std::size_t slab_left_ = 0;
+  std::mutex mutex_;                                                 // guards `free_`
+  std::map<std::uint64_t, std::multimap<std::size_t, Block>> free_;  // by capture and size
 };
 
 }  // namespace byzccl::cuda

@@ -1,0 +1,45 @@
+// SPDX-License-Identifier: MIT
+// The weights of planned calls on a device. They may change in every step, so they are not part of
+// a plan: they travel between the devices, and no host learns the others' before it reads the
+// report.
+
+#pragma once
+
+#include <map>
+#include <memory>
+#include <string>
+#include <tuple>
+#include <vector>
+
+#include "csrc/collective/header.hpp"
+#include "csrc/collective/subgroup.hpp"
+#include "csrc/pipeline/votes.hpp"
+
+namespace byzccl::collective {
+
+/// Whether the devices can count the votes of an exchange that begins with these headers.
+bool can_vote_on_device(const Rule& rule, const std::vector<Header>& headers);
+
+/// After a PeerError the object must live until the transport has been aborted.
+class DeviceVoting {
+ public:
+  DeviceVoting(Subgroup& everybody, Device& device, PlannedDevice& planned)
+      : everybody_(everybody), device_(device), planned_(planned) {}
+
+  /// Enqueues the exchange of all ranks' weights, and returns the votes of the voters.
+  /// @throws PeerError
+  Votes exchange(const Rule& rule, const Ballot& ballot);
+  /// The votes of the last exchange() among the ranks of this rank's voter.
+  Votes of_members(double weight_cap);
+
+ private:
+  PlansByCount plans_of(const Rule& rule, int most, int ignored);
+
+  Subgroup& everybody_;
+  Device& device_;
+  PlannedDevice& planned_;
+  std::shared_ptr<void> weights_;                                    // [ranks] float64
+  std::map<std::tuple<std::string, int, int>, PlansByCount> plans_;  // by plans_of()'s arguments
+};
+
+}  // namespace byzccl::collective

@@ -1,0 +1,177 @@
+// SPDX-License-Identifier: MIT
+// Each kernel is one block, with a thread for each vector.
+
+#include "kernels/votes.hpp"
+
+#include <algorithm>
+#include <byzccl/rules/scaling.hpp>
+#include <byzccl/rules/weigh.hpp>
+#include <cfloat>
+
+#include "kernels/device/block_team.cuh"
+#include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/shared_memory.cuh"
+#include "kernels/launch.hpp"
+
+namespace byzccl::kernels {
+namespace {
+
+/// The vectors that participate, in ascending order.
+struct Participants {
+  double weight[kMaxVectors];
+  int vector[kMaxVectors];
+  int count;
+  int place[kMaxVectors];  ///< the index of each vector among these; -1 if it is not one of them
+};
+
+/// Lists them in shared memory. The whole block must call it.
+__device__ const Participants& list_participants(const double* weights, int n) {
+  auto& list = shared_memory<Participants>();
+  BlockTeam{}.for_each(n, [&](int i) {
+    int before = 0;
+    for (int j = 0; j < i; ++j) before += weights[j] > 0;
+    const bool participates = weights[i] > 0;
+    list.place[i] = participates ? before : -1;
+    if (i == n - 1) list.count = before + participates;
+    if (!participates) return;
+    list.weight[before] = weights[i];
+    list.vector[before] = i;
+  });
+  return list;
+}
+
+/// Sets values[i] to values[from] on the thread i < n, or to 0 if `from` is negative. The whole
+/// block must call it.
+template <class T>
+__device__ void move_entries(T* values, int n, int from) {
+  const T value = from >= 0 ? values[from] : T{0};
+  __syncthreads();
+  if (static_cast<int>(threadIdx.x) < n) values[threadIdx.x] = value;
+}
+
+__global__ void __launch_bounds__(kMaxVectors)
+    cast_vote_kernel(double weight, int rank, int ranks, double* weights) {
+  BlockTeam{}.for_each(ranks, [=](int i) { weights[i] = i == rank ? weight : 0; });
+}
+
+struct VoterList {
+  int count;
+  int voter[kMaxVectors];
+};
+
+struct VoteShared {
+  Participants list;  // must be first: list_participants() expects offset 0
+  double median;
+};
+
+__global__ void __launch_bounds__(kMaxVectors)
+    count_votes_kernel(const double* weights, const __grid_constant__ VoterList voters, int members,
+                       double weight_cap, double* counted) {
+  const BlockTeam team;
+  double& median = shared_memory<VoteShared>().median;
+  team.for_each(voters.count, [&](int i) {
+    double sum = 0;
+    for (int k = 0; k < members; ++k) sum += weights[voters.voter[i] * members + k];
+    counted[i] = sum > 0 && sum <= DBL_MAX ? sum : 0;
+  });
+  const Participants& list = list_participants(counted, voters.count);
+  team.for_each(list.count, [&](int k) {
+    if (rules::longer_rows(list.weight, list.count, k) == list.count / 2) median = list.weight[k];
+  });
+  team.for_each(list.count, [&](int k) {
+    const double weight = rules::exact_div(list.weight[k], median);
+    counted[list.vector[k]] = weight < DBL_MIN      ? DBL_MIN
+                              : weight > weight_cap ? weight_cap
+                                                    : weight;
+  });
+}
+
+/// With the norm 0, a vector that does not participate is never among the longest.
+__global__ void __launch_bounds__(kMaxVectors)
+    scale_voters_kernel(CountedVotes votes, Plan plan, double* norms, rules::Decision decision) {
+  const Participants& list = list_participants(votes.weights, plan.n);
+  BlockTeam{}.for_each(plan.n, [&](int i) {
+    norms[i] = list.place[i] >= 0 ? rules::finite_sum_or_infinity(norms[i]) : 0;
+  });
+  plan.longest = votes.plans[list.count].longest;
+  rules::scale_rows(BlockTeam{}, plan, norms, decision);
+}
+
+/// Writes the plan, the distances and the scales of the participating vectors alone.
+/// @param all  D [lines, n]; null if the rule reads none
+__global__ void __launch_bounds__(kMaxVectors)
+    compact_kernel(CountedVotes votes, int n, int lines, const double* all, double* scales,
+                   Plan* chosen, double* distances) {
+  const Participants& list = list_participants(votes.weights, n);
+  const int count = list.count;
+  const int k = static_cast<int>(threadIdx.x);
+  if (k == 0) *chosen = votes.plans[count];
+  move_entries(scales, n, k < count ? list.vector[k] : -1);
+  if (all == nullptr || k >= count) return;
+  for (int line = 0; line < count + lines - n; ++line) {
+    distances[line * count + k] = all[(line < count ? list.vector[line] : n) * n + list.vector[k]];
+  }
+}
+
+/// Applies the weights, and moves the decision for each vector to its index among all n.
+__global__ void __launch_bounds__(kMaxVectors)
+    expand_kernel(CountedVotes votes, int n, rules::Decision decision) {
+  const Participants& list = list_participants(votes.weights, n);
+  if (votes.plans[list.count].ranks == 0) {
+    if (threadIdx.x == 0) *decision.outcome = {.failure = rules::Failure::kTooManyBroken};
+    return;
+  }
+  bool differ = false;
+  for (int k = 1; k < list.count; ++k) differ |= list.weight[k] != list.weight[0];
+  if (differ) rules::weigh(BlockTeam{}, list.count, list.weight, decision);
+  const int from = static_cast<int>(threadIdx.x) < n ? list.place[threadIdx.x] : -1;
+  move_entries(decision.weights, n, from);
+  move_entries(decision.reach, n, from);
+  move_entries(decision.scores, n, from);
+  move_entries(decision.scales, n, from);
+  move_entries(decision.broken, n, from);
+  move_entries(decision.flagged, n, from);
+}
+
+LaunchShape block_for(int vectors) {
+  const int threads = std::min((vectors + 31) / 32 * 32, kMaxVectors);
+  return {.threads = static_cast<unsigned>(threads), .shared = sizeof(VoteShared)};
+}
+
+}  // namespace
+
+void cast_vote(double weight, int rank, int ranks, double* weights, cudaStream_t stream) {
+  launch("cast_vote", cast_vote_kernel, block_for(ranks), stream, weight, rank, ranks, weights);
+}
+
+void count_votes(const double* weights, std::span<const int> voters, int members, double weight_cap,
+                 double* counted, cudaStream_t stream) {
+  BYZCCL_CHECK(voters.size() <= kMaxVectors, "there are more than ", kMaxVectors, " votes");
+  VoterList list{static_cast<int>(voters.size()), {}};
+  std::copy(voters.begin(), voters.end(), list.voter);
+  launch("count_votes", count_votes_kernel, block_for(list.count), stream, weights, list, members,
+         weight_cap, counted);
+}
+
+void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,
+                  const rules::Decision& decision, cudaStream_t stream) {
+  launch("scale_voters", scale_voters_kernel, block_for(plan.n), stream, votes, plan, norms,
+         decision);
+}
+
+std::size_t voter_scratch_bytes(const Plan& plan) {
+  return sizeof(Plan) + sizeof(double) * plan.lines * plan.n;
+}
+
+void select_voters(const CountedVotes& votes, const Plan& plan, const rules::Distances& distances,
+                   const rules::Decision& decision, void* scratch, cudaStream_t stream) {
+  auto* const chosen = static_cast<Plan*>(scratch);
+  auto* const compacted = reinterpret_cast<double*>(chosen + 1);
+  launch("compact_voters", compact_kernel, block_for(plan.n), stream, votes, plan.n, plan.lines,
+         distances.D, decision.scales, chosen, compacted);
+  select(plan, {compacted, distances.dtype}, decision,
+         static_cast<std::byte*>(scratch) + voter_scratch_bytes(plan), stream, chosen);
+  launch("expand_voters", expand_kernel, block_for(plan.n), stream, votes, plan.n, decision);
+}
+
+}  // namespace byzccl::kernels

@@ -1,0 +1,44 @@
+// SPDX-License-Identifier: MIT
+// The kernels for weights that only the device knows (docs/rules.md, section 6). They take the
+// plan, the distances and the decision of all n vectors, and apply the rule to those that
+// participate.
+
+#pragma once
+
+#include <cuda_runtime_api.h>
+
+#include <byzccl/rule.hpp>
+#include <byzccl/rules/decision.hpp>
+#include <cstddef>
+#include <span>
+
+namespace byzccl::kernels {
+
+/// Both arrays are in device memory.
+struct CountedVotes {
+  const double* weights = nullptr;  ///< [n] from count_votes()
+  const Plan* plans = nullptr;      ///< [n + 1] by the number of vectors; ranks is 0 if invalid
+};
+
+/// Fills weights [ranks] with zeros, and entry `rank` with `weight`.
+void cast_vote(double weight, int rank, int ranks, double* weights, cudaStream_t stream);
+
+/// Writes counted [voters]: the weights in units of their lower median, at most `weight_cap`, and 0
+/// for a voter that does not participate. Voter v has the sum of the `members` entries of `weights`
+/// from v * members on, and participates if that is positive and finite.
+void count_votes(const double* weights, std::span<const int> voters, int members, double weight_cap,
+                 double* counted, cudaStream_t stream);
+
+/// As scale() in launch.hpp.
+void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,
+                  const rules::Decision& decision, cudaStream_t stream);
+
+/// The bytes of scratch that select_voters() needs in addition to those of select().
+std::size_t voter_scratch_bytes(const Plan& plan);
+
+/// As select() and then weigh() in launch.hpp, for a plan that takes weights. A vector that does
+/// not participate gets zeros in the decision. If too few do, the decision fails closed.
+void select_voters(const CountedVotes& votes, const Plan& plan, const rules::Distances& distances,
+                   const rules::Decision& decision, void* scratch, cudaStream_t stream);
+
+}  // namespace byzccl::kernels
