@@ -17,7 +17,10 @@ __device__ float* row_of(const PlanTable& table, int ranks, int rank) {
 __global__ void __launch_bounds__(kPlanCheckThreads)
     begin_check_kernel(const __grid_constant__ PlanCheck check, PlanTable table) {
   const int rank = static_cast<int>(blockIdx.x);
-  if (rank == check.rank && threadIdx.x == 0) count_check(check);
+  if (rank == check.rank && threadIdx.x == 0) {
+    enter_stage(check.memory, PlanStage::kChecking);
+    count_check(check);
+  }
   const float number = rank == check.rank ? static_cast<float>(own_number(check)) : 0;
   float* const row = row_of(table, check.ranks, rank);
   for (int i = static_cast<int>(threadIdx.x); i < table.row_values; i += kPlanCheckThreads) {

@@ -25,10 +25,12 @@ __device__ inline unsigned own_number(const PlanCheck& check) {
 
 // One thread calls each of the functions below.
 
+/// kChecking comes before count_check(), and the other stages after it.
 __device__ inline void enter_stage(const PlanMemory& memory, PlanStage stage) {
   if (memory.counters->failed != 0) return;  // The host needs the stage of the first failure.
+  const unsigned checks = memory.counters->checks + (stage == PlanStage::kChecking ? 1 : 0);
   SystemFlag(*memory.progress)
-      .store(memory.counters->checks * kPlanStages + static_cast<unsigned>(stage),
+      .store(checks * kPlanStages + static_cast<unsigned>(stage),
              stage == PlanStage::kMismatch ? ::cuda::memory_order_release
                                            : ::cuda::memory_order_relaxed);
 }
@@ -36,7 +38,6 @@ __device__ inline void enter_stage(const PlanMemory& memory, PlanStage stage) {
 __device__ inline void count_check(const PlanCheck& check) {
   PlanCounters& counters = *check.memory.counters;
   ++counters.checks;
-  enter_stage(check.memory, PlanStage::kChecking);
   if (!check.begins_step) return;
   if (check.is_replayed) {
     counters.step = counters.launched + counters.replayed++;

@@ -16,7 +16,7 @@ struct PlanCounters {
   std::int64_t step;      ///< the step of the current exchange
   std::int64_t launched;  ///< the steps that the host has counted
   std::int64_t replayed;  ///< the steps in replays of CUDA graphs, which the host does not see
-  unsigned checks;        ///< the checks that have begun
+  unsigned checks;        ///< the checks so far
   unsigned failed;        ///< 1 after the first failure
 };
 

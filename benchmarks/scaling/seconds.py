@@ -230,7 +230,8 @@ def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
 def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     hops = ALGORITHMS[algorithm](job)
     fused = algorithm.startswith("fused")
-    barriers = fused * (1 + job.planned)  # The plan check is a kernel with a barrier too.
+    # Before a ring, the plan check is a kernel with a barrier too.
+    barriers = fused + (algorithm == "fused ring" and job.planned)
     moved = Duration(latency=barriers * KERNEL + (launches(algorithm, job) - barriers) * GAP)
     for hop in hops:
         if hop.to == "neighbour, by NCCL":

@@ -18,6 +18,10 @@ ELEMENT = 4  # bytes: float32
 FLOAT64 = 8
 SUMMARY = (2048 + 16) * ELEMENT
 """Bytes of a sketch with its norm (kSummaryValues)."""
+CACHE_LINE = 64
+"""Bytes of the plan number behind a summary, with its padding."""
+LEAST_NODES = 3
+"""From so many nodes on, summaries are gathered by nodes (kLeastNodes)."""
 BY_NODE = ", by node"
 """The suffix of an algorithm's name with ranks_per_voter="node"."""
 CHUNK = 32 << 20
@@ -91,10 +95,10 @@ def agree(job: Job) -> list[Hop]:
     return [Hop("headers", job.near, job.far, HEADER), Hop("echoes", job.near, job.far, job.n)]
 
 
-def check_plans(job: Job, summary: int = 0) -> list[Hop]:
-    """NCCL sums a table with each rank's plan number, and with `summary` bytes of each rank."""
+def check_plans(job: Job, row: int = ELEMENT) -> list[Hop]:
+    """NCCL sums a table with `row` bytes of each rank, which end with its plan number."""
     parcels = around(job, 2 * (job.n - 1))
-    return [Hop("plans", *parcels, summary + ELEMENT, "neighbour, by NCCL")] * job.planned
+    return [Hop("plans", *parcels, row, "neighbour, by NCCL")] * job.planned
 
 
 def agree_on_sketches(job: Job) -> list[Hop]:
@@ -142,7 +146,16 @@ def summaries(job: Job) -> Hop:
 
 def sketched(job: Job) -> list[Hop]:
     """The sum is NCCL's own. Its messages are given as those of a ring."""
-    before = check_plans(job, SUMMARY) or [*agree_on_sketches(job), summaries(job)]
+    row = SUMMARY + CACHE_LINE
+    if not job.planned:
+        before = [*agree_on_sketches(job), summaries(job)]
+    elif job.near and job.nodes >= LEAST_NODES:
+        before = [
+            Hop("summaries, along the rail", 0, job.nodes - 1, row),
+            Hop("summaries, in the node", job.near, 0, job.nodes * row),
+        ]
+    else:
+        before = check_plans(job, row)
     return [*before, *nccl_ring_sum(job)]
 
 

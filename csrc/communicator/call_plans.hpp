@@ -23,8 +23,9 @@ struct CallPlan {
   bool last = false;                               ///< as Agreement::last
   bool takes_summaries = false;                    ///< as Reduction::takes_summaries()
   bool has_device_data =
-      false;            ///< the devices exchange its weights or compare its previous output
-  unsigned number = 0;  ///< counted from 1
+      false;                  ///< the devices exchange its weights or compare its previous output
+  bool defers_check = false;  ///< as LaunchedPlan::is_deferred
+  unsigned number = 0;        ///< counted from 1
 };
 
 class CallPlans {

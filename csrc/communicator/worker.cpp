@@ -362,7 +362,8 @@ const CallPlan* Worker::check_plan(const Task& task, const CallPlan* plan) {
         collective::sketched_view(task.bucket, static_cast<int>(request.adds), plan->headers,
                                   parts_.rank(), request.step, device_step());
   }
-  const LaunchedPlan launched{plan != nullptr ? plan->number : 0, request.step, request.adds == 0};
+  const LaunchedPlan launched{plan != nullptr ? plan->number : 0, request.step, request.adds == 0,
+                              plan != nullptr && plan->defers_check};
   has_open_check_ = planned_ != nullptr;
   if (!plan_check_.run(launched, summarized)) return nullptr;
   if (plan == nullptr) drain_device(request);  // Ranks with a plan would not answer a header.
@@ -382,10 +383,15 @@ void Worker::keep_plan(const Task& task, const collective::Header& own, bool las
   Request& request = *task.request;
   const bool takes_summaries =
       own.message == MessageKind::kAdd && request.exchange->takes_summaries(task.bucket);
+  // A previous output is compared, and buckets are drawn from the step, before the fused kernel.
+  const bool defers_check = own.message == MessageKind::kAdd && request.fused != nullptr &&
+                            own.algorithm == Algorithm::kSharded && own.previous == 0 &&
+                            !request.call.rule.before.bucketing;
   const bool has_device_data =
       request.votes_on_device || (planned_ != nullptr && own.previous != 0);
-  request.position = plans_.add(
-      request.position, own, {headers_, member_headers_, last, takes_summaries, has_device_data});
+  request.position =
+      plans_.add(request.position, own,
+                 {headers_, member_headers_, last, takes_summaries, has_device_data, defers_check});
 }
 
 void Worker::start_checks(const Task& task) {

@@ -85,8 +85,8 @@ class FusedReducer {
   /// @throws any exception of `gather`
   virtual std::string prepare(const FusedVector& vector, const Gather& gather) = 0;
 
-  /// Enqueues PlannedDevice::check_fused().
-  virtual void check_plan(const kernels::PlanCheck& check) = 0;
+  /// Enqueues PlannedDevice::check_fused(). @param is_deferred  as in LaunchedPlan
+  virtual void check_plan(const kernels::PlanCheck& check, bool is_deferred) = 0;
 
   // Each method below enqueues its work, on vectors that all ranks have prepared.
 

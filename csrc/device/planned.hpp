@@ -20,6 +20,9 @@ struct LaunchedPlan {
   unsigned number = 0;       ///< 0: the call has no plan
   std::int64_t step = 0;     ///< the host's count of earlier exchanges
   bool begins_step = false;  ///< whether it is the first check of the exchange
+  /// The call's first work that involves other ranks is a fused kernel of `sharded`, whose first
+  /// barrier then does the check.
+  bool is_deferred = false;
   /// If it is set, the check compares this digest in device memory. Its low bits are added to
   /// `number`, which must be kFirstDigest.
   const void* digest = nullptr;

@@ -11,6 +11,7 @@
 #pragma once
 
 #include "kernels/fused/fused_job.cuh"
+#include "kernels/fused/fused_plan_check.cuh"
 #include "kernels/fused/ring_pass.cuh"
 
 namespace byzccl::kernels {
@@ -27,7 +28,7 @@ class Arrival {
   __device__ bool begin() {
     if (job_.shape == FusedShape::kRing) return true;
     if (job_.shape == FusedShape::kOneShot) send_to_all<T>();
-    return meeting_.meet(WaitPoint::kReady, true, [] {});
+    return meet_with_check(meeting_, job_.peers, job_.check);
   }
 
   /// Makes `columns` of all vectors available locally. kTogether is as in copy_rows().

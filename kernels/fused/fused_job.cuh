@@ -10,6 +10,7 @@
 #include "kernels/fused/fused_memory.hpp"
 #include "kernels/fused/kept_rows.cuh"
 #include "kernels/fused/peer_meeting.cuh"
+#include "kernels/plan_check.hpp"
 
 namespace byzccl::kernels {
 
@@ -36,6 +37,7 @@ struct FusedJob {
   int outputs = 1;              ///< outputs that this rank writes: its own, or those of all ranks
   void* out[kFusedRanks] = {};  ///< [outputs] pointers to this rank's first column
   ColumnRange needed[kFusedRanks] = {};  ///< [outputs] relative to that column
+  PlanCheck check = {};                  ///< as in FusedCall
 
   /// Stores columns in all outputs that need any of them. Each rank starts with its own, so that
   /// the ranks do not all write to the same peer at once.

@@ -75,7 +75,8 @@ FusedJob FusedLaunch::job() const {
                .outcome = call.outcome,
                .shape = call.shape,
                .rows = {call.x[call.rank], call.memory, at.stride},
-               .outputs = has_all_columns(call.shape) ? 1 : call.plan.ranks};
+               .outputs = has_all_columns(call.shape) ? 1 : call.plan.ranks,
+               .check = call.check};
   const Pointers vectors = arriving();
   for (int i = 0; i < call.plan.ranks; ++i) {
     job.vectors.x[i] = vectors[i];

@@ -14,10 +14,9 @@
 #include <span>
 
 #include "kernels/fused/fused_memory.hpp"
+#include "kernels/plan_check.hpp"
 
 namespace byzccl::kernels {
-
-struct PlanCheck;  // kernels/plan_check.hpp
 
 /// One rank's part of an all-reduce. The plan, d, dtype, shape and most_blocks must be the same on
 /// all ranks. All pointers are addresses in this rank's address space.
@@ -54,6 +53,9 @@ struct FusedCall {
   /// (first + c) / part is k, and its other columns are undefined.
   std::int64_t part = 0;
   std::int64_t first = 0;
+  /// If it has memory, the first barrier does the work of fused_plan_check(). A ring has no such
+  /// barrier, and neither has fused_combine().
+  PlanCheck check = {};
 };
 
 std::size_t control_bytes();

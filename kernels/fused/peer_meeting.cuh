@@ -48,13 +48,23 @@ class PeerMeeting {
   /// the block must exit.
   template <class Last>
   __device__ bool meet(WaitPoint phase, bool with_peers, Last&& last) {
+    return meet(phase, with_peers, last, [] {});
+  }
+
+  /// Once all have arrived or the call has failed, one thread of the rank calls met(). If that sets
+  /// the rank's fault word, none of its blocks passes.
+  template <class Last, class Met>
+  __device__ bool meet(WaitPoint phase, bool with_peers, Last&& last, Met&& met) {
     if (arrives_last()) {
       last();
       __syncthreads();  // before thread 0 and the others tell the peers
       const int peer = static_cast<int>(threadIdx.x);
       if (with_peers && peer < peers_.ranks) meet_peer(phase, peer);
       __syncthreads();  // all peers have come, or there is a fault
-      if (threadIdx.x == 0) open();
+      if (threadIdx.x == 0) {
+        met();
+        open();
+      }
     }
     return wait_together([&] {
       while (SystemFlag(own().passed).load(::cuda::memory_order_acquire) != shared_.meetings) {

@@ -391,14 +391,16 @@ TEST_CASE("new calls and common mistakes are negotiated between planned ones") {
 
 TEST_CASE("weights change from step to step, and ranks abstain, within one plan") {
   using Case = std::tuple<std::string, std::string, int, Ballot>;
-  const Case drawn = GENERATE(
-      Case{"sketched", "clipped_mean(f=1)", 2, {}},
-      Case{"sketched", "cge(f=1)", 1, {.weight_cap = 3}}, Case{"sharded", "guarded_mean(f=1)", 2, {}},
-      Case{"sharded", "arc(f=1)+nnm(f=1)+mda(f=1)", 1, {}},
-      Case{"sharded", "mda(f=1)", 1, {.ignored = {2}}},
-      Case{"sketched", "mda(f=1)", 1, {.enforce = false}}, Case{"ring", "multi_krum(f=0)", 1, {}},
-      Case{"ring", "arc+mean", 1, {}}, Case{"sharded", "aksel(f=1)", 1, {}},
-      Case{"sharded, by node", "guarded_mean(f=0)", 1, {}}, Case{"sketched, by node", "mean", 2, {}});
+  const Case drawn = GENERATE(Case{"sketched", "clipped_mean(f=1)", 2, {}},
+                              Case{"sketched", "cge(f=1)", 1, {.weight_cap = 3}},
+                              Case{"sharded", "guarded_mean(f=1)", 2, {}},
+                              Case{"sharded", "arc(f=1)+nnm(f=1)+mda(f=1)", 1, {}},
+                              Case{"sharded", "mda(f=1)", 1, {.ignored = {2}}},
+                              Case{"sketched", "mda(f=1)", 1, {.enforce = false}},
+                              Case{"ring", "multi_krum(f=0)", 1, {}},
+                              Case{"ring", "arc+mean", 1, {}}, Case{"sharded", "aksel(f=1)", 1, {}},
+                              Case{"sharded, by node", "guarded_mean(f=0)", 1, {}},
+                              Case{"sketched, by node", "mean", 2, {}});
   const std::string rule = std::get<1>(drawn);
   const int buckets = std::get<2>(drawn);
   CAPTURE(std::get<0>(drawn), rule);
@@ -531,19 +533,20 @@ TEST_CASE("on many nodes, sketches and plan numbers reach every rank in the orde
 }
 
 TEST_CASE("a rank that calls differently is named on every rank, and all outputs are NaN") {
-  const std::string path = GENERATE("sharded", "sketched", "fused sharded");
+  const std::string path =
+      GENERATE("sharded", "sketched", "fused sharded", "fused one-shot", "fused ring");
   const bool has_plan = GENERATE(true, false);
   CAPTURE(path, has_plan);
   run_ranks(options_of(path), [&](const Rank& rank) {
     Bytes usual(400);
-    Bytes other(800);
+    Bytes other(32'000);  // A fused kernel has several blocks for it.
     rank.reduce(usual, "mda(f=1)").report();
     if (has_plan) rank.reduce(other, "mda(f=1)").report();
     Bytes& x = rank.number == 1 ? other : usual;
     const std::string said =
         message_of<MismatchError>([&] { rank.reduce(x, "mda(f=1)").report(); });
     expect_text(said, "mda(f=1), bucket 0 with 100 float32) from ranks 0, 2");
-    expect_text(said, has_plan ? "200 float32) from rank 1" : "in other peer memory) from rank 1");
+    expect_text(said, has_plan ? "8000 float32) from rank 1" : "in other peer memory) from rank 1");
     expect(is_nan(x), "the output is not NaN");
     expect(message_of<MismatchError>([&] { rank.reduce(usual, "mda(f=1)"); }) == said,
            "a later call");
@@ -551,7 +554,7 @@ TEST_CASE("a rank that calls differently is named on every rank, and all outputs
 }
 
 TEST_CASE("if a rank leaves out a bucket, all buckets of the exchange are NaN") {
-  run_ranks(options_of("sharded"), [](const Rank& rank) {
+  run_ranks(options_of(GENERATE("sharded", "fused sharded")), [](const Rank& rank) {
     Bytes x(160);
     rank.reduce(x, "median", 4).report();
     if (rank.number == 2) x.resize(80);

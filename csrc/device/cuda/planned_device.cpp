@@ -74,7 +74,7 @@ class CudaPlannedDevice final : public PlannedDevice {
   }
   void check_fused(const LaunchedPlan& plan) override {
     begin(plan);
-    streams_->fused()->check_plan(check_of(plan));
+    streams_->fused()->check_plan(check_of(plan), plan.is_deferred);
   }
 
   PreviousOnDevice take_previous(const void* x, std::int64_t columns, DType dtype) override {

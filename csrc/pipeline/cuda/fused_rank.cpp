@@ -103,6 +103,18 @@ void FusedRank::set_limit(std::chrono::milliseconds limit) {
 }
 
 std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) {
+  // No message may precede the check.
+  std::string obstacle = make_room(vector, [&](std::span<const std::byte> own) {
+    launch_check();
+    return gather(own);
+  });
+  if (obstacle.empty() || deferred_.memory.counters == nullptr) return obstacle;
+  launch_check();
+  streams_->comm_after_compute();
+  return obstacle;
+}
+
+std::string FusedRank::make_room(const FusedVector& vector, const Gather& gather) {
   if (!kernels::fuses(vector.plan, vector.dtype)) {
     return concat("no kernel does that for ", vector.plan.ranks, " vectors of ",
                   to_text(vector.dtype));
@@ -158,10 +170,16 @@ std::vector<void*> FusedRank::control() const {
   return blocks;
 }
 
-void FusedRank::check_plan(const kernels::PlanCheck& check) {
+void FusedRank::check_plan(const kernels::PlanCheck& check, bool is_deferred) {
+  deferred_ = check;
+  if (!is_deferred) launch_check();
+}
+
+void FusedRank::launch_check() {
+  if (deferred_.memory.counters == nullptr) return;
   const RemoteDomain remote(streams_->compute());
-  kernels::fused_plan_check(check, control(), signals_->abort_word(), group_.limit,
-                            streams_->compute());
+  kernels::fused_plan_check(std::exchange(deferred_, {}), control(), signals_->abort_word(),
+                            group_.limit, streams_->compute());
 }
 
 FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape, std::size_t place,
@@ -226,7 +244,8 @@ void FusedRank::copy_out(const FusedVector& vector, const Call& call) const {
         "cudaMemcpyAsync");
 }
 
-void FusedRank::enqueue_whole(const FusedVector& vector, Call& call) const {
+void FusedRank::enqueue_whole(const FusedVector& vector, Call& call) {
+  call.call.check = std::exchange(deferred_, {});
   copy_in(vector, call);
   const RemoteDomain remote(streams_->compute());
   kernels::fused_all_reduce(call.call, streams_->compute());
@@ -255,7 +274,8 @@ FusedDecision FusedRank::all_reduce(const FusedVector& vector) {
 
 std::shared_ptr<void> FusedRank::measure(const FusedVector& vector, double* total) {
   second_ = false;  // Every exchange begins alike, because a replay does not advance this.
-  const Call call = call_for(vector, shape_of(vector), 0);
+  Call call = call_for(vector, shape_of(vector), 0);
+  call.call.check = std::exchange(deferred_, {});
   copy_in(vector, call);
   const RemoteDomain remote(streams_->compute());
   kernels::fused_measure(call.call, total, streams_->compute());

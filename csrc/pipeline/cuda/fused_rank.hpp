@@ -32,7 +32,7 @@ class FusedRank final : public FusedReducer {
   void set_limit(std::chrono::milliseconds limit) override;
   std::string self_test(const Gather& gather) override;
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
-  void check_plan(const kernels::PlanCheck& check) override;
+  void check_plan(const kernels::PlanCheck& check, bool is_deferred) override;
   FusedDecision all_reduce(const FusedVector& vector) override;
   std::shared_ptr<void> measure(const FusedVector& vector, double* total) override;
   void combine(const FusedVector& vector, std::shared_ptr<void> kept,
@@ -47,6 +47,10 @@ class FusedRank final : public FusedReducer {
   /// Returns this rank's failure in the self-test, or "".
   std::string reduce_pattern(const Gather& gather);
 
+  /// The work of prepare().
+  std::string make_room(const FusedVector& vector, const Gather& gather);
+  /// Enqueues the deferred check as a kernel of its own, if there is one.
+  void launch_check();
   /// Sets up `bytes` of shared memory, and spare room within `most`. Returns why that is
   /// impossible, or "" on success.
   std::string share(std::size_t bytes, std::size_t most, const Gather& gather);
@@ -60,7 +64,7 @@ class FusedRank final : public FusedReducer {
                 std::shared_ptr<void> memory = nullptr) const;
   void copy_in(const FusedVector& vector, const Call& call) const;
   void copy_out(const FusedVector& vector, const Call& call) const;
-  void enqueue_whole(const FusedVector& vector, Call& call) const;
+  void enqueue_whole(const FusedVector& vector, Call& call);
   std::shared_ptr<void> copy(const void* from, std::size_t bytes) const;
 
   FusedGroup group_;
@@ -74,6 +78,7 @@ class FusedRank final : public FusedReducer {
   int most_blocks_ = kernels::kFusedBlocks;  // so many blocks fit on the device of every rank
   std::size_t refused_ = 0;                  // the size that could not be shared; 0: none so far
   std::string obstacle_;                     // the reason for that failure
+  kernels::PlanCheck deferred_;              // the check for the next kernel; without memory: none
   bool second_ = false;  // whether the latest output uses the second half of room()
 };
 

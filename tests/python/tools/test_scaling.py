@@ -40,6 +40,8 @@ def test_a_planned_call_has_the_nccl_groups_that_were_counted() -> None:
         name: Job(6, 4200 * 4, 2) if BY_NODE in name else Job(3, 2100 * 4, 3)
         for name in tables.OVER_NODES
     }
+    on_many_nodes = traffic.sketched(Job(6, 4200 * 4, 2))
+    assert counted.pop("sketched, on many nodes") == sum(hop.groups for hop in on_many_nodes)
     assert counted == {
         name: sum(hop.groups for hop in ALGORITHMS[name](job)) for name, job in jobs.items()
     }
