@@ -7,6 +7,7 @@
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
+#include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/launch.hpp"
 
@@ -109,11 +110,13 @@ struct AddDoubles {
 };
 
 /// Writes sketches [blocks, kSketchValues] and squares [blocks]. Each block but the last covers
-/// `rows` rows.
+/// `rows` rows. It also clears the counter of add_sketches_kernel().
 template <class T>
 __global__ void __launch_bounds__(kThreads)
-    sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares) {
+    sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares,
+                  unsigned* finished) {
   using C = Compute<T>;
+  if (blockIdx.x == 0 && threadIdx.x == 0) *finished = 0;
   C* const sums = shared_memory<SketchShared<C>>().sums;
   for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
   std::int64_t row = vector.first_row() + blockIdx.x * rows;
@@ -139,17 +142,37 @@ __global__ void __launch_bounds__(kThreads)
 }
 
 constexpr int kAddWarps = 8;
+constexpr int kAddThreads = kAddWarps * kWarp;
 
 template <class C>
 struct AddShared {
+  ReduceShared<double, kAddThreads> reduce;  // must be first: reduce_block() expects offset 0
   C sums[kAddWarps][kWarp];
+  bool is_last;
 };
 
-/// A block adds kWarp values of all sketches, and each of its warps takes every kAddWarps-th
-/// sketch.
+/// Writes the values that follow the sketch. A whole block calls it.
 template <class C>
-__global__ void __launch_bounds__(kAddWarps* kWarp)
-    add_sketches_kernel(const C* sketches, int count, C* summary) {
+__device__ void complete(const double* squares, int count, C* summary) {
+  double of_vector = 0;
+  for (int k = static_cast<int>(threadIdx.x); k < count; k += kAddThreads) of_vector += squares[k];
+  double of_sketch = 0;
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kAddThreads) {
+    const auto value = static_cast<double>(summary[i]);
+    of_sketch = fused(value, value, of_sketch);
+  }
+  of_vector = reduce_block<kAddThreads>(of_vector, AddDoubles());
+  __syncthreads();
+  of_sketch = reduce_block<kAddThreads>(of_sketch, AddDoubles());
+  if (threadIdx.x == 0) rules::complete_summary(of_vector, of_sketch, summary);
+}
+
+/// A block adds kWarp values of all sketches, and each of its warps takes every kAddWarps-th
+/// sketch. The last block to finish completes the summary.
+template <class C>
+__global__ void __launch_bounds__(kAddThreads)
+    add_sketches_kernel(const C* sketches, const double* squares, int count, unsigned* finished,
+                        C* summary) {
   auto& shared = shared_memory<AddShared<C>>();
   const int warp = static_cast<int>(threadIdx.x) / kWarp;
   const int lane = static_cast<int>(threadIdx.x) % kWarp;
@@ -159,25 +182,17 @@ __global__ void __launch_bounds__(kAddWarps* kWarp)
   for (int k = warp; k < count; k += kAddWarps) sum += sketches[k * kSketchValues + value];
   shared.sums[warp][lane] = sum;
   __syncthreads();
-  if (warp != 0) return;
-  for (int other = 1; other < kAddWarps; ++other) sum += shared.sums[other][lane];
-  summary[value] = sum;
-}
-
-template <class C>
-__global__ void __launch_bounds__(kThreads)
-    complete_kernel(const double* squares, int count, C* summary) {
-  double of_vector = 0;
-  for (int k = static_cast<int>(threadIdx.x); k < count; k += kThreads) of_vector += squares[k];
-  double of_sketch = 0;
-  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
-    const auto value = static_cast<double>(summary[i]);
-    of_sketch = fused(value, value, of_sketch);
+  if (warp == 0) {
+    for (int other = 1; other < kAddWarps; ++other) sum += shared.sums[other][lane];
+    summary[value] = sum;
   }
-  of_vector = reduce_block<kThreads>(of_vector, AddDoubles());
   __syncthreads();
-  of_sketch = reduce_block<kThreads>(of_sketch, AddDoubles());
-  if (threadIdx.x == 0) rules::complete_summary(of_vector, of_sketch, summary);
+  if (threadIdx.x == 0) {
+    shared.is_last =
+        DeviceFlag(*finished).fetch_add(1, ::cuda::memory_order_acq_rel) + 1 == gridDim.x;
+  }
+  __syncthreads();
+  if (shared.is_last) complete(squares, count, summary);
 }
 
 struct Cut {
@@ -198,7 +213,8 @@ Cut cut(const SketchedView& vector) {
 
 std::size_t sketch_scratch_bytes(const SketchedView& vector) {
   const std::size_t value = vector.dtype == DType::kFloat64 ? sizeof(double) : sizeof(float);
-  return static_cast<std::size_t>(cut(vector).blocks) * (kSketchValues * value + sizeof(double));
+  return static_cast<std::size_t>(cut(vector).blocks) * (kSketchValues * value + sizeof(double)) +
+         sizeof(unsigned);
 }
 
 void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStream_t stream) {
@@ -210,16 +226,15 @@ void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStr
     static_assert(sizeof(Reduce) <= sizeof(SketchShared<C>));
     C* const sketches = static_cast<C*>(scratch);
     auto* const squares = reinterpret_cast<double*>(sketches + parts.blocks * kSketchValues);
+    auto* const finished = reinterpret_cast<unsigned*>(squares + parts.blocks);
     launch("sketch", sketch_kernel<T>,
            {.blocks = parts.blocks, .threads = kThreads, .shared = sizeof(SketchShared<C>)}, stream,
-           vector, parts.rows, sketches, squares);
-    launch("add_sketches", add_sketches_kernel<C>,
-           {.blocks = kSketchValues / kWarp,
-            .threads = kAddWarps * kWarp,
-            .shared = sizeof(AddShared<C>)},
-           stream, static_cast<const C*>(sketches), count, static_cast<C*>(summary));
-    launch("complete_summary", complete_kernel<C>, {.threads = kThreads, .shared = sizeof(Reduce)},
-           stream, static_cast<const double*>(squares), count, static_cast<C*>(summary));
+           vector, parts.rows, sketches, squares, finished);
+    launch(
+        "add_sketches", add_sketches_kernel<C>,
+        {.blocks = kSketchValues / kWarp, .threads = kAddThreads, .shared = sizeof(AddShared<C>)},
+        stream, static_cast<const C*>(sketches), static_cast<const double*>(squares), count,
+        finished, static_cast<C*>(summary));
   });
 }
 

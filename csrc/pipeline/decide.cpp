@@ -21,7 +21,11 @@ std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes) {
 
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
                  const SourceOfSums& sums, Phases& phases) {
-  Selection selection{plan, votes, allocate_zeros(device, rules::decision_bytes(plan))};
+  Selection selection{plan, votes, device.allocate(rules::decision_bytes(plan))};
+  // A selector writes all but the scales, which only weights and pre-aggregations read.
+  const bool saves_launch = device.enqueues() && plan.needs_distances &&
+                            !plan.has_pre_aggregations() && votes.are_plain();
+  if (!saves_launch) device.clear(selection.memory.get(), rules::decision_bytes(plan));
   if (plan.rows == 0) return selection;  // the combiner uses the vectors directly
   const rules::Decision decision = selection.decision();
   const std::size_t n = static_cast<std::size_t>(plan.n);

@@ -14,7 +14,7 @@
 
 namespace byzccl::kernels {
 
-/// Blocks per SM, for the kernels that sort. A fused grid is small, so a thread may use all
+/// Blocks per SM, for the kernels with many rows. A fused grid is small, so a thread may use all
 /// registers. With fewer registers, some architectures spill.
 inline constexpr int kResidentBlocks = 2;
 

@@ -130,7 +130,7 @@ __device__ inline void decide(const FusedSumJob& job, const BlockDecision& own) 
 }
 
 template <class T, int N>
-__global__ void __launch_bounds__(kStripThreads)
+__global__ void __launch_bounds__(kStripThreads, N > 8 ? kResidentBlocks : kResidentBlocks + 1)
     fused_sum(const __grid_constant__ FusedSumJob job, const __grid_constant__ RowTable<N> rows) {
   const FusedJob& common = job.common;
   const Strips& strips = common.columns.strips;
@@ -146,7 +146,7 @@ __global__ void __launch_bounds__(kStripThreads)
   if (begins && (measures || has_all)) {
     // With other values, ptxas leaves too few registers for the sums of many pairs.
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ != 900
-    constexpr int kMany = N == 14 ? 2 : 3;
+    constexpr int kMany = N != 14 ? 3 : __CUDA_ARCH__ < 900 ? 2 : 4;
 #else
     constexpr int kMany = 3;
 #endif

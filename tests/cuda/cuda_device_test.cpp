@@ -5,14 +5,19 @@
 #include <algorithm>
 #include <byzccl/cuda_device.hpp>
 #include <byzccl/error.hpp>
+#include <byzccl/rules/select.hpp>
 #include <cmath>
 #include <limits>
+#include <numeric>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "csrc/device/cuda/load_kernels.hpp"
+#include "csrc/pipeline/votes.hpp"
 #include "kernels/fill_nan.hpp"
+#include "kernels/log_replay.hpp"
+#include "kernels/votes.hpp"
 #include "support/awkward.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -313,6 +318,93 @@ TEST_CASE("Results become NaN if either word is set, and no byte beside them cha
   const auto* const word = static_cast<const unsigned*>(words.get());
   kernels::fill_nan_if(word, word + 1, results, stream.get());
   CHECK(test::download<std::byte>(memory.get(), want.size(), stream.get()) == want);
+}
+
+TEST_CASE("Votes that the device counts give the bits of the host's decision among the voters") {
+  const std::string text =
+      GENERATE("mean", "multi_krum(f=2)", "cge(f=2)", "clipped_mean(f=2)", "arc+geometric_median");
+  const Rule rule = Rule::parse(text);
+  const int n = text == "mean" ? kMaxVectors : 45;  // The voters span several warps.
+  CAPTURE(text);
+  test::SplitMix random(3);
+  std::vector<double> weights;
+  std::vector<double> points;  // The vectors have one column.
+  std::vector<Vote> cast;
+  std::vector<Plan> plans(n + 1);
+  for (int i = 0; i < n; ++i) {
+    weights.push_back(i % 7 == 0 ? 0 : i % 3 == 0 ? 5 : 1 + 40 * std::abs(random.uniform()));
+    cast.push_back({.weight = weights.back()});
+    points.push_back(random.uniform() * (i % 7 == 0 || i == 40 ? 100 : 1));
+  }
+  const Votes votes = count_votes(cast, kWeightCap);
+  const Plan all = byzccl::plan(rule, n);
+  const Plan some = plans[votes.voters.size()] = byzccl::plan(rule, votes);
+  // Returns the distances, and the norms as their last line.
+  const auto squares_of = [&](const std::vector<int>& rows) {
+    std::vector<double> squares;
+    for (std::size_t line = 0; line <= rows.size(); ++line) {
+      const double from = line < rows.size() ? points[rows[line]] : 0;
+      for (const int row : rows) squares.push_back(std::pow(points[row] - from, 2));
+    }
+    return squares;
+  };
+
+  test::Side cpu(make_cpu_device(), some, {});
+  std::vector<double> D = squares_of(votes.voters);
+  if (some.needs_norms) cpu.device->scale(some, &D[D.size() - some.n], cpu.decision);
+  cpu.device->select(some, {D.data()}, cpu.decision);
+  cpu.device->weigh(votes.weights, cpu.decision);
+
+  const cuda::Stream stream;
+  test::Side gpu(cuda::make_device(stream.get()), all, {});
+  const auto doubles = [](const std::shared_ptr<void>& memory) {
+    return static_cast<double*>(memory.get());
+  };
+  const auto given = test::upload(weights, stream.get());
+  const auto counted = gpu.device->allocate(n * sizeof(double));
+  const auto by_count = test::upload(plans, stream.get());
+  const auto all_D = test::upload(squares_of(plain_votes(n).voters), stream.get());
+  const auto scratch =
+      gpu.device->allocate(kernels::voter_scratch_bytes(all) + rules::select_scratch_bytes(some));
+  const kernels::CountedVotes on_device{doubles(counted), static_cast<Plan*>(by_count.get())};
+  kernels::count_votes(doubles(given), plain_votes(n).voters, 1, kWeightCap, doubles(counted),
+                       stream.get());
+  if (all.needs_norms) {
+    kernels::scale_voters(on_device, all, doubles(all_D) + std::ptrdiff_t{n} * n, gpu.decision,
+                          stream.get());
+  }
+  kernels::select_voters(on_device, all, {doubles(all_D)}, gpu.decision, scratch.get(),
+                         stream.get());
+
+  std::vector<std::byte> bytes = gpu.decided(all);
+  const rules::Decision got = rules::decision_at(all, bytes.data());
+  for (int i = 0; i < n; ++i) {
+    CAPTURE(i);
+    const int place = votes.place_of(i);
+    CHECK(got.weights[i] == (place < 0 ? 0 : cpu.decision.weights[place]));
+    CHECK(got.scores[i] == (place < 0 ? 0 : cpu.decision.scores[place]));
+    CHECK(got.flagged[i] == (place < 0 ? 0 : cpu.decision.flagged[place]));
+  }
+}
+
+TEST_CASE("A replay's record is the concatenation of its pieces, and a failed one is not counted") {
+  const cuda::Stream stream;
+  std::vector<std::int64_t> values(400);
+  std::iota(values.begin(), values.end(), 1);
+  const auto memory = test::upload(values, stream.get());
+  const std::span whole(static_cast<const std::byte*>(memory.get()), 8 * values.size());
+  std::vector<std::span<const std::byte>> pieces(130);  // more than fit in one launch
+  for (std::size_t i = 0; i < pieces.size(); ++i) pieces[i] = whole.subspan(8 * i, 8);
+  pieces.push_back(whole.subspan(8 * pieces.size()));
+  const auto records = cuda::allocate(3 * whole.size(), stream.get());
+  const auto words = test::upload(std::vector<unsigned>{4, 0, 1}, stream.get());
+  auto* const count = static_cast<unsigned*>(words.get());
+  const kernels::ReplayRing ring{static_cast<std::byte*>(records.get()), whole.size(), 3, count};
+  kernels::log_replay(ring, pieces, count + 1, nullptr, stream.get());
+  kernels::log_replay(ring, pieces, count + 2, nullptr, stream.get());
+  kernels::log_replay(ring, pieces, count + 1, count + 2, stream.get());
+  CHECK(test::download<unsigned>(count, 1, stream.get())[0] == 5);
+  CHECK(test::download<std::int64_t>(ring.records + whole.size(), 400, stream.get()) == values);
 }
 
 TEST_CASE("The kernels that nvcc has compiled can all be loaded ahead of their launch") {

@@ -1,11 +1,14 @@
 // SPDX-License-Identifier: MIT
 // Checks that the fused all-reduce is bit-identical to cuda::aggregate.
 
+#include <atomic>
 #include <byzccl/cuda.hpp>
 #include <deque>
 #include <string>
+#include <thread>
 #include <vector>
 
+#include "csrc/device/cuda/host_words.hpp"
 #include "support/catch.hpp"
 #include "support/every_rule.hpp"
 #include "support/sanitizers.hpp"
@@ -194,6 +197,46 @@ TEST_CASE("one-shot and sharded calls may follow each other without the host") {
   for (std::size_t call = 0; call < runs.size(); ++call) {
     CAPTURE(call);
     for (int rank = 0; rank < 3; ++rank) CHECK(runs[call].output(rank).same_bits(want[call]));
+  }
+}
+
+TEST_CASE("the first barrier compares the plans, and nothing is written if they differ") {
+  const std::int64_t d = 6 * 1024 + 3;
+  const auto rows = test::random_stack(3, d, DType::kFloat32, 5);
+  const Rule rule = Rule::parse(GENERATE("krum(f=0)", "median"));
+  const FusedShape shape = GENERATE(FusedShape::kSharded, FusedShape::kOneShot);
+  const Row want = aggregated(rows, d, DType::kFloat32, rule);
+  const FusedRanks ranks(3);
+  FusedRun agreed(ranks, rows, d, DType::kFloat32, rule, {.shape = shape});
+  FusedRun differing(ranks, rows, d, DType::kFloat32, rule, {.shape = shape, .in_place = true});
+  const auto counters = test::upload(std::vector<kernels::PlanCounters>(3), ranks.stream(0));
+  unsigned* const aborted = cuda::take_host_words();
+  for (int rank = 0; rank < 3; ++rank) {
+    unsigned* const words = cuda::take_host_words(5);
+    const kernels::PlanMemory memory{static_cast<kernels::PlanCounters*>(counters.get()) + rank,
+                                     words, words + 1, words + 2, aborted};
+    agreed.calls()[rank].check = {memory, rank, 3, 7};
+    differing.calls()[rank].check = {memory, rank, 3, rank == 1 ? 9U : 8U};
+  }
+  agreed.enqueue();
+  agreed.enqueue();
+  differing.enqueue();
+  const unsigned third_differs =
+      3 * kernels::kPlanStages + static_cast<unsigned>(kernels::PlanStage::kMismatch);
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
+  for (const kernels::FusedCall& call : differing.calls()) {
+    const kernels::PlanMemory& memory = call.check.memory;
+    const std::atomic_ref progress(*memory.progress);
+    while (progress != third_differs && std::chrono::steady_clock::now() < deadline) {
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    }
+    CHECK(progress.load() == third_differs);
+    CHECK(std::vector(memory.numbers, memory.numbers + 3) == std::vector{8U, 9U, 8U});
+  }
+  std::atomic_ref(*aborted).store(1);
+  for (int rank = 0; rank < 3; ++rank) {
+    CHECK(agreed.output(rank).same_bits(want));
+    CHECK(differing.output(rank).same_bits(rows[rank]));
   }
 }
 
