@@ -126,6 +126,10 @@ std::shared_ptr<void> allocate_uncached(std::size_t bytes, cudaStream_t stream) 
     return {source->take(bytes, stream),
             [source, stream](void* p) { source->give_back(p, stream); }};
   }
+  return allocate_from_pool(bytes, stream);
+}
+
+std::shared_ptr<void> allocate_from_pool(std::size_t bytes, cudaStream_t stream) {
   void* memory = nullptr;
   check(cudaMallocFromPoolAsync(&memory, bytes, pool(), stream), "cudaMallocFromPoolAsync");
   return {memory, [stream](void* p) { cudaFreeAsync(p, stream); }};
