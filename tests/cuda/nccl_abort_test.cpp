@@ -4,11 +4,14 @@
 
 #include <nccl.h>
 
+#include <algorithm>
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <byzccl/cuda.hpp>
 #include <chrono>
+#include <cmath>
 #include <functional>
+#include <latch>
 #include <memory>
 #include <mutex>
 #include <set>
@@ -16,12 +19,14 @@
 #include <thread>
 #include <vector>
 
+#include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 
@@ -233,6 +238,87 @@ TEST_CASE("a communicator whose device does not let go raises in time and says s
     expect(Clock::now() - start < 4 * kStopTimeout + kBusy, "too late");
   });
   CHECK(comes([] { return nccl_communicators() == 0; }));
+}
+
+TEST_CASE("a rank that replays a larger call late writes neither into nor beyond a failed output") {
+  // The result arrives by ncclAllGather, ncclAllReduce and ncclRecv, respectively.
+  const std::string path = GENERATE("sharded", "sketched", "reduce");
+  CAPTURE(path);
+  constexpr std::int64_t kCount = 8192;
+  const WorldScope world;
+  cuda_on_cpu::nccl_world().writes_late = true;
+  const CommunicatorOptions options{
+      .algorithm = path == "sketched" ? Algorithm::kSketched : Algorithm::kSharded,
+      .fused = Fused::kNever,
+      .planned = true};
+  std::vector<std::vector<float>> vectors(2, std::vector<float>(2 * kCount));
+  std::latch captured(2);
+  std::latch failed(1);
+  std::latch ended(2);
+  const auto run_rank = [&](NcclRank& rank) {
+    const bool is_late = rank.transport->rank() == 1;
+    std::vector<float>& x = vectors[rank.transport->rank()];
+    const cuda::Stream stream;
+    Communicator communicator(rank.transport, options);
+    communicator.use_stream(stream.get());
+    const auto call = [&](std::int64_t count) {
+      const Rule rule = Rule::parse("mean");
+      if (path == "reduce") {
+        communicator.reduce(x.data(), count, DType::kFloat32, rule, 0).wait();
+      } else {
+        communicator.all_reduce(x.data(), count, DType::kFloat32, rule).wait();
+      }
+    };
+    call(kCount);
+    call(2 * kCount);
+    cuda::synchronize(stream.get());
+    std::ranges::fill(x, is_late ? 1.0f : 7.0f);
+    {
+      const bench::Graph graph(stream.get(), [&] { call(is_late ? 2 * kCount : kCount); });
+      captured.arrive_and_wait();
+      if (is_late) failed.wait();
+      graph.launch(stream.get());
+    }
+    communicator.abort("the other rank is missing");
+    cuda::synchronize(stream.get());
+    if (!is_late) failed.count_down();
+    ended.arrive_and_wait();
+  };
+  test::run_nccl(2, run_rank, Way::kControl, kNcclTimeout, options);
+  const auto end = vectors[0].begin() + kCount;
+  CHECK(std::all_of(vectors[0].begin(), end, [](float value) { return std::isnan(value); }));
+  CHECK(std::count(end, vectors[0].end(), 7.0f) == kCount);
+}
+
+TEST_CASE(
+    "a graph copies NCCL's buffers unless NCCL_GRAPH_REGISTER is 0, and other calls never do") {
+  const bool registers = GENERATE(false, true);
+  const test::Variable variable("NCCL_GRAPH_REGISTER", registers ? "1" : "0");
+  const CommunicatorOptions options{.fused = Fused::kNever, .planned = true};
+  const auto run_rank = [&](NcclRank& rank) {
+    std::vector<float> x(8);
+    const cuda::Stream stream;
+    Communicator communicator(rank.transport, options);
+    communicator.use_stream(stream.get());
+    const auto count_copies = [&] {
+      cuda_on_cpu::counts_of_thread() = {};
+      communicator.all_reduce(x.data(), 8, DType::kFloat32, Rule::parse("mean")).wait();
+      return cuda_on_cpu::counts_of_thread().copies;
+    };
+    count_copies();
+    const int eager = count_copies();
+    cuda::synchronize(stream.get());
+    int in_graph = 0;
+    const bench::Graph graph(stream.get(), [&] {
+      // The first calls of a capture also initialize its scratch memory.
+      for (int i = 0; i < 3; ++i) in_graph = count_copies();
+    });
+    const int afterwards = count_copies();
+    cuda::synchronize(stream.get());
+    expect((in_graph > eager) == registers && afterwards == eager,
+           concat(eager, ", ", in_graph, " and ", afterwards, " copies"));
+  };
+  test::run_nccl(2, run_rank, Way::kControl, kNcclTimeout, options);
 }
 
 TEST_CASE("a question that fails is no answer: what is under way is not done") {

@@ -30,7 +30,9 @@ void Batches::launch(Batch& batch) {
   if (batch.messages.empty()) return;
   const cuda::DeviceScope scope(link_->streams->device());
   const cudaStream_t stream = link_->streams->comm();
-  link_->comm->launch(batch.messages, stream, Clock::now() + link_->timeout);
+  link_->graph_staging->run(batch.messages, [&](std::span<const Transfer> messages) {
+    link_->comm->launch(messages, stream, Clock::now() + link_->timeout);
+  });
   for (const HostCopy& host_copy : batch.host_copies) {
     cuda::check(cudaMemcpyAsync(host_copy.host, host_copy.device, host_copy.bytes,
                                 cudaMemcpyDeviceToHost, stream),

@@ -10,14 +10,16 @@
 
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/transport/nccl/comm.hpp"
+#include "csrc/transport/nccl/graph_staging.hpp"
 
 namespace byzccl::nccl {
 
 /// The state that the parts of one rank's transport share. The streams outlive the communicator.
 struct Link {
   std::shared_ptr<cuda::StreamPair> streams;
-  std::shared_ptr<Ending> ending;     ///< aborts the communicator and drains the streams
-  std::chrono::milliseconds timeout;  ///< for connecting to a peer
+  std::shared_ptr<Ending> ending;               ///< aborts the communicator and drains the streams
+  std::chrono::milliseconds timeout;            ///< for connecting to a peer
+  std::unique_ptr<GraphStaging> graph_staging;  ///< outlives the communicator
   std::unique_ptr<Comm> comm;
   /// Successive communicators share it, so that one rank can replace its communicator alone.
   std::shared_ptr<FusedReducer> fused;

@@ -73,6 +73,7 @@ std::shared_ptr<Link> make_link(milliseconds timeout) {
   link->streams = std::make_shared<cuda::StreamPair>();
   link->ending = std::make_shared<nccl::Ending>(link->streams, std::min(timeout, kMostPatience));
   link->timeout = timeout;
+  link->graph_staging = std::make_unique<nccl::GraphStaging>(link->streams);
   return link;
 }
 

@@ -53,14 +53,21 @@ class NcclTransport final : public Transport {
 
   bool has_sum() const override { return true; }
   void sum(const PlainSum& sum) override {
-    run_collective(
-        [&](cudaStream_t stream, Deadline deadline) { link_->comm->sum(sum, stream, deadline); });
+    const std::size_t bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
+    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
+      PlainSum staged = sum;
+      staged.x = x;
+      staged.out = out;
+      link_->comm->sum(staged, stream, deadline);
+    };
+    run_collective(sum.x, sum.scatters ? bytes * size() : bytes, sum.out, bytes, launch);
   }
   void all_gather(void* table, std::size_t row_bytes) override {
     const std::byte* const own = static_cast<std::byte*>(table) + rank() * row_bytes;
-    run_collective([&](cudaStream_t stream, Deadline deadline) {
-      link_->comm->all_gather(own, table, row_bytes, stream, deadline);
-    });
+    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
+      link_->comm->all_gather(x, out, row_bytes, stream, deadline);
+    };
+    run_collective(own, row_bytes, table, row_bytes * size(), launch);
   }
 
   Transport& control() override { return *control_; }
@@ -88,10 +95,15 @@ class NcclTransport final : public Transport {
   std::shared_ptr<Device> make_device() override { return cuda::make_device(link_->streams); }
 
   template <class Launch>
-  void run_collective(const Launch& launch) {
+  void run_collective(const void* x, std::size_t x_bytes, void* out, std::size_t out_bytes,
+                      const Launch& launch) {
     cuda::StreamPair& streams = *link_->streams;
     const cuda::DeviceScope scope(streams.device());
-    launch(streams.comm(), Clock::now() + link_->timeout);
+    const Transfer buffers[] = {{.sends = true, .data = const_cast<void*>(x), .bytes = x_bytes},
+                                {.data = out, .bytes = out_bytes}};
+    link_->graph_staging->run(buffers, [&](std::span<const Transfer> staged) {
+      launch(staged[0].data, staged[1].data, streams.comm(), Clock::now() + link_->timeout);
+    });
     cuda::Event done;
     done.record(streams.comm());
     done.hold(streams.compute());

@@ -13,7 +13,7 @@
 // - Mismatched sizes, and using a communicator while it is in progress, after it was finalized, or
 //   on a second stream, print to stderr and return an error. NCCL may hang or continue.
 // - A message between two devices fails unless each can access the other's memory, because NCCL
-//   reads and writes it in place among the threads of a process.
+//   before 2.23 reads and writes it in place among the threads of a process.
 // - Only one thread at a time may use a communicator. Its state is not synchronized, so TSan
 //   detects violations.
 
@@ -30,6 +30,10 @@ struct NcclWorld {
   /// Whether peers see an abort as ncclRemoteError. Otherwise they keep waiting. NCCL may do
   /// either.
   bool tells_peers = false;
+  /// Whether a captured send, even an aborted one, writes into the buffer of a captured receive
+  /// that was aborted before. NCCL can do so unless NCCL_GRAPH_REGISTER is 0. It is a data race
+  /// unless the test orders the ranks.
+  bool writes_late = false;
   int fails_at_launch = 0;  ///< the k-th group from now, over all ranks, fails to launch; 0: none
   /// Once so many communicators exist over all ranks, new ones fail; 0: no limit. The error of a
   /// split stays with its parent, as in NCCL.

@@ -24,6 +24,7 @@ struct Message {
   int peer = 0;
   void* data = nullptr;
   std::size_t bytes = 0;
+  void* output = nullptr;  ///< the buffer of a sum, whose `data` belongs to the emulator
 };
 
 class Clique {
@@ -49,8 +50,9 @@ class Clique {
   void wait_closed(int rank);
 
   /// Moves the messages of one group, on the thread of the rank's stream.
+  /// @param is_registered  whether peers write its buffers directly, also after an abort
   /// @throws std::runtime_error if sizes disagree
-  void move(int rank, const std::vector<Message>& messages);
+  void move(int rank, const std::vector<Message>& messages, bool is_registered);
 
   /// Cancels the rank's current and future transfers. Returns once its buffers are no longer
   /// accessed.
@@ -94,6 +96,7 @@ class Clique {
   std::uint64_t draw_locked(int rank, std::uint64_t limit);
   bool connected_locked(int rank, const std::vector<Message>& messages) const;
   void pause(std::unique_lock<std::mutex>& lock, int rank);
+  void write_late(int rank, const Message& message);
   void post(int rank, std::vector<Place>& places);
   void withdraw(int rank, std::vector<Place>& places);
   Place* find_arrival(int rank, std::vector<Place>& places);
@@ -105,6 +108,7 @@ class Clique {
   std::condition_variable changed_;
   std::vector<End> ends_;
   std::map<Lane, std::deque<Place*>> sends_, takes_;  // posted and not yet matched
+  std::map<Lane, std::deque<Message>> abandoned_;     // registered receives that were aborted
   std::deque<Round> rounds_;
 };
 

@@ -104,10 +104,11 @@ ncclResult_t ncclComm::enqueue(const cuda_on_cpu::Group& group) {
     on->remove();
     if (in_graphs) in_graphs->remove();
   });
-  const cudaError_t error =
-      cuda_on_cpu::enqueue(group.stream, [ranks = clique, own = rank, group, counted] {
+  const bool is_registered = in_graphs && cuda_on_cpu::nccl_world().writes_late;
+  const cudaError_t error = cuda_on_cpu::enqueue(
+      group.stream, [ranks = clique, own = rank, group, counted, is_registered] {
         if (group.before) group.before();
-        ranks->move(own, group.messages);
+        ranks->move(own, group.messages, is_registered);
         if (group.after) group.after();
       });
   if (error == cudaSuccess) return ncclSuccess;

@@ -22,13 +22,16 @@ struct Clique::Place {
   bool failed = false;
 };
 
-void Clique::move(int rank, const std::vector<Message>& messages) {
+void Clique::move(int rank, const std::vector<Message>& messages, bool is_registered) {
   std::vector<Place> places;
   for (const Message& message : messages) places.push_back({message});
   std::unique_lock lock(mutex_);
   End& end = ends_[rank];
   ++end.moving;
   pause(lock, rank);
+  for (const Message& message : messages) {
+    if (is_registered && message.sends) write_late(rank, message);
+  }
   post(rank, places);
   const auto idle = [&] {
     return std::none_of(places.begin(), places.end(), [](const Place& p) { return p.busy; });
@@ -45,12 +48,29 @@ void Clique::move(int rank, const std::vector<Message>& messages) {
   }
   withdraw(rank, places);
   changed_.wait(lock, idle);
+  for (const Place& place : places) {
+    if (is_registered && !place.message.sends && !place.done)
+      abandoned_[{place.message.peer, rank}].push_back(place.message);
+  }
   --end.moving;
   changed_.notify_all();
   const bool failed =
       std::any_of(places.begin(), places.end(), [](const Place& p) { return p.failed; });
   lock.unlock();
   if (failed) throw std::runtime_error("NCCL: a send and its receive do not go together");
+}
+
+/// A peer that has mapped the buffer knows only its address. NCCL cannot map memory from a pool, so
+/// only a network card writes there, and that keeps to the size of the receive.
+void Clique::write_late(int rank, const Message& message) {
+  std::deque<Message>& receives = abandoned_[{rank, message.peer}];
+  if (receives.empty()) return;
+  const Message receive = receives.front();
+  receives.pop_front();
+  void* const to = receive.output != nullptr ? receive.output : receive.data;
+  constexpr int kDeviceWithoutPools = -1;
+  const bool is_mapped = reaches(kDeviceWithoutPools, to);
+  std::memcpy(to, message.data, is_mapped ? message.bytes : std::min(message.bytes, receive.bytes));
 }
 
 void Clique::post(int rank, std::vector<Place>& places) {
