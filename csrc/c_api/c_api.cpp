@@ -96,17 +96,26 @@ class Rank {
     const bool captured = cuda::capture_of(call.stream) != 0;
     if (captured && !setup_.options.planned)
       throw InvalidUsage("a CUDA graph cannot capture a call if planned is 0");
-    unless_failed(captured, [&] {
+    const bool has_output = receives(call) && call.count > 0;
+    const auto launch = [&] {
       Pending pending = enqueue(call, dtype);
       pending.wait();
       last_ = pending;
       is_captured_ = captured;
       if (!captured) last_launched_ = pending;
-      if (call.op == ncclSum && receives(call) && call.count > 0) {
+      if (call.op == ncclSum && has_output) {
         times_ranks_.multiply(call.recvbuff, static_cast<std::int64_t>(call.count), dtype,
                               call.stream);
       }
-    });
+    };
+    try {
+      unless_failed(captured, launch);
+    } catch (const std::exception&) {
+      // The call may have enqueued nothing. With all bits set, every supported type is NaN.
+      if (has_output && !captured)
+        cudaMemsetAsync(call.recvbuff, 0xff, call.count * size_of(dtype), call.stream);
+      throw;
+    }
   }
 
   const byzcclReport_t& report() {

@@ -125,7 +125,12 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   FaultReport seen = witness.seen;
   seen.after_verdict = standing.has_value();
   Statements words{{{me, seen}}, {}};
-  write(store, me, seen);
+  try {
+    write(store, me, seen);
+  } catch (const std::exception&) {
+    // A store that keeps a copy on each rank still has the verdict after its host has exited.
+    if (!standing_verdict(transport)) throw;
+  }
   const Deadline start = Clock::now();
   const Deadline end = start + grace(timeout);
   ReportReader others(transport, witness.since, timeout);
@@ -156,7 +161,7 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
 }
 
 Verdict verdict_without_store(Transport& transport, FaultReport seen, milliseconds timeout,
-                              const std::string& context) {
+                              const std::string& context, const std::exception& cause) {
   const int n = transport.size();
   const int me = transport.rank();
   seen.everybody = seen.peers.empty() && n == 2;
@@ -167,6 +172,11 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
     return {seen.peers, concat(explain_suspects(seen.peers, words, timeout), " (", context, ")")};
   }
   const std::string saw = explain_suspects({}, words, timeout);
+  if (dynamic_cast<const NoStoreError*>(&cause) != nullptr) {
+    return {{},
+            concat("no rank can be named, because the store could not be set up: ", cause.what(),
+                   " (", context, ")")};
+  }
   const int host = transport.store().host();
   if (host >= 0 && host != me) {
     return {{host},
@@ -184,8 +194,8 @@ TransportError judge(Transport& transport, const Witness& witness, milliseconds 
                      const std::string& context) {
   try {
     return error_of(agree_on_verdict(transport, witness, timeout, context));
-  } catch (const std::exception&) {
-    return error_of(verdict_without_store(transport, witness.seen, timeout, context));
+  } catch (const std::exception& cause) {
+    return error_of(verdict_without_store(transport, witness.seen, timeout, context, cause));
   }
 }
 

@@ -15,6 +15,12 @@
 
 namespace byzccl::collective {
 
+/// A store that could not be set up throws this from every call. The text says why.
+class NoStoreError : public Error {
+ public:
+  using Error::Error;
+};
+
 /// A failed rank's own observation, and callbacks that refresh it before the rank writes a verdict.
 /// Each callback may be null.
 struct Witness {

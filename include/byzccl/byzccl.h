@@ -8,10 +8,11 @@
 // Results:
 // - ncclInvalidArgument: the call had no effect, and the communicator remains usable.
 // - ncclInvalidUsage: the ranks made different calls, or this call cannot be captured.
-// - ncclRemoteError: a rank failed or did not answer within the timeout.
+// - ncclRemoteError: a rank failed or did not answer within the timeout. byzcclGetLastError()
+//   names it.
 // - ncclUnhandledCudaError, ncclSystemError, ncclInternalError: CUDA, NCCL or byzccl failed.
 // Every error except ncclInvalidArgument and a refused capture ends the communicator: the output is
-// NaN or unwritten, later reductions return the same error, and the program should call
+// NaN, later reductions return the same error, and the program should call
 // byzcclCommAbort(). Such an error may come from the call that caused it, from a later call, or
 // from byzcclCommGetAsyncError(). A bad value in a rank's buffer, such as NaN, is never an error.
 
@@ -80,7 +81,8 @@ typedef struct {
 /// The call runs one small ncclAllReduce on `parent` and `stream`, and waits for it. byzccl keeps
 /// neither `parent`, `stream` nor `config`, and never aborts or destroys `parent`. If a rank does
 /// not call, that ncclAllReduce stays unfinished as any other would. If `parent` is blocking, the
-/// timeout does not cover the time that NCCL takes to connect it.
+/// timeout does not cover the time that NCCL takes to connect it. During the call, rank 0 listens
+/// on a TCP port, to which all ranks connect (docs/guide/c_api.md).
 ncclResult_t byzcclCommInit(byzcclComm_t* comm, ncclComm_t parent, const byzcclConfig_t* config,
                             cudaStream_t stream);
 
@@ -109,7 +111,8 @@ const char* byzcclGetLastError(byzcclComm_t comm);
 // The reductions. All ranks must make the same calls in the same order. The first call with a
 // given count and datatype waits for the other ranks and for earlier work on `stream`. Later ones
 // wait for nothing, and a CUDA graph can capture them. When a call returns, the reduction is
-// enqueued, and later work on `stream` sees the result.
+// enqueued, and later work on `stream` sees the result. A call that returns the error that has
+// ended the communicator writes its NaN on `stream` too, so recvbuff must stay valid until then.
 //
 // `datatype` is ncclFloat16, ncclBfloat16, ncclFloat32 or ncclFloat64. With ncclAvg the result is
 // the rule's aggregate. With ncclSum it is that aggregate times the number of ranks, even if the

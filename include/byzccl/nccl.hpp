@@ -2,8 +2,8 @@
 // A transport over NCCL, in which each rank has its vectors on its own CUDA device. It is part of
 // the library byzccl_cuda if that was built with NCCL.
 //
-// If ranks are threads of one process on several devices, NCCL reads and writes vectors in place.
-// The library gives those devices access to its own memory. If your vectors come from
+// If ranks are threads of one process on several devices, NCCL before 2.23 accesses vectors in
+// place. The library gives those devices access to its own memory. If your vectors come from
 // cudaMallocAsync(), do the same for that pool (cudaMemPoolSetAccess), or set
 // NCCL_P2P_DIRECT_DISABLE=1 in the environment. Memory from cudaMalloc() needs neither.
 
@@ -51,9 +51,9 @@ using UniqueId = std::array<std::byte, 128>;
 /// @throws NcclError
 UniqueId unique_id();
 
-/// Creates a group of `size` ranks from an id alone. Headers are also sent over NCCL, and there is
-/// no store. So if a rank stops responding, the others stop after their timeout, but with more than
-/// two ranks they cannot tell which one it was.
+/// Creates a group of `size` ranks from an id alone. Headers are also sent over NCCL. To identify a
+/// rank that stops responding, rank 0 hosts a store over TCP (docs/guide/c_api.md). The group also
+/// works if that cannot be set up, but then identifies a missing rank only among two.
 /// @throws InvalidArgument, TransportError, NcclError, CudaError
 std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size,
                                           std::chrono::milliseconds timeout = kNcclTimeout,

@@ -5,20 +5,24 @@
 
 #include <algorithm>
 #include <byzccl/dtype.hpp>
+#include <chrono>
 #include <cmath>
 #include <cstdint>
 #include <cstdio>
 #include <exception>
 #include <functional>
 #include <latch>
+#include <optional>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
+#include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 
 namespace byzccl {
@@ -78,8 +82,7 @@ struct Program {
 };
 
 /// Runs `body` on n ranks. Whatever happens in it, the parent must still work afterwards.
-void run_program(int n, const std::function<void(Program&)>& body, bool blocking = true) {
-  const test::Devices devices(n);
+void run_group(int n, const std::function<void(Program&)>& body, bool blocking = true) {
   ncclUniqueId id;
   ncclGetUniqueId(&id);
   test::run(n, [&](int rank) {
@@ -104,6 +107,11 @@ void run_program(int n, const std::function<void(Program&)>& body, bool blocking
     expect(one == static_cast<float>(n), "the parent's sum is wrong");
     ncclCommDestroy(program.parent);
   });
+}
+
+void run_program(int n, const std::function<void(Program&)>& body, bool blocking = true) {
+  const test::Devices devices(n);
+  run_group(n, body, blocking);
 }
 
 /// factor * (first, first + 1, ...)
@@ -151,6 +159,47 @@ void check_reductions(const Program& c, ncclDataType_t type, ncclRedOp_t op, boo
   expect(same(recv, ramp<T>(kBlock, 1 + first, factor)), "reduce-scatter");
   if (in_place) std::copy_n(own.begin() + first, kBlock, recv);
   expect(same(send.data(), own), "reduce-scatter has changed sendbuff");
+}
+
+constexpr int kShortTimeoutMs = test::kInstrumented ? 15'000 : 3000;
+
+enum class Call { kFirst, kRepeated, kNewSize, kReplayed, kUnplanned };
+
+/// One of three ranks misses a call. Unless it has gone, it makes the call after the others have
+/// freed their communicators. The errors of all ranks must begin with `text`.
+void miss_call(Call call, int missing, bool is_gone, const std::string& text) {
+  std::latch others_ended(2);
+  run_group(3, [&](Program& c) {
+    c.config.timeoutMs = kShortTimeoutMs;
+    c.config.planned = call == Call::kUnplanned ? 0 : 1;
+    c.init("mean");
+    Floats x(4, 1);
+    if (call != Call::kFirst) c.succeeds(c.average(x));
+    if (call == Call::kNewSize) x.resize(3);
+    std::optional<bench::Graph> graph;
+    if (call == Call::kReplayed) graph.emplace(c.stream, [&] { c.average(x); });
+    if (c.rank == missing && is_gone) return;
+    if (c.rank == missing) others_ended.wait();
+    // This rank must not wait for its own timeout, because the verdict is made before that.
+    if (c.rank == 1 && call == Call::kUnplanned)
+      std::this_thread::sleep_for(std::chrono::milliseconds(kShortTimeoutMs / 2));
+    if (graph) {
+      graph->launch(c.stream);
+    } else {
+      c.average(x);
+    }
+    cuda::synchronize(c.stream);
+    graph.reset();
+    const bool is_nan = std::ranges::all_of(x, [](float value) { return std::isnan(value); });
+    const bool has_failed = c.average(x) == ncclRemoteError && c.async_error() == ncclRemoteError;
+    cuda::synchronize(c.stream);
+    const std::string said = byzcclGetLastError(c.comm);
+    const ncclResult_t aborted = byzcclCommAbort(std::exchange(c.comm, nullptr));
+    if (c.rank != missing) others_ended.count_down();
+    expect(has_failed && said.starts_with(text),
+           concat("call ", static_cast<int>(call), ": expected \"", text, "\", got ", said));
+    expect(is_nan && aborted == ncclSuccess, "the output or byzcclCommAbort");
+  });
 }
 
 }  // namespace
@@ -287,6 +336,8 @@ TEST_CASE("Different calls end the communicator on all ranks") {
     x.resize(4);
     c.fails(c.average(x), ncclInvalidUsage, "disagree");
     c.fails(c.async_error(), ncclInvalidUsage, "disagree");
+    cuda::synchronize(c.stream);
+    expect(std::isnan(x[3]), "the output is not NaN");
   });
 }
 
@@ -321,26 +372,36 @@ TEST_CASE("A repeated sum allocates nothing and is captured, and a rank that dif
   });
 }
 
-TEST_CASE("A rank that stops calling causes ncclRemoteError, and leaves the parent usable") {
+TEST_CASE("A rank that does not call is named on every rank, and the parent stays usable") {
   // Disable fusing, or its self-test would also have to pass within the timeout.
   const test::Wish messages("0");
-  std::latch failed(1);
-  run_program(2, [&](Program& c) {
-    c.config.timeoutMs = 3000;
-    c.init("mean");
-    Floats x(4);
-    c.succeeds(c.average(x));
-    if (c.rank == 0) {
-      c.succeeds(c.average(x));
-      failed.count_down();
-      c.fails(c.async_error(), ncclRemoteError, "rank 1");
-      c.fails(c.average(x), ncclRemoteError, "rank 1");
-      expect(std::isnan(x[0]), "the output is not NaN");
-    }
-    failed.wait();
-    expect(byzcclCommAbort(c.comm) == ncclSuccess, "byzcclCommAbort");
-    c.comm = nullptr;
+  const test::Devices devices(3);
+  struct Case {
+    Call call;
+    int missing;
+    bool is_gone = false;
+  };
+  const std::vector<Case> cases{{Call::kFirst, 0},    {Call::kFirst, 2, true},
+                                {Call::kRepeated, 2}, {Call::kRepeated, 0, true},
+                                {Call::kNewSize, 0},  {Call::kReplayed, 2},
+                                {Call::kUnplanned, 2}};
+  // The groups run side by side, because each of them waits for a timeout.
+  test::run(static_cast<int>(cases.size()), [&](int group) {
+    const auto [call, missing, is_gone] = cases[group];
+    miss_call(call, missing, is_gone,
+              is_gone && missing == 0 ? "rank 0, which hosts the store, is out of reach"
+                                      : concat("rank ", missing, " did not answer within ",
+                                               kShortTimeoutMs / 1000, " s ("));
   });
+}
+
+TEST_CASE("Without a store, calls work and a timeout says why no rank is named") {
+  const test::Wish messages("0");
+  const test::Variable interface("NCCL_SOCKET_IFNAME", "absent");
+  const test::Devices devices(3);
+  miss_call(Call::kRepeated, 1, true,
+            "no rank can be named, because the store could not be set up: on rank 0, no network "
+            "interface matches NCCL_SOCKET_IFNAME=absent");
 }
 
 TEST_CASE("byzcclCommInit gives up on a missing rank, and does not abort the parent") {

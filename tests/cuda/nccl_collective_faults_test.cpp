@@ -182,7 +182,7 @@ TEST_CASE("a report of a step that failed on the device raises") {
       test::Way::kControl, kStopTimeout);
 }
 
-TEST_CASE("ranks that know only the id end as well, and name nobody") {
+TEST_CASE("ranks that know only the id name the rank that stops") {
   std::atomic<int> done{0};
   run_nccl(
       3,
@@ -195,7 +195,7 @@ TEST_CASE("ranks that know only the id end as well, and name nobody") {
         const auto error = failure_of(communicator, x, kStopRule);
         ++done;
         expect(error.has_value(), "no error");
-        expect(error->suspects().empty(), error->what());
+        expect(error->suspects() == std::vector<int>{2}, error->what());
       },
       test::Way::kId, kStopTimeout);
 }

@@ -243,7 +243,7 @@ TEST_CASE("a group that fails to launch is an error, not a hang") {
   CHECK(errors == 1);
 }
 
-TEST_CASE("headers over NCCL itself: host memory, deadlines, no store") {
+TEST_CASE("headers over NCCL itself: host memory, deadlines and a store") {
   run_nccl(
       3,
       [&](NcclRank& rank) {
@@ -267,8 +267,7 @@ TEST_CASE("headers over NCCL itself: host memory, deadlines, no store") {
                    "another header");
           }
         }
-        expect(!test::message_of<Error>([&] { rank.transport->store().get("rank"); }).empty(),
-               "where is the store?");
+        expect(rank.transport->store().host() == 0, "there is no store");
         control.recv((self + 1) % 3, nullptr, 0)->wait(in(0));
         if (self == 2) return;
         std::byte value{0};

@@ -3,25 +3,31 @@
 
 #include <algorithm>
 #include <cstring>
-#include <optional>
+#include <functional>
 #include <string>
 #include <utility>
 
+#include "csrc/faults/faults.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/endpoint.hpp"
 #include "csrc/transport/nccl/staging.hpp"
+#include "csrc/transport/nccl/store_setup.hpp"
 
 namespace byzccl::nccl {
 namespace {
 
 constexpr std::chrono::microseconds kPoll{20};
+constexpr std::chrono::milliseconds kStorePoll{1};  // Reading the store sends no message.
 
 class StagedWork final : public Work {
  public:
-  StagedWork(std::shared_ptr<Link> link, std::shared_ptr<Staging> staging, const Transfer& message)
+  /// @param interrupt  is called during a long wait, and throws to end it
+  StagedWork(std::shared_ptr<Link> link, std::shared_ptr<Staging> staging, const Transfer& message,
+             std::function<void()> interrupt)
       : link_(std::move(link)),
         staging_(std::move(staging)),
         message_(message),
+        interrupt_(std::move(interrupt)),
         place_(staging_->take(message.bytes)) {}
   ~StagedWork() override { staging_->give_back(message_.bytes, std::move(place_)); }
   StagedWork(const StagedWork&) = delete;
@@ -44,9 +50,16 @@ class StagedWork final : public Work {
 
   void wait(Deadline deadline) override {
     BYZCCL_CHECK(batch_->launched, "a message was waited for inside its batch");
+    // A short wait is no evidence against a peer. But the report must come before half of the
+    // timeout, when the FailureWatch would name the batch's first peer as the awaited one.
+    Deadline next_poll = Clock::now() + (deadline - Clock::now()) / 5 * 2;
     while (!batch_->done.reached()) {
       link_->comm->poll();
       if (Clock::now() > deadline) throw late();
+      if (Clock::now() > next_poll) {
+        interrupt_();
+        next_poll = Clock::now() + kStorePoll;
+      }
       pause_for(kPoll);
     }
     link_->comm->poll();  // the event also completes after abort()
@@ -65,22 +78,9 @@ class StagedWork final : public Work {
   const std::shared_ptr<Link> link_;
   const std::shared_ptr<Staging> staging_;
   const Transfer message_;
+  const std::function<void()> interrupt_;
   Staging::Place place_;
   std::shared_ptr<Batch> batch_;
-};
-
-/// A store whose operations all throw. NCCL cannot carry a store, because its messages fail
-/// together with the rank that they wait for.
-class NoStore final : public Store {
- public:
-  void put(const std::string&, const std::string&) override { refuse(); }
-  std::optional<std::string> get(const std::string&) override { refuse(); }
-  std::string put_first(const std::string&, const std::string&) override { refuse(); }
-
- private:
-  [[noreturn]] static void refuse() {
-    throw Error("ranks that have nothing but NCCL have no store");
-  }
 };
 
 class StagedControl final : public Transport {
@@ -92,6 +92,7 @@ class StagedControl final : public Transport {
         rank_(rank),
         size_(size) {
     link_->ending->keep(staging_);
+    store_ = set_up_store(*this, link_->timeout);
   }
 
   int rank() const override { return rank_; }
@@ -102,17 +103,36 @@ class StagedControl final : public Transport {
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel) override {
     return post({false, peer, data, bytes});
   }
-  void start_batch() override { batches_.start(); }
+  void start_batch() override {
+    if (has_failed()) throw_if_blamed();
+    batches_.start();
+  }
   void end_batch() override { batches_.end(); }
-  Store& store() override { return store_; }
+  Store& store() override { return *store_; }
   void abort() noexcept override { link_->comm->abort(); }
   bool let_go() const noexcept override { return link_->comm->let_go(); }
 
  private:
+  bool has_failed() { return store_ && collective::somebody_failed(*this); }
+
+  /// A straggler cannot tell from NCCL that it was late, and would contest the verdict.
+  void throw_if_blamed() {
+    if (const auto verdict = collective::verdict_against(*this)) throw TransportError(*verdict);
+  }
+
+  /// A batch does not show whom it waits for. All waiting ranks must therefore report a failure,
+  /// which leaves the missing ones as those without a report.
+  void throw_if_failed() {
+    if (!has_failed()) return;
+    throw_if_blamed();
+    throw PeerError(PeerError::kAny, true, "another rank has given up");
+  }
+
   std::unique_ptr<Work> post(const Transfer& message) {
     transport::check_peer(message.peer, rank_, size_);
     if (message.bytes == 0) return std::make_unique<transport::NoMessage>();
-    auto work = std::make_unique<StagedWork>(link_, staging_, message);
+    auto work =
+        std::make_unique<StagedWork>(link_, staging_, message, [this] { throw_if_failed(); });
     work->post(batches_);
     return work;
   }
@@ -122,7 +142,7 @@ class StagedControl final : public Transport {
   Batches batches_;
   const int rank_;
   const int size_;
-  NoStore store_;
+  std::unique_ptr<Store> store_;  // null while the constructor sets it up
 };
 
 }  // namespace

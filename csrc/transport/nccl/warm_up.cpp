@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "csrc/may_fuse.hpp"
+#include "csrc/transport/nccl/all_to_all.hpp"
 
 namespace byzccl::nccl {
 namespace {
@@ -32,30 +33,6 @@ bool wants_self_test(const Transport& control, const CommunicatorOptions& option
     if (peer != control.rank() && !control.reaches(peer)) return false;
   }
   return may_fuse(options);
-}
-
-/// Sends row k of `out` to rank k, for every peer that `control` reaches, and returns the rows that
-/// they have sent. The other rows are those of `out`.
-std::vector<std::byte> all_to_all(Transport& control, const std::vector<std::byte>& out,
-                                  Deadline deadline) {
-  const std::size_t bytes = out.size() / static_cast<std::size_t>(control.size());
-  std::vector<std::byte> in = out;
-  std::vector<std::unique_ptr<Work>> works;
-  try {
-    control.start_batch();
-    for (int peer = 0; peer < control.size(); ++peer) {
-      if (peer == control.rank() || !control.reaches(peer)) continue;
-      const std::size_t row = bytes * static_cast<std::size_t>(peer);
-      works.push_back(control.recv(peer, &in[row], bytes));
-      works.push_back(control.send(peer, &out[row], bytes));
-    }
-    control.end_batch();
-    for (const auto& work : works) work->wait(deadline);
-  } catch (...) {
-    control.abort();  // before the buffers are freed
-    throw;
-  }
-  return in;
 }
 
 /// The FusedReducer keeps the outcome, which is the same on all ranks.

@@ -1,0 +1,70 @@
+// SPDX-License-Identifier: MIT
+// The store of ranks that have only NCCL, on the loopback interface.
+
+#include "csrc/transport/nccl/tcp_store.hpp"
+
+#include <fcntl.h>
+
+#include <chrono>
+#include <string>
+#include <vector>
+
+#include "csrc/transport/nccl/store_connection.hpp"
+#include "support/catch.hpp"
+
+namespace byzccl::nccl {
+namespace {
+
+constexpr std::chrono::seconds kPatience{30};
+
+TEST_CASE("the first writer wins, and ranks can still read after the server has gone") {
+  StoreAccess access{host_address(true)};
+  REQUIRE(ntohl(access.address.v4.sin_addr.s_addr) == INADDR_LOOPBACK);
+  auto server = serve_store(access, 2);
+  const auto first = connect_store(access, kPatience);
+  const std::string longest(StoreWrite::kMostBytes - 1, 'x');
+  CHECK(first->put_first("a", longest) == longest);
+  CHECK_THROWS_AS(first->put("ab", longest), InvalidArgument);
+  const auto second = connect_store(access, kPatience);
+  CHECK(second->put_first("a", "other") == longest);
+  first->put("b", "old");
+  first->put("b", "new");
+  CHECK(first->put_first("c", "").empty());
+
+  server.reset();
+  CHECK_THROWS_AS(second->put_first("d", ""), Error);
+  CHECK_THROWS_AS(second->put("d", ""), Error);
+  CHECK(second->get("b") == "new");
+  CHECK(!second->get("d"));
+}
+
+TEST_CASE("neither a wrong token nor a silent connection takes the place of a rank") {
+  StoreAccess access{host_address(true)};
+  const auto server = serve_store(access, 1);
+  const Socket silent = Socket::connect_to(access.address);
+  CHECK(fcntl(silent.descriptor(), F_GETFD) == FD_CLOEXEC);
+  CHECK_THROWS_AS(connect_store({access.address}, kPatience), Error);
+  CHECK(connect_store(access, kPatience)->put_first("a", "b") == "b");
+}
+
+TEST_CASE("a rank gives up on a server that does not answer") {
+  StoreAccess access{host_address(true)};
+  const Socket silent = Socket::listen_at(access.address);
+  CHECK_THROWS_WITH(connect_store(access, std::chrono::milliseconds(20)),
+                    "cannot reach rank 0 over TCP: it did not answer in time");
+}
+
+TEST_CASE("the interface is chosen by the rules of NCCL_SOCKET_IFNAME") {
+  const std::vector<std::string> names{"lo", "docker0", "eth10", "eth1", "ib0"};
+  CHECK(choose_interface(names, "") == 4);
+  CHECK(choose_interface({"lo", "docker0", "eth0"}, "") == 2);
+  CHECK(choose_interface({"virbr0", "lo"}, "") == 1);
+  CHECK(choose_interface(names, "ib,eth1") == 2);
+  CHECK(choose_interface(names, "=eth1") == 3);
+  CHECK(choose_interface(names, "^lo,docker") == 2);
+  CHECK(choose_interface(names, "^=lo,docker") == 1);
+  CHECK_THROWS_AS(choose_interface(names, "=eth"), Error);
+}
+
+}  // namespace
+}  // namespace byzccl::nccl
