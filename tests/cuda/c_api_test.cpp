@@ -385,8 +385,9 @@ TEST_CASE("A rank that does not call is named on every rank, and the parent stay
                                 {Call::kRepeated, 2}, {Call::kRepeated, 0, true},
                                 {Call::kNewSize, 0},  {Call::kReplayed, 2},
                                 {Call::kUnplanned, 2}};
-  // The groups run side by side, because each of them waits for a timeout.
-  test::run(static_cast<int>(cases.size()), [&](int group) {
+  // The groups run side by side, because each of them waits for a timeout. Under TSan the lanes of
+  // a kernel are threads, and there is room for one group only.
+  test::run(test::kTsan ? 1 : static_cast<int>(cases.size()), [&](int group) {
     const auto [call, missing, is_gone] = cases[group];
     miss_call(call, missing, is_gone,
               is_gone && missing == 0 ? "rank 0, which hosts the store, is out of reach"
@@ -399,7 +400,7 @@ TEST_CASE("Without a store, calls work and a timeout says why no rank is named")
   const test::Wish messages("0");
   const test::Variable interface("NCCL_SOCKET_IFNAME", "absent");
   const test::Devices devices(3);
-  miss_call(Call::kRepeated, 1, true,
+  miss_call(test::kTsan ? Call::kFirst : Call::kRepeated, 1, true,
             "no rank can be named, because the store could not be set up: on rank 0, no network "
             "interface matches NCCL_SOCKET_IFNAME=absent");
 }

@@ -242,7 +242,7 @@ TEST_CASE("a communicator whose device does not let go raises in time and says s
 
 TEST_CASE("a rank that replays a larger call late writes neither into nor beyond a failed output") {
   // The result arrives by ncclAllGather, ncclAllReduce and ncclRecv, respectively.
-  const std::string path = GENERATE("sharded", "sketched", "reduce");
+  const std::string path = test::kTsan ? "reduce" : GENERATE("sharded", "sketched", "reduce");
   CAPTURE(path);
   constexpr std::int64_t kCount = 8192;
   const WorldScope world;
