@@ -17,6 +17,7 @@ from benchmarks.scaling.traffic import (
     BY_NODE,
     CHUNK,
     ELEMENT,
+    MOST_GATHERED,
     SUMMARY,
     Hop,
     Job,
@@ -204,7 +205,10 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
         return Duration(latency=nccl_default(cluster, replace(job, bytes=job.n * hop.bytes)))
     latency = nccl_ring(cluster, replace(job, bytes=0), passes=1)
     # The result of the all-gather is copied once, to remove its padding.
-    return Duration(nccl_ring(cluster, job, passes=1) - latency, latency, 2 * job.bytes / MEMORY)
+    pieces = max(1, math.ceil(job.bytes / MOST_GATHERED))
+    wire = nccl_ring(cluster, replace(job, bytes=job.bytes / pieces), passes=1) - latency
+    copies = job.n * GAP if pieces > 1 else 0  # A piece has a copy for each shard.
+    return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / MEMORY)
 
 
 def launches(algorithm: str, job: Job) -> int:

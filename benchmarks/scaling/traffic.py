@@ -26,8 +26,8 @@ BY_NODE = ", by node"
 """The suffix of an algorithm's name with ranks_per_voter="node"."""
 CHUNK = 32 << 20
 """The largest message between devices (chunk_bytes), and the smallest ring segment, in bytes."""
-MOST_GATHERED = 256 << 20
-"""The largest result of `sharded` that NCCL's all-gather returns, in bytes."""
+MOST_GATHERED = 8 * CHUNK
+"""The bytes of a result of `sharded` that one all-gather returns (kGatheredChunks)."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ def around(job: Job, parcels: int) -> tuple[int, int]:
 
 def sharded(job: Job) -> list[Hop]:
     vectors, sums, results = shards(job)
-    if job.planned and job.bytes <= MOST_GATHERED:
+    if job.planned:
         results = Hop("results", *around(job, job.n - 1), results.bytes, "neighbour, by NCCL")
     return [*check_plans(job), *agree(job), vectors, sums, results]
 

@@ -37,8 +37,8 @@ constexpr std::size_t kGatherBytes = std::size_t{64} << 20;
 /// On a device, the results of consecutive buckets are sent together until they have this size.
 /// Each NCCL group costs a launch from a new thread, and nothing overlaps with these.
 constexpr std::size_t kResultGroupBytes = std::size_t{256} << 20;
-/// The largest result that the transport's all-gather returns, for which it needs a padded copy.
-constexpr std::size_t kMostGatheredBytes = std::size_t{256} << 20;
+/// The transport's all-gather needs a padded copy of a result, which has at most so many chunks.
+constexpr std::size_t kGatheredChunks = 8;
 
 class Sharded final : public Reduction {
  public:
@@ -213,7 +213,7 @@ class Sharded final : public Reduction {
   /// ranks relay the shards, and could alter them, so it is limited to planned communicators.
   bool uses_all_gather(const Add& add) const {
     return tools_.vectors.options().planned && tools_.vectors.has_sum() && all_compare() &&
-           add.bucket.d > 0 && add.bytes(add.bucket.d) <= kMostGatheredBytes;
+           add.bucket.d > 0;
   }
 
   void all_gather_result(Add& add) {
@@ -221,12 +221,43 @@ class Sharded final : public Reduction {
     const rules::Grid& grid = add.grid;
     const std::size_t row_bytes = add.bytes((grid.tiles + grid.n - 1) / grid.n * grid.tile);
     const bool pads = row_bytes * grid.n != add.bytes(grid.d);
+    const std::size_t most = kGatheredChunks * among.options().chunk_bytes / grid.n;
+    if (pads && row_bytes > most) {
+      const auto tiles = static_cast<std::int64_t>(most / add.bytes(grid.tile));
+      return all_gather_pieces(add, std::max<std::int64_t>(1, tiles) * grid.tile);
+    }
     if (pads) add.combined = tools_.device.allocate(row_bytes * grid.n);
     auto* const table = static_cast<std::byte*>(pads ? add.combined.get() : add.bucket.out);
     combine(add, add.held, table + row_bytes * among.rank());
     among.transport().await_device();
     among.all_gather(table, row_bytes);
     if (pads) tools_.device.join_shards(table, row_bytes, grid, add.bucket.dtype, add.bucket.out);
+    add.combined.reset();
+  }
+
+  /// Each all-gather returns the next `width` columns of every shard.
+  void all_gather_pieces(Add& add, std::int64_t width) {
+    Subgroup& among = tools_.vectors;
+    const rules::Grid& grid = add.grid;
+    add.combined = tools_.device.allocate(add.bytes(width) * grid.n);
+    auto* const table = static_cast<std::byte*>(add.combined.get());
+    const std::int64_t longest = (grid.tiles + grid.n - 1) / grid.n * grid.tile;
+    for (std::int64_t first = 0; first < longest; first += width) {
+      const std::size_t row_bytes = add.bytes(std::min(width, longest - first));
+      const auto piece_of = [&](int owner) -> Range {
+        const Range whole = shard(grid, owner);
+        return {std::min(whole.end, whole.begin + first),
+                std::min(whole.end, whole.begin + first + width)};
+      };
+      combine(add, piece_of(among.rank()), table + row_bytes * among.rank());
+      among.transport().await_device();
+      among.all_gather(table, row_bytes);
+      for (int owner = 0; owner < grid.n; ++owner) {
+        const Range piece = piece_of(owner);
+        tools_.device.copy(static_cast<std::byte*>(add.bucket.out) + add.bytes(piece.begin),
+                           table + row_bytes * owner, add.bytes(piece.size()));
+      }
+    }
     add.combined.reset();
   }
 

@@ -224,19 +224,21 @@ TEST_CASE("the first barrier compares the plans, and nothing is written if they 
   const unsigned third_differs =
       3 * kernels::kPlanStages + static_cast<unsigned>(kernels::PlanStage::kMismatch);
   const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
-  for (const kernels::FusedCall& call : differing.calls()) {
-    const kernels::PlanMemory& memory = call.check.memory;
-    const std::atomic_ref progress(*memory.progress);
-    while (progress != third_differs && std::chrono::steady_clock::now() < deadline) {
-      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  const std::jthread host([&] {  // The kernels hold their streams until it aborts.
+    for (const kernels::FusedCall& call : differing.calls()) {
+      const std::atomic_ref progress(*call.check.memory.progress);
+      while (progress != third_differs && std::chrono::steady_clock::now() < deadline) {
+        std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      }
     }
-    CHECK(progress.load() == third_differs);
-    CHECK(std::vector(memory.numbers, memory.numbers + 3) == std::vector{8U, 9U, 8U});
-  }
-  std::atomic_ref(*aborted).store(1);
+    std::atomic_ref(*aborted).store(1);
+  });
   for (int rank = 0; rank < 3; ++rank) {
     CHECK(agreed.output(rank).same_bits(want));
     CHECK(differing.output(rank).same_bits(rows[rank]));
+    const kernels::PlanMemory& memory = differing.calls()[rank].check.memory;
+    CHECK(*memory.progress == third_differs);
+    CHECK(std::vector(memory.numbers, memory.numbers + 3) == std::vector{8U, 9U, 8U});
   }
 }
 

@@ -359,6 +359,19 @@ TEST_CASE("a call that cannot be captured says why, and leaves the communicator 
   });
 }
 
+TEST_CASE("a long result of sharded is gathered in pieces") {
+  CommunicatorOptions options = options_of("sharded");
+  options.chunk_bytes = 3072;                      // A piece has two tiles of each shard.
+  constexpr std::int64_t kColumns = 7 * 1024 + 5;  // The shards have two, three and three tiles.
+  const std::vector<Bytes> x = vectors_of(0, 3, kColumns);
+  const Bytes wanted = test::expected_of(x, kColumns, kFloat, Rule::parse("median")).out;
+  run_ranks(options, [&](const Rank& rank) {
+    Bytes own = x[rank.number];
+    rank.reduce(own, "median").report();
+    expect(own == wanted, "the result");
+  });
+}
+
 TEST_CASE("a report is read while a later call is stalled") {
   run_ranks(options_of("sharded"), [](const Rank& rank) {
     Bytes x(40);
