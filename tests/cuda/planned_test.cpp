@@ -20,13 +20,13 @@
 #include <vector>
 
 #include "benchmarks/gpu/graph.hpp"
-#include "csrc/scheduler/scheduler.hpp"
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
 #include "support/passing_transport.hpp"
 #include "support/reduced.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/host_counts.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
@@ -36,52 +36,13 @@ namespace {
 using bench::Graph;
 using std::chrono::milliseconds;
 using test::Bytes;
+using test::Counting;
 using test::expect;
 using test::message_of;
+using test::ThreadCount;
 
 constexpr DType kFloat = DType::kFloat32;
 constexpr milliseconds kShortTimeout{test::kInstrumented ? 15'000 : 3000};
-
-/// A control transport that counts messages, and the store accesses of the thread that created it.
-class Counting final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    ++messages;
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-  Store& store() override {
-    if (std::this_thread::get_id() == caller_) ++store_accesses;
-    return PassingTransport::store();
-  }
-  std::atomic<int> messages = 0;
-  int store_accesses = 0;
-
- private:
-  const std::thread::id caller_ = std::this_thread::get_id();
-};
-
-/// Counts the threads that the library starts from this thread.
-class ThreadCount final : public Scheduler {
- public:
-  ThreadCount() { use(this); }
-  ~ThreadCount() override { use(nullptr); }
-  Deadline now() noexcept override { return system_.now(); }
-  void wait(Condition& condition, std::unique_lock<std::mutex>& lock, Deadline deadline) override {
-    system_.wait(condition, lock, deadline);
-  }
-  void notify_all(Condition& condition) noexcept override { system_.notify_all(condition); }
-  std::uint64_t draw_secret() override { return system_.draw_secret(); }
-  std::unique_ptr<Started> start(std::function<void()> run) override {
-    ++started;
-    return system_.start(std::move(run));
-  }
-  int started = 0;
-
- private:
-  Scheduler& system_ = current();
-};
 
 struct Rank {
   Communicator& communicator;
