@@ -75,6 +75,8 @@ struct StepReport {
   std::optional<NotFinite> own;
   /// If this rank was an outlier, the parameter in which its gradient deviated most; else empty.
   std::string deviating_parameter = {};
+  /// False for a later selection of the same backward pass, which only FSDP and its like make.
+  bool begins_step = true;
 };
 
 /// The communication hook of one Reducer. The rule selects once per step, over the whole gradient.
@@ -83,6 +85,11 @@ struct StepReport {
 /// only with `keeps_launch_order`. After the last parameter that the Reducer manages, the hook's
 /// own thread waits for the reduction and completes the buckets' futures, on which the Reducer
 /// waits. Each bucket's buffer then holds the aggregate.
+///
+/// With `planned` on a CUDA device the calling thread does all this, and a CUDA graph can capture a
+/// repeated step that neither tampers nor measures. Replays advance the momentum and the previous
+/// outputs, and count as steps, except in begun(). After a capture, a change of the rule, the vote,
+/// the ignored ranks or measure() throws InvalidArgument, because replays would not follow it.
 ///
 /// If a reduction fails, the backward pass throws a std::runtime_error whose message names the type
 /// of the library's error. error() returns the original exception.
@@ -118,7 +125,8 @@ class ReducerHook {
   /// Returns the recorded steps from `first` on, and discards earlier ones. Only the newest 128 are
   /// kept. The call does not block, and returns the same steps on all ranks that call it between
   /// the same two steps. On a CUDA device, where reading a report blocks, a step becomes available
-  /// with the next one. With `all` the call also waits for the newest.
+  /// with the next one. With `all` the call also waits for the newest. After a capture, steps
+  /// become available when they finish, and those of replays name no parameter.
   std::vector<std::shared_ptr<StepReport>> steps(std::int64_t first, bool all);
   /// Measures the distances between the ranks' gradients for the report once in `every` steps,
   /// starting with the next one; 0 means never. The measurement applies `rule` to copies of the

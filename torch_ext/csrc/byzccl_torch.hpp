@@ -84,6 +84,8 @@ class Pending {
   /// Whether the reduction has ended. On a CUDA device this includes the work on the device.
   bool done() const;
   Report report();
+  /// As byzccl::Pending::take_replay_reports.
+  std::vector<Report> take_replay_reports();
 
  private:
   std::shared_ptr<InFlight> flight_;

@@ -208,6 +208,9 @@ class Replicas:
             self._checks = _EveryFewSteps(self, steps, run) if steps else None
         return drifts
 
+    def is_scheduled(self) -> bool:
+        return self._checks is not None
+
     def check_if_due(self, model: DistributedDataParallel) -> None:
         """Runs the periodic check if it is due. Called before each forward pass."""
         if self._checks is not None:

@@ -6,10 +6,12 @@ from __future__ import annotations
 import logging
 import math
 import os
+import threading
 import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
 from itertools import groupby
 from typing import Any, Protocol
@@ -17,6 +19,7 @@ from typing import Any, Protocol
 from byzccl import _C
 from byzccl._compiler import outside_compiler
 from byzccl._inputs.user_input import user_path
+from byzccl._training import capture
 from byzccl._training.voters import Voters
 from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.rule_traits import blindness, protects, tolerated
@@ -37,6 +40,9 @@ from byzccl.errors import InvalidArgument, SuspectError
 
 _PATIENCE = 1.0
 """The seconds to wait for a rank's self-report, which that rank sends before the same step."""
+
+_REPLAY_PAUSE = 0.005
+"""The seconds between two looks at the replays of a CUDA graph."""
 
 _NOT_FINITE = "testimony"
 """The topic of the self-reports about a gradient that is not finite."""
@@ -187,6 +193,10 @@ class Watch:
         self._ignored: set[int] = set()
         self._verdicts: dict[int, str] = {}
         self._closed = False
+        self._measure_every = 0
+        self._follows_replays = False
+        self._lock: AbstractContextManager[object] = nullcontext()
+        """It becomes a real lock when a second thread starts to follow replays."""
         self._maker = os.getpid()
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
@@ -213,15 +223,17 @@ class Watch:
         On a CUDA device reports are read one step late, so the newest step may be missing. Issues a
         UserWarning if no outlier can be identified because no distances are measured.
         """
-        self._take_in()
-        if self._suspicion.is_blind():
-            warnings.warn(blindness(self._rule), UserWarning, stacklevel=2)
-        return tuple(self._record(rank) for rank in self._suspicion.suspects())
+        with self._lock:
+            self._take_in()
+            if self._suspicion.is_blind():
+                warnings.warn(blindness(self._rule), UserWarning, stacklevel=2)
+            return tuple(self._record(rank) for rank in self._suspicion.suspects())
 
     def ranks(self) -> tuple[RankRecord, ...]:
         """Returns the records of all ranks, whether they are suspects or not."""
-        self._take_in()
-        return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
+        with self._lock:
+            self._take_in()
+            return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
 
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
@@ -231,26 +243,28 @@ class Watch:
         n, kind = len(self.voters.machines), self.voters.kind
         if rank not in range(n):
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
-        self._take_in()
-        self._suspicion.forgive(rank)
-        self._reported.pop(rank, None)
-        self._verdicts.pop(rank, None)
-        self._raised.discard(rank)
-        self._ignored.discard(rank)
-        if self._excess and rank in self._excess[1]:
-            self._excess = None
-        self.source.ignore(sorted(self._ignored))
-        if self._log:
-            self._log.write("released", step=self._suspicion.next_step, rank=rank)
+        with self._lock:
+            self._take_in()
+            self.source.ignore(sorted(self._ignored - {rank}))
+            self._suspicion.forgive(rank)
+            self._reported.pop(rank, None)
+            self._verdicts.pop(rank, None)
+            self._raised.discard(rank)
+            self._ignored.discard(rank)
+            if self._excess and rank in self._excess[1]:
+                self._excess = None
+            if self._log:
+                self._log.write("released", step=self._suspicion.next_step, rank=rank)
 
     def begin_anew(self) -> None:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
-        self._suspicion = self._no_suspicion()
-        self._equal_gradients = EqualGradients(self.limits.k)
-        self._reported.clear()
-        self._warned.clear()
-        self._raised.clear()
-        self._excess = None
+        with self._lock:
+            self._suspicion = self._no_suspicion()
+            self._equal_gradients = EqualGradients(self.limits.k)
+            self._reported.clear()
+            self._warned.clear()
+            self._raised.clear()
+            self._excess = None
 
     def close(self) -> None:
         """Processes the last steps, and stops watching. Waits for a CUDA device.
@@ -259,12 +273,34 @@ class Watch:
         """
         if self._closed or os.getpid() != self._maker:
             return
-        self._take_in(all=True)
-        self._closed = True
+        with self._lock:
+            self._take_in(all=True)
+            self._closed = True
         self._end.detach()
         self.source.watch(False)
         if self._log:
             self._log.close()
+
+    def _follow_replays(self) -> None:
+        """Starts a thread that processes the steps, because a CUDA graph's replays call no look().
+
+        Raises InvalidArgument if the settings do not allow that.
+        """
+        if self._follows_replays:
+            return
+        if not self._closed:
+            capture.check_watch(self.policy, self._on_exceed, self._measure_every)
+        self._take_in(all=True)
+        self._lock, self._follows_replays = threading.RLock(), True
+        threading.Thread(target=self._follow, name="byzccl-watch", daemon=True).start()
+
+    def _follow(self) -> None:
+        while not self._closed:
+            time.sleep(_REPLAY_PAUSE)
+            try:
+                self._take_in()
+            except Exception:  # It may come from on_suspect, and no caller is there to get it.
+                _logger.exception("an error occurred while the watch processed a step")
 
     def _may_become_suspect(self) -> bool:
         """Returns whether one more finite gradient can make this process's voter a suspect."""
@@ -295,8 +331,11 @@ class Watch:
         return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)
 
     def _take_in(self, all: bool = False) -> None:
-        if self._closed:
-            return
+        with self._lock:
+            if not self._closed:
+                self._process_steps(all)
+
+    def _process_steps(self, all: bool) -> None:
         self._count_lasting()  # a signal handler may have interrupted the last call
         steps = self.source.steps(self._suspicion.next_step, all)
         for step, several in groupby(steps, key=lambda reduction: reduction.step):

@@ -27,6 +27,7 @@ from byzccl._compiler import outside_compiler
 from byzccl._inputs.arguments import integer_of, type_name
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line, user_path
+from byzccl._training import capture
 from byzccl._watch.tensor_tree import TensorTree
 from byzccl.errors import Error, InvalidArgument
 
@@ -155,6 +156,8 @@ class Replay:
             raise InvalidArgument(
                 "Replay needs all ranks in every step, so it cannot run in a Join"
             )
+        if capture.is_capturing(self._device):
+            raise capture.needs_host("byzccl.Replay")
         step, n = self._robust._hook.begun, len(self._kinds)
         is_turn = self._every > 0 and (step + 1) % self._every == 0
         scheduled = step // self._every % n if is_turn else None

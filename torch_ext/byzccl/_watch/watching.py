@@ -12,6 +12,7 @@ from typing import Protocol
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks, tolerated
 from byzccl._watch.suspicion import Limits, RankRecord
@@ -72,7 +73,8 @@ def watch(
             step takes one more all-reduce, and memory for one more gradient. With 0 they are never
             measured, so no outlier can be identified, and a UserWarning says so. `k` and `m` count
             the measured steps.
-        on_suspect: called on every rank with each new suspect.
+        on_suspect: called on every rank with each new suspect. Once a CUDA graph has captured a
+            step, another thread may call it.
 
     Raises InvalidArgument for invalid types and values, and for "ignore" with a plain mean or with
     `enforce=False`.
@@ -100,6 +102,8 @@ def watch(
     if on_suspect is not None and not callable(on_suspect):
         raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch
+    if old._follows_replays:
+        capture.check_watch(policy, on_exceed, every)
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
         warnings.warn(blindness(robust.rule), UserWarning, stacklevel=2)
@@ -113,6 +117,9 @@ def watch(
     finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
     measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
     new.source.measure(every, measuring)
+    new._measure_every = every
+    if old._follows_replays:
+        new._follow_replays()
     robust.watch = new
     return new
 

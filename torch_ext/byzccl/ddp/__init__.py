@@ -18,7 +18,7 @@ from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas, among_ranks
 from byzccl._inputs import votes
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import checkpoints, coverage, robust_state
+from byzccl._training import capture, checkpoints, coverage, robust_state
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
@@ -91,6 +91,7 @@ class Robust:
         self._assigned_error: tuple[int, BaseException | None] | None = None
         with _compatibility.injecting(tamper=tamper):
             tamper = injection.current().tamper
+        self._tampers = tamper is not None
         self._voters = _voters_of(communicator)
         self._split: _tensor_parallel.TensorParallel | None = None
         self._has_momentum = step.momentum > 0
@@ -168,8 +169,9 @@ class Robust:
     def weights(self, weights: float | None) -> None:
         if self._split is not None:
             _tensor_parallel.check_options(weights=weights)
-        self._weights = None if weights is None else votes.number_of(weights, "weights")
-        self._hook.use_vote(self._participating, self._weights)
+        number = None if weights is None else votes.number_of(weights, "weights")
+        self._hook.use_vote(self._participating, number)
+        self._weights = number
 
     @property
     def participating(self) -> bool:
@@ -180,8 +182,9 @@ class Robust:
     def participating(self, participating: bool) -> None:
         if self._split is not None:
             _tensor_parallel.check_options(participating=participating)
-        self._participating = votes.flag_of(participating, "participating")
-        self._hook.use_vote(self._participating, self._weights)
+        flag = votes.flag_of(participating, "participating")
+        self._hook.use_vote(flag, self._weights)
+        self._participating = flag
 
     @property
     def error(self) -> BaseException | None:
@@ -246,6 +249,8 @@ class Robust:
         checked only by explicit calls: ranks that have joined hold older values until the context
         ends.
         """
+        if self.watch._follows_replays and every:
+            raise capture.unchangeable("check_replicas(every=...)")
         return self._replicas.check(optimizer, every, heal)
 
     def suspects(self) -> tuple[RankRecord, ...]:
@@ -265,11 +270,28 @@ class Robust:
         if torch.is_grad_enabled():
             self._coverage.check()
         self.watch.look()
-        self._replicas.check_if_due(model)
-        if self._peer_buckets is not None:
-            self._peer_buckets.before_forward(model)
+        if not capture.is_capturing(self.communicator.device):
+            self._replicas.check_if_due(model)
+            if self._peer_buckets is not None:
+                self._peer_buckets.before_forward(model)
+        elif torch.is_grad_enabled():
+            self._before_capture(model)
         if self._split is not None:
             self._split.before_forward(model)
+
+    def _before_capture(self, model: DistributedDataParallel) -> None:
+        self._peer_buckets = None  # The graph keeps the addresses of the buckets.
+        if not model.require_backward_grad_sync:
+            return
+        if not self.communicator._options.planned:
+            raise capture.refusal("without planned=True")
+        if self._tampers:
+            raise capture.needs_host("tamper")
+        if self._replicas.is_scheduled():
+            raise capture.needs_host("check_replicas(every=...)")
+        if _buffers.are_robust(model):
+            raise capture.needs_host("robust_buffers")
+        self.watch._follow_replays()
 
     def __reduce__(self) -> tuple[type[Copied], tuple[()]]:
         return Copied, ()
@@ -375,8 +397,8 @@ def robustify(
     Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
     rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
     communicator, whatever the backend of the model's group is. No step waits for the device, except
-    with `survive`, with `integrity` and with a rule that keeps its previous output
-    (centered_clipping).
+    with `survive`, with `integrity`, and without `planned` for a rule that keeps its previous
+    output (centered_clipping). With `planned`, a CUDA graph can capture a whole step.
 
     Raises InvalidArgument if
 

@@ -224,6 +224,11 @@ def _is_ours(hook: object) -> bool:
     return isinstance(getattr(hook, "__self__", None), RobustBuffers)
 
 
+def are_robust(model: DistributedDataParallel) -> bool:
+    hook = getattr(model, "buffer_hook", None)
+    return hook is not None and _is_ours(hook.buffer_comm_hook)
+
+
 def check_buffers(model: DistributedDataParallel) -> None:
     """Raises InvalidArgument if the model's buffers cannot be exchanged."""
     hook = getattr(model, "buffer_hook", None)
@@ -249,8 +254,7 @@ def attach(
 
 def detach(model: DistributedDataParallel) -> None:
     """Removes the buffer hooks that a copied DDP has inherited from its original."""
-    hook = getattr(model, "buffer_hook", None)
-    if hook is not None and _is_ours(hook.buffer_comm_hook):
+    if are_robust(model):
         del model.buffer_hook
         # Build a new dict, because a shallow copy shares the old one with the original.
         model._forward_hooks = OrderedDict(

@@ -18,7 +18,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import checkpoints, coverage, robust_state
+from byzccl._training import capture, checkpoints, coverage, robust_state
 from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
 from byzccl._watch.rank_watch import Watch
@@ -204,7 +204,7 @@ class Robust:
     @property
     def error(self) -> Exception | None:
         """The exception of the last backward pass; None if it succeeded."""
-        return self._selections.error
+        return self._selections.error or self._selections.tally.late_error()
 
     def report(self) -> Report | None:
         """Returns the last selection's report; None before the first. Waits for a CUDA device."""
@@ -256,6 +256,7 @@ class Robust:
         return self.watch.suspects()
 
     def _look(self) -> None:
+        self._selections.begins_step = True
         if self._watch is not None:
             self._watch.look()
 
@@ -269,6 +270,7 @@ class Robust:
         self._selections.tally.load(robust_state.read(state, self._selections.n).counts)
         if self._watch is not None:
             self._watch.begin_anew()
+        self._selections.watched.taken = 0
 
 
 class _Steps:
@@ -292,6 +294,7 @@ class _Steps:
                 coverage.guard_by_name(module, name)
             group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
         self._selections.before_step = self._before_step
+        self._selections.before_capture = self._before_capture
         if any(group.device.type == "cuda" for group in groups):
             checkpoints.guard(model, robust)
         for module in {model, *outermost(model)}:
@@ -330,6 +333,12 @@ class _Steps:
         if not is_in_backward():  # activation checkpointing calls forward during backward
             self._selections.abandon_step()
             self._robust._look()
+            device = self._robust.communicators[0].device
+            if torch.is_grad_enabled() and capture.is_capturing(device):
+                self._before_capture()
+
+    def _before_capture(self) -> None:
+        self._selections.follow_replays(self._robust.communicators, self._robust._watch)
 
     def _before_step(self) -> None:
         if self._replicas is not None:

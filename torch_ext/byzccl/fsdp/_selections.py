@@ -3,13 +3,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import torch
 
 from byzccl import _C, report
 from byzccl._distributed import injection
+from byzccl._training import capture
 from byzccl._training.backward_pass import at_end_of_backward, is_in_backward
+from byzccl._watch.rank_watch import Watch
+from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._watch import WatchedSelections
 from byzccl.options import CommunicatorOptions, StepOptions
@@ -21,6 +25,10 @@ def _nothing() -> None:
     pass
 
 
+def _refuse_capture() -> None:
+    raise capture.refusal("of this framework, only of DDP and FSDP2")
+
+
 class Selections:
     """The rule, the reports of its selections by name, and the error of the last backward pass."""
 
@@ -30,6 +38,7 @@ class Selections:
         """`voter` is this process's index among the n voters."""
         self.n = n
         self._options = options
+        self._is_captured = False
         self.use_step(step)
         self.rule = ""
         """The rule's canonical text."""
@@ -41,6 +50,12 @@ class Selections:
         self._pending: dict[str, _C.Pending] = {}
         self.before_step: Callable[[], None] = _nothing
         """Called before the first reduction of each backward pass."""
+        self.before_capture: Callable[[], None] = _refuse_capture
+        """Called before each reduction that a CUDA graph captures."""
+        self._captured: list[tuple[str, _C.Pending]] = []
+        self._device = torch.device("cpu")
+        self.begins_step = True
+        """Whether the next selection is the first of its step."""
         self._task = -1
         """The autograd graph task that was seen last."""
         self._in_step = False
@@ -54,6 +69,8 @@ class Selections:
                 f"{core.text} needs its previous output, which only DDP keeps; "
                 "clip(tau=..)+mean clips around zero"
             )
+        if self._is_captured and core.text != self.rule:
+            raise capture.unchangeable("the rule")
         self.rule = core.text
 
     def use_step(self, step: StepOptions) -> None:
@@ -64,7 +81,24 @@ class Selections:
                 "replica lies on several ranks, and all replicas count alike. The same holds with "
                 "tensor parallelism"
             )
-        self.step = step
+        if self._is_captured and step != self.step:
+            raise capture.unchangeable("weights and participating")
+        self.step: StepOptions = step
+
+    def follow_replays(self, communicators: Sequence[Communicator], watch: Watch | None) -> None:
+        """Prepares for a CUDA graph's capture. Raises InvalidArgument if an option forbids it."""
+        if self._is_captured:
+            return
+        if not self._options.planned:
+            raise capture.refusal("without planned=True")
+        if self._tamper is not None:
+            raise capture.needs_host("tamper")
+        if len(communicators) > 1 or watch is None:
+            raise capture.refusal("of parameters that are sharded over several process groups")
+        watch._follow_replays()
+        self.watched.follow(self.tally)
+        self.tally.follow_replays(communicators[0]._open())
+        self._is_captured = True
 
     def ballot(self) -> _C.Ballot:
         """Returns this rank's ballot for the next selection."""
@@ -102,6 +136,7 @@ class Selections:
             except Exception as error:  # the other ranks still wait for this gradient
                 self.fail_later(error)
         self.watched.reads_late = gradient.is_cuda
+        self._device = gradient.device
 
     def select(
         self, name: str, start: Callable[[str], Pending], measure: Callable[[str], Pending]
@@ -113,29 +148,39 @@ class Selections:
         """
         measured = None
         try:
-            if self.watched.reads_late and torch.cuda.is_current_stream_capturing():
-                raise InvalidArgument(
-                    "a CUDA graph cannot capture the backward pass of a robustified model, because "
-                    "its replays would not be watched: use the backend with planned=True"
-                )
+            captures = capture.is_capturing(self._device)
+            if captures:
+                self.before_capture()
             pending = start(self.rule)
             pending.wait()
             if (rule := self.watched.measuring()) is not None:
                 measured = measure(rule)
                 measured.wait()
+            self.tally.add(pending._core, name, self.begins_step)  # It reads earlier reports.
         except TransportError as error:
             self.error = error
             raise  # at once: FSDP's next all-gather might wait for a lost rank
         except Error as error:
             self.fail_later(error)
             return False
-        self._pending[name] = pending._core
-        self.tally.add(pending._core)
+        self.begins_step = False
+        if captures:
+            self._captured.append((name, pending._core))
+        else:
+            self._pending[name] = pending._core
         self.watched.add(name, pending._core, None if measured is None else measured._core)
         return True
 
     def reports(self) -> dict[str, report.Report]:
-        return {name: report.read(pending.report()) for name, pending in self._pending.items()}
+        last = {name: pending.report() for name, pending in self._pending.items()}
+        if self._captured:
+            self.tally.last()  # It waits for the replays.
+        for name, pending in self._captured:
+            with suppress(InvalidArgument):  # Its graph has not been replayed yet.
+                replayed = pending.report()
+                if name not in last or replayed.step > last[name].step:
+                    last[name] = replayed
+        return {name: report.read(each) for name, each in last.items()}
 
     def fail_later(self, error: Exception) -> None:
         """Defers `error` to the end of the backward pass. Only the first error is raised.

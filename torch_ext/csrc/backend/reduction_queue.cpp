@@ -14,6 +14,7 @@
 #include <utility>
 
 #include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/common/completion_stream.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/refusal.hpp"
 
@@ -49,7 +50,7 @@ bool ReductionWork::uses(const at::Tensor& tensor) const {
 }
 
 void ReductionWork::wait_until_enqueued() {
-  if (!results_.front().is_cuda()) return;
+  if (results_.front().is_cpu()) return;
   std::unique_lock lock(mutex_);
   cv_.wait(lock, [&] { return completed_; });
 }
@@ -75,18 +76,12 @@ struct IsOver {};
 /// How long a group that is being destroyed waits for the ranks of its first reduction.
 constexpr std::chrono::seconds kTimeToMeet{3};
 
-/// A CUDA future synchronizes with the stream that completes it, which must not be the caller's.
-std::optional<c10::Stream> stream_for(at::Device device) {
-  if (device.is_cpu()) return std::nullopt;
-  return c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device);
-}
-
 }  // namespace
 
 ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
                                int global_rank, CommunicatorOptions options, at::Device device)
     : device_(device),
-      stream_(stream_for(device)),
+      stream_(completion_stream(device)),
       options_(std::move(options)),
       meeting_options_{.store = store,
                        .rank = rank,

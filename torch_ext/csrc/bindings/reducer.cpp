@@ -24,8 +24,8 @@
 namespace byzccl::torch {
 namespace {
 
-/// FSDP selects once for each module, and its host must be able to run many modules ahead.
-constexpr std::int64_t kUnreadSelections = 64;
+/// FSDP adds reports from the start of a backward pass, when the step before may still be running.
+constexpr std::int64_t kUnreadPasses = WatchSchedule::kUnreadSteps + 1;
 
 /// Gives the storage of `buffer`, and so all its views, the memory of `target` with the old values.
 /// No other stream may be using it.
@@ -128,6 +128,7 @@ void bind_reducer(py::module_& m) {
   py::class_<StepReport, std::shared_ptr<StepReport>>(m, "StepReport")
       .def_readonly("step", &StepReport::step)
       .def_readonly("report", &StepReport::report)
+      .def_readonly("begins_step", &StepReport::begins_step)
       .def_readonly("own", &StepReport::own)
       .def_readonly("deviating_parameter", &StepReport::deviating_parameter);
 
@@ -185,19 +186,24 @@ void bind_reducer(py::module_& m) {
 
   py::class_<StepStatistics, Holder<StepStatistics>>(m, "StepStatistics")
       .def(py::init([](int ranks) {
-             return Holder<StepStatistics>(new StepStatistics(ranks, kUnreadSelections));
+             return Holder<StepStatistics>(new StepStatistics(ranks, kUnreadPasses));
            }),
            py::arg("ranks"))
       .def(
           "add",
-          [](StepStatistics& statistics, Pending pending) {
-            statistics.add_unread([pending = std::move(pending)]() mutable {
-              StepReport step;
-              step.report = pending.report();
-              return step;
-            });
+          [](StepStatistics& statistics, Pending pending, const std::string& module,
+             bool begins_step) {
+            const auto describe = [module](Report report) {
+              return StepReport{0, std::move(report), std::nullopt, module};
+            };
+            statistics.add_unread({std::move(pending), describe, begins_step});
           },
-          py::arg("pending"), NoGil())
+          py::arg("pending"), py::arg("module"), py::arg("begins_step"), NoGil())
+      .def("follow_replays", &StepStatistics::follow_replays, py::arg("communicator"), NoGil())
+      .def("late_error",
+           [](const StepStatistics& statistics) { return object_of(statistics.late_error()); })
+      .def("watch", &StepStatistics::watch, py::arg("on"))
+      .def("steps", &StepStatistics::steps, py::arg("first"), py::arg("all"), NoGil())
       .def(
           "last",
           [](StepStatistics& statistics) {

@@ -4,9 +4,12 @@
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/zeros_like.h>
 
+#include <algorithm>
 #include <byzccl/error.hpp>
 #include <cstddef>
 #include <utility>
+
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 
@@ -17,14 +20,34 @@ PreviousOutputs::PreviousOutputs(const NamedTensors& parameters) {
   }
 }
 
+/// Returns the room that holds the outputs of exactly this bucket's parameters, or null.
+const PreviousOutputs::Room* PreviousOutputs::find_room(const c10d::GradBucket& bucket,
+                                                        at::ScalarType type) const {
+  const std::vector<at::Tensor> parameters = bucket.getParameters();
+  const auto room = rooms_.find(name_of(parameters.front()));
+  if (room == rooms_.end() || room->second.flat.scalar_type() != type) return nullptr;
+  const auto holds = [&](const auto& part, const at::Tensor& parameter) {
+    return part.first == name_of(parameter) && part.second.is_same(outputs_.at(part.first));
+  };
+  return std::ranges::equal(room->second.parts, parameters, holds) ? &room->second : nullptr;
+}
+
 PreviousOutputs::Room PreviousOutputs::recall(const c10d::GradBucket& bucket,
-                                              std::optional<at::ScalarType> type) const {
+                                              std::optional<at::ScalarType> type) {
   const at::NoGradGuard no_grad;
   const at::Tensor& buffer = bucket.getBuffer();
+  const bool captures = is_capturing(buffer.device());
+  const std::lock_guard lock(mutex_);
+  if (const Room* const room = find_room(bucket, type.value_or(buffer.scalar_type()))) {
+    is_captured_ = is_captured_ || captures;
+    return *room;
+  }
+  BYZCCL_CHECK(!captures,
+               "a CUDA graph cannot capture the first step with momentum or a previous output, "
+               "or the first after a state was loaded: run one more step before the capture");
   const std::vector<at::Tensor> parameters = bucket.getParameters();
   const std::vector<at::Tensor> gradients = bucket.getGradients();
   Room room{.flat = at::zeros_like(buffer, buffer.options().dtype(type))};
-  const std::lock_guard lock(mutex_);
   for (std::size_t i = 0; i < parameters.size(); ++i) {
     const auto name = names_.find(parameters[i].unsafeGetTensorImpl());
     BYZCCL_CHECK(name != names_.end(), "the hook was not told of a parameter of shape ",
@@ -50,7 +73,11 @@ void PreviousOutputs::keep(const at::Tensor& buffer, const Room& bucket) {
   const at::NoGradGuard no_grad;
   const std::lock_guard lock(mutex_);
   bucket.flat.copy_(buffer);
-  for (const auto& [name, part] : bucket.parts) outputs_.insert_or_assign(name, part);
+  for (const auto& [name, part] : bucket.parts) {
+    outputs_.insert_or_assign(name, part);
+    rooms_.erase(name);
+  }
+  rooms_.emplace(bucket.parts.front().first, Room{bucket.flat, bucket.parts, true});
 }
 
 NamedTensors PreviousOutputs::state() const {
@@ -72,7 +99,19 @@ void PreviousOutputs::load(const NamedTensors& state) {
   std::map<std::string, at::Tensor> outputs;
   for (const auto& [name, output] : state) outputs.emplace(name, output.clone());
   const std::lock_guard lock(mutex_);
-  outputs_ = std::move(outputs);
+  if (!is_captured_) {
+    outputs_ = std::move(outputs);
+    rooms_.clear();
+    return;
+  }
+  const at::NoGradGuard no_grad;
+  for (const auto& [name, part] : outputs_) {
+    if (const auto loaded = outputs.find(name); loaded != outputs.end()) {
+      part.copy_(loaded->second);
+    } else {
+      part.zero_();
+    }
+  }
 }
 
 }  // namespace byzccl::torch

@@ -32,10 +32,10 @@ class PreviousOutputs {
 
   explicit PreviousOutputs(const NamedTensors& parameters);
 
-  /// Returns the bucket's previous output in dtype `type`, by default that of the bucket.
-  /// @throws InvalidArgument if a parameter has no name
-  Room recall(const c10d::GradBucket& bucket,
-              std::optional<at::ScalarType> type = std::nullopt) const;
+  /// Returns the bucket's previous output in dtype `type`, by default that of the bucket. While
+  /// the bucket stays the same, so does the memory, which lets the replays of a graph advance it.
+  /// @throws InvalidArgument if a parameter has no name, or if a capture would need new memory
+  Room recall(const c10d::GradBucket& bucket, std::optional<at::ScalarType> type = std::nullopt);
   /// Replaces the bucket's previous output with `buffer`, which has the bucket's layout.
   void keep(const at::Tensor& buffer, const Room& bucket);
   /// Returns an empty string for a parameter that was not passed to the constructor.
@@ -45,16 +45,21 @@ class PreviousOutputs {
   NamedTensors state() const;
   /// @throws InvalidArgument if a name or shape does not match the model
   void check(const NamedTensors& state) const;
-  /// `state` must have passed check().
+  /// `state` must have passed check(). After a capture it is copied into the memory that the graph
+  /// uses, and a parameter that it lacks gets zeros.
   void load(const NamedTensors& state);
 
  private:
+  const Room* find_room(const c10d::GradBucket& bucket, at::ScalarType type) const;
+
   // The keys are only compared. The Reducer keeps its parameters alive while it calls the hook.
   std::unordered_map<const at::TensorImpl*, std::string> names_;
   std::map<std::string, std::vector<std::int64_t>> shapes_;
 
   mutable std::mutex mutex_;
   std::map<std::string, at::Tensor> outputs_;
+  std::map<std::string, Room> rooms_;  // Each is stored under the name of its first parameter.
+  bool is_captured_ = false;
 };
 
 }  // namespace byzccl::torch

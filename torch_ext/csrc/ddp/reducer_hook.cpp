@@ -2,10 +2,12 @@
 // ReducerHook and its helpers: the settings of a step (StepChoices) and worker momentum. The part
 // that the Reducer calls runs in the backward pass, so it must not throw, run Python other than
 // the `tamper` callback, or block unless it keeps the launch order or makes a plan. The hook's own
-// thread waits for the reductions.
+// thread waits for the reductions. Planned steps on a device need no such wait: they end on the
+// calling thread, which then reads the report of the step before.
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
+#include <c10/core/StreamGuard.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -13,6 +15,7 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/vote.hpp>
 #include <mutex>
+#include <string>
 #include <tuple>
 #include <utility>
 #include <vector>
@@ -22,6 +25,7 @@
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/common/completion_stream.hpp"
 #include "torch_ext/csrc/common/in_order.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
@@ -52,15 +56,26 @@ class StepChoices {
     if (survives_) check_surviving_rule(rule);
     if (options_.algorithm == Algorithm::kSketched) check_ranks(rule, ranks_, options_);
     const std::lock_guard lock(mutex_);
+    if (rule != rule_) check_changeable("the rule");
     rule_ = std::move(rule);
   }
   void use_vote(Vote vote) {
     const std::lock_guard lock(mutex_);
+    if (vote.weight != ballot_.vote.weight) check_changeable("weights");
+    if (vote.participates != ballot_.vote.participates) check_changeable("participating");
     ballot_.vote = vote;
   }
   void ignore(std::vector<int> ranks) {
     const std::lock_guard lock(mutex_);
+    if (ranks != ballot_.ignored) check_changeable("the ignored ranks");
     ballot_.ignored = std::move(ranks);
+  }
+
+  void mark_captured() { is_captured_ = true; }
+  void check_changeable(const char* option) const {
+    BYZCCL_CHECK(
+        !is_captured_, option,
+        " cannot change once a CUDA graph has captured a step, because replays would not follow");
   }
 
   /// Returns the settings for a step that begins now.
@@ -76,6 +91,7 @@ class StepChoices {
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;
+  std::atomic<bool> is_captured_ = false;
 };
 
 /// Keeps the momentum of each parameter's gradient; advance_momentum() has the formula.
@@ -132,14 +148,16 @@ class ReducerHook::Impl {
         choices_(std::move(options.rule), options.weight_cap, options.enforce, *open()),
         survival_(open()->survival()),
         device_(open()->device()),
+        stream_(completion_stream(device_)),
+        is_planned_(is_gpu(device_) && open()->options().planned),
         parts_(open()->options().parts),
         voter_(open()->rank() / open()->options().ranks_per_voter / parts_),
-        reads_late_(device_.is_cuda() && !survival_),
+        reads_late_(is_gpu(device_) && !survival_),
         watching_(tamper_ || options.momentum != 0),
         statistics_(open()->size() / open()->options().ranks_per_voter / parts_,
                     WatchSchedule::kUnreadSteps),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
-                [this] { return own_stream(device_); }) {}
+                [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); }) {}
 
   c10::intrusive_ptr<Future> run(c10d::GradBucket& bucket) {
     auto done = c10::make_intrusive<Future>(c10::TensorType::get(), device_.is_cpu()
@@ -163,7 +181,7 @@ class ReducerHook::Impl {
 
   std::exception_ptr error() const {
     const std::lock_guard lock(mutex_);
-    return error_;
+    return error_ ? error_ : statistics_.late_error();
   }
 
   /// Returns ask(statistics). If a step's report cannot be read, that step has failed after the
@@ -194,12 +212,18 @@ class ReducerHook::Impl {
     return communicator;
   }
 
-  void refuse_capture() const {
-    if (!is_capturing(device_)) return;
-    const char* const reason =
-        "a CUDA graph cannot capture the backward pass of a robustified model, because its replays "
-        "would not be watched: use the backend with planned=True";
-    open()->refuse(reason);
+  /// Returns whether a CUDA graph captures the step. @throws InvalidArgument if it cannot
+  bool check_capture() {
+    if (!is_capturing(device_)) return false;
+    const char* const obstacle = !is_planned_ ? "without the option planned"
+                                 : tamper_    ? "with tamper, which runs on the host"
+                                 : watching_.ever_measures()
+                                     ? "with measure_every, whose steps the host chooses"
+                                     : nullptr;
+    if (obstacle == nullptr) return true;
+    const std::string reason = concat("a CUDA graph cannot capture a backward pass ", obstacle);
+    // Planned ranks do not wait for each other in a capture.
+    if (!is_planned_) open()->refuse(reason);
     throw InvalidArgument(reason);
   }
 
@@ -210,15 +234,18 @@ class ReducerHook::Impl {
     }
     std::tie(step_.rule, step_.ballot) = choices_.now();
     step_.keeps_output = row_of(step_.rule.kind).needs_previous;
-    step_.watched = watching_.begin(begun_++, reads_late_ && !step_.keeps_output);
+    step_.watched = watching_.begin(begun_++, reads_late_);
     // The fault may lie in another rank's part, so this rank cannot name the parameter.
     if (parts_ > 1) step_.watched.own.reset();
     step_.participates = step_.ballot.vote.counts();
     try {
-      refuse_capture();
+      step_.is_captured = check_capture();
+      // The next replay would overwrite the parameters' norms before the host has read them.
+      if (step_.is_captured) step_.watched.own.reset();
       step_.exchange = open()->begin(step_.rule, step_.ballot);
     } catch (const std::exception&) {
       step_.failure = std::current_exception();
+      if (is_planned_) step_.watched = {};  // A refused capture must not measure either.
     }
     if (!may_skip_) return;
     // The Reducer skips wholly unused buckets, so the backward pass may end before the hook has
@@ -256,7 +283,7 @@ class ReducerHook::Impl {
     }
   }
 
-  /// Passes the current step to the hook's thread. Does nothing if no bucket is pending.
+  /// Ends the current step's exchange. Does nothing if no bucket is pending.
   void finish() {
     if (step_.buckets.empty()) return;
     ReducerStep step = std::exchange(step_, {});
@@ -272,10 +299,13 @@ class ReducerHook::Impl {
       if (!step.failure) step.failure = std::current_exception();
     }
     if (step.tampered && !throw_after_backward(step.tampered)) step.failure = step.tampered;
-    thread_.push(std::move(step));
+    if (!is_planned_) return thread_.push(std::move(step));
+    // A failed future joins no stream, and a capture cannot end before all are joined.
+    const c10::OptionalStreamGuard guard(step.failure ? std::nullopt : stream_);
+    complete(std::move(step));
   }
 
-  /// Runs on the hook's thread. The error and the report are recorded before any bucket completes.
+  /// The error and the report are recorded before any bucket completes.
   void complete(ReducerStep step) {
     try {
       if (step.pending) settle(step);
@@ -292,7 +322,7 @@ class ReducerHook::Impl {
   }
 
   /// Waits for the reduction and records its report. It blocks on the device only if the step must
-  /// survive lost ranks, or if the rule keeps its output, which depends on the report.
+  /// survive lost ranks.
   void settle(ReducerStep& step) {
     std::optional<StepReport> step_report;
     if (survival_) {
@@ -306,12 +336,20 @@ class ReducerHook::Impl {
       step.wait();
       step.decompress();
     }
+    if (step.is_captured) {
+      if (step.failure) return;
+      choices_.mark_captured();
+      statistics_.follow_replays(*open());
+    }
     if (!step_report) {
-      auto read = [this, pending = *step.pending, watched = std::move(step.watched)]() mutable {
-        return watched.read(pending.report(), voter_, outputs_);
+      auto describe = [this, watched = std::move(step.watched)](Report report) mutable {
+        return watched.read(std::move(report), voter_, outputs_);
       };
-      if (reads_late_ && !step.keeps_output) return statistics_.add_unread(std::move(read));
-      step_report = read();
+      if (reads_late_ || step.is_captured) {
+        step.keep_outputs_unless_nan(outputs_);
+        return statistics_.add_unread({*step.pending, std::move(describe)});
+      }
+      step_report = describe(step.pending->report());
     }
     // Keep the outputs even if `tamper` threw on this rank, because all other ranks keep theirs.
     if (!step_report->report.failed) step.keep_outputs(outputs_);
@@ -330,6 +368,8 @@ class ReducerHook::Impl {
   StepChoices choices_;
   const std::shared_ptr<recovery::Survival> survival_;  // null: a lost rank fails the step
   const at::Device device_;
+  const std::optional<c10::Stream> stream_;
+  const bool is_planned_;
   const int parts_;
   const int voter_;  // this rank's row in a report
   std::atomic<bool> reads_late_;
@@ -375,6 +415,7 @@ std::vector<std::shared_ptr<StepReport>> ReducerHook::steps(std::int64_t first, 
 
 void ReducerHook::measure(std::int64_t every, Rule rule) {
   BYZCCL_CHECK(every >= 0, "every must not be negative, got ", every);
+  if (every > 0) impl_->choices().check_changeable("measure_every");
   impl_->watching().measure(every, std::move(rule), impl_->begun());
 }
 
@@ -386,9 +427,9 @@ void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
                        const NamedTensors& momentum) {
   impl_->outputs().check(previous_outputs);
   impl_->outputs().check(momentum);
+  impl_->statistics().load(std::move(counts));  // first, because it waits for replays
   impl_->outputs().load(previous_outputs);
   impl_->momentum().load(momentum);
-  impl_->statistics().load(std::move(counts));
 }
 
 void ReducerHook::read_reports_late(bool late) { impl_->read_reports_late(late); }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/ddp/reducer_step.hpp"
 
-#include <c10/core/StreamGuard.h>
+#include <ATen/ops/where.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
 #include "torch_ext/csrc/common/backward_errors.hpp"
@@ -60,6 +60,16 @@ void ReducerStep::keep_outputs(PreviousOutputs& outputs) const {
   }
 }
 
+void ReducerStep::keep_outputs_unless_nan(PreviousOutputs& outputs) const {
+  const at::NoGradGuard no_grad;
+  for (const PendingBucket& bucket : buckets) {
+    if (!bucket.room) continue;
+    at::Tensor kept = bucket.room->flat;
+    at::where_out(kept, bucket.sent.isnan().all(), kept, bucket.sent);
+    outputs.keep(kept, *bucket.room);
+  }
+}
+
 void ReducerStep::end() {
   for (PendingBucket& bucket : buckets) {
     if (failure) {
@@ -68,12 +78,6 @@ void ReducerStep::end() {
       bucket.done->markCompleted(bucket.buffer);
     }
   }
-}
-
-std::shared_ptr<void> own_stream(at::Device device) {
-  if (device.is_cpu()) return nullptr;
-  const c10::impl::VirtualGuardImpl of_device(device.type());
-  return std::make_shared<c10::StreamGuard>(of_device.getStreamFromGlobalPool(device));
 }
 
 }  // namespace byzccl::torch

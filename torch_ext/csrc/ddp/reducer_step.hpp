@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// One step of a Reducer, and the stream of the thread that completes it.
+// One step of a Reducer.
 
 #pragma once
 
@@ -66,6 +66,7 @@ struct ReducerStep {
   std::int64_t parameters = 0;  ///< the number passed to the hook so far
   bool keeps_output = false;    ///< the rule needs its previous output
   bool participates = true;     ///< the rule sees this rank's gradient
+  bool is_captured = false;     ///< a CUDA graph captures the step
   std::optional<Exchange> exchange;
   std::optional<Pending> pending;
   WatchedStep watched;
@@ -88,13 +89,11 @@ struct ReducerStep {
   void decompress() const;
   /// Stores the outputs for the next step, if the rule needs them.
   void keep_outputs(PreviousOutputs& outputs) const;
+  /// Like keep_outputs(), without the report: the device skips a bucket that is all NaN, as the
+  /// result of a failed step is.
+  void keep_outputs_unless_nan(PreviousOutputs& outputs) const;
   /// Completes the buckets' futures with their buffers, or with the failure.
   void end();
 };
-
-/// Switches the calling thread, which completes steps, to its own stream while the result lives. A
-/// CUDA future synchronizes with that thread's stream, and on the default stream this would delay
-/// the program's remaining work. Returns null for the CPU.
-std::shared_ptr<void> own_stream(at::Device device);
 
 }  // namespace byzccl::torch

@@ -1,13 +1,23 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 
+#include <c10/core/impl/VirtualGuardImpl.h>
+
+#include <algorithm>
+#include <chrono>
 #include <utility>
+
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
 
 /// The limit on steps that are kept for a watcher, in case it never fetches them.
 constexpr std::size_t kMostKept = 128;
+/// The limit on unread reports, in case a step never ends.
+constexpr std::size_t kMostUnreadReports = 1024;
+/// The interval between two polls for finished replays.
+constexpr std::chrono::milliseconds kReplayPause{1};
 
 }  // namespace
 
@@ -32,39 +42,136 @@ void StepStatistics::keep(StepReport step) {
   last_ = std::make_shared<StepReport>(std::move(step));
   if (!watched_) return;
   kept_.push_back(last_);
-  if (kept_.size() > kMostKept) kept_.pop_front();
+  if (kept_.size() <= kMostKept * std::max<std::size_t>(1, replays_.size())) return;
+  kept_.pop_front();
+  if (followed_) has_fallen_behind_ = true;
 }
 
 void StepStatistics::add(StepReport step) {
   read();  // earlier steps come first
+  const std::lock_guard in_order(reading_);
   keep(std::move(step));
   const std::lock_guard lock(mutex_);
   read_by_all_ = counts_.steps;
 }
 
-void StepStatistics::add_unread(Reading reading) {
+void StepStatistics::add_unread(UnreadReduction reduction) {
+  const std::lock_guard in_order(reading_);
   {
     const std::lock_guard lock(mutex_);
-    unread_.push_back(std::move(reading));
+    if (followed_ && is_capturing(*followed_)) return replays_.add(std::move(reduction));
+    unread_.push_back(std::move(reduction));
   }
-  const std::lock_guard in_order(reading_);
-  while (std::cmp_greater(unread(), most_unread_)) keep(next_unread()());
+  while (has_too_many_unread()) read_next();
   const std::lock_guard lock(mutex_);
   // One rank alone may have requested the newest reports.
   read_by_all_ = counts_.steps + std::ssize(unread_) - most_unread_;
 }
 
-StepStatistics::Reading StepStatistics::next_unread() {
+bool StepStatistics::has_too_many_unread() const {
   const std::lock_guard lock(mutex_);
-  if (unread_.empty()) return nullptr;
-  Reading next = std::move(unread_.front());
+  if (unread_.empty()) return false;
+  const auto later_steps =
+      std::count_if(unread_.begin() + 1, unread_.end(),
+                    [](const UnreadReduction& each) { return each.begins_step; });
+  return later_steps >= most_unread_ || unread_.size() > kMostUnreadReports;
+}
+
+bool StepStatistics::is_next_done() const {
+  const std::lock_guard lock(mutex_);
+  return !unread_.empty() && unread_.front().pending.done();
+}
+
+/// Waits for the oldest unread report. Returns false if there is none.
+bool StepStatistics::read_next() {
+  std::unique_lock lock(mutex_);
+  if (unread_.empty()) return false;
+  UnreadReduction next = std::move(unread_.front());
   unread_.pop_front();
-  return next;
+  lock.unlock();
+  StepReport step = next.record_of(next.pending.report());
+  keep_replays_before(step.report.step);
+  keep(std::move(step));
+  return true;
 }
 
 void StepStatistics::read() {
+  wait_for_replays();
   const std::lock_guard reading(reading_);
-  while (const Reading next = next_unread()) keep(next());
+  while (read_next()) {
+  }
+  read_ready();
+}
+
+/// The device runs calls and replays in order, so all that precede a fetched replay are ready too.
+void StepStatistics::read_ready() {
+  fetch_replays();
+  const std::int64_t end = replays_.end();
+  while (is_next_done()) read_next();
+  if (end > 0) keep_replays_before(end);
+}
+
+void StepStatistics::fetch_replays() {
+  try {
+    if (!replays_.fetch()) has_fallen_behind_ = true;
+  } catch (const std::exception&) {
+    note_error();
+  }
+}
+
+void StepStatistics::keep_replays_before(std::int64_t step) {
+  fetch_replays();
+  for (StepReport& replay : replays_.take_before(step)) keep(std::move(replay));
+}
+
+/// Nothing tells the host on which streams graphs were launched, so this waits for the device.
+void StepStatistics::wait_for_replays() {
+  std::unique_lock lock(mutex_);
+  if (!followed_ || followed_->is_cpu() || late_error_) return;
+  const at::Device device = *followed_;
+  lock.unlock();
+  try {
+    if (!is_capturing(device))
+      c10::impl::VirtualGuardImpl(device.type()).synchronizeDevice(device.index());
+  } catch (const std::exception&) {
+    note_error();
+  }
+}
+
+void StepStatistics::follow_replays(const Communicator& communicator) {
+  const std::lock_guard lock(mutex_);
+  if (std::exchange(followed_, communicator.device())) return;
+  thread_ = std::jthread([this, device = communicator.device(),
+                          warn = communicator.options().warn](const std::stop_token& stop) mutable {
+    while (!stop.stop_requested() && !late_error()) {
+      std::this_thread::sleep_for(kReplayPause);
+      try {
+        // Otherwise CUDA would create a context on the first device for this thread.
+        c10::impl::VirtualGuardImpl(device.type()).setDevice(device);
+        const std::lock_guard reading(reading_);
+        read_ready();
+      } catch (const std::exception&) {
+        note_error();
+      }
+      if (!has_fallen_behind_ || !warn) continue;
+      try {
+        std::exchange(warn, nullptr)(
+            "the host has fallen behind the replays of a CUDA graph, so the counts and "
+            "the watch may miss some steps; the rule has guarded all of them");
+      } catch (const std::exception&) {  // CommunicatorOptions::warn says that these are ignored.
+      }
+    }
+  });
+}
+
+void StepStatistics::note_error() {
+  const std::lock_guard lock(mutex_);
+  if (!late_error_) late_error_ = std::current_exception();
+}
+
+std::exception_ptr StepStatistics::late_error() const {
+  const std::lock_guard lock(mutex_);
+  return late_error_;
 }
 
 StepStatistics::Step StepStatistics::last() {
@@ -91,13 +198,16 @@ std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool
   while (!kept_.empty() && kept_.front()->step < first) kept_.pop_front();
   std::vector<Step> steps;
   for (const Step& step : kept_) {
-    if (all || step->step < read_by_all_) steps.push_back(step);
+    if (all || followed_ || step->step < read_by_all_) steps.push_back(step);
   }
   return steps;
 }
 
 void StepStatistics::load(StepCounts counts) {
+  wait_for_replays();
   const std::lock_guard reading(reading_);
+  fetch_replays();
+  replays_.take_before(replays_.end());
   const std::lock_guard lock(mutex_);
   unread_.clear();
   kept_.clear();

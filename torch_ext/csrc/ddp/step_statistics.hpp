@@ -4,33 +4,42 @@
 
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <deque>
-#include <functional>
+#include <exception>
 #include <memory>
 #include <mutex>
+#include <optional>
+#include <thread>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/ddp/replay_reports.hpp"
 
 namespace byzccl::torch {
 
 /// The class is thread-safe.
 class StepStatistics {
  public:
-  /// Returns a step's report, and may wait for a device. This class fills in the step number.
-  using Reading = std::function<StepReport()>;
   using Step = std::shared_ptr<StepReport>;
 
-  /// @param most_unread  the number of newest reports that add_unread() leaves unread
+  /// @param most_unread  the number of newest steps that add_unread() leaves unread
   StepStatistics(int ranks, std::int64_t most_unread);
 
   void add(StepReport step);
-  /// Adds a report that is read later, on request or when enough newer ones have been added.
+  /// Adds a report that is read later, on request or when enough newer ones have been added. If a
+  /// graph is capturing the current stream after follow_replays(), each replay adds a report.
   /// @throws any error from reading an older report
-  void add_unread(Reading reading);
+  void add_unread(UnreadReduction reduction);
 
-  /// These first read all unread reports, and wait for them.
+  /// Starts a thread that reads reports as soon as they are ready, because replays call nothing on
+  /// the host. All reductions must be those of `communicator`. A second call does nothing.
+  void follow_replays(const Communicator& communicator);
+  /// The first error that was found in a replay or by that thread, or null.
+  std::exception_ptr late_error() const;
+
+  /// These first read all unread reports, and wait for them and for all replays.
   /// @throws any error from reading one
   Step last();
   StepCounts counts();
@@ -45,19 +54,32 @@ class StepStatistics {
   std::size_t unread() const;
 
  private:
-  void keep(StepReport step);
   void read();
-  Reading next_unread();
+  void wait_for_replays();
+  void note_error();
+  bool has_too_many_unread() const;
+  bool is_next_done() const;
+  // These need `reading_`.
+  void keep(StepReport step);
+  bool read_next();
+  void read_ready();
+  void fetch_replays();
+  void keep_replays_before(std::int64_t step);
 
   const std::int64_t most_unread_;
-  std::mutex reading_;  // serializes reading, to keep the step order; lock it before `mutex_`
+  std::mutex reading_;     // serializes reading, to keep the step order; lock it before `mutex_`
+  ReplayReports replays_;  // guarded by `reading_`
+  std::atomic<bool> has_fallen_behind_ = false;
   mutable std::mutex mutex_;
-  std::deque<Reading> unread_;
+  std::deque<UnreadReduction> unread_;
   StepCounts counts_;
   Step last_;
   bool watched_ = false;
   std::deque<Step> kept_;
-  std::int64_t read_by_all_ = 0;  // the number of steps that every rank has read by now
+  std::int64_t read_by_all_ = 0;        // the number of steps that every rank has read by now
+  std::optional<at::Device> followed_;  // set by follow_replays()
+  std::exception_ptr late_error_;
+  std::jthread thread_;  // last, so that it ends before the members that it uses
 };
 
 }  // namespace byzccl::torch

@@ -17,6 +17,8 @@
 #include <limits>
 #include <utility>
 
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
 namespace byzccl::torch {
 namespace {
 
@@ -60,7 +62,7 @@ void OwnGradient::add(const c10d::GradBucket& bucket) {
 std::vector<bool> OwnGradient::find_finite(const Bucket& bucket) {
   std::vector<bool> finite;
   if (bucket.largest.defined()) {
-    const at::Tensor each = at::isfinite(bucket.largest).cpu();
+    const at::Tensor each = at::isfinite(read_finished(bucket.largest));
     for (std::int64_t i = 0; i < each.numel(); ++i) finite.push_back(each[i].item<bool>());
     return finite;
   }
@@ -87,7 +89,7 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
 }
 
 at::Tensor OwnGradient::deviations(const Bucket& bucket) {
-  if (bucket.parts.empty()) return bucket.norms;
+  if (bucket.parts.empty()) return read_finished(bucket.norms);
   if (!bucket.readable && !bucket.norms.defined()) return {};
   // A non-finite aggregate may be another rank's fault, so the local norm is used in that case.
   const at::Tensor aggregate = norms_of(bucket.parts);
@@ -194,6 +196,11 @@ void Watching::measure(std::int64_t every, Rule rule, std::int64_t begun) {
   const std::lock_guard lock(mutex_);
   schedule_ = WatchSchedule(every, begun);
   rule_ = std::move(rule);
+}
+
+bool Watching::ever_measures() {
+  const std::lock_guard lock(mutex_);
+  return schedule_.ever_measures();
 }
 
 WatchedStep Watching::begin(std::int64_t begun, bool late) {

@@ -36,12 +36,12 @@ class OwnGradient {
 
   /// Call this before the bucket is sent.
   void add(const c10d::GradBucket& bucket);
-  /// Locates non-finite values, and waits for the device. Returns nullopt if there are none or they
+  /// Locates non-finite values once the step has ended. Returns nullopt if there are none or they
   /// cannot be found: without `late`, gradients that are views of their bucket are overwritten.
   std::optional<NotFinite> find(const PreviousOutputs& names) const;
   /// Returns the name of the parameter whose gradient is farthest from the aggregate, or an empty
   /// string if that is unknown. If only norms were kept, it compares them with the aggregate's;
-  /// with `late` it takes the largest norm. It waits for the device.
+  /// with `late` it takes the largest norm.
   std::string find_deviating(const PreviousOutputs& names) const;
 
  private:
@@ -96,6 +96,7 @@ class Watching {
   void watch(bool on);
   /// As ReducerHook::measure(). `begun` is the number of steps that have begun.
   void measure(std::int64_t every, Rule rule, std::int64_t begun);
+  bool ever_measures();
 
   /// @param late  whether the step's report is read only after the Reducer has its buckets back
   WatchedStep begin(std::int64_t begun, bool late);

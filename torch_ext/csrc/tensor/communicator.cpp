@@ -125,6 +125,11 @@ Report Pending::report() {
   }
 }
 
+// A planned communicator never continues without a rank, so the ranks need no translation.
+std::vector<Report> Pending::take_replay_reports() {
+  return flight_->pending->take_replay_reports();
+}
+
 namespace {
 
 /// Bumps the version counter, because autograd does not see the library's write to `tensor`.

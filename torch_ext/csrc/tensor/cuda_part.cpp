@@ -50,8 +50,15 @@ const Found& found() {
   return once;
 }
 
+const CudaPart* emulated_part = nullptr;
+
+bool is_emulated(at::Device device) {
+  return emulated_part != nullptr && device.is_privateuseone();
+}
+
 /// @throws CudaError if the CUDA library is unavailable
 const CudaPart& part_for(at::Device device) {
+  if (is_emulated(device)) return *emulated_part;
   const auto& [part, reason, was_built] = found();
   if (part) return *part;
   throw CudaError(concat("the tensor is on ", device.str(), ", and ", reason,
@@ -59,6 +66,10 @@ const CudaPart& part_for(at::Device device) {
 }
 
 }  // namespace
+
+void emulate_cuda(const CudaPart& part) { emulated_part = &part; }
+
+bool is_gpu(at::Device device) { return device.is_cuda() || is_emulated(device); }
 
 at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,
                              const CallerArguments& arguments) {
@@ -80,7 +91,7 @@ std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at
                                           std::chrono::milliseconds timeout,
                                           const CommunicatorOptions& options) {
   try {
-    BYZCCL_CHECK(device.is_cuda(), "cuda_transport needs a CUDA device, got ", device.str());
+    BYZCCL_CHECK(is_gpu(device), "cuda_transport needs a CUDA device, got ", device.str());
     return part_for(device).transport(control, device, timeout, options);
   } catch (...) {
     control->abort();  // notifies the other ranks immediately
@@ -96,6 +107,10 @@ bool is_capturing(at::Device device) {
 
 void record_current_stream(const at::Tensor& tensor) {
   part_for(tensor.device()).record_current_stream(tensor);
+}
+
+at::Tensor read_finished(const at::Tensor& tensor) {
+  return tensor.is_cpu() ? tensor : part_for(tensor.device()).read_finished(tensor);
 }
 
 CudaBuild cuda_build() {

@@ -20,11 +20,16 @@ struct CudaPart {
   CUstream_st* (*current_stream)(at::Device device);
   bool (*is_capturing)(at::Device device);
   void (*record_current_stream)(const at::Tensor& tensor);
+  at::Tensor (*read_finished)(const at::Tensor& tensor);
   std::shared_ptr<Transport> (*transport)(std::shared_ptr<Transport> control, at::Device device,
                                           std::chrono::milliseconds timeout,
                                           const CommunicatorOptions& options);
   CudaBuild (*build)();
 };
+
+/// Makes `part` serve torch's PrivateUse1 devices as if they were CUDA devices, so that tests can
+/// run the extension on an emulator. Call it before any other function; `part` must stay alive.
+void emulate_cuda(const CudaPart& part);
 
 }  // namespace byzccl::torch
 

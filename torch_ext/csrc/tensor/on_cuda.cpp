@@ -126,6 +126,20 @@ void record_current_stream(const at::Tensor& tensor) {
       tensor.storage().data_ptr(), c10::cuda::getCurrentCUDAStream(tensor.device().index()));
 }
 
+/// Any stream of torch's pool may be busy or under capture, so the copy gets a new one.
+at::Tensor read_finished(const at::Tensor& tensor) {
+  const c10::cuda::CUDAStreamCaptureModeGuard relaxed(cudaStreamCaptureModeRelaxed);
+  const c10::cuda::CUDAGuard guard(tensor.device());
+  at::Tensor copy = at::empty(tensor.sizes(), tensor.options().device(at::kCPU));
+  cudaStream_t stream = nullptr;
+  C10_CUDA_CHECK(cudaStreamCreateWithFlags(&stream, cudaStreamNonBlocking));
+  const std::shared_ptr<CUstream_st> owner(stream, cudaStreamDestroy);
+  C10_CUDA_CHECK(cudaMemcpyAsync(copy.mutable_data_ptr(), tensor.const_data_ptr(), tensor.nbytes(),
+                                 cudaMemcpyDeviceToHost, stream));
+  C10_CUDA_CHECK(cudaStreamSynchronize(stream));
+  return copy;
+}
+
 CudaBuild build() {
   const cuda::Build b = cuda::build();
   return {b.compiled_runtime, b.runtime, b.driver, b.architectures, b.compiled_nccl, b.nccl, ""};
@@ -142,6 +156,7 @@ const byzccl::torch::CudaPart byzccl_torch_cuda_part = {
     .current_stream = &byzccl::torch::part::current_stream,
     .is_capturing = &byzccl::torch::part::is_capturing,
     .record_current_stream = &byzccl::torch::part::record_current_stream,
+    .read_finished = &byzccl::torch::part::read_finished,
     .transport = &byzccl::torch::part::transport,
     .build = &byzccl::torch::part::build,
 };

@@ -21,6 +21,9 @@ struct CUstream_st;
 
 namespace byzccl::torch {
 
+/// Whether this is a CUDA device, or one that emulate_cuda() has put in its place.
+bool is_gpu(at::Device device);
+
 /// The aggregate of a stack [n, ...] on a CUDA device, on its current stream; nothing synchronises.
 /// @throws InvalidArgument, CudaError
 at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,
@@ -43,6 +46,10 @@ bool is_capturing(at::Device device);
 /// Ensures that, once the CUDA tensor is freed, its memory is not reused until the work queued on
 /// the device's current stream by then has finished.
 void record_current_stream(const at::Tensor& tensor);
+
+/// Returns a CPU copy of a contiguous tensor that the device has finished writing. It waits for no
+/// other work and does not disturb a capture. A CPU tensor is returned as it is.
+at::Tensor read_finished(const at::Tensor& tensor);
 
 /// This build's versions of CUDA and NCCL, as in byzccl::cuda::Build. A version is 0 if the build
 /// lacks that library or the CUDA part cannot be loaded.
