@@ -185,6 +185,17 @@ foreach(source ${device_sources})
 endforeach()
 target_link_libraries(c_api_test PRIVATE c_api_on_cpu)
 
+# The LibTorch extension as it was built, with the emulator as a device of torch. The two sources are
+# compiled as one, because torch's headers take most of the time.
+if(TARGET byzccl_torch)
+  add_executable(torch_planned_test cuda/torch/planned_test.cpp cuda/torch/emulated_device.cpp)
+  target_link_libraries(torch_planned_test PRIVATE gpu_on_cpu device_support byzccl_torch)
+  target_compile_options(torch_planned_test PRIVATE -O0)
+  byzccl_unity_build(2 torch_planned_test)
+  add_test(NAME torch_planned_test COMMAND torch_planned_test)
+  set_tests_properties(torch_planned_test PROPERTIES TIMEOUT ${test_seconds})
+endif()
+
 # The bad links and liars of the host's tests once more: device_support has ranks with devices for
 # them.
 if(NOT BYZCCL_SANITIZE)

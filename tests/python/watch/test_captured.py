@@ -1,0 +1,129 @@
+# SPDX-License-Identifier: MIT
+"""What Python does when a CUDA graph captures a step, with a CPU step that poses as the capture.
+
+tests/cuda/torch replays graphs through the extension's C++ code.
+"""
+
+import json
+import queue
+import threading
+from unittest.mock import patch
+
+import pytest
+
+import byzccl
+import replicas
+import shards
+from byzccl._training import capture
+from ranks import run
+
+RULE = "guarded_mean(f=1)"
+both = pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
+
+
+def capturing():
+    return patch.object(capture, "is_capturing", return_value=True)
+
+
+def robustified(kind, rule=RULE, **options):
+    model = shards.sharded() if kind is shards else replicas.model(broadcast_buffers=False)
+    return model, byzccl.robustify(model, rule, **{"planned": True, "timeout": 20, **options})
+
+
+def step(kind, model, factor=1.0):
+    model.zero_grad()
+    (model(kind.batch(0, 0)).square().mean() * factor).backward()
+
+
+@both
+def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, tmp_path):
+    log = tmp_path / "run.jsonl"
+
+    def body(rank):
+        model, robust = robustified(kind)
+        named = queue.SimpleQueue()
+        byzccl.watch(
+            robust,
+            log=log,
+            on_exceed="warn",
+            on_suspect=lambda record: named.put((record, threading.current_thread())),
+        )
+        factor = (1, 1.1, 1000)[rank]
+        step(kind, model, factor)
+        with capturing():
+            step(kind, model, factor)
+        with patch.object(robust.watch, "look"):  # Replays do not call it.
+            for _ in range(2):
+                step(kind, model, factor)
+        record, thread = named.get(timeout=20)
+        assert (record.rank, record.suspect_since, thread.name) == (2, 2, "byzccl-watch")
+        robust.watch.close()
+        thread.join(20)
+        assert not thread.is_alive()
+
+    run(3, body)
+    lines = [json.loads(line) for line in log.read_text().splitlines()]
+    assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
+
+
+@both
+def test_a_new_watch_follows_the_steps_after_a_load(kind):
+    def body(rank):
+        model, robust = robustified(kind)
+        state = robust.state_dict()
+        with capturing():
+            for _ in range(3):
+                step(kind, model, 1 + rank / 10)
+        named = queue.SimpleQueue()
+        byzccl.watch(robust, on_exceed="warn", k=1, on_suspect=named.put)
+        robust.load_state_dict(state)
+        with patch.object(robust.watch, "look"):
+            for _ in range(2):
+                step(kind, model, (1, 1000, 1.1)[rank])
+        assert named.get(timeout=20).rank == 1
+
+    run(3, body)
+
+
+@both
+def test_options_that_need_the_host_are_refused_by_name(kind):
+    def refused(option, model):
+        with capturing(), pytest.raises(byzccl.InvalidArgument, match=option):
+            step(kind, model)
+        step(kind, model)
+
+    def body(rank):
+        refused("planned", robustified(kind, planned=False)[0])
+        with byzccl.attack.inject(tamper=lambda gradient: None):
+            refused("tamper", robustified(kind)[0])
+        model, robust = robustified(kind)
+        if kind is replicas:
+            refused("robust_buffers", robustified(kind, robust_buffers=True)[0])
+            robust.check_replicas(every=5)
+            refused("check_replicas", model)
+            robust.check_replicas(every=0)
+        watches = {
+            "policy": {"policy": "ignore"},
+            "on_exceed": {},
+            "measure_every": {"measure_every": 2, "on_exceed": "warn"},
+        }
+        for option, settings in watches.items():
+            byzccl.watch(robust, **settings)
+            refused(option, model)
+
+        byzccl.watch(robust, on_exceed="warn")
+        with capturing():
+            step(kind, model)
+        for option, settings in watches.items():
+            with pytest.raises(byzccl.InvalidArgument, match=option):
+                byzccl.watch(robust, **settings)
+        if kind is replicas:
+            with pytest.raises(byzccl.InvalidArgument, match="check_replicas"):
+                robust.check_replicas(every=5)
+        else:
+            robust.rule = RULE
+            for option, value in {"rule": "median", "weights": 2, "participating": False}.items():
+                with pytest.raises(byzccl.InvalidArgument, match=f"{option}.* cannot change"):
+                    setattr(robust, option, value)
+
+    run(3, body)
