@@ -138,6 +138,7 @@ def python_tests(record: Record, log: Path) -> None:
         "collectives": [str(collectives), f"--deselect={collectives.relative_to(ROOT)}::{of_one}"],
         "ddp": [str(folder / "test_ddp_gpu.py")],
         "fsdp": [str(folder / "test_fsdp_gpu.py")],
+        "graphs": [str(folder / "test_graphs_gpu.py")],
         "lost ranks": [str(folder / "test_survival_gpu.py")],
     }
     for name, tests in runs.items():

@@ -177,6 +177,7 @@ def test_python_goes_from_one_rank_to_many(record, tmp_path, monkeypatch):
         "Python: collectives",
         "Python: ddp",
         "Python: fsdp",
+        "Python: graphs",
         "Python: lost ranks",
     ]
     assert "test_bits_are_those_of_aggregate[1]" in ran[1] and "--deselect" in ran[2]

@@ -67,6 +67,11 @@ class Robust:
     On a CUDA device a reduction can also fail after `backward()` has returned. The gradients then
     become NaN and the next step raises. If the optimizer has applied them, the model's
     `state_dict()` raises Error.
+
+    With `planned`, a CUDA graph can capture a step, except with `tamper`, `robust_buffers`,
+    `check_replicas(every=...)`, byzccl.Replay, or a watch that measures, ignores or raises. After a
+    capture, report(), `excluded` and state_dict() wait for the whole device, and momentum that a
+    loaded state lacks restarts from zero.
     """
 
     def __init__(
