@@ -12,7 +12,7 @@ from byzccl._training import capture
 from byzccl._watch.self_report import SelfReport
 
 
-def _report_of(chosen: _C.Pending, measured: _C.Pending | None) -> _C.Report:
+def report_of(chosen: _C.Pending, measured: _C.Pending | None) -> _C.Report:
     report = chosen.report()
     return report if measured is None else _C.with_distances(report, measured.report())
 
@@ -89,7 +89,7 @@ class WatchedSelections:
 
     def add(self, module: str, chosen: _C.Pending, measured: _C.Pending | None) -> None:
         if self._kept is not None and self._tally is None:
-            read = partial(_report_of, chosen, measured)
+            read = partial(report_of, chosen, measured)
             self._kept.append(Selected(self._step, module, self._voter, read))
 
     # The remaining methods implement byzccl._watch.rank_watch.Source.

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -26,7 +27,7 @@ from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import measures_ranks
 from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.fsdp._watch import Selected
+from byzccl.fsdp._watch import Selected, report_of
 from byzccl.integrations import needs
 from byzccl.integrations._quorum_sums import GatheredSums, SketchedSums, Sums
 from byzccl.machine import Machine
@@ -223,7 +224,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
                     if selections is not None and quorum is not None:
                         reports = explain(selections.schedule.measures(step))
                         selections.uncommitted.append(
-                            Selected(step, "", quorum.voters.own, *reports)
+                            Selected(step, "", quorum.voters.own, partial(report_of, *reports))
                         )
             except Exception as error:
                 self._end(error)
