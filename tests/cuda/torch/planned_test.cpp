@@ -240,6 +240,8 @@ TEST_CASE("replays of a DDP step equal steps on the CPU, also after a failed rul
                               Case{"sharded", {.rule = Rule::parse("centered_clipping(tau=1)")}});
   CAPTURE(drawn.first);
   run_ranks(planned(drawn.first), [&](const Rank& rank) {
+    // As on a GPU, the hook runs on another thread than the one that captures.
+    c10::AutogradState::get_tls_state().set_multithreading_enabled(true);
     Rank on_cpu{rank.number, at::kCPU, rank.store, rank.options};
     on_cpu.options.fused = Fused::kNever;
     const Replica wanted(on_cpu, drawn.second);

@@ -28,7 +28,7 @@ struct MeetingOptions {
   /// The rank that hosts the store, if known in advance. With -1 the ranks learn it from the host
   /// once all have arrived.
   int store_host = -1;
-  std::string machine = "";  ///< a readable description of this rank's machine
+  std::string machine = {};  ///< a readable description of this rank's machine
   /// As in CommunicatorOptions, kRanksOfNode included. Above 1 a rank connects only to the ranks of
   /// its voter and to its counterpart in each other voter.
   int ranks_per_voter = 1;
