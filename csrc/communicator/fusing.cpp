@@ -18,9 +18,13 @@ void Fusing::declare(const collective::Bucket& bucket, Device& device,
                      collective::Header& header) const {
   header.path = fastest(bucket);
   if (header.path == Path::kMessages) return;
-  if (header.operation != Operation::kAllReduce) return;
+  if (header.operation != Operation::kAllReduce || !declares_places()) return;
   header.place =
       device.place_for_peers(bucket.x, static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype));
+}
+
+bool Fusing::declares_places() const {
+  return messenger_.options().algorithm != Algorithm::kSketched;
 }
 
 Path Fusing::fastest(const collective::Bucket& bucket) const {
@@ -65,7 +69,8 @@ std::string Fusing::prepare(collective::FusedReduction& exchange,
   const Path path = fastest(bucket);
   std::vector<std::uint64_t> places;
   places.reserve(headers_.size());
-  for (const collective::Header& header : headers_) places.push_back(header.place);
+  for (const collective::Header& header : headers_)
+    places.push_back(declares_places() ? header.place : 0);
   return exchange.prepare(bucket, path == Path::kMessages ? look_up({}, bucket) : path,
                           std::move(places),
                           [&](std::span<const std::byte> own) { return gather(own); });

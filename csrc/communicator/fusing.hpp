@@ -51,6 +51,8 @@ class Fusing {
   std::string self_test(const collective::Tools& tools);
 
  private:
+  /// Whether Header::place is a place in peer memory, and not the sender's node.
+  bool declares_places() const;
   Path fastest(const collective::Bucket& bucket) const;
   /// The fastest path for a bucket according to `table`.
   Path look_up(const PathTable& table, const collective::Bucket& bucket) const;

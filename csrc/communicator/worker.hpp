@@ -139,7 +139,7 @@ class Worker {
   bool has_open_check_ = false;                     // PlannedDevice::end() is due.
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
-  const std::uint64_t node_;  // the Header::place of a sketched bucket
+  const std::uint64_t node_;  // the Header::place under `sketched`, and otherwise 0
   bool has_warned_ = false;
   InFlights in_flights_;
   const std::shared_ptr<const InFlight> lifetime_ =

@@ -491,15 +491,18 @@ TEST_CASE("on many nodes, sketches and plan numbers reach every rank in the orde
   CommunicatorOptions options = options_of("sketched");
   if (skips(options, 6)) return;
   const std::vector<Bytes> x = vectors_of(1, 6, 100);
-  options.first_step = 1;
+  options.first_step = 2;
   const test::Expected on_host = test::reduce_together(x, kFloat, Rule::parse("mda(f=1)"), options);
   options.first_step = 0;
   const auto body = [&](const Rank& rank) {
     Bytes own(400);
     const auto call = [&] { return rank.reduce(own, "mda(f=1)"); };
+    rank.reduce(own, "median", 1, {.exact = true}).report();
     call().report();
     own = x[rank.number];
-    expect_report(rank.only_launch(call), on_host.report);
+    cuda_on_cpu::Counts counts;
+    expect_report(rank.only_launch(call, &counts), on_host.report);
+    expect(counts.nccl_groups == 3, "the sketches were not gathered by nodes");
     if (rank.number == 3) own.resize(40);
     expect_text(message_of<MismatchError>([&] { call().report(); }), "memory) from rank 3");
   };
