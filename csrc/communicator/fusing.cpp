@@ -24,7 +24,7 @@ void Fusing::declare(const collective::Bucket& bucket, Device& device,
 }
 
 bool Fusing::declares_places() const {
-  return messenger_.options().algorithm != Algorithm::kSketched;
+  return !messenger_.options().planned || messenger_.options().algorithm != Algorithm::kSketched;
 }
 
 Path Fusing::fastest(const collective::Bucket& bucket) const {

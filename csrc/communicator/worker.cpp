@@ -415,9 +415,11 @@ Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint
   header.previous = previous;
   if (collective::has_nonce(header.algorithm, header.integrity)) header.nonce = nonce_;
   collective::write_text(header.kind, device_->kind());
-  header.place = node_;  // Checks take the nodes from the first call, even if that is exact.
+  // Checks take the nodes from the first call, even if that is exact.
+  if (planned_ != nullptr) header.place = node_;
   if (message != MessageKind::kAdd) return mine;
   fusing_.declare(task.bucket, *device_, header);
+  if (header.algorithm == Algorithm::kSketched) header.place = node_;
   request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
                     !mine.refusal && !device_->enqueues() &&
                     is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);

@@ -285,7 +285,7 @@ TEST_CASE("replays of FSDP2's calls are read in order, without a call from the p
     shards.tally.watch(true);
     shards.step();
     const Graph graph(rank.stream(), [&] {
-      shards.tally.follow_replays(*shards.communicator);
+      shards.tally.follow_replays(shards.communicator);
       shards.step();
     });
     // The device holds fewer reports than all these rounds make.

@@ -67,6 +67,33 @@ def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, tmp_path):
 
 
 @both
+def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, tmp_path):
+    log = tmp_path / "run.jsonl"
+
+    def body(rank):
+        model, robust = robustified(kind)
+        seen = []
+
+        def on_suspect(record):
+            seen.extend(suspect.rank for suspect in robust.suspects())
+            raise SystemExit
+
+        watch = byzccl.watch(robust, log=log, on_exceed="warn", k=2, on_suspect=on_suspect)
+        factor = (1, 1.1, 1000)[rank]
+        with capturing():
+            step(kind, model, factor)
+        with patch.object(watch, "_take_in"):
+            for _ in range(3):
+                step(kind, model, factor)
+        assert [suspect.rank for suspect in robust.suspects()] == seen == [2]
+        watch.close()
+
+    run(3, body)
+    lines = [json.loads(line) for line in log.read_text().splitlines()]
+    assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
+
+
+@both
 def test_a_new_watch_follows_the_steps_after_a_load(kind):
     def body(rank):
         model, robust = robustified(kind)

@@ -195,6 +195,7 @@ class Watch:
         self._closed = False
         self._measure_every = 0
         self._follows_replays = False
+        self._is_in_callback = False
         self._lock: AbstractContextManager[object] = nullcontext()
         """It becomes a real lock when a second thread starts to follow replays."""
         self._maker = os.getpid()
@@ -220,11 +221,12 @@ class Watch:
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the records of the current suspects, in rank order.
 
-        On a CUDA device reports are read one step late, so the newest step may be missing. Issues a
-        UserWarning if no outlier can be identified because no distances are measured.
+        On a CUDA device reports are read one step late, so the newest step may be missing. After a
+        capture it waits for all replays, so that the ranks agree. Issues a UserWarning if no
+        outlier can be identified because no distances are measured.
         """
         with self._lock:
-            self._take_in()
+            self._take_in(all=self._follows_replays)
             if self._suspicion.is_blind():
                 warnings.warn(blindness(self._rule), UserWarning, stacklevel=2)
             return tuple(self._record(rank) for rank in self._suspicion.suspects())
@@ -232,7 +234,7 @@ class Watch:
     def ranks(self) -> tuple[RankRecord, ...]:
         """Returns the records of all ranks, whether they are suspects or not."""
         with self._lock:
-            self._take_in()
+            self._take_in(all=self._follows_replays)
             return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
 
     def release(self, rank: int) -> None:
@@ -244,7 +246,7 @@ class Watch:
         if rank not in range(n):
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
         with self._lock:
-            self._take_in()
+            self._take_in(all=self._follows_replays)
             self.source.ignore(sorted(self._ignored - {rank}))
             self._suspicion.forgive(rank)
             self._reported.pop(rank, None)
@@ -299,7 +301,7 @@ class Watch:
             time.sleep(_REPLAY_PAUSE)
             try:
                 self._take_in()
-            except Exception:  # It may come from on_suspect, and no caller is there to get it.
+            except Exception:  # No caller is there to get it.
                 _logger.exception("an error occurred while the watch processed a step")
 
     def _may_become_suspect(self) -> bool:
@@ -332,13 +334,28 @@ class Watch:
 
     def _take_in(self, all: bool = False) -> None:
         with self._lock:
-            if not self._closed:
+            if not self._closed and not self._is_in_callback:
                 self._process_steps(all)
+
+    def _call_back(self, on_suspect: Callable[[RankRecord], object], record: RankRecord) -> None:
+        """Replays arrive in batches, which the callback must neither cut short nor repeat."""
+        if not self._follows_replays:
+            on_suspect(record)
+            return
+        self._is_in_callback = True
+        try:
+            on_suspect(record)
+        except (Exception, SystemExit):
+            _logger.exception("on_suspect has raised, which cannot stop the replays of a graph")
+        finally:
+            self._is_in_callback = False
 
     def _process_steps(self, all: bool) -> None:
         self._count_lasting()  # a signal handler may have interrupted the last call
         steps = self.source.steps(self._suspicion.next_step, all)
         for step, several in groupby(steps, key=lambda reduction: reduction.step):
+            if self._closed:  # on_suspect has closed it.
+                return
             reductions = list(several)
             reports = [reduction.report for reduction in reductions]
             if self._spare_log and self.voters.speaks():
@@ -412,7 +429,7 @@ class Watch:
             if self._log:
                 self._log.write("suspect", step=step, said=said, **asdict(record))
             if self._on_suspect:
-                self._on_suspect(record)
+                self._call_back(self._on_suspect, record)
 
     def _report_equal(self, step: int, ranks: Sequence[int]) -> None:
         """Reports ranks with equal gradients, which usually indicate equal data, not a fault."""

@@ -74,7 +74,8 @@ def watch(
             measured, so no outlier can be identified, and a UserWarning says so. `k` and `m` count
             the measured steps.
         on_suspect: called on every rank with each new suspect. Once a CUDA graph has captured a
-            step, another thread may call it.
+            step, another thread may call it, and its exceptions are only logged. It must then not
+            wait for the device, as `report()` does, while another graph is being captured.
 
     Raises InvalidArgument for invalid types and values, and for "ignore" with a plain mean or with
     `enforce=False`.

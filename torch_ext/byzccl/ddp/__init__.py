@@ -195,11 +195,13 @@ class Robust:
     def error(self) -> BaseException | None:
         """The exception of the last step; None if it succeeded.
 
-        An assigned value lasts until the next step begins.
+        An assigned value lasts until the next step begins, and hides no error after a capture.
         """
         error = self._hook.error()
         if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
             self.communicator.failure = error
+        if error is not None and self.watch._follows_replays:  # Replays do not advance `begun`.
+            return error
         if self._assigned_error is not None and self._assigned_error[0] == self._hook.begun:
             return self._assigned_error[1]
         return error
@@ -307,6 +309,7 @@ class Robust:
         Only the momentum differs between ranks. The keys are complete before the first step, so
         torch.distributed.checkpoint can load into a new job.
         """
+        counts = self._hook.counts()  # It waits for replays, which write the tensors below.
         outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
         if self._rule.needs_previous(self._voters):
             outputs = self._or_zeros(outputs)  # the rule starts from zero
@@ -315,7 +318,7 @@ class Robust:
             own = robust_state.owned_by(self._global_rank, momentum)
             if self._hook.begun == 0:
                 momentum = self._or_zeros(momentum)
-        state = robust_state.State(self._hook.counts(), outputs, momentum)
+        state = robust_state.State(counts, outputs, momentum)
         return robust_state.write(self.rule, state) | own
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:

@@ -339,7 +339,7 @@ class ReducerHook::Impl {
     if (step.is_captured) {
       if (step.failure) return;
       choices_.mark_captured();
-      statistics_.follow_replays(*open());
+      statistics_.follow_replays(open());
     }
     if (!step_report) {
       auto describe = [this, watched = std::move(step.watched)](Report report) mutable {

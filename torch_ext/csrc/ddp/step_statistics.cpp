@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <string_view>
 #include <utility>
 
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -133,18 +134,21 @@ void StepStatistics::wait_for_replays() {
   try {
     if (!is_capturing(device))
       c10::impl::VirtualGuardImpl(device.type()).synchronizeDevice(device.index());
-  } catch (const std::exception&) {
-    note_error();
+  } catch (const std::exception& error) {
+    // Another thread's capture makes the wait fail too, and later replays must still be followed.
+    if (std::string_view(error.what()).find("captur") == std::string_view::npos) note_error();
   }
 }
 
-void StepStatistics::follow_replays(const Communicator& communicator) {
+void StepStatistics::follow_replays(const std::shared_ptr<Communicator>& communicator) {
   const std::lock_guard lock(mutex_);
-  if (std::exchange(followed_, communicator.device())) return;
-  thread_ = std::jthread([this, device = communicator.device(),
-                          warn = communicator.options().warn](const std::stop_token& stop) mutable {
+  if (std::exchange(followed_, communicator->device())) return;
+  thread_ = std::jthread([this, device = communicator->device(), open = std::weak_ptr(communicator),
+                          warn =
+                              communicator->options().warn](const std::stop_token& stop) mutable {
     while (!stop.stop_requested() && !late_error()) {
       std::this_thread::sleep_for(kReplayPause);
+      if (open.expired()) return;  // At exit, communicators are closed before CUDA shuts down.
       try {
         // Otherwise CUDA would create a context on the first device for this thread.
         c10::impl::VirtualGuardImpl(device.type()).setDevice(device);

@@ -34,8 +34,9 @@ class StepStatistics {
   void add_unread(UnreadReduction reduction);
 
   /// Starts a thread that reads reports as soon as they are ready, because replays call nothing on
-  /// the host. All reductions must be those of `communicator`. A second call does nothing.
-  void follow_replays(const Communicator& communicator);
+  /// the host. All reductions must be those of `communicator`, with which the thread ends. A second
+  /// call does nothing.
+  void follow_replays(const std::shared_ptr<Communicator>& communicator);
   /// The first error that was found in a replay or by that thread, or null.
   std::exception_ptr late_error() const;
 
