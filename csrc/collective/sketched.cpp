@@ -216,6 +216,7 @@ class Sketched final : public Reduction {
     const DType dtype = summary_dtype(add.bucket.dtype);
     const auto values_from = [&](int first) {
       std::vector<const void*> x;
+      x.reserve(static_cast<std::size_t>(votes_.ranks) + 1);
       for (int row = 0; row < votes_.ranks + (has_previous(add) ? 1 : 0); ++row) {
         x.push_back(add.summaries.row_of(row) + first * size_of(dtype));
       }
