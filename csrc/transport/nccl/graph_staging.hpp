@@ -48,7 +48,7 @@ class GraphStaging {
 
   const std::shared_ptr<cuda::StreamPair> streams_;
   std::vector<std::shared_ptr<void>> blocks_;  // Earlier graphs still use the outgrown ones.
-  std::size_t capacity_ = 0;                   // of the last block
+  std::size_t capacity_ = 0;                   // The last block has this many bytes.
 };
 
 }  // namespace byzccl::nccl
