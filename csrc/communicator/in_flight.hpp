@@ -128,6 +128,8 @@ class InFlights {
   /// @throws PeerError  if the oldest remaining entry timed out, the transport failed, or a rank
   ///     reported a failure in the store
   void watch(Transport& transport);
+  /// Whether the oldest entry has used up half of its timeout.
+  bool is_stalled() const { return deadline_ && *deadline_ - Clock::now() < timeout_ / 2; }
   /// Only removes the entries that have completed. @throws as InFlight::reached()
   void drop_finished();
   /// Polls until all entries have completed. @throws as watch()
@@ -145,6 +147,7 @@ class InFlights {
   const std::chrono::milliseconds timeout_;
   std::optional<Deadline> deadline_;  // for the oldest entry, once its timeout has started
   collective::FailurePoller poller_;
+  bool has_seen_failure_ = false;
 };
 
 }  // namespace byzccl

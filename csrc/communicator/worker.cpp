@@ -290,6 +290,7 @@ void Worker::watch() noexcept {
   device_->free_unused_buffers();
   try {
     in_flights_.watch(*transport_);
+    messenger_.waits().set_device_stalled(in_flights_.is_stalled());
   } catch (const std::exception&) {
     failure_.fail(std::current_exception(), in_flights_.front().context());
   }

@@ -13,7 +13,9 @@ void FailurePoller::look(Transport& transport) {
   if (somebody_failed(transport)) {
     throw PeerError(PeerError::kAny, true, "another rank has given up");
   }
-  next_ = Clock::now() + pause_;
+  pause();
 }
+
+void FailurePoller::pause() { next_ = Clock::now() + pause_; }
 
 }  // namespace byzccl::collective

@@ -14,6 +14,8 @@ class FailurePoller {
   /// Does nothing if the last poll was less than look_pause() ago.
   /// @throws PeerError if some rank has reported a failure
   void look(Transport& transport);
+  /// Makes look() do nothing for the next look_pause().
+  void pause();
 
  private:
   const Clock::duration pause_;

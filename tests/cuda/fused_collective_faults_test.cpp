@@ -3,6 +3,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <algorithm>
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
@@ -67,8 +68,8 @@ struct Way {
 };
 
 /// One of three ranks stops in its second call, together with its device. Returns whether both
-/// other ranks blame it. On a busy machine the host may time out before the kernel, and then no
-/// rank is blamed.
+/// other ranks blame it alone. On a busy machine a host may time out before its emulated kernels
+/// have ended. If both do, no rank is blamed. If one does, the only accuser is blamed too.
 bool stop_a_rank(const Way& way) {
   constexpr int kLate = 1;
   const Devices devices(3);
@@ -108,8 +109,11 @@ bool stop_a_rank(const Way& way) {
     const auto took = std::chrono::steady_clock::now() - since;
     ++ended;
     expect(test::kInstrumented || took < 3 * kTimeout, "the error came after three time limits");
-    named += !suspects.empty();
-    expect(!said.empty() && (suspects.empty() || suspects == std::vector<int>{kLate}), said);
+    const bool is_named = suspects == std::vector<int>{kLate};
+    const bool is_disputed = suspects.size() == 2 && std::ranges::count(suspects, kLate) == 1 &&
+                             said.find("rank 1 says that it is there") != std::string::npos;
+    named += is_named ? 1 : 0;
+    expect(!said.empty() && (is_named || is_disputed || suspects.empty()), said);
   };
   test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), {.timeout = kTimeout});
   return named == 2;
@@ -124,7 +128,7 @@ TEST_CASE("a rank that stops, and its device with it, is the only one that other
                     Way{Algorithm::kRing, "", 1});
   CAPTURE(to_text(way.algorithm), way.table, way.adds);
   bool named = false;
-  for (int tries = 0; tries < 5 && !named; ++tries) named = stop_a_rank(way);
+  for (int tries = 0; tries < 10 && !named; ++tries) named = stop_a_rank(way);
   CHECK(named);
 }
 

@@ -8,9 +8,11 @@
 #include <string>
 #include <vector>
 
+#include "csrc/faults/faults.hpp"
 #include "support/catch.hpp"
 #include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
+#include "support/simulation.hpp"
 
 namespace byzccl {
 namespace {
@@ -50,6 +52,30 @@ TEST_CASE("an event that an abort has completed does not count as finished work"
   CHECK(finished->reached());
   CHECK_FALSE(aborted->reached());
   CHECK(aborted->in_use());
+}
+
+class UnreachedEvent final : public DeviceEvent {
+ public:
+  bool reached() const override { return false; }
+  void wait() const override {}
+};
+
+TEST_CASE("after another rank's failure, only a stalled device gets time to name a rank") {
+  constexpr std::chrono::milliseconds kTimeout{2000};
+  const bool is_stalled = GENERATE(false, true);
+  const test::Simulation simulation(1);
+  const auto ends = local_transports(2);
+  InFlights in_flights(kTimeout);
+  in_flights.add(std::make_shared<UnreachedEvent>(), nullptr, "a call");
+  in_flights.watch(*ends[0]);
+  pause_for(kTimeout * (is_stalled ? 6 : 4) / 10);
+  REQUIRE(in_flights.is_stalled() == is_stalled);
+  collective::announce(*ends[1], "out of memory");
+  for (int half = 0; is_stalled && half < 2; ++half) {
+    CHECK_NOTHROW(in_flights.watch(*ends[0]));
+    pause_for(collective::look_pause(kTimeout) / 2);
+  }
+  CHECK_THROWS_WITH(in_flights.watch(*ends[0]), "another rank has given up");
 }
 
 }  // namespace

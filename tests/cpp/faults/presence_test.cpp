@@ -169,6 +169,20 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   CHECK(rank.answer().has_value() == !(for_long && is_at_work));
 }
 
+TEST_CASE("while the device is stalled, the answer is left to the worker's report") {
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  const FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  pause_for(kTimeout * 6 / 10);
+  rank.waits.set_device_stalled(true);
+  announce(*rank.ends[2], "out of memory");
+  pause_for(kLooks);
+  CHECK_FALSE(rank.answer().has_value());
+  rank.waits.begin("the next call");
+  pause_for(kLooks);
+  CHECK(rank.answer() == Answer{Presence::kHere});
+}
+
 TEST_CASE("a store that is out of reach is left alone") {
   const test::Simulation simulation(1);
   Rank rank;
