@@ -201,8 +201,8 @@ TEST_CASE("a repeated all_reduce, sum of the backend or step of FSDP2 only launc
   SECTION("FSDP2") {
     run_ranks(planned(path), [&](const Rank& rank) {
       Shards shards(rank);
-      for (int i = 0; i < 3; ++i) shards.step();  // Each unread report has memory of its own.
-      expect_only_launches(rank, [&] { shards.step(); });
+      shards.step();
+      for (int i = 0; i < 3; ++i) expect_only_launches(rank, [&] { shards.step(); });
       expect(shards.tally.unread() == 4, "only the last two steps are unread");
       expect(shards.tally.counts().excluded[2] == 8, "the counts");
       expect(expect_only_launches(rank, [&] { shards.step(); }).waits == 0, "it has synchronized");
@@ -219,9 +219,11 @@ TEST_CASE("a repeated step of DDP only launches, and reads the report of the ste
   run_ranks(planned(drawn.first), [&](const Rank& rank) {
     const Replica replica(rank, {.rule = Rule::parse(drawn.second)});
     const auto step = [&] { replica.step(); };
-    for (int i = 0; i < 3; ++i) step();
+    // The first step has no previous output, so a rule that needs one makes another plan next.
+    const int first_calls = drawn.second == kGuarded ? 1 : 2;
+    for (int i = 0; i < first_calls; ++i) step();
     // Autograd allocates each parameter's gradient, which is half a bucket.
-    expect_only_launches(rank, step, replica.x.nbytes());
+    for (int i = first_calls; i < 4; ++i) expect_only_launches(rank, step, replica.x.nbytes());
     const auto read = replica.hook->steps(0, false);
     expect(read.size() == 3, "the step before has been read");
     if (rank.number == 2 && drawn.second == kGuarded)
