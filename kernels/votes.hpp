@@ -12,6 +12,8 @@
 #include <cstddef>
 #include <span>
 
+#include "kernels/launch.hpp"
+
 namespace byzccl::kernels {
 
 /// Both arrays are in device memory.
@@ -32,6 +34,14 @@ void count_votes(const double* weights, std::span<const int> voters, int members
 /// As scale() in launch.hpp.
 void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,
                   const rules::Decision& decision, cudaStream_t stream);
+
+/// The bytes of scratch that centre_of_voters() needs, 8-byte aligned.
+std::size_t centre_scratch_bytes();
+
+/// Writes centre [columns] for a rule that needs one: Plan::window over the columns of the vectors
+/// that participate, or of all n if those are too few.
+void centre_of_voters(const CountedVotes& votes, const Vectors& vectors, void* scratch,
+                      void* centre, cudaStream_t stream);
 
 /// The bytes of scratch that select_voters() needs in addition to those of select().
 std::size_t voter_scratch_bytes(const Plan& plan);

@@ -7,14 +7,12 @@
 
 namespace byzccl::collective {
 
-bool can_vote_on_device(const Rule& rule, const std::vector<Header>& headers) {
+bool can_vote_on_device(const std::vector<Header>& headers) {
   // A voter whose ranks all abstain declares no weight, although each of them must have given one.
   const auto has_weight = [](const Header& header) {
     return header.weighs != 0 || header.abstains != 0;
   };
-  // The distances to a centre depend on which vectors participate.
-  return std::ranges::all_of(headers, has_weight) &&
-         !plan(rule, static_cast<int>(headers.size())).needs_centre;
+  return std::ranges::all_of(headers, has_weight);
 }
 
 Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot) {

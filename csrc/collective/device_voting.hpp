@@ -18,7 +18,7 @@
 namespace byzccl::collective {
 
 /// Whether the devices can count the votes of an exchange that begins with these headers.
-bool can_vote_on_device(const Rule& rule, const std::vector<Header>& headers);
+bool can_vote_on_device(const std::vector<Header>& headers);
 
 /// After a PeerError the object must live until the transport has been aborted.
 class DeviceVoting {

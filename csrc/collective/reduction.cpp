@@ -84,12 +84,15 @@ Rows Reduction::rows_of(const BucketState& state, Range columns,
 void Reduction::sum_squares(const BucketState& state, Range columns, Squares squares,
                             const rules::Decision& decision, double* sums) {
   std::vector<const void*> x;
-  const Rows rows = rows_of(state, columns, x);
-  if (squares == Squares::kNorms) {
-    tools_.device.norms(plan_, rows, state.grid.tile, sums);
-  } else {
-    tools_.device.pairwise_distances(plan_, decision, rows, state.grid.tile, sums);
+  Rows rows = rows_of(state, columns, x);
+  if (squares == Squares::kNorms) return tools_.device.norms(plan_, rows, state.grid.tile, sums);
+  std::shared_ptr<void> centre;
+  if (plan_.needs_centre && votes_.on_device) {
+    centre = votes_.on_device->device->centre(*votes_.on_device, rows);
+    x.push_back(centre.get());  // It takes the place of a previous output.
+    rows.x = x;
   }
+  tools_.device.pairwise_distances(plan_, decision, rows, state.grid.tile, sums);
 }
 
 void Reduction::decide(const SourceOfSums& sums) {

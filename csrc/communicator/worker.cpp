@@ -514,7 +514,7 @@ Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) 
   Votes votes =
       count_votes(collective::votes_of(headers_), collective::weight_cap_of(headers_.front()));
   const Rule& rule = request.call.rule;
-  if (!voting_ || !collective::can_vote_on_device(rule, headers_)) return votes;
+  if (!voting_ || !collective::can_vote_on_device(headers_)) return votes;
   // Only a first call has this step's headers, and it reports too few voters as other calls do.
   if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
   request.votes_on_device = true;

@@ -116,6 +116,8 @@ class PlannedDevice {
   /// As Device::scale(), among the vectors that participate.
   virtual void scale(const VotesOnDevice& votes, const Plan& plan, double* norms,
                      const rules::Decision& decision) = 0;
+  /// Returns the centre [columns] of the vectors that participate, for Plan::needs_centre.
+  virtual std::shared_ptr<void> centre(const VotesOnDevice& votes, const Rows& vectors) = 0;
   /// As Device::select() and Device::weigh(), among the vectors that participate. If they are too
   /// few for the rule, it fails closed.
   virtual void select(const VotesOnDevice& votes, const Plan& plan,

@@ -387,6 +387,45 @@ TEST_CASE("Votes that the device counts give the bits of the host's decision amo
   }
 }
 
+TEST_CASE("The centre of the voters is the CPU's median of the vectors that participate") {
+  const DType dtype = GENERATE(DType::kFloat16, DType::kBFloat16, DType::kFloat32, DType::kFloat64);
+  // Every `stride`th vector participates. One is too few, and the centre is then that of all.
+  const auto [n, stride] = GENERATE(table<int, int>({{5, 1}, {5, 5}, {7, 2}, {kMaxVectors, 3}}));
+  constexpr std::int64_t kColumns = 37;
+  CAPTURE(to_text(dtype), n, stride);
+  test::SplitMix random(4);
+  const std::vector<Row> rows = test::make_stack(n, kColumns, dtype, [&](int i, std::int64_t) {
+    return i < 4 ? test::awkward_value(random) : random.uniform();
+  });
+  std::vector<double> weights;
+  std::vector<const void*> counted;
+  std::vector<Plan> plans(n + 1);
+  for (int i = 0; i < n; ++i) {
+    weights.push_back(i % stride == 0 ? 1 + i : 0);
+    if (weights.back() > 0 || stride == n) counted.push_back(rows[i].data());
+  }
+  const int count = static_cast<int>(counted.size());
+  plans[1].ranks = 0;
+  plans[count] = byzccl::plan(Rule::parse("aksel"), count);
+
+  const Plan median = byzccl::plan(Rule::parse("median"), count);
+  const test::Side cpu(make_cpu_device(), median, {counted, kColumns, dtype});
+  Row wanted(kColumns, dtype);
+  cpu.device->combine(median, cpu.decision, cpu.rows, wanted.data());
+
+  const cuda::Stream stream;
+  const test::DeviceRows x(rows, stream.get());
+  const auto given = test::upload(weights, stream.get());
+  const auto by_count = test::upload(plans, stream.get());
+  const auto scratch = cuda::allocate(kernels::centre_scratch_bytes(), stream.get());
+  Row got(kColumns, dtype);
+  const test::DeviceRow centre(got, stream.get());
+  kernels::centre_of_voters({static_cast<double*>(given.get()), static_cast<Plan*>(by_count.get())},
+                            {x.x(), kColumns, dtype}, scratch.get(), centre.data(), stream.get());
+  centre.download(got);
+  CHECK(same_values(got, wanted, kColumns));
+}
+
 TEST_CASE("A replay's record is the concatenation of its pieces, and a failed one is not counted") {
   const cuda::Stream stream;
   std::vector<std::int64_t> values(400);

@@ -365,16 +365,17 @@ TEST_CASE("new calls and common mistakes are negotiated between planned ones") {
 
 TEST_CASE("weights change from step to step, and ranks abstain, within one plan") {
   using Case = std::tuple<std::string, std::string, int, Ballot>;
-  const Case drawn = GENERATE(Case{"sketched", "clipped_mean(f=1)", 2, {}},
-                              Case{"sketched", "cge(f=1)", 1, {.weight_cap = 3}},
-                              Case{"sharded", "guarded_mean(f=1)", 2, {}},
-                              Case{"sharded", "arc(f=1)+nnm(f=1)+mda(f=1)", 1, {}},
-                              Case{"sharded", "mda(f=1)", 1, {.ignored = {2}}},
-                              Case{"sketched", "mda(f=1)", 1, {.enforce = false}},
-                              Case{"ring", "multi_krum(f=0)", 1, {}},
-                              Case{"ring", "arc+mean", 1, {}}, Case{"sharded", "aksel(f=1)", 1, {}},
-                              Case{"sharded, by node", "guarded_mean(f=0)", 1, {}},
-                              Case{"sketched, by node", "mean", 2, {}});
+  const Case drawn =
+      GENERATE(Case{"sketched", "clipped_mean(f=1)", 2, {}},
+               Case{"sketched", "cge(f=1)", 1, {.weight_cap = 3}},
+               Case{"sharded", "guarded_mean(f=1)", 2, {}},
+               Case{"sharded", "arc(f=1)+nnm(f=1)+mda(f=1)", 1, {}},
+               Case{"sharded", "mda(f=1)", 1, {.ignored = {2}}},
+               Case{"sketched", "mda(f=1)", 1, {.enforce = false}},
+               Case{"ring", "multi_krum(f=0)", 1, {}}, Case{"ring", "arc+mean", 1, {}},
+               Case{"sharded", "aksel(f=1)", 1, {}}, Case{"ring", "arc+aksel", 2, {.ignored = {2}}},
+               Case{"sharded, by node", "guarded_mean(f=0)", 1, {}},
+               Case{"sketched, by node", "mean", 2, {}});
   const std::string rule = std::get<1>(drawn);
   const int buckets = std::get<2>(drawn);
   CAPTURE(std::get<0>(drawn), rule);
@@ -399,22 +400,20 @@ TEST_CASE("weights change from step to step, and ranks abstain, within one plan"
     on_host.push_back(test::reduce_together(x[step], kFloat, Rule::parse(rule), of_host, buckets,
                                             [&](int rank) { return ballot_of(step, rank); }));
   }
-  const bool has_plan = !rule.starts_with("aksel");
   const auto body = [&](const Rank& rank) {
     for (int step = 0; step < 4; ++step) {
       Bytes& own = x[step][rank.number];
       const auto call = [&] {
         return rank.reduce(own, rule, buckets, ballot_of(step, rank.number));
       };
-      if (step == 3 && has_plan) {
+      if (step == 3) {
         std::optional<Pending> captured;
         const Graph graph(rank.stream, [&] { captured = call(); });
         graph.launch(rank.stream);
         cuda::synchronize(rank.stream);
         expect_report(captured->take_replay_reports().at(0), on_host[step].report);
       } else {
-        expect_report(step > 0 && has_plan ? rank.only_launch(call) : call().report(),
-                      on_host[step].report);
+        expect_report(step > 0 ? rank.only_launch(call) : call().report(), on_host[step].report);
       }
       expect(test::largest_difference(own, on_host[step].out, kFloat) < 1e-4,
              concat("result ", step));

@@ -110,6 +110,13 @@ class CudaPlannedDevice final : public PlannedDevice {
              const rules::Decision& decision) override {
     kernels::scale_voters(votes_of(votes), plan, norms, decision, streams_->compute());
   }
+  std::shared_ptr<void> centre(const VotesOnDevice& votes, const Rows& vectors) override {
+    std::shared_ptr<void> out = streams_->allocate(vectors.columns * size_of(vectors.dtype));
+    const auto scratch = streams_->allocate(kernels::centre_scratch_bytes());
+    kernels::centre_of_voters(votes_of(votes), {vectors.x, vectors.columns, vectors.dtype},
+                              scratch.get(), out.get(), streams_->compute());
+    return out;
+  }
   void select(const VotesOnDevice& votes, const Plan& plan, const rules::Distances& distances,
               const rules::Decision& decision) override {
     const auto scratch =
