@@ -17,6 +17,7 @@
 
 #include "csrc/device/device.hpp"
 #include "csrc/faults/failure_poller.hpp"
+#include "csrc/faults/waits.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl {
@@ -107,7 +108,8 @@ class InFlight {
 /// A queue of InFlight objects in order of completion. Only mark_aborted() is thread-safe.
 class InFlights {
  public:
-  explicit InFlights(std::chrono::milliseconds timeout) : timeout_(timeout), poller_(timeout) {}
+  InFlights(std::chrono::milliseconds timeout, collective::Waits& waits)
+      : timeout_(timeout), poller_(timeout), waits_(waits) {}
 
   /// Appends an entry. The arguments are those of InFlight.
   std::shared_ptr<InFlight> add(std::shared_ptr<const DeviceEvent> end,
@@ -128,8 +130,6 @@ class InFlights {
   /// @throws PeerError  if the oldest remaining entry timed out, the transport failed, or a rank
   ///     reported a failure in the store
   void watch(Transport& transport);
-  /// Whether the oldest entry has used up half of its timeout.
-  bool is_stalled() const { return deadline_ && *deadline_ - Clock::now() < timeout_ / 2; }
   /// Only removes the entries that have completed. @throws as InFlight::reached()
   void drop_finished();
   /// Polls until all entries have completed. @throws as watch()
@@ -147,6 +147,7 @@ class InFlights {
   const std::chrono::milliseconds timeout_;
   std::optional<Deadline> deadline_;  // for the oldest entry, once its timeout has started
   collective::FailurePoller poller_;
+  collective::Waits& waits_;
   bool has_seen_failure_ = false;
 };
 

@@ -75,7 +75,7 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
       planned_(plan_check_.on_device()),
       nonce_(draw_nonce(options)),
       node_(options.algorithm == Algorithm::kSketched ? hash_of_node(transport_->rank()) : 0),
-      in_flights_(options.timeout),
+      in_flights_(options.timeout, messenger_.waits()),
       failure_watch_(*transport_, messenger_.waits(), options_),
       failure_(transport_, messenger_, in_flights_, failure_watch_),
       poller_(options.timeout) {
@@ -290,7 +290,6 @@ void Worker::watch() noexcept {
   device_->free_unused_buffers();
   try {
     in_flights_.watch(*transport_);
-    messenger_.waits().set_device_stalled(in_flights_.is_stalled());
   } catch (const std::exception&) {
     failure_.fail(std::current_exception(), in_flights_.front().context());
   }

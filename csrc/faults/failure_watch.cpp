@@ -107,9 +107,9 @@ void FailureWatch::look(Deadline now) {
   // A worker that hangs in a transport or a device is treated as suspended. On a device, no message
   // shows which rank is late, so only its silence can identify it.
   const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving);
-  // A worker whose device is stalled is about to report which rank its kernel has missed. After an
-  // answer, the others would not wait for that report.
-  const bool will_report = is_late && state.device_is_stalled;
+  // A worker that polls a stalled device is about to report which rank its kernel has missed. After
+  // an answer, the others would not wait for that report.
+  const bool will_report = state.saw_stall > now - pause_;
   if (!is_silent && !hangs && !will_report) respond(state, now);
 }
 

@@ -40,7 +40,8 @@ class Waits {
     /// When the previous call began. Every rank synchronized with this one in that call before it
     /// could start waiting in the current call.
     Deadline begun_before = Deadline::min();
-    bool device_is_stalled = false;  ///< as InFlights::is_stalled()
+    /// When the worker last polled work on the device that had used up half of its timeout.
+    Deadline saw_stall = Deadline::min();
   };
   State state() const {
     const std::lock_guard lock(mutex_);
@@ -63,16 +64,15 @@ class Waits {
     device_wait_ = wait;
   }
 
-  void set_device_stalled(bool is_stalled) {
+  void note_stall() {
     const std::lock_guard lock(mutex_);
-    state_.device_is_stalled = is_stalled;
+    state_.saw_stall = Clock::now();
   }
 
   /// Starts a new call.
   void begin(std::string call) {
     const std::lock_guard lock(mutex_);
     ++state_.calls;
-    state_.device_is_stalled = false;
     state_.call = std::move(call);
     std::fill(seconds_.begin(), seconds_.end(), 0.0);
     state_.begun_before = std::exchange(state_.begun, Clock::now());

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tests what the caller sees when an exchange fails and the device does not release its vectors.
+// Tests exchanges that fail while the device has not finished them.
 
 #include "csrc/communicator/in_flight.hpp"
 
@@ -44,7 +44,8 @@ class CompletedEvent final : public DeviceEvent {
 };
 
 TEST_CASE("an event that an abort has completed does not count as finished work") {
-  InFlights in_flights(std::chrono::seconds(1));
+  collective::Waits waits(1);
+  InFlights in_flights(std::chrono::seconds(1), waits);
   const auto finished = in_flights.add(std::make_shared<CompletedEvent>(), nullptr, "before");
   const auto aborted = in_flights.add(std::make_shared<CompletedEvent>(), nullptr, "after");
   REQUIRE(finished->reached());
@@ -65,17 +66,18 @@ TEST_CASE("after another rank's failure, only a stalled device gets time to name
   const bool is_stalled = GENERATE(false, true);
   const test::Simulation simulation(1);
   const auto ends = local_transports(2);
-  InFlights in_flights(kTimeout);
+  collective::Waits waits(2);
+  InFlights in_flights(kTimeout, waits);
   in_flights.add(std::make_shared<UnreachedEvent>(), nullptr, "a call");
   in_flights.watch(*ends[0]);
   pause_for(kTimeout * (is_stalled ? 6 : 4) / 10);
-  REQUIRE(in_flights.is_stalled() == is_stalled);
   collective::announce(*ends[1], "out of memory");
   for (int half = 0; is_stalled && half < 2; ++half) {
     CHECK_NOTHROW(in_flights.watch(*ends[0]));
     pause_for(collective::look_pause(kTimeout) / 2);
   }
   CHECK_THROWS_WITH(in_flights.watch(*ends[0]), "another rank has given up");
+  CHECK((waits.state().saw_stall == Clock::now()) == is_stalled);
 }
 
 }  // namespace

@@ -169,17 +169,16 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   CHECK(rank.answer().has_value() == !(for_long && is_at_work));
 }
 
-TEST_CASE("while the device is stalled, the answer is left to the worker's report") {
+TEST_CASE("while the worker polls a stalled device, the answer is left to its report") {
   const test::Simulation simulation(1);
-  Rank rank(kTimeout, false);
+  Rank rank;
   const FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
-  pause_for(kTimeout * 6 / 10);
-  rank.waits.set_device_stalled(true);
-  announce(*rank.ends[2], "out of memory");
-  pause_for(kLooks);
+  for (int poll = 0; poll < 100; ++poll) {
+    rank.waits.note_stall();
+    pause_for(kLooks / 100);
+  }
   CHECK_FALSE(rank.answer().has_value());
-  rank.waits.begin("the next call");
-  pause_for(kLooks);
+  pause_for(2 * look_pause(kTimeout));  // A worker that is blocked elsewhere would never report.
   CHECK(rank.answer() == Answer{Presence::kHere});
 }
 
