@@ -510,7 +510,7 @@ TEST_CASE("on many nodes, sketches and plan numbers reach every rank in the orde
 
 TEST_CASE("a rank that calls differently is named on every rank, and all outputs are NaN") {
   const std::string path =
-      GENERATE("sharded", "sketched", "fused sharded", "fused one-shot", "fused ring");
+      GENERATE("sharded", "sketched", "ring", "fused sharded", "fused one-shot", "fused ring");
   const bool has_plan = GENERATE(true, false);
   CAPTURE(path, has_plan);
   run_ranks(options_of(path), [&](const Rank& rank) {
@@ -542,11 +542,16 @@ TEST_CASE("if a rank leaves out a bucket, all buckets of the exchange are NaN") 
 }
 
 TEST_CASE("a rank that does not call is named on every rank, also in the replay of a graph") {
-  const std::string path = GENERATE("sharded", "fused sharded");
-  const bool replays = GENERATE(false, true);
-  CAPTURE(path, replays);
-  CommunicatorOptions options = options_of(path);
+  using Case = std::pair<std::string, bool>;
+  const Case drawn =
+      GENERATE(Case{"sharded", false}, Case{"sharded", true}, Case{"fused sharded", false},
+               Case{"fused sharded", true}, Case{"sketched", false}, Case{"ring", true},
+               Case{"fused ring", false});
+  const bool replays = drawn.second;
+  CAPTURE(drawn.first, replays);
+  CommunicatorOptions options = options_of(drawn.first);
   options.timeout = kShortTimeout;
+  const char* const rule = drawn.first == "sketched" ? "mda(f=1)" : "median";
   std::atomic<int> warnings = 0;
   options.warn = [&](const std::string& text) {
     warnings += text.starts_with("rank 1 is") ? 1 : 0;
@@ -554,17 +559,17 @@ TEST_CASE("a rank that does not call is named on every rank, also in the replay 
   std::latch failed(2);
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(400);
-    Pending pending = rank.reduce(x, "median");
+    Pending pending = rank.reduce(x, rule);
     pending.report();
     std::optional<Graph> graph;
-    if (replays) graph.emplace(rank.stream, [&] { pending = rank.reduce(x, "median"); });
+    if (replays) graph.emplace(rank.stream, [&] { pending = rank.reduce(x, rule); });
     if (rank.number == 1) failed.wait();
     std::optional<TransportError> error;
     try {
       if (replays) {
         graph->launch(rank.stream);
       } else {
-        pending = rank.reduce(x, "median");
+        pending = rank.reduce(x, rule);
       }
       cuda::synchronize(rank.stream);
       pending.report();

@@ -318,6 +318,20 @@ TEST_CASE("a graph captures a sum of the backend") {
   });
 }
 
+TEST_CASE("without a plan, the backend forwards a collective only after it has launched its sums") {
+  run_ranks({.fused = Fused::kNever}, [](const Rank& rank) {
+    const auto backend = backend_of(rank);
+    std::vector x{rank.input(0)};
+    std::vector other{rank.input(1)};
+    const auto sum = backend->allreduce(x, {});
+    // The inner backend throws as soon as a call reaches it.
+    const std::string said = test::message_of<c10::Error>([&] { backend->broadcast(other, {}); });
+    expect(!said.empty() && sum->getFuture()->completed(), "the broadcast has overtaken the sum");
+    sum->wait();
+    cuda::synchronize(rank.stream());
+  });
+}
+
 TEST_CASE("an option that a graph cannot capture is named, and training continues") {
   const std::string option = GENERATE("planned", "tamper", "measure_every", "momentum");
   CAPTURE(option);
