@@ -145,6 +145,7 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
       read_bytes(row(group_.rank), bytes, stream) == expected &&
       std::ranges::equal(read_bytes(decision.distances.get(), expected_distances.size(), stream),
                          expected_distances);
+  // `doctor --selftest` recognizes this text.
   return same ? "" : "the result differs from that of the message path";
 }
 

@@ -94,12 +94,44 @@ def test_the_file_has_the_machine_and_the_time_of_every_path(monkeypatch, tmp_pa
 
 def test_gpus_try_the_fused_paths_unless_they_are_turned_off(monkeypatch):
     def fused():
-        return [str(path) for path in paths.paths(torch.device("cuda", 0)) if path.fused]
+        return [str(path) for path in paths.paths(torch.device("cuda", 0), 2) if path.fused]
 
     monkeypatch.delenv("BYZCCL_FUSED", raising=False)
-    assert fused() == ["sharded, fused", "ring, fused", "sharded, fused, planned"]
+    assert fused() == [
+        "sharded, fused",
+        "ring, fused",
+        "sharded, fused, planned",
+        "ring, fused, planned",
+    ]
     monkeypatch.setenv("BYZCCL_FUSED", "0")
     assert fused() == []
+
+
+def test_fused_kernels_that_have_given_wrong_bits_are_a_fault(monkeypatch):
+    monkeypatch.setattr(paths, "may_fuse", lambda device: True)
+    monkeypatch.setattr(selftest, "WRONG_BITS", "not on CUDA devices")  # A CPU gives this reason.
+    port = free_port()
+
+    def body(rank):
+        start(rank, 2, port)
+        return printed(as_json=True)
+
+    (status, said), (other_status, _) = run(2, body, init=False)
+    assert status == other_status == 1
+    assert "(on cpu, sharded, fused)" in json.loads(said)["findings"][0]["problem"]
+
+
+def test_late_ranks_check_every_path_but_time_none(monkeypatch):
+    monkeypatch.setattr(selftest, "SECONDS", 0)
+    port = free_port()
+
+    def body(rank):
+        start(rank, 2, port)
+        return printed()
+
+    (status, said), other = run(2, body, init=False)
+    assert (status, other) == (0, (0, ""))
+    assert said.count("92 reductions") == 2 and said.count("run out of time") == 4
 
 
 def test_a_file_that_cannot_be_written_does_not_lose_the_findings(tmp_path):
@@ -198,7 +230,8 @@ def test_alone_it_starts_a_few_processes(monkeypatch):
 
     def body(_):
         status, said = printed()
-        assert status == 0 and said.count("92 reductions") == selftest.LOCAL_RANKS == 4
+        assert status == 0 and said.count("108 reductions") == selftest.LOCAL_RANKS == 4
+        assert re.search(r"sharded, voters of 2 +0.001 MB in", said)
 
     run(1, body, init=False)
 

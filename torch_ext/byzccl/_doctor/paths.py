@@ -29,15 +29,24 @@ class Path(NamedTuple):
     fused: bool
     """If true, a call that cannot be fused raises InvalidArgument on all ranks."""
     planned: bool = False
+    ranks_per_voter: int = 1
 
     def __str__(self) -> str:
-        return self.algorithm + ", fused" * self.fused + ", planned" * self.planned
+        voters = f", voters of {self.ranks_per_voter}" * (self.ranks_per_voter > 1)
+        return self.algorithm + ", fused" * self.fused + ", planned" * self.planned + voters
 
     def connect(self, ranks: Ranks, purpose: str, chunk_bytes: int = 0) -> _C.Communicator:
         """Creates a communicator that takes only this path. All ranks must call it."""
         store = PrefixStore(f"{purpose}/{ranks.device.type}/{self}", ranks.store)
         milliseconds = ranks.timeout // timedelta(milliseconds=1)
-        met = _C.meet(store, ranks.rank, ranks.size, milliseconds, ranks.device)
+        met = _C.meet(
+            store,
+            ranks.rank,
+            ranks.size,
+            milliseconds,
+            ranks.device,
+            ranks_per_voter=self.ranks_per_voter,
+        )
         fused = "require" if self.fused else "never"
         options = CommunicatorOptions(
             self.algorithm,
@@ -45,6 +54,7 @@ class Path(NamedTuple):
             chunk_bytes=chunk_bytes,
             fused=fused,
             planned=self.planned,
+            ranks_per_voter=self.ranks_per_voter,
         )
         return _C.Communicator(met, store, options._core(), device=ranks.device)
 
@@ -53,13 +63,15 @@ def may_fuse(device: torch.device) -> bool:
     return device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
 
 
-def paths(device: torch.device) -> list[Path]:
+def paths(device: torch.device, size: int) -> list[Path]:
     """The fused paths come last, so that the others are checked even if a fused kernel hangs."""
     fused = ("sharded", "ring") if may_fuse(device) else ()
-    planned = ("sharded", "sketched") if device.type == "cuda" else ("sketched",)
+    planned = ALGORITHMS if device.type == "cuda" else ("sketched",)
+    in_pairs = ("sharded",) if size > 2 and size % 2 == 0 else ()
     return [
         *(Path(name, False) for name in ALGORITHMS),
+        *(Path(name, False, ranks_per_voter=2) for name in in_pairs),
         *(Path(name, False, planned=True) for name in planned),
         *(Path(name, True) for name in fused),
-        *(Path(name, True, planned=True) for name in fused[:1]),
+        *(Path(name, True, planned=True) for name in fused),
     ]

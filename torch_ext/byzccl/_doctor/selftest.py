@@ -32,6 +32,10 @@ RULES = ("mean", "median", "medoid")  # a sum, a coordinate-wise rule and a dist
 LOCAL_RANKS = 4
 TIMEOUT = timedelta(seconds=30)
 """How long a rank may keep the others waiting."""
+SECONDS = 100
+"""No path is timed after this, so that the command ends within two minutes. All are checked."""
+WRONG_BITS = "the result differs from that of the message path"
+"""Of the reasons that a communicator gives for not fusing, only this one is a fault."""
 REMEDY = (
     "run it again, also without this rank's machine: what is wrong each time is its GPU, memory or "
     "network (docs/guide/troubleshooting.md)"
@@ -118,33 +122,59 @@ class Case(NamedTuple):
     d: int
     dtype: torch.dtype
     scatters: bool = False
+    is_replayed: bool = False
 
     def __str__(self) -> str:
         what = f"{self.rule} of {self.d} {str(self.dtype).removeprefix('torch.')}"
+        what += " in a CUDA graph" * self.is_replayed
         return f"reduce_scatter by {what}" if self.scatters else what
 
 
-def _cases(path: Path, n: int) -> list[Case]:
+def _cases(path: Path, n: int, device: torch.device) -> list[Case]:
+    if path.ranks_per_voter > 1:  # Two voters cannot outvote the outlier, and none can scatter.
+        return [Case(rule, d, dtype) for d, dtype, rule in product(SIZES, DTYPES, RULES[:2])]
     # "sketched" takes no median, and its mean is rounded after each addition.
     rules = ("medoid",) if path.algorithm == "sketched" else RULES
     cases = [Case(rule, d, dtype) for d, dtype, rule in product(SIZES, DTYPES, rules)]
     cases += [Case("medoid", n * SIZES[1], dtype, scatters=True) for dtype in DTYPES]
-    return 2 * cases if path.planned else cases  # Only a repeated call has a plan.
+    if not path.planned:
+        return cases
+    replays = [Case("medoid", d, DTYPES[0], is_replayed=True) for d in SIZES]
+    return 2 * cases + replays * (device.type == "cuda")  # Only a repeated call has a plan.
+
+
+def _replay(communicator: _C.Communicator, x: torch.Tensor, rule: _C.Rule) -> None:
+    """Reduces `x` by capturing the call in a CUDA graph and replaying that."""
+    communicator.all_reduce(x.clone(), rule).wait()  # A refusal must come before the capture.
+    graph = torch.cuda.CUDAGraph()
+    try:
+        with torch.cuda.graph(graph):
+            pending = communicator.all_reduce(x, rule)
+            pending.wait()
+        graph.replay()
+        torch.cuda.synchronize()
+        pending.report()
+    finally:
+        graph.reset()  # A graph must not outlive its communicator.
+
+
+def _complete(pending: _C.Pending) -> None:
+    pending.wait()
+    pending.report()  # raises if the reduction fails on the device
 
 
 def _problem(communicator: _C.Communicator, ranks: Ranks, case: Case, outlier: int) -> str:
     """Runs one reduction, and describes its wrong elements. Returns "" if there are none."""
     x = payload(case.rule, ranks.rank, ranks.size, case.d, outlier).to(ranks.device, case.dtype)
-    right = answer(case.d)
+    out, right, rule = x, answer(case.d), _C.Rule(case.rule)
     if case.scatters:
         right = right.view(ranks.size, -1)[ranks.rank]
         out = x.new_empty(len(right))
-        pending = communicator.reduce_scatter(out, x, _C.Rule(case.rule))
+        _complete(communicator.reduce_scatter(out, x, rule))
+    elif case.is_replayed:
+        _replay(communicator, x, rule)
     else:
-        out = x
-        pending = communicator.all_reduce(x, _C.Rule(case.rule))
-    pending.wait()
-    pending.report()  # raises if the reduction fails on the device
+        _complete(communicator.all_reduce(x, rule))
     wrong = (out.cpu() != right).nonzero().view(-1).tolist()
     if not wrong:
         return ""
@@ -155,11 +185,11 @@ def _problem(communicator: _C.Communicator, ranks: Ranks, case: Case, outlier: i
 def _reductions(ranks: Ranks, path: Path) -> Iterator[str]:
     """Runs the reductions that `path` supports, and yields for each its problem or ""."""
     communicator = path.connect(ranks, "checks", chunk_bytes=4 << 20)
-    for number, case in enumerate(_cases(path, ranks.size)):
+    for number, case in enumerate(_cases(path, ranks.size, ranks.device)):
         try:
             problem = _problem(communicator, ranks, case, number % ranks.size)
-        except InvalidArgument:
-            if path.fused:
+        except InvalidArgument as error:
+            if path.fused and WRONG_BITS not in str(error):
                 continue
             raise
         yield problem and f"{case} on {ranks.device}, {path}: {problem}"
@@ -195,7 +225,7 @@ def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding
     try:
         for device in _devices(store, job):
             devices.append(device)
-            for path in paths(device):
+            for path in paths(device, job.size):
                 doing = f" (on {device}, {path})"
                 for problem in _reductions(Ranks(store, job.rank, job.size, device, TIMEOUT), path):
                     count += 1
@@ -232,7 +262,7 @@ def _leave(store: Store, job: Job) -> None:
 
 
 def _take_part(job: Job) -> tuple[list[Finding], bool]:
-    mine = None
+    mine, deadline = None, time.monotonic() + SECONDS
     try:
         store = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
         devices: list[torch.device] = []
@@ -244,7 +274,7 @@ def _take_part(job: Job) -> tuple[list[Finding], bool]:
             store.set("verdict", "broken" if any(f.broken for f in findings) else "passed")
         store.wait(["verdict"], 2 * TIMEOUT)
         if store.get("verdict") == b"passed":
-            findings += timings(Ranks(store, job.rank, job.size, devices[-1], TIMEOUT))
+            findings += timings(Ranks(store, job.rank, job.size, devices[-1], TIMEOUT), deadline)
         with suppress(Exception):
             _leave(store, job)
         return findings if job.rank == 0 else [], any(finding.broken for finding in findings)

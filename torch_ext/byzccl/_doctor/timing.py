@@ -69,11 +69,14 @@ def _text(seconds: list[float], plain: list[float] | None = None) -> str:
     return ", ".join(parts)
 
 
-def _time_path(ranks: Ranks, path: Path, plain: list[float]) -> str:
+def _time_path(ranks: Ranks, path: Path, plain: list[float], deadline: float) -> str:
     if path.algorithm == "ring" and ranks.size > MOST_IN_RING:
         return f"not timed with more than {MOST_IN_RING} ranks"
+    # The first rank that gets here decides for all.
+    if ranks.store.compare_set(f"late/{path}", "", str(time.monotonic() > deadline)) == b"True":
+        return "not timed, because the self-test has run out of time"
     communicator = path.connect(ranks, "timing")
-    rule = _C.Rule(f"{RULE}(f={1 if ranks.size >= 3 else 0})")
+    rule = _C.Rule(f"{RULE}(f={1 if ranks.size >= 3 * path.ranks_per_voter else 0})")
 
     def reduce(x: torch.Tensor) -> None:
         communicator.all_reduce(x, rule).wait()
@@ -86,8 +89,11 @@ def _time_path(ranks: Ranks, path: Path, plain: list[float]) -> str:
         return f"not available: {error}"
 
 
-def timings(ranks: Ranks) -> list[Finding]:
-    """Returns this rank's times, up to the first failure. All ranks must call it."""
+def timings(ranks: Ranks, deadline: float) -> list[Finding]:
+    """Returns this rank's times, up to the first failure. All ranks must call it.
+
+    No path is begun once time.monotonic() has passed `deadline`.
+    """
     backend, name = ("nccl", "NCCL") if ranks.device.type == "cuda" else ("gloo", "Gloo")
     plain: list[float] = []
 
@@ -97,9 +103,9 @@ def timings(ranks: Ranks) -> list[Finding]:
 
     section = f"time of {RULE} on {ranks.device.type}"
     findings = [tried(section, f"{name}'s sum", time_plain, REMEDY)]
-    for path in paths(ranks.device):
+    for path in paths(ranks.device, ranks.size):
         if not findings[-1].broken:
             findings.append(
-                tried(section, str(path), partial(_time_path, ranks, path, plain), REMEDY)
+                tried(section, str(path), partial(_time_path, ranks, path, plain, deadline), REMEDY)
             )
     return findings
