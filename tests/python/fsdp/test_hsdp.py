@@ -78,6 +78,26 @@ def test_a_replica_is_judged_whole():
         assert results[rank][1] == results[rank % 2][1]
 
 
+def test_in_the_launch_order_of_a_gpu_each_gradient_is_sent_before_fsdp_continues(monkeypatch):
+    monkeypatch.setattr("byzccl.fsdp._hsdp._keeps_launch_order", lambda gradient: True)
+    send, sent = Replicas._send, []
+
+    def counted(replicas):
+        send(replicas)
+        sent.append(replicas._communicator.bytes_sent)
+
+    monkeypatch.setattr(Replicas, "_send", counted)
+
+    def body(rank):
+        model = sharded(mesh=mesh_of(2, 2))
+        byzccl.robustify(model, "mean", timeout=SECONDS)
+        once(model, rank, 0)
+        assert len(sent) > 2 and sent == sorted(set(sent))
+        torch.testing.assert_close(gradients(model), votes(0).mean(0))
+
+    run(4, body)
+
+
 def test_a_bad_rank_makes_its_replica_bad():
     def body(rank):
         model = sharded(mesh=mesh_of(3, 2))

@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
-from byzccl._distributed import launch_order
 from byzccl._training.backward_pass import at_end_of_backward, is_in_backward
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
@@ -98,14 +97,16 @@ def _why_not_wait(group: ParameterGroup) -> str:
         return "FSDP reduces it outside of the backward pass"
     if group.is_offloaded:
         return "FSDP offloads its gradients at once"
-    if group.device.type == "cuda" and (settings := launch_order.serial()):
-        # FSDP's all-gathers would overlap the exchange, in a different order on each rank.
-        return f"{settings[0]} forbids overlapping collectives"
     if any(p._post_accumulate_grad_hooks for p in group.parameters):
         return "a post-accumulate-grad hook reads its gradients at once"
     if len({p.dtype for p in group.parameters if p.requires_grad}) > 1:
         return "its trainable parameters differ in dtype"
     return ""
+
+
+def _keeps_launch_order(gradient: torch.Tensor) -> bool:
+    """FSDP's collectives overlap the exchange, and NCCL needs one launch order on all ranks."""
+    return gradient.is_cuda
 
 
 class Replicas:
@@ -171,7 +172,10 @@ class Replicas:
             self._exchange = self._communicator._begin(selections.rule, selections.ballot())
         gradient = self._reduced[-1].complete()
         self._copy(gradient)
-        self._exchange.add(gradient)
+        if _keeps_launch_order(gradient):
+            self._exchange._core.add_in_call_order(gradient)
+        else:
+            self._exchange.add(gradient)
 
     def _copy(self, gradient: torch.Tensor) -> None:
         if self._selections.watched.measuring() is not None:

@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <array>
 #include <byzccl/byzccl.hpp>
+#include <byzccl/in_call_order.hpp>
 #include <cstddef>
 #include <optional>
 #include <string>
@@ -146,6 +147,13 @@ void bind_communicator(py::module_& m) {
 
   py::class_<Exchange, Holder<Exchange>>(m, "Exchange")
       .def("add", &Exchange::add, py::arg("tensor"), py::arg("previous") = std::nullopt, NoGil())
+      .def(
+          "add_in_call_order",
+          [](Exchange& exchange, const at::Tensor& tensor) {
+            const byzccl::InCallOrder order;
+            exchange.add(tensor);
+          },
+          py::arg("tensor"), NoGil())
       .def("refuse", &Exchange::refuse, py::arg("mistake"), NoGil())
       .def("finish", &Exchange::finish, NoGil());
 
