@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Each kernel but that of the centre is one block, with a thread for each vector.
+// Each kernel is one block, with a thread for each vector.
 
 #include "kernels/votes.hpp"
 
@@ -8,37 +8,13 @@
 #include <byzccl/rules/weigh.hpp>
 #include <cfloat>
 
-#include "kernels/combine/combine_columns.cuh"
 #include "kernels/device/block_team.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/participants.cuh"
 #include "kernels/device/shared_memory.cuh"
 
 namespace byzccl::kernels {
 namespace {
-
-/// The vectors that participate, in ascending order.
-struct Participants {
-  double weight[kMaxVectors];
-  int vector[kMaxVectors];
-  int count;
-  int place[kMaxVectors];  ///< the index of each vector among these; -1 if it is not one of them
-};
-
-/// Lists them in shared memory. The whole block must call it.
-__device__ const Participants& list_participants(const double* weights, int n) {
-  auto& list = shared_memory<Participants>();
-  BlockTeam{}.for_each(n, [&](int i) {
-    int before = 0;
-    for (int j = 0; j < i; ++j) before += weights[j] > 0;
-    const bool participates = weights[i] > 0;
-    list.place[i] = participates ? before : -1;
-    if (i == n - 1) list.count = before + participates;
-    if (!participates) return;
-    list.weight[before] = weights[i];
-    list.vector[before] = i;
-  });
-  return list;
-}
 
 /// Sets values[i] to values[from] on the thread i < n, or to 0 if `from` is negative. The whole
 /// block must call it.
@@ -95,37 +71,6 @@ __global__ void __launch_bounds__(kMaxVectors)
   });
   plan.longest = votes.plans[list.count].longest;
   rules::scale_rows(BlockTeam{}, plan, norms, decision);
-}
-
-/// The arguments of combine_block(), which only the device can write.
-struct CentreJob {
-  RowTable<kMaxRows> rows;
-  ColumnJob job;
-  rules::Outcome unread;
-};
-
-__global__ void __launch_bounds__(kMaxVectors)
-    list_centre_kernel(CountedVotes votes, const __grid_constant__ RowTable<kMaxRows> vectors,
-                       int n, std::int64_t columns, CentreJob* listed) {
-  const Participants& list = list_participants(votes.weights, n);
-  const int count = votes.plans[list.count].ranks == 0 ? n : list.count;
-  const int k = static_cast<int>(threadIdx.x);
-  if (k < count) listed->rows.x[k] = vectors.x[count == n ? k : list.vector[k]];
-  if (k != 0) return;
-  listed->job = {
-      .window = votes.plans[count].window, .columns = columns, .outcome = &listed->unread};
-  listed->unread = {};
-}
-
-/// The host does not know the number of rows, so they are sorted in shared memory.
-template <class T, class W>
-__global__ void __launch_bounds__(ColumnBlock<W, 0>::kThreads)
-    centre_kernel(const CentreJob* listed, T* centre) {
-  const ColumnJob job = listed->job;
-  combine_block<T, W, 0, ColumnUse::kWindow>(
-      listed->rows, job, [&](const auto& result, std::int64_t column, std::int64_t count) {
-        kernels::store(result, centre + column, count);
-      });
 }
 
 /// Writes the plan, the distances and the scales of the participating vectors alone.
@@ -188,26 +133,6 @@ void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,
                   const rules::Decision& decision, cudaStream_t stream) {
   launch("scale_voters", scale_voters_kernel, block_for(plan.n), stream, votes, plan, norms,
          decision);
-}
-
-std::size_t centre_scratch_bytes() { return sizeof(CentreJob); }
-
-void centre_of_voters(const CountedVotes& votes, const Vectors& vectors, void* scratch,
-                      void* centre, cudaStream_t stream) {
-  if (vectors.columns == 0) return;
-  const int n = static_cast<int>(vectors.x.size());
-  auto* const listed = static_cast<CentreJob*>(scratch);
-  launch("list_centre", list_centre_kernel, block_for(n), stream, votes,
-         row_table<kMaxRows>(vectors.x), n, vectors.columns, listed);
-  with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
-    using W = WideWord<Compute<T>>;
-    const int width = ColumnBlock<W, 0>::width(n);
-    launch("centre_of_voters", centre_kernel<T, W>,
-           {.blocks = std::min((vectors.columns + width - 1) / width, kMostBlocks),
-            .threads = ColumnBlock<W, 0>::kThreads,
-            .shared = sizeof(ColumnShared<W, 0>)},
-           stream, listed, static_cast<T*>(centre));
-  });
 }
 
 std::size_t voter_scratch_bytes(const Plan& plan) {
