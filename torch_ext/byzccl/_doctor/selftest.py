@@ -33,9 +33,9 @@ LOCAL_RANKS = 4
 TIMEOUT = timedelta(seconds=30)
 """How long a rank may keep the others waiting."""
 SECONDS = 100
-"""No path is timed after this, so that the command ends within two minutes. All are checked."""
+"""The self-test starts no timing after this many seconds, but it always checks every path."""
 WRONG_BITS = "the result differs from that of the message path"
-"""Of the reasons that a communicator gives for not fusing, only this one is a fault."""
+"""This text marks a wrong result of the fused kernels. Other reasons for a fallback pass."""
 REMEDY = (
     "run it again, also without this rank's machine: what is wrong each time is its GPU, memory or "
     "network (docs/guide/troubleshooting.md)"
