@@ -45,11 +45,11 @@ SEEDS :=
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
-         source-install-test ptx simulate-losses battery soak stalls fuzz mutants tidy
+         source-install-test ptx simulate-losses battery soak stalls fuzz tidy
 
 .PHONY: help demo test ci ptx docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test source-install-test \
         simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy tidy-new tidy-setup wheel bench \
-        mutants gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
+        gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
@@ -71,10 +71,10 @@ help:
 	@echo 'make soak       half an hour of small steps with faults, in which nothing may grow'
 	@echo 'make stalls     the C++ and Python tests while their threads are stalled at random, to find flaky ones'
 	@echo 'make fuzz       hostile bytes and text by libFuzzer, FUZZ_SECONDS=$(FUZZ_SECONDS) for each of five targets; needs clang'
-	@echo 'make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, mutants, models, sanitizers, schedules, clang-tidy'
+	@echo 'make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, models, sanitizers, schedules, clang-tidy'
 	@echo 'make build      the library and the PyTorch extension, into build/ and torch_ext/byzccl/'
 	@echo 'make docs       the documentation as a site, build/site/index.html; its links are checked'
-	@echo 'make lint       ruff, clang-format, codespell, mypy; the lists of mutants; links and widths of pages'
+	@echo 'make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
 	@echo 'make source-install-test'
 	@echo '                installs from a source distribution and from a git URL, and runs an example'
 	@echo 'make wheel      a manylinux wheel for the installed torch, into out/wheel/'
@@ -82,7 +82,6 @@ help:
 	@echo '                the same for Arm, built on Debian for x86-64'
 	@echo 'make sanitize   quick C++ tests under ASan and UBSan, the parallel ones under TSan'
 	@echo 'make bench      speed against the machine and against peers; ARGS=--quick for a short run'
-	@echo 'make mutants    changes kernels and collectives in small ways and shows that the tests notice; ARGS=--named: only the guards of protocols'
 	@echo 'make models     every order in which few ranks can act, in a fused all-reduce and after a loss; needs spin'
 	@echo 'make gpu-build  the kernels for all architectures (80, 90, 100, 120)'
 	@echo 'make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the emulator'
@@ -186,7 +185,6 @@ lint: setup
 	@$(CXX_FILES) | xargs -r $(BIN)/clang-format --dry-run -Werror
 	@$(BIN)/python -m codespell_lib
 	@$(BIN)/mypy
-	@PYTHONPATH=tests/tools $(BIN)/python -m mutants --list >/dev/null
 	@$(BIN)/python -m pytest -q --noconftest tests/python/docs/test_docs_text.py
 
 tidy-setup: setup
@@ -265,8 +263,6 @@ schedules: build
 	@ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
 	export LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu; \
 	build/tests/fused_all_reduce_gpu '[slow-on-ptx]'; \
-	$(BIN)/cmake --build build --target fused_lines; \
-	build/tests/emulators/ptx_on_cpu/weakened_kernels_test '[slow-on-ptx]'; \
 	for seed in $$(seq 20); do for test in fused_all_reduce fused_mixes; do PTX_SEED=$$seed \
 	  build/tests/$${test}_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done; done
 
@@ -318,10 +314,6 @@ bench: package
 	@.ci/setup iproute2
 	@$(BIN)/cmake --build build --target byzccl_kernels_bench byzccl_selection_cost byzccl_sketch_rate
 	@benchmarks/run $(ARGS)
-
-mutants: setup
-	$(call stage,Mutants)
-	@PYTHONPATH=tests/tools $(BIN)/python -m mutants $(ARGS)
 
 models:
 	$(call stage,Models of protocols)

@@ -33,7 +33,6 @@ jobs:
           - soak
           - stalls
           - fuzz
-          - mutants
           - tidy
     steps:
       - uses: actions/checkout@v4

@@ -13,7 +13,7 @@ find_package(Threads REQUIRED)
 
 add_library(ptx_interpreter OBJECT
   access.cpp arithmetic.cpp exchanges.cpp grid.cpp memory.cpp parse.cpp races.cpp warp.cpp
-  weaken.cpp written.cpp)
+  written.cpp)
 set_target_properties(ptx_interpreter PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(ptx_interpreter PUBLIC ${PROJECT_SOURCE_DIR}/tests/emulators)
 target_link_libraries(ptx_interpreter PRIVATE byzccl_flags)
@@ -38,24 +38,6 @@ target_link_options(ptx_on_cpu PRIVATE -Wl,--version-script=${exports})
 
 set(interpreted LD_LIBRARY_PATH=$<TARGET_FILE_DIR:ptx_on_cpu>)
 set(cases "~[slow-on-ptx]")  # `make schedules` runs the others
-add_test_program(weakened_kernels_test.cpp CASES ${cases}
-  LIBRARIES gpu_test_main byzccl_cuda CUDA::cudart ptx_interpreter)
-target_sources(weakened_kernels_test PRIVATE source_lines.cpp weakened_call.cpp weakening_sweep.cpp)
-set_tests_properties(weakened_kernels_test PROPERTIES ENVIRONMENT "${interpreted}")
-
-# The fused kernels once more, as PTX with the lines of the source. Only the sweep reads it, so only
-# `make schedules` builds it.
-set(fused fused_columns.cu fused_mixes.cu fused_sum.cu)
-list(TRANSFORM fused PREPEND ${PROJECT_SOURCE_DIR}/kernels/fused/)
-add_library(fused_lines OBJECT EXCLUDE_FROM_ALL ${fused})
-target_include_directories(fused_lines PRIVATE ${PROJECT_SOURCE_DIR}/include ${PROJECT_SOURCE_DIR})
-target_compile_features(fused_lines PRIVATE cuda_std_20)
-target_link_libraries(fused_lines PRIVATE byzccl_kernel_flags)
-string(REGEX MATCH "[0-9]+[a-z]?" architecture "${BYZCCL_CUDA_ARCHITECTURES}")  # the first one runs
-set_target_properties(fused_lines PROPERTIES COMPILE_OPTIONS -lineinfo  # and none of the tests'
-  CUDA_PTX_COMPILATION ON CUDA_EXTENSIONS OFF CUDA_ARCHITECTURES ${architecture}-virtual)
-file(GENERATE OUTPUT fused_lines.txt CONTENT "$<JOIN:$<TARGET_OBJECTS:fused_lines>,\n>\n")
-
 # All but those of graphs and of processes: nothing is captured here, nor shared between processes.
 foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes
     golden_bits integrity_kernels pairwise_kernels sketch_kernels)

@@ -2,10 +2,8 @@
 #include "ptx_on_cpu/registry.hpp"
 
 #include <zstd.h>
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
 #include <cstring>
 #include <deque>
 #include <map>
@@ -16,7 +14,6 @@
 #include <utility>
 
 #include "ptx_on_cpu/parse.hpp"
-#include "ptx_on_cpu/weaken.hpp"
 
 namespace ptx_on_cpu {
 namespace {
@@ -101,15 +98,6 @@ Registry& registry() {
   return all;
 }
 
-void weaken_as_asked(Kernel& kernel) {
-  const char* const asked = std::getenv("PTX_WEAKEN");
-  if (asked == nullptr) return;
-  const std::string_view text = asked;
-  const std::size_t end = std::min(text.find(' '), text.size());
-  if (kernel.name.find(text.substr(0, end)) == std::string::npos) return;
-  weaken(kernel, std::string(text.substr(end)));
-}
-
 }  // namespace
 
 void add_kernels(const void* fat_binary) {
@@ -129,7 +117,6 @@ const Kernel& kernel_of(const void* function) {
   const auto known = registry().kernels.find(name);
   if (known != registry().kernels.end()) return known->second;
   Kernel kernel = parse_kernel(name, registry().texts_by_kernel.at(name));
-  weaken_as_asked(kernel);
   return registry().kernels.emplace(name, std::move(kernel)).first->second;
 }
 

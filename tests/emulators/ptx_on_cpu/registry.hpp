@@ -11,9 +11,7 @@ namespace ptx_on_cpu {
 void add_kernels(const void* fat_binary);
 /// Registers `function` as the host stub of `kernel`.
 void name_kernel(const void* function, const char* kernel);
-/// Returns the kernel of a host stub, parsing its PTX on first use. The environment variable
-/// PTX_WEAKEN, such as "fused_sum barrier 3", gives a part of a kernel's name and a change for
-/// weaken().
+/// Returns the kernel of a host stub, parsing its PTX on first use.
 const Kernel& kernel_of(const void* function);
 
 }  // namespace ptx_on_cpu

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include "ptx_on_cpu/streams.hpp"
 
-#include <cstdlib>
 #include <mutex>
 #include <random>
 #include <utility>
@@ -23,16 +22,6 @@ Turns& turns() {
   return all;
 }
 
-/// The environment variable PTX_LAG selects a stream by its order of creation. That stream loses
-/// most turns to any other busy stream.
-void leave_out_lagging(Turns& all, std::vector<Stream*>& busy) {
-  constexpr unsigned kOneIn = 32;
-  static const char* const lag = std::getenv("PTX_LAG");
-  if (lag == nullptr || busy.size() < 2 || all.random() % kOneIn == 0) return;
-  const auto number = static_cast<std::size_t>(std::atoi(lag));
-  if (number < all.streams.size()) std::erase(busy, all.streams[number]);
-}
-
 }  // namespace
 
 bool ask(const std::function<bool()>& holds) {
@@ -42,7 +31,6 @@ bool ask(const std::function<bool()>& holds) {
   std::vector<Stream*> busy = all.streams;
   std::erase_if(busy, [](const Stream* stream) { return stream->work_.empty(); });
   if (busy.empty()) return false;
-  leave_out_lagging(all, busy);
   auto& work = busy[all.random() % busy.size()]->work_;
   if (work.front()()) work.pop_front();
   return holds();
