@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: MIT
+"""The table of cases. A case is a function that takes options by name and returns rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Case:
+    """The function has the name of the case. Its module is imported only if the case runs.
+
+    `options` has the defaults. The function is called for every combination of the values in its
+    lists, whereas it receives a tuple whole. `quick` has the values that --quick replaces.
+    """
+
+    module: str
+    about: str
+    options: dict[str, Any] = field(default_factory=dict)
+    quick: dict[str, Any] = field(default_factory=dict)
+
+
+# fmt: off
+_FRAMEWORKS = [
+    "ddp", "fsdp2", "hsdp", "ddp+tp", "fsdp2+tp", "zero0", "zero1", "zero2", "zero3",
+    "megatron", "megatron+overlap", "megatron+shards", "torchft",
+]
+_KERNEL_STEPS = ["sketch", "distances", "fused", "fused_ring"]
+_STEP_RULES = ("mda(f=1)", "median")
+
+CASES = {
+    "kernels": Case(
+        "kernels", "the CPU kernels against their roofline bound",
+        {"only": ".", "seconds": 0.15},
+        {"only": "/n:(4|16)/d:(100000|1000000)/|^(select|serial_distances|sketch)/",
+         "seconds": 0.03},
+    ),
+    "peers": Case(
+        "peers", "aggregate() against torch, ByzFL and ByzPy, which it installs in build/peers",
+        {"vectors": 16, "elements": 1_000_000, "device": "cpu", "rules": ("all",), "seconds": 1},
+        {"elements": 100_000, "rules": ("mean", "krum", "median", "trimmed_mean", "meamed"),
+         "seconds": 0.3},
+    ),
+    "all_reduce": Case(
+        "collectives", "an all-reduce against Gloo's",
+        {"ranks": [4, 8], "megabytes": [1, 25, 100], "calls": 1,
+         "rules": ("mean", "guarded_mean(f=1)", *_STEP_RULES), "turns": 15, "seconds": 8},
+        {"ranks": 4, "megabytes": 25, "seconds": 2},
+    ),
+    "ddp_step": Case(
+        "overlap", "a DDP step against plain DDP and against perfect overlap",
+        {"cpu": ["idle", "busy"], "ranks": [4, 8], "megabytes": [1, 25, 100],
+         "rules": _STEP_RULES, "turns": 15, "seconds": 8},
+        {"ranks": 4, "megabytes": 25, "seconds": 2},
+    ),
+    "trace": Case(
+        "overlap", "the phases of one DDP step on each rank",
+        {"ranks": 4, "megabytes": 25, "rules": _STEP_RULES},
+    ),
+    "hosts": Case(
+        "steps", "a DDP step over emulated hosts against plain DDP; needs root and iproute2",
+        {"cluster": ["2x4", "3x3"], "megabits": 800, "megabytes": 25, "turns": 15, "seconds": 55},
+        {"megabytes": 4, "turns": 3},
+    ),
+    "one_host": Case(
+        "steps", "a DDP step with sharded and sketched against plain DDP",
+        {"cpu": ["busy", "idle"], "ranks": 4, "megabytes": [25, 100], "turns": 40, "seconds": 20},
+        {"megabytes": 25, "turns": 3},
+    ),
+    "step_memory": Case(
+        "steps", "the peak memory of a DDP step against plain DDP",
+        {"ranks": 4, "megabytes": 100},
+        {"megabytes": 25},
+    ),
+    "sketch_size": Case(
+        "sketch_size", "the error of distances between sketches of each size",
+        {"steps": (0, 30, 100, 300), "sketches": 25},
+        {"steps": (0,), "sketches": 2},
+    ),
+    "surfaces": Case(
+        "surfaces", "a step through each API against torch's DDP, hooks and FSDP2",
+        {"ranks": [4, 8], "model": ["1MB", "25MB", "small"], "turns": 15, "seconds": 14},
+        {"ranks": 4, "model": "1MB", "turns": 3},
+    ),
+    "connect": Case(
+        "collectives", "creating a communicator against creating a Gloo group",
+        {"ranks": 64, "turns": 5},
+        {"ranks": 4},
+    ),
+    "node": Case(
+        "collectives", "collecting from all ranks with Node against a blocking all-to-all",
+        {"ranks": 4, "megabytes": 25, "turns": 40},
+        {"turns": 3},
+    ),
+    "integrity": Case(
+        "integrity", "checked and audited all-reduces against unchecked ones, and their bytes",
+        {"ranks": [4, 8], "megabytes": [25, 100], "rule": ["mean", "mda(f=1)"],
+         "algorithm": "sharded", "parts": 1, "turns": 20},
+        {"ranks": 4, "megabytes": 25, "turns": 5},
+    ),
+    "watch": Case(
+        "watch", "a robust DDP step with the watch against one without",
+        {"ranks": 4, "megabytes": [1, 25], "rule": "guarded_mean(f=1)", "turns": 40},
+        {"megabytes": 1},
+    ),
+    "frameworks": Case(
+        "frameworks", "a sketched step against each framework's own; needs the frameworks",
+        {"framework": _FRAMEWORKS, "cpu": "busy", "megabytes": 25, "turns": 40, "seconds": 10},
+        {"megabytes": 4, "turns": 3},
+    ),
+    "flower": Case(
+        "flower", "RobustStrategy against Flower's strategies for 20 clients; needs flwr",
+        {"elements": 2_000_000, "turns": 5},
+        {"elements": 100_000},
+    ),
+    "systems": Case("systems", "the bytes and message rounds of each system of the lab"),
+    "instructions": Case(
+        "instructions", "the instructions of CUDA kernels, counted without a GPU",
+        {"step": _KERNEL_STEPS, "vectors": [4, 8, 16], "dtype": ["float32", "bfloat16"]},
+        {"vectors": 4, "dtype": "float32"},
+    ),
+    "gpt_faults": Case(
+        "gpt_faults", "a small GPT's loss under each fault, with and without byzccl",
+        {"ranks": 4, "steps": 200, "seed": [0, 1, 2], "rule": ["none", "clipped_mean(f=1)"]},
+        {"steps": 8, "seed": 0},
+    ),
+    "false_alarms": Case(
+        "gpt_faults", "the healthy ranks that become suspects while a small GPT trains",
+        {"ranks": 4, "steps": 1000, "rule": "clipped_mean(f=1)"},
+        {"steps": 20},
+    ),
+    "clean_exclusions": Case(
+        "clean_exclusions", "the healthy gradients that each rule excludes",
+        {"partition": ["iid", "dirichlet(alpha=1)", "dirichlet(alpha=0.1)"], "steps": 500,
+         "seed": 1},
+        {"steps": 5},
+    ),
+}
+
+DEFAULT = [
+    "kernels", "peers", "all_reduce", "ddp_step", "trace", "hosts", "one_host", "step_memory",
+    "sketch_size",
+]
+"""The cases that run if none is named."""
+# fmt: on
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "ranks": {"help": "the number of processes"},
+    "megabytes": {"help": "the size of a gradient or vector", "type": float},
+    "turns": {"help": "the most turns that the variants take"},
+    "seconds": {"help": "the time after which no new turn begins", "type": float},
+    "calls": {"help": "the consecutive calls in a turn"},
+    "cpu": {"help": "whether the layers compute or sleep", "choices": ["busy", "idle"]},
+    "rule": {"help": "the rule of a setting", "type": str},
+    "rules": {"help": "the rules that a setting compares", "type": str},
+    "algorithm": {"help": "the algorithm of the all-reduce", "choices": ["sharded", "ring"]},
+    "parts": {"help": "the parts of each vector, as under HSDP"},
+    "cluster": {"help": "the hosts and the ranks of each", "choices": ["2x4", "3x3"]},
+    "megabits": {"help": "the rate of each host's link, per second"},
+    "model": {"help": "a size such as 25MB, or small: 1,000 parameters", "type": str},
+    "framework": {"help": "the framework and its mode", "choices": _FRAMEWORKS},
+    "only": {"help": "a regular expression for the names of kernel benchmarks", "type": str},
+    "vectors": {"help": "the number of vectors"},
+    "elements": {"help": "the length of a vector"},
+    "device": {"help": "where the vectors are", "choices": ["cpu", "cuda"]},
+    "dtype": {"help": "the type of the vectors", "choices": ["float32", "bfloat16"]},
+    "step": {"help": "the step whose kernels are counted", "choices": _KERNEL_STEPS},
+    "steps": {"help": "the training steps"},
+    "sketches": {"help": "the sketches of each size at each step"},
+    "seed": {"help": "the seed of a training"},
+    "partition": {"help": "how the data is split among the ranks", "type": str},
+}
+"""The arguments of add_argument() for each option. Without a type or choices, it is an integer."""

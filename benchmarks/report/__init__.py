@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""Turns stored results into the tables and pictures of docs/results."""

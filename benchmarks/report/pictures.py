@@ -1,0 +1,102 @@
+# SPDX-License-Identifier: MIT
+"""Draws the pictures of docs/results."""
+
+from __future__ import annotations
+
+import statistics
+from pathlib import Path
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from benchmarks.harness.results import Row, where
+from benchmarks.report.summaries import PLAIN, ROBUST, descriptions
+
+Spans = list[tuple[str, int, float, float]]
+
+# The colours are in legend order, and safe for colour-blind readers (Okabe and Ito).
+_COLOURS = {
+    "forward": "#bbbbbb",
+    "backward": "#777777",
+    "headers": "#d9c9e8",
+    "exchange": "#56b4e9",
+    "distances": "#009e73",
+    "select": "#cc79a7",
+    "combine": "#e69f00",
+    "gather": "#0072b2",
+}
+# A rank's threads, from the top: training, the communicator's worker, the distance computation.
+_LANES = {"forward": 0, "backward": 0, "distances": 2}
+_LANE = 1.0
+_RANK = 3.6
+
+
+def _timeline(axes: Axes, ranks: list[Spans], title: str) -> None:
+    start = min(begin for spans in ranks for _, _, begin, _ in spans)
+    for rank, spans in enumerate(ranks):
+        for phase, add, begin, end in spans:
+            y = rank * _RANK + _LANES.get(phase, 1) * _LANE
+            left, width = 1e3 * (begin - start), 1e3 * (end - begin)
+            tall = 0.9 if phase != "gather" else 0.45
+            axes.barh(y, width, tall, left, color=_COLOURS[phase], edgecolor="white", lw=0.4)
+            if phase == "exchange":
+                axes.text(left + width / 2, y, str(add), ha="center", va="center", size=7)
+    middles = [rank * _RANK + _LANE for rank in range(len(ranks))]
+    axes.set_yticks(middles, [f"rank {rank}" for rank in range(len(ranks))])
+    axes.invert_yaxis()
+    axes.set_title(title, loc="left", size=10)
+    axes.spines[["top", "right", "left"]].set_visible(False)
+    axes.tick_params(left=False)
+    axes.grid(axis="x", color="#eeeeee")
+    axes.set_axisbelow(True)
+
+
+def draw_trace(rows: list[Row], path: Path) -> None:
+    """Draws the phases of each rank's threads, with one panel per rule on a shared time axis."""
+    n = rows[0]["ranks"]
+    figure = Figure(figsize=(11, 1.2 + len(rows) * (0.5 + 0.5 * n)), layout="constrained")
+    panels = figure.subplots(len(rows), sharex=True, squeeze=False)
+    for axes, row in zip(panels[:, 0], rows, strict=True):
+        _timeline(axes, row["spans"], row["variant"])
+    panels[-1, 0].set_xlabel("milliseconds")
+    figure.suptitle(
+        f"One step of robust DDP: {n} ranks, {rows[0]['megabytes']:g} MB of gradient."
+        " Numbers are buckets; headers also wait for the other ranks.",
+        x=0.01,
+        ha="left",
+        size=11,
+    )
+    patches = [Patch(color=colour, label=name) for name, colour in _COLOURS.items()]
+    figure.legend(handles=patches, loc="outside lower center", ncols=len(patches), frameon=False)
+    figure.savefig(path, dpi=110)
+
+
+def draw_faults(rows: list[Row], path: Path) -> None:
+    """Draws the loss of each run of the case gpt_faults."""
+    faults = descriptions(rows)
+    figure = Figure(figsize=(8.5, 4.8), layout="constrained")
+    axes = figure.subplots()
+    for rule, label, color, marker, offset in (
+        (PLAIN, "plain DDP with clipping", "#d55e00", "X", -0.16),
+        (ROBUST, "the same with clipped_mean, sketched", "#0072b2", "o", 0.16),
+    ):
+        points = [
+            (run["loss"], line + offset)
+            for line, fault in enumerate(faults)
+            for run in where(rows, variant=fault, rule=rule)
+        ]
+        losses, lines = zip(*points, strict=True)
+        axes.scatter(losses, lines, color=color, marker=marker, alpha=0.8, lw=0, label=label)
+    for line in range(0, len(faults), 2):
+        axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)
+    clean = statistics.mean(run["loss"] for run in where(rows, variant="none", rule=PLAIN))
+    axes.axvline(clean, color="#777777", lw=0.8, ls="--", label="plain DDP without a fault")
+    axes.set_yticks(range(len(faults)), list(faults.values()))
+    axes.set_ylim(len(faults) - 0.5, -0.5)
+    axes.set_xlabel("validation loss in nats per byte (lower is better; one mark for each seed)")
+    axes.set_title("A small GPT with a fault on one of four ranks", loc="left")
+    axes.spines[["top", "right", "left"]].set_visible(False)
+    axes.tick_params(left=False)
+    axes.legend(loc="lower right")
+    figure.savefig(path, dpi=110)

@@ -1,0 +1,138 @@
+# SPDX-License-Identifier: MIT
+"""The short form of the results, which the pages of docs/results show and explain."""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections.abc import Sequence
+
+from benchmarks.harness.results import Row, where
+from benchmarks.harness.tables import number, pivot, table
+
+PLAIN, ROBUST = "none", "clipped_mean(f=1)"
+"""The rules of the case gpt_faults."""
+_BASELINES = ("plain DDP", "Gloo")
+
+
+def _time(row: Row) -> str:
+    if row["variant"] in _BASELINES:
+        return f"{number(row['real_time'])} ms"
+    return "{ratio:.2f} ({ratio_q1:.2f} to {ratio_q3:.2f})".format(**row)
+
+
+def _span(numbers: Sequence[float], digits: int = 0) -> str:
+    lowest, highest = f"{min(numbers):.{digits}f}", f"{max(numbers):.{digits}f}"
+    return lowest if lowest == highest else f"{lowest} to {highest}"
+
+
+def hosts(rows: list[Row]) -> str:
+    lines = []
+    for row in rows:
+        cluster, plain = row["cluster"].replace("x", " hosts of "), row["variant"] in _BASELINES
+        sent = f"{row['link_bytes'] / 1e6:.1f} MB" if plain else f"{row['bytes_ratio']:.3f}"
+        lines.append([f"{cluster} ranks: {row['variant']}", _time(row), sent])
+    return table(["", "time", "bytes on the busiest link"], lines)
+
+
+def one_host(rows: list[Row]) -> str:
+    return pivot(rows, "{variant}", "{cpu} CPU, {megabytes:g} MB", lambda cell: _time(cell[0]))
+
+
+def step_memory(rows: list[Row]) -> str:
+    gradient = rows[0]["gradient_bytes"]
+    extra = {row["variant"]: row["extra_bytes"] for row in rows[1:]}
+    lines = [[name, f"{b / 1e6:.1f}", f"{100 * b / gradient:.1f}"] for name, b in extra.items()]
+    return table(["", "extra MB", "% of the gradient"], lines)
+
+
+def sketch_size(rows: list[Row]) -> str:
+    head = ["values", "mean error, %", "99th percentile", "worst", "extra bytes on a link, %"]
+    lines = []
+    for row in rows:
+        errors = (f"{100 * row[error]:.1f}" for error in ("mean", "percentile_99", "worst"))
+        extra = 100 * row["link_bytes"] / row["ring_bytes"]
+        lines.append([f"{row['size']:,}", *errors, f"{extra:.2f}"])
+    return table(head, lines)
+
+
+def _ratios(rows: list[Row], line: str) -> str:
+    def cell(of_cell: list[Row]) -> str:
+        (row,) = of_cell
+        return _time(row) if row["variant"] in _BASELINES else f"{row['ratio']:.2f}"
+
+    return pivot(rows, line, "n = {ranks}, {megabytes:g} MB", cell)
+
+
+def all_reduce(rows: list[Row]) -> str:
+    extra = [100 * (r["bytes_sent"] / r["bytes_floor"] - 1) for r in rows if "bytes_sent" in r]
+    sent = f"A rank sends {_span(extra, 1)} % more than 2 d (n-1)/n elements."
+    return f"{_ratios(rows, '{variant}')}\n\n{sent}"
+
+
+def ddp_step(rows: list[Row]) -> str:
+    # The variants without a floor, other than the baseline, are the parts of the floors.
+    steps = [row for row in rows if "floor_time" in row or row["variant"] in _BASELINES]
+    return _ratios(steps, "{cpu} CPU: {variant}")
+
+
+def kernels(rows: list[Row]) -> str:
+    """Shows the longest vectors. Selection omits smea, whose f and cost fall as n grows."""
+    pattern = re.compile(r"(\w+)/(?:(.*)/)?(\w+)/n:(\d+)/d:(\d+)")
+    titles = {"weighted_sum": "weighted sum", "columns": "coordinate-wise"}
+    passes, selections = [], {}
+    for row in rows:
+        step, rule, dtype, n, d = pattern.findall(row["name"])[0]
+        if step in ("distances", *titles):
+            passes.append(row | {"line": f"{titles.get(step, step)}, {dtype}", "n": n, "d": int(d)})
+        elif step == "select" and rule != "smea":
+            selections.setdefault(int(n), []).append(row["real_time"] / 1000)  # from microseconds
+    longest = sorted(where(passes, d=max(row["d"] for row in passes)), key=lambda row: row["line"])
+    shares = pivot(longest, "{line}", "n = {n}", lambda c: _span([100 * r["share"] for r in c]))
+    slowest = [f"{number(max(selections[n]))} ms at n = {n}" for n in sorted(selections)[-3:]]
+    return (
+        f"{shares}\n\nOn one thread, selection from the distances takes at most\n"
+        f"{', '.join(slowest)}, for every rule except `smea`."
+    )
+
+
+def peers(rows: list[Row]) -> str:
+    """Compares with the fastest peer. Both times in a line come from the same measurement."""
+    rows = [row for row in rows if not row.get("skipped")]
+    whole = sorted(where(rows, part=""), key=lambda row: row["real_time"], reverse=True)
+    fastest = sorted({row["rule"]: row for row in whole}.values(), key=lambda row: row["ratio"])
+    lines = []
+    for row in fastest + [row for row in rows if row["part"]]:
+        peer = ("{peer} `{function}`, {part} only" if row["part"] else "{peer}").format(**row)
+        ours, theirs, ratio = (number(row[key]) for key in ("byzccl_time", "real_time", "ratio"))
+        lines.append([f"`{row['rule']}`", ours, peer, theirs, ratio])
+    return table(["rule", "byzccl, ms", "fastest other", "its time, ms", "ratio"], lines)
+
+
+def descriptions(rows: list[Row]) -> dict[str, str]:
+    """Maps each fault of the case gpt_faults to its description."""
+    return {row["variant"]: row["label"] for row in rows}
+
+
+def _loss(runs: list[Row]) -> str:
+    losses = [run["loss"] for run in runs]
+    spread = f" ± {statistics.stdev(losses):.2f}" if len(losses) > 1 else ""
+    return f"{statistics.mean(losses):.2f}{spread}"
+
+
+def _naming(runs: list[Row]) -> str:
+    after = [run["named_after"] for run in runs if "named_after" in run]
+    if not after:
+        return "not named"
+    steps = f"{_span(after)} step{'s' * (max(after) > 1)}"
+    return steps if len(after) == len(runs) else f"{steps}, in {len(after)} of {len(runs)} runs"
+
+
+def gpt_faults(rows: list[Row]) -> str:
+    """Tabulates the validation loss (mean, standard deviation) and the steps until detection."""
+    lines = []
+    for fault, description in descriptions(rows).items():
+        plain, robust = (where(rows, variant=fault, rule=rule) for rule in (PLAIN, ROBUST))
+        lines.append([f"`{fault}`", description, _loss(plain), _loss(robust), _naming(robust)])
+    head = ["`--fault`", "on one of four ranks", "plain DDP", "`clipped_mean`", "rank named after"]
+    return table(head, lines, left=(0, 1, 4))
