@@ -6,8 +6,10 @@ import torch
 
 import byzccl
 import ranks
-from benchmarks.costs import integrity_cost
-from benchmarks.costs.wire_bytes import promised
+from benchmarks.__main__ import main
+from benchmarks.cases import integrity
+from benchmarks.cases.wire_bytes import promised
+from benchmarks.harness.results import read
 
 
 def test_the_formulas_of_the_page_are_what_the_library_counts():
@@ -15,7 +17,7 @@ def test_the_formulas_of_the_page_are_what_the_library_counts():
 
     def body(rank):
         for algorithm in ("sharded", "ring"):
-            for level in integrity_cost.LEVELS:
+            for level in integrity.LEVELS:
                 end = byzccl.Communicator(algorithm=algorithm, integrity=level)
                 tries = 6 if (algorithm, level) == ("sharded", "audited") else 1
                 for rule in ("mean", "median", "mda(f=1)"):
@@ -30,15 +32,12 @@ def test_the_formulas_of_the_page_are_what_the_library_counts():
 def test_the_command_fails_if_the_wire_differs_from_the_formula(
     factor, status, monkeypatch, tmp_path, capfd
 ):
-    rates = tmp_path / "rates"
-    rates.write_text("#!/bin/sh\necho digest and read\n")
-    rates.chmod(0o755)
-    monkeypatch.setattr(integrity_cost, "run", ranks.run)
-    monkeypatch.setattr(integrity_cost, "FROM_MEGABYTES", 4)
-    monkeypatch.setattr(integrity_cost, "promised", lambda *case: factor * promised(*case))
-    arguments = f"--ranks 2 --megabytes 4 --rules mean --turns 1 --digest-rate {rates}".split()
-    assert integrity_cost.main(arguments) == status
+    monkeypatch.setattr(integrity, "FROM_MEGABYTES", 4)
+    monkeypatch.setattr(integrity, "promised", lambda *case: factor * promised(*case))
+    arguments = f"integrity --ranks 2 --megabytes 4 --rule mean --turns 1 --out {tmp_path}"
+    assert main(arguments.split()) == status
+    rows = read(tmp_path / "integrity.json").rows
+    assert [row["variant"] for row in rows] == list(integrity.LEVELS)
     said = capfd.readouterr()
-    assert said.out.count("on the wire") == 3 and "times as long" in said.out
-    assert "digest and read" in said.out
+    assert "wire_bytes" in said.out and "ratio" in said.out
     assert said.err.count("times the bytes of the formula") == 3 * status

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Compares each system's traffic formula with the counted bytes and the documented table.
 
-test_lab_processes.py checks that both engines count the same bytes.
+test_lab_processes.py checks that both engines count the same bytes, and
+`python -m benchmarks systems` checks ROUNDS against real delays.
 """
 
 from __future__ import annotations
@@ -11,13 +12,12 @@ from pathlib import Path
 
 import pytest
 
-import ranks
-from benchmarks.costs import system_cost
-from benchmarks.costs.system_cost import (
+from benchmarks.cases.systems import (
+    FORMULAS,
+    ROUNDS,
     SYSTEMS,
     bytes_by_formula,
     bytes_counted,
-    delays_of_all_reduce,
     rounds_of_messages,
 )
 from byzccl.lab.engines.setup import Setup
@@ -45,14 +45,13 @@ def test_the_formula_is_what_is_counted_and_what_the_page_says(e: Experiment) ->
     expected, counted = bytes_by_formula(e, d), bytes_counted(e)
     assert counted == expected
     formula, *numbers = rows_of_page()[e.system]
-    assert formula == system_cost.FORMULAS[e.system]
+    assert formula == FORMULAS[e.system]
     assert numbers[:2] == [f"{expected:,.0f}", f"{counted:,.0f}"]
-    if e.system not in ("ring", "sharded"):
+    if e.system not in ROUNDS:
         assert numbers[2] == numbers[1]
         assert numbers[3] == f"{rounds_of_messages(e):g}"
     else:
-        found = ranks.run(e.workers, lambda rank: delays_of_all_reduce(e, d))
-        assert numbers[3] == str(found[0])
+        assert numbers[3] == str(ROUNDS[e.system])
 
 
 def test_the_formula_holds_for_other_numbers() -> None:
