@@ -9,17 +9,22 @@
 #include <byzccl/error.hpp>
 #include <cstdio>
 #include <cstdlib>
+#include <ctime>
+#include <filesystem>
+#include <fstream>
+#include <nlohmann/json.hpp>
+#include <optional>
 #include <string>
 #include <string_view>
-#include <utility>
 
 #include "benchmarks/gpu/device.hpp"
-#include "benchmarks/gpu/goals.hpp"
 #include "csrc/device/cuda/owners.hpp"
 
 namespace byzccl::bench {
 
 namespace {
+
+using Json = nlohmann::ordered_json;
 
 int device_count() {
   int count = 0;
@@ -32,26 +37,47 @@ bool allows_nvls() {
   return setting == nullptr || std::string_view(setting) != "0";
 }
 
+std::string time_utc() {
+  const std::time_t seconds = std::time(nullptr);
+  std::tm parts{};
+  gmtime_r(&seconds, &parts);
+  char text[32];
+  return {text, std::strftime(text, sizeof text, "%Y-%m-%d %H:%M UTC", &parts)};
+}
+
+/// The target on H200-class GPUs from 64 MiB, as a multiple of the time of NCCL's sum in the same
+/// run. With NVLS the switches reduce for NCCL's sum, which they cannot do for a robust rule.
+std::optional<double> goal_ratio(const Options& options, int gpus, bool nvls, std::int64_t bytes) {
+  if (gpus == 1 || gpus != options.ranks() || bytes < std::int64_t{64} << 20) return std::nullopt;
+  if (options.way() == "fused") return nvls ? 1.35 : 1.1;
+  if (options.way() == "sharded" && !nvls) return 1.25;
+  return std::nullopt;
+}
+
 }  // namespace
 
 Table::Table(const Options& options)
-    : options_(options),
-      gpus_(std::min(options.ranks(), device_count())),
-      nvls_(allows_nvls()),
-      record_(options.json) {
-  Json machine = device_facts();
+    : options_(options), gpus_(std::min(options.ranks(), device_count())), nvls_(allows_nvls()) {
+  Json machine;
+  for (const auto& [key, fact] : device_facts()) {
+    machine[key] = std::visit([](const auto& held) { return Json(held); }, fact);
+  }
+  machine["time"] = time_utc();
   int version = 0;
   if (ncclGetVersion(&version) != ncclSuccess) throw Error("ncclGetVersion failed");
   machine["nccl"] = version;
   if (!options.commit.empty()) machine["commit"] = options.commit;
-  record_.set("machine", machine);
-  record_.set("ranks", options.ranks());
-  record_.set("byzantine", options.byzantine);
-  record_.set("attack", options.attack);
-  record_.set("algorithm", std::string(to_text(options.algorithm)));
-  record_.set("fused", std::string(to_text(options.fused)));
-  record_.set("registered", options.registered);
-  record_.set("integrity", std::string(to_text(options.integrity)));
+  const auto add_fact = [&](const char* key, const Json& value) {
+    facts_ += concat("\"", key, "\": ", value.dump(), ",\n");
+  };
+  add_fact("machine", machine);
+  add_fact("ranks", options.ranks());
+  add_fact("byzantine", options.byzantine);
+  add_fact("attack", options.attack);
+  add_fact("algorithm", std::string(to_text(options.algorithm)));
+  add_fact("fused", std::string(to_text(options.fused)));
+  add_fact("registered", options.registered);
+  add_fact("integrity", std::string(to_text(options.integrity)));
   std::printf("# %d ranks on %d x %s, %s, NCCL %s NVLS, %d of them %s\n", options.ranks(), gpus_,
               machine["device"].get<std::string>().c_str(), options.way().c_str(),
               nvls_ ? "with" : "without", options.byzantine, options.attack.c_str());
@@ -91,9 +117,21 @@ void Table::add(std::int64_t bytes, const Meeting::Note& note) {
               {"sum_seconds", note.sum_seconds},
               {"ratio", note.seconds / note.sum_seconds}};
   if (options_.check) figure["wrong"] = note.wrong;
-  add_goal(figure);
-  record_.add(std::move(figure));
-  record_.save();
+  if (const auto most = goal_ratio(options_, gpus_, nvls_, d * element)) {
+    figure["goal"] = {{"key", "ratio"}, {"most", *most}};
+    figure["met"] = note.seconds / note.sum_seconds <= *most;
+  }
+  figures_ += (figures_.empty() ? "" : ",\n") + figure.dump();
+  save();
+}
+
+void Table::save() const {
+  if (options_.json.empty()) return;
+  const std::string unfinished = options_.json + ".part";
+  std::ofstream file(unfinished);
+  file << "{\n" << facts_ << "\"figures\": [\n" << figures_ << "\n]\n}\n";
+  BYZCCL_CHECK(file.flush().good(), "cannot write ", unfinished);
+  std::filesystem::rename(unfinished, options_.json);
 }
 
 }  // namespace byzccl::bench

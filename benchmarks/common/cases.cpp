@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/all.hpp>
-#include <charconv>
 #include <cmath>
 
 namespace byzccl::bench {
@@ -21,8 +20,10 @@ double sets_of(int n, int f) {
   return sets;
 }
 
+int byzantine(int n) { return std::max(0, (n - 3) / 4); }
+
 int byzantine(const RuleInfo& row, int n) {
-  int f = static_cast<int>(std::min<std::int64_t>(bench::byzantine(n), row.bound.most_f));
+  int f = static_cast<int>(std::min<std::int64_t>(byzantine(n), row.bound.most_f));
   const auto is_too_much = [&] {
     const double sets = sets_of(n, f);
     return sets > kMostSets || sets * std::pow(n - f, 3) > kMostCubes;
@@ -31,9 +32,8 @@ int byzantine(const RuleInfo& row, int n) {
   return f;
 }
 
-std::string shortest(double value) {
-  char text[32];
-  return {text, std::to_chars(text, text + sizeof text, value).ptr};
+std::string tau_of(std::int64_t d) {
+  return std::to_string(std::llround(std::sqrt(static_cast<double>(d))));
 }
 
 // Returns the rule's text with f, if the rule has one, and with its required parameters.
@@ -47,7 +47,7 @@ std::string text_of(const RuleInfo& row, int n, std::int64_t d) {
     } else if (!parameter.required()) {
       continue;
     } else if (parameter.name == "tau") {
-      value = shortest(std::round(std::sqrt(static_cast<double>(d))));
+      value = tau_of(d);
     } else {
       BYZCCL_CHECK(false, "no value to measure ", row.name, " with: ", parameter.name);
     }
@@ -57,29 +57,37 @@ std::string text_of(const RuleInfo& row, int n, std::int64_t d) {
   return before == ',' ? text + ")" : text;
 }
 
-}  // namespace
-
-int byzantine(int n) { return std::max(0, (n - 3) / 4); }
-
-std::vector<std::string> rule_texts(int n, std::int64_t d) {
+std::vector<std::string> all_texts(int n, std::int64_t d) {
   std::vector<std::string> texts;
   for (const RuleInfo& row : rule_table()) texts.push_back(text_of(row, n, d));
   const std::string f = std::to_string(byzantine(n));
-  const std::string tau = shortest(std::round(std::sqrt(static_cast<double>(d))));
   texts.push_back("nnm(f=" + f + ")+mean");
-  texts.push_back("clip(tau=" + tau + ")+mean");
+  texts.push_back("clip(tau=" + tau_of(d) + ")+mean");
   texts.push_back("arc(f=" + f + ")+mean");
   texts.push_back("bucketing(s=2)+mean");
   texts.push_back("nnm+trimmed_mean(f=" + f + ")");
   return texts;
 }
 
-std::vector<std::string> column_rule_texts(int n) {
+}  // namespace
+
+std::string Shape::to_name() const { return concat(to_text(dtype), "/n:", n, "/d:", d); }
+
+std::string Case::rule_name() const {
+  std::string name = rule;
+  for (auto open = name.find('('); open != std::string::npos; open = name.find('(')) {
+    name.erase(open, name.find(')') + 1 - open);
+  }
+  return name;
+}
+
+std::vector<std::string> rule_texts(const Shape& shape, bool (*wanted)(const Plan&)) {
+  // All rules accept 8 vectors. One that does not accept shape.n fails only its own benchmark.
+  const std::vector<std::string> of_eight = all_texts(8, shape.d);
+  const std::vector<std::string> all = all_texts(shape.n, shape.d);
   std::vector<std::string> texts;
-  for (const RuleInfo& row : rule_table()) {
-    const std::string text = text_of(row, n, 1);
-    const Plan plan = byzccl::plan(Rule::parse(text), n);
-    if (plan.combiner == Combiner::kColumns && plan.rows == 0) texts.push_back(text);
+  for (std::size_t k = 0; k < all.size(); ++k) {
+    if (wanted(plan(Rule::parse(of_eight[k]), 8))) texts.push_back(all[k]);
   }
   return texts;
 }

@@ -6,67 +6,65 @@
 #include <byzccl/rules/sorting_network.hpp>
 
 namespace byzccl::bench {
-namespace {
 
-double bytes_of(int rows, std::int64_t d, DType dtype) {
-  return static_cast<double>(rows) * static_cast<double>(d) * static_cast<double>(size_of(dtype));
+Need memory_need(const Shape& shape, int vectors) {
+  return {.bytes = vectors * static_cast<double>(shape.vector_bytes())};
 }
 
-}  // namespace
-
-Need distances_need(int n, int lines, std::int64_t d, DType dtype) {
-  return {.bytes = bytes_of(n, d, dtype),
-          .distance_operations = 2.0 * rules::pair_count(lines) * static_cast<double>(d)};
+Need distances_need(const Shape& shape, int lines) {
+  Need need = memory_need(shape, shape.n);
+  need.distance_operations = 2.0 * rules::pair_count(lines) * static_cast<double>(shape.d);
+  return need;
 }
 
-Need norms_need(int n, std::int64_t d, DType dtype) {
-  return {.bytes = bytes_of(n, d, dtype), .distance_operations = 2.0 * n * static_cast<double>(d)};
+Need sum_need(const Shape& shape, int read) { return memory_need(shape, read + 1); }
+
+Need columns_need(const Shape& shape, int read, int rows) {
+  Need need = memory_need(shape, read + 1);
+  need.comparator_operations =
+      2.0 * static_cast<double>(rules::network_size(rows)) * static_cast<double>(shape.d);
+  return need;
 }
 
-Need sum_need(int read, std::int64_t d, DType dtype) {
-  return {.bytes = bytes_of(read + 1, d, dtype)};
-}
-
-Need columns_need(int read, int rows, std::int64_t d, DType dtype) {
-  return {.bytes = bytes_of(read + 1, d, dtype),
-          .comparator_operations =
-              2.0 * static_cast<double>(rules::network_size(rows)) * static_cast<double>(d)};
-}
-
-std::vector<Need> rule_needs(const Plan& plan, int selected, std::int64_t d, DType dtype) {
-  const int n = plan.ranks;
-  const int read = plan.rows == 0 ? n : selected;
+std::vector<Need> rule_needs(const Case& which, const std::vector<double>& weights) {
+  const Plan plan = which.plan();
+  const int n = which.n;
+  const auto d = static_cast<double>(which.d);
+  const auto selected = std::ssize(weights) - std::count(weights.begin(), weights.end(), 0.0);
+  const int read = plan.rows == 0 ? n : static_cast<int>(selected);
   std::vector<Need> passes;
-  if (plan.needs_norms) passes.push_back(norms_need(n, d, dtype));
-  if (plan.needs_centre) passes.push_back(columns_need(n, n, d, dtype));
-  if (plan.needs_distances) passes.push_back(distances_need(n, plan.lines, d, dtype));
+  if (plan.needs_norms) {  // The pass reads n vectors and takes two operations per element.
+    passes.push_back({.bytes = memory_need(which, n).bytes, .distance_operations = 2.0 * n * d});
+  }
+  if (plan.needs_centre) passes.push_back(columns_need(which, n, n));
+  if (plan.needs_distances) passes.push_back(distances_need(which, plan.lines));
   if (plan.combiner == Combiner::kWeightedSum) {
-    passes.push_back(sum_need(read, d, dtype));
+    passes.push_back(sum_need(which, read));
     return passes;
   }
-  Need columns = columns_need(read, plan.window.rows, d, dtype);
-  if (plan.nnm_f >= 0) {  // Each row is a mean of n - f vectors, at one FMA per vector.
-    columns.products =
-        static_cast<double>(plan.window.rows) * (plan.n - plan.nnm_f) * static_cast<double>(d);
-  }
+  Need columns = columns_need(which, read, plan.window.rows);
+  // After nnm, each row is a mean of n - f vectors, at one FMA per vector.
+  if (plan.nnm_f >= 0) columns.products = d * plan.window.rows * (plan.n - plan.nnm_f);
   passes.push_back(columns);
   return passes;
 }
 
-Floor floor_of(std::span<const Need> passes, const Rates& rates, double bytes_per_second) {
-  Floor floor;
+void add_floor(State& state, double seconds, const std::vector<Need>& passes, const Rates& rates) {
+  benchmark::UserCounters& counters = state.counters;
   double longest = -1;
   for (const Need& need : passes) {
-    const double memory = need.bytes / bytes_per_second;
+    const double memory = need.bytes / rates.bytes;
     const double arithmetic = need.distance_operations / rates.subtract_fma +
                               need.products / rates.fma +
                               need.comparator_operations / rates.min_max;
-    const double seconds = std::max(memory, arithmetic);
-    floor.seconds += seconds;
-    if (seconds > longest) floor.binds = memory >= arithmetic ? "memory" : "arithmetic";
-    longest = std::max(longest, seconds);
+    const double floor = std::max(memory, arithmetic);
+    counters["floor_seconds"].value += floor;
+    counters["bytes"].value += need.bytes;
+    counters["operations"].value += need.distance_operations + need.comparator_operations;
+    if (floor > longest) counters["memory_bound"] = memory >= arithmetic ? 1 : 0;
+    longest = std::max(longest, floor);
   }
-  return floor;
+  counters["share"] = counters["floor_seconds"] / seconds;
 }
 
 }  // namespace byzccl::bench

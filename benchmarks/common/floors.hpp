@@ -5,14 +5,19 @@
 #pragma once
 
 #include <byzccl/rule.hpp>
-#include <cstdint>
-#include <span>
-#include <string_view>
 #include <vector>
 
-#include "benchmarks/cpu/rates.hpp"
+#include "benchmarks/common/harness.hpp"
 
 namespace byzccl::bench {
+
+/// The machine's peak rates per second. Operations are float32 operations in registers.
+struct Rates {
+  double bytes = 0;         ///< read or written
+  double subtract_fma = 0;  ///< equal numbers of subtractions and FMAs
+  double fma = 0;           ///< FMAs alone, because some CPUs subtract in separate units
+  double min_max = 0;       ///< equal numbers of min and max operations
+};
 
 /// The bytes and operations that one pass over the vectors needs.
 struct Need {
@@ -22,32 +27,30 @@ struct Need {
   double comparator_operations = 0;
 };
 
+/// A pass that only reads or writes, `vectors` vectors in all.
+Need memory_need(const Shape& shape, int vectors);
+
 /// Distances between all pairs of `lines` rows, of which n are vectors. The pass reads the n
 /// vectors and takes two operations per pair and column.
-Need distances_need(int n, int lines, std::int64_t d, DType dtype);
-
-/// Norms: the pass reads n vectors and takes two operations per element.
-Need norms_need(int n, std::int64_t d, DType dtype);
+Need distances_need(const Shape& shape, int lines);
 
 /// A weighted sum: the pass reads `read` vectors and writes one. Additions are not counted.
-Need sum_need(int read, std::int64_t d, DType dtype);
+Need sum_need(const Shape& shape, int read);
 
 /// A coordinate-wise rule: the pass reads `read` vectors, writes one, and sorts columns of `rows`
 /// values with the library's sorting network. Evaluating the window and forming the rows are not
 /// counted.
-Need columns_need(int read, int rows, std::int64_t d, DType dtype);
+Need columns_need(const Shape& shape, int read, int rows);
 
-/// The passes of a whole rule that gives weight to `selected` vectors. The selection on the n x n
+/// The passes of a whole rule that gives the vectors these weights. The selection on the n x n
 /// distance matrix is not counted.
-std::vector<Need> rule_needs(const Plan& plan, int selected, std::int64_t d, DType dtype);
+std::vector<Need> rule_needs(const Case& which, const std::vector<double>& weights);
 
-struct Floor {
-  double seconds = 0;
-  std::string_view binds;  ///< "memory" or "arithmetic", whichever limits the longest pass
-};
-
-/// The bound for passes that run in sequence. The read rate `bytes_per_second` is also used for
-/// writes.
-Floor floor_of(std::span<const Need> passes, const Rates& rates, double bytes_per_second);
+/// Compares `seconds` with the bound for passes that run in sequence, and sets these counters:
+///   floor_seconds      the bound
+///   bytes, operations  the work behind it
+///   memory_bound       1 if memory limits the longest pass, and 0 if arithmetic does
+///   share              floor_seconds / seconds
+void add_floor(State& state, double seconds, const std::vector<Need>& passes, const Rates& rates);
 
 }  // namespace byzccl::bench

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/dtype.hpp>
 #include <byzccl/rules/team.hpp>
 #include <cstdint>
 
@@ -18,12 +19,13 @@ BYZCCL_HD inline float nearly_normal(std::uint32_t at) {
   return (static_cast<float>(sum) - 510.0f) / 147.8f;
 }
 
-/// Value `column` of vector i is nearly_normal(seed_of(i) + column) + shift_of(i).
-BYZCCL_HD inline std::uint32_t seed_of(int i) {
-  return static_cast<std::uint32_t>(i) * 0x2545f491u;
+/// Returns element `column` of vector i. Every eighth vector is Byzantine: it is shifted by 3.
+template <class T>
+BYZCCL_HD T value_of(int i, std::int64_t column) {
+  const std::uint32_t seed = static_cast<std::uint32_t>(i) * 0x2545f491u;
+  const float shift = i % 8 == 7 ? 3.0f : 0.0f;
+  const float value = nearly_normal(seed + static_cast<std::uint32_t>(column)) + shift;
+  return narrow<T>(static_cast<Compute<T>>(value));
 }
-
-/// Every eighth vector is Byzantine.
-BYZCCL_HD inline float shift_of(int i) { return i % 8 == 7 ? 3.0f : 0.0f; }
 
 }  // namespace byzccl::bench

@@ -1,110 +1,146 @@
 // SPDX-License-Identifier: MIT
-// Measures the CPU kernels and every rule against the machine's peak rates from the same run.
-// Writes JSON after every group of figures.
+// byzccl_kernels_bench: measures the CPU kernels and every rule against the machine's peak rates
+// from the same run. A benchmark's time is that of its fastest iteration.
 
-#include <CLI/CLI.hpp>
-#include <algorithm>
 #include <byzccl/aggregate.hpp>
-#include <cstdio>
-#include <exception>
+#include <byzccl/rules/grid.hpp>
+#include <optional>
 #include <string>
-#include <vector>
 
-#include "benchmarks/cpu/figures.hpp"
+#include "benchmarks/common/floors.hpp"
+#include "benchmarks/cpu/rates.hpp"
+#include "benchmarks/cpu/suite.hpp"
+#include "csrc/device/cpu/combine_columns.hpp"
+#include "csrc/device/cpu/pairwise_distances.hpp"
+#include "csrc/device/cpu/sketch.hpp"
+#include "csrc/device/cpu/weighted_sum.hpp"
+#include "csrc/integrity/digest.hpp"
 
 namespace byzccl::bench {
 namespace {
 
-struct Options {
-  std::vector<int> n{4, 8, 16, 32, 64};
-  std::vector<std::int64_t> d{100'000, 1'000'000, 10'000'000};
-  std::vector<std::string> dtypes{"float32", "bfloat16"};
-  std::string json;
-  std::string commit;
-  double seconds = 0.15;
-  double rate_seconds = 0.5;
-  int threads = 0;
+/// The vectors of one shape, and the rates that bound the work on them with the current threads.
+struct Inputs : Vectors {
+  Inputs(const Shape& of, const CpuRates& peak)
+      : Vectors(of),
+        shape(of),
+        rates{.bytes = read_rate(x, of.vector_bytes(), threads()),
+              .subtract_fma = peak.subtract_fma,
+              .fma = peak.fma,
+              .min_max = size_of(of.dtype) == 2 ? peak.min_max_16 : peak.min_max} {}
+
+  Rows rows() const { return {x, shape.d, shape.dtype}; }
+
+  /// Times the work, and compares it with the floor of the passes.
+  void measure(State& state, const std::vector<Need>& passes,
+               const std::function<void()>& work) const {
+    add_floor(state, time_best(state, work), passes, rates);
+    state.counters["read_rate"] = rates.bytes;
+  }
+
+  const Shape shape;
+  const int thread_count = threads();
+  const Rates rates;
 };
 
-void print(const Json& figure) {
-  const std::string name = figure["step"].get<std::string>() + " " + figure.value("rule", "");
-  std::printf("%-44s n=%-3d d=%-9lld %-9s", name.c_str(), figure["n"].get<int>(),
-              static_cast<long long>(figure["d"].get<std::int64_t>()),
-              figure["dtype"].get<std::string>().c_str());
-  std::printf(" %10.3f ms %4.0f %% of %s%s\n", 1e3 * figure["seconds"].get<double>(),
-              100 * figure["share"].get<double>(), figure["binds"].get<std::string>().c_str(),
-              figure.contains("failed") ? ", failed closed" : "");
+void distances(State& state, const Case& which, const Inputs& in) {
+  const rules::Grid grid = rules::grid(which.d, which.n);
+  std::vector<std::int64_t> ends;
+  for (int k = 1; k <= which.n; ++k) ends.push_back(grid.first_tile(k));
+  std::vector<double> total(rules::pair_count(which.n));
+  in.measure(state, {distances_need(which, which.n)},
+             [&] { cpu::pairwise_distances(in.rows(), grid.tile, ends, total.data()); });
 }
 
-void run(const Options& options) {
-  if (options.threads > 0) set_threads(options.threads);
-  Record record(options.json);
-  Json machine = machine_facts();
-  if (!options.commit.empty()) machine["commit"] = options.commit;
-  record.set("machine", machine);
-  const Rates rates = measure_rates(threads(), options.rate_seconds);
-  std::printf(
-      "%d threads: %.0f G differences and fma / s, %.0f G fma alone, %.0f G min and max / s, "
-      "%.0f of 16 bits\n",
-      threads(), rates.subtract_fma / 1e9, rates.fma / 1e9, rates.min_max / 1e9,
-      rates.min_max_16 / 1e9);
-  record.set("rates", {{"subtract_fma", rates.subtract_fma},
-                       {"fma", rates.fma},
-                       {"min_max", rates.min_max},
-                       {"min_max_16", rates.min_max_16}});
-  Json read_rates = Json::array();
-  const int most = *std::max_element(options.n.begin(), options.n.end());
-  for (const std::string& name : options.dtypes) {
-    const DType dtype = name == "float32" ? DType::kFloat32 : DType::kBFloat16;
-    for (const std::int64_t d : options.d) {
-      const Vectors vectors(most, d, dtype);
-      for (const int n : options.n) {
-        const std::size_t bytes = static_cast<std::size_t>(d) * size_of(dtype);
-        Setup setup{.vectors = vectors, .rates = rates, .patience = {.seconds = options.seconds}};
-        if (size_of(dtype) == 2) setup.rates.min_max = rates.min_max_16;
-        setup.bytes_per_second =
-            read_rate(vectors.first(n), bytes, threads(),
-                      static_cast<int>(std::clamp(20'000'000'000 / (bytes * n), std::size_t{5},
-                                                  std::size_t{50})));
-        std::printf("\nn=%d d=%lld %s: reading gives %.1f GB/s\n", n, static_cast<long long>(d),
-                    name.c_str(), setup.bytes_per_second / 1e9);
-        read_rates.push_back(
-            {{"n", n}, {"d", d}, {"dtype", name}, {"bytes_per_second", setup.bytes_per_second}});
-        record.set("read_rates", read_rates);
-        measure({n, d, dtype}, setup, [&](Json figure) {
-          print(figure);
-          record.add(std::move(figure));
-        });
-        std::fflush(stdout);
-        record.save();
+void weighted_sum(State& state, const Case& which, const Inputs& in) {
+  const std::vector<double> weights(which.n, 1.0 / which.n);
+  const cpu::Mix mix = cpu::make_mix(in.x, weights.data(), 0);
+  in.measure(state, {sum_need(which, which.n)},
+             [&] { cpu::weighted_sum(mix, which.d, which.dtype, in.out); });
+}
+
+void columns(State& state, const Case& which, const Inputs& in) {
+  const Window window = which.plan().window;
+  in.measure(state, {columns_need(which, which.n, which.n)},
+             [&] { cpu::combine_columns(in.rows(), {}, window, in.out); });
+}
+
+/// Measures a rule end to end. The counter select_seconds is the selection's time, which the floor
+/// excludes, and the counter `failed` is set if the rule failed closed.
+void whole_rule(State& state, const Case& which, const Inputs& in) {
+  const Rule rule = Rule::parse(which.rule);
+  const Caller caller{.own = which.plan().needs_own ? 0 : -1};
+  Report report;
+  const auto work = [&] { report = explain(in.x, which.d, which.dtype, rule, in.out, caller); };
+  work();  // The floor depends on the weights.
+  in.measure(state, rule_needs(which, report.weights), work);
+  state.counters["select_seconds"] = 0;
+  for (const Phase& phase : report.phases) {
+    if (phase.name == "select") state.counters["select_seconds"] = phase.seconds;
+  }
+  if (report.failed) state.counters["failed"] = 1;
+}
+
+/// Measures the summary of algorithm="sketched".
+void sketch(State& state, const Case& which, const Inputs& in) {
+  std::vector<double> summary(rules::kSummaryValues);
+  in.measure(state, {memory_need(which, 1)},
+             [&] { cpu::summarize({in.x.front(), which.d, which.dtype, 1}, summary.data()); });
+}
+
+/// Measures the checksum of integrity="checked".
+void digests(State& state, const Case& which, const Inputs& in) {
+  const integrity::Digester digester(1);
+  in.measure(state, {memory_need(which, 1)}, [&] {
+    auto digest = digester(0, in.x.front(), which.vector_bytes());
+    benchmark::DoNotOptimize(digest);
+  });
+}
+
+int run_on_cpu() {
+  const int all = threads();
+  const CpuRates peak = measure_rates(all);
+  std::optional<Inputs> inputs;  // Consecutive benchmarks of one shape share them.
+  const auto add = [&](const Case& added, int count, decltype(&distances) step) {
+    add_case(added, [&, count, step](State& state, const Case& which) {
+      set_threads(count);
+      if (!inputs || inputs->shape != which || inputs->thread_count != count) {
+        inputs.emplace(which, peak);
       }
+      step(state, which, *inputs);
+    });
+  };
+  for (const Shape& shape : shapes({DType::kFloat32, DType::kBFloat16}, {4, 8, 16, 32, 64},
+                                   {100'000, 1'000'000, 10'000'000})) {
+    add({shape, "distances"}, all, distances);
+    add({shape, "weighted_sum"}, all, weighted_sum);
+    for (const std::string& rule : rule_texts(shape, is_coordinate_wise)) {
+      add({shape, "columns", rule}, all, columns);
+    }
+    for (const std::string& rule : rule_texts(shape, any_rule)) {
+      add({shape, "aggregate", rule}, all, whole_rule);
     }
   }
+  for (const DType dtype : kEveryDType) {  // 400 MiB are far more than the caches hold.
+    const auto d = static_cast<std::int64_t>((std::size_t{400} << 20) / size_of(dtype));
+    for (const Shape& shape : shapes({dtype}, {1}, {d})) {
+      if (shape.n == 1 && shape.dtype == dtype) add({shape, "sketch"}, 1, sketch);
+    }
+  }
+  for (const Shape& shape : shapes({DType::kFloat32}, {1}, {1 << 12, 1 << 16, 1 << 20, 1 << 24})) {
+    if (shape.n == 1) add({shape, "digests"}, 1, digests);
+  }
+  add_selection_cases();
+  add_exchange_cases();
+  return run_cases(machine_facts(), {{"subtract_fma_rate", peak.subtract_fma},
+                                     {"fma_rate", peak.fma},
+                                     {"min_max_rate", peak.min_max},
+                                     {"min_max_16_rate", peak.min_max_16}});
 }
 
 }  // namespace
 }  // namespace byzccl::bench
 
 int main(int argc, char** argv) {
-  byzccl::bench::Options options;
-  CLI::App app("Measures byzccl's CPU kernels and rules against the machine's own rates.");
-  app.add_option("--n", options.n, "numbers of vectors")->delimiter(',')->check(CLI::Range(1, 256));
-  app.add_option("--d", options.d, "numbers of columns")
-      ->delimiter(',')
-      ->check(CLI::Range(std::int64_t{1}, std::int64_t{1} << 32));
-  app.add_option("--dtypes", options.dtypes, "element types")
-      ->delimiter(',')
-      ->check(CLI::IsMember({"float32", "bfloat16"}));
-  app.add_option("--json", options.json, "file to write");
-  app.add_option("--commit", options.commit, "what is measured, for the record");
-  app.add_option("--seconds", options.seconds, "how long a figure is repeated");
-  app.add_option("--rate-seconds", options.rate_seconds, "how long a rate is measured");
-  app.add_option("--threads", options.threads, "threads; 0: as the library chooses");
-  CLI11_PARSE(app, argc, argv);
-  try {
-    byzccl::bench::run(options);
-  } catch (const std::exception& error) {
-    std::fprintf(stderr, "%s\n", error.what());
-    return 1;
-  }
+  return byzccl::bench::bench_main(argc, argv, byzccl::bench::run_on_cpu);
 }

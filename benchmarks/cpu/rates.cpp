@@ -4,13 +4,13 @@
 #include <algorithm>
 #include <atomic>
 #include <barrier>
+#include <chrono>
 #include <cstdint>
 #include <functional>
 #include <limits>
 #include <thread>
 #include <vector>
 
-#include "benchmarks/common/stopwatch.hpp"
 #include "csrc/device/cpu/targets.hpp"
 
 #undef HWY_TARGET_INCLUDE
@@ -126,12 +126,13 @@ std::atomic<std::uint64_t> sink{0};
 /// A pass lasts from when all threads reach the barrier until the last one finishes.
 double fastest_pass(int threads, int passes, const std::function<void(int)>& work) {
   double fastest = std::numeric_limits<double>::infinity();
-  double begin = 0;
+  std::chrono::steady_clock::time_point begin;
   bool begins = true;
   std::barrier gate(threads, [&]() noexcept {
-    if (!begins) fastest = std::min(fastest, now() - begin);
+    const auto now = std::chrono::steady_clock::now();
+    if (!begins) fastest = std::min(fastest, std::chrono::duration<double>(now - begin).count());
     begins = !begins;
-    begin = now();
+    begin = now;
   });
   std::vector<std::jthread> others;
   const auto run = [&](int thread) {
@@ -147,9 +148,9 @@ double fastest_pass(int threads, int passes, const std::function<void(int)>& wor
   return fastest;
 }
 
-double operations_per_second(int threads, double seconds,
-                             const std::function<double(std::int64_t, float*)>& loop) {
+double operations_per_second(int threads, double (*loop)(std::int64_t, float*)) {
   constexpr std::int64_t kRounds = 200000;  // a few milliseconds
+  constexpr int kPasses = 40;
   double operations = 0;
   const auto work = [&](int thread) {
     float start[16];
@@ -158,34 +159,24 @@ double operations_per_second(int threads, double seconds,
     sink += start[3] > 100;
     if (thread == 0) operations = done;
   };
-  const double once = fastest_pass(threads, 1, work);
-  const int passes = std::clamp(static_cast<int>(seconds / once), 3, 1000);
-  return operations * threads / fastest_pass(threads, passes, work);
+  const double seconds = fastest_pass(threads, kPasses, work);
+  return operations * threads / seconds;
 }
 
 }  // namespace
 
-Rates measure_rates(int threads, double seconds) {
-  Rates rates;
-  rates.subtract_fma =
-      operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
-        return HWY_DYNAMIC_DISPATCH(subtract_fma)(rounds, values);
-      });
-  rates.fma = operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
-    return HWY_DYNAMIC_DISPATCH(fused_products)(rounds, values);
-  });
-  rates.min_max = operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
-    return HWY_DYNAMIC_DISPATCH(min_max)(rounds, values);
-  });
-  rates.min_max_16 =
-      operations_per_second(threads, seconds, [](std::int64_t rounds, float* values) {
-        return HWY_DYNAMIC_DISPATCH(min_max_16)(rounds, values);
-      });
-  return rates;
+CpuRates measure_rates(int threads) {
+  // The first dispatch chooses the instruction set, after which the tables give its functions.
+  HWY_DYNAMIC_DISPATCH(read_bytes)(nullptr, 0);
+  return {.subtract_fma = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(subtract_fma)),
+          .fma = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(fused_products)),
+          .min_max = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(min_max)),
+          .min_max_16 = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(min_max_16))};
 }
 
-double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads, int passes) {
+double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads) {
   const std::size_t all = rows.size() * bytes;
+  const int passes = static_cast<int>(std::clamp<std::size_t>(20'000'000'000 / all, 5, 50));
   const std::size_t share = (all / static_cast<std::size_t>(threads) + 63) / 64 * 64;
   // A pass over little data is repeated, so that the barrier's cost is negligible.
   const std::size_t turns = std::max<std::size_t>(1, (std::size_t{16} << 20) / all);

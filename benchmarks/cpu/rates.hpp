@@ -8,19 +8,18 @@
 
 namespace byzccl::bench {
 
-/// float32 operations per second, summed over all threads.
-struct Rates {
-  double subtract_fma = 0;  ///< equal numbers of subtractions and FMAs, in registers
-  double fma = 0;           ///< FMAs alone, because some CPUs subtract in separate units
-  double min_max = 0;       ///< equal numbers of min and max operations, in registers
-  double min_max_16 = 0;    ///< the same for 16-bit integers; CPU only
+/// The operations per second of Rates (benchmarks/common/floors.hpp), summed over all threads.
+struct CpuRates {
+  double subtract_fma = 0;
+  double fma = 0;
+  double min_max = 0;
+  double min_max_16 = 0;  ///< on 16-bit integers, as which 16-bit elements are sorted
 };
 
-/// @param seconds  the approximate duration of each measurement
-Rates measure_rates(int threads, double seconds);
+CpuRates measure_rates(int threads);
 
 /// Returns the bytes per second at which `threads` threads read rows of `bytes` bytes, in the best
-/// of `passes` passes. For small rows this is the cache bandwidth. Thread startup is not timed.
-double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads, int passes);
+/// of 5 to 50 passes. For small rows this is the cache bandwidth. Thread startup is not timed.
+double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads);
 
 }  // namespace byzccl::bench

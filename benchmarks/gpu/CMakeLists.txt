@@ -6,7 +6,6 @@ target_link_libraries(gpu_bench_loops PRIVATE byzccl_kernels byzccl_kernel_flags
 add_executable(byzccl_gpu_bench ${gpu_bench_sources}
   ${PROJECT_SOURCE_DIR}/tests/cuda/gpu/rank_streams.cpp)
 target_link_libraries(byzccl_gpu_bench PRIVATE
-  gpu_bench_loops byzccl_cuda CUDA::cudart bench_figures byzccl_flags)
+  gpu_bench_loops byzccl_cuda CUDA::cudart bench_harness byzccl_flags)
 byzccl_unity_build(16 byzccl_gpu_bench)
-set_target_properties(byzccl_gpu_bench PROPERTIES LINKER_LANGUAGE CXX CUDA_RESOLVE_DEVICE_SYMBOLS OFF
-  RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/benchmarks)
+set_target_properties(byzccl_gpu_bench PROPERTIES LINKER_LANGUAGE CXX CUDA_RESOLVE_DEVICE_SYMBOLS OFF)

@@ -11,10 +11,9 @@ namespace byzccl::bench {
 namespace {
 
 int attribute(cudaDeviceAttr which) {
-  int device = 0;
   int value = 0;
-  cuda::check(cudaGetDevice(&device), "cudaGetDevice");
-  cuda::check(cudaDeviceGetAttribute(&value, which, device), "cudaDeviceGetAttribute");
+  cuda::check(cudaDeviceGetAttribute(&value, which, cuda::current_device()),
+              "cudaDeviceGetAttribute");
   return value;
 }
 
@@ -31,24 +30,23 @@ bool has_device() {
   return found;
 }
 
-Json device_facts() {
-  int device = 0;
+Facts device_facts() {
   int driver = 0;
   int runtime = 0;
   cudaDeviceProp properties{};
-  cuda::check(cudaGetDevice(&device), "cudaGetDevice");
-  cuda::check(cudaGetDeviceProperties(&properties, device), "cudaGetDeviceProperties");
+  cuda::check(cudaGetDeviceProperties(&properties, cuda::current_device()),
+              "cudaGetDeviceProperties");
   cuda::check(cudaDriverGetVersion(&driver), "cudaDriverGetVersion");
   cuda::check(cudaRuntimeGetVersion(&runtime), "cudaRuntimeGetVersion");
-  Json facts{{"device", std::string(properties.name)},
-             {"compute_capability",
-              std::to_string(properties.major) + "." + std::to_string(properties.minor)},
-             {"multiprocessors", properties.multiProcessorCount},
-             {"cache_bytes", properties.l2CacheSize},
-             {"memory_bytes", properties.totalGlobalMem},
-             {"driver_cuda", version_text(driver)},
-             {"runtime_cuda", version_text(runtime)}};
-  facts.update(machine_facts());
+  Facts facts{{"device", std::string(properties.name)},
+              {"compute_capability",
+               std::to_string(properties.major) + "." + std::to_string(properties.minor)},
+              {"multiprocessors", properties.multiProcessorCount},
+              {"cache_bytes", properties.l2CacheSize},
+              {"memory_bytes", static_cast<std::int64_t>(properties.totalGlobalMem)},
+              {"driver_cuda", version_text(driver)},
+              {"runtime_cuda", version_text(runtime)}};
+  for (const auto& fact : machine_facts()) facts.push_back(fact);
   return facts;
 }
 

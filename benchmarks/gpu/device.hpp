@@ -5,7 +5,7 @@
 
 #include <cstddef>
 
-#include "benchmarks/common/record.hpp"
+#include "benchmarks/common/machine.hpp"
 
 namespace byzccl::bench {
 
@@ -14,7 +14,7 @@ bool has_device();
 
 /// Returns the name, compute capability, SM count, L2 cache size, memory size, driver and runtime
 /// versions, and machine_facts().
-Json device_facts();
+Facts device_facts();
 
 std::size_t cache_bytes();  ///< the L2 cache size
 std::size_t free_bytes();   ///< the device memory that is currently free

@@ -23,17 +23,15 @@ constexpr int kChains = 16;  // Independent chains hide instruction latency.
 // kernels
 
 template <class T>
-__global__ void __launch_bounds__(kThreads)
-    fill_kernel(T* row, std::int64_t d, std::uint32_t seed, float shift) {
+__global__ void __launch_bounds__(kThreads) fill_kernel(T* row, std::int64_t d, int i) {
   const std::int64_t step = std::int64_t{gridDim.x} * kThreads;
   for (std::int64_t c = std::int64_t{blockIdx.x} * kThreads + threadIdx.x; c < d; c += step) {
-    const float value = nearly_normal(seed + static_cast<std::uint32_t>(c)) + shift;
-    row[c] = narrow<T>(static_cast<Compute<T>>(value));
+    row[c] = value_of<T>(i, c);
   }
 }
 
 __global__ void __launch_bounds__(kThreads)
-    read_kernel(const Pack<unsigned, 4>* from, std::int64_t count, unsigned* sink) {
+    read_kernel(Pack<unsigned, 4>* from, std::int64_t count) {
   unsigned seen[4] = {};
   const std::int64_t step = std::int64_t{gridDim.x} * kThreads;
 #pragma unroll 4
@@ -43,7 +41,7 @@ __global__ void __launch_bounds__(kThreads)
     for (int k = 0; k < 4; ++k) seen[k] ^= pack.value[k];
   }
   // The compiler cannot rule this out, so it keeps the loop.
-  if ((seen[0] ^ seen[1] ^ seen[2] ^ seen[3]) == 0x5eed5eedu) *sink = seen[0];
+  if ((seen[0] ^ seen[1] ^ seen[2] ^ seen[3]) == 0x5eed5eedu) from->value[0] = seen[0];
 }
 
 __device__ float finish(const float (&chain)[kChains]) {
@@ -121,15 +119,13 @@ void fill_row(void* row, std::int64_t d, DType dtype, int i, cudaStream_t stream
   with_dtype(dtype, [&]<class T>(Type<T>) {
     kernels::launch("fill", fill_kernel<T>,
                     {.blocks = blocks_for(d, std::int64_t{kThreads} * 8), .threads = kThreads},
-                    stream, static_cast<T*>(row), d, seed_of(i), shift_of(i));
+                    stream, static_cast<T*>(row), d, i);
   });
 }
 
-void read_all(const void* from, std::size_t bytes, unsigned blocks, unsigned* sink,
-              cudaStream_t stream) {
+void read_all(void* from, std::size_t bytes, unsigned blocks, cudaStream_t stream) {
   kernels::launch("read", read_kernel, {.blocks = blocks, .threads = kThreads}, stream,
-                  static_cast<const Pack<unsigned, 4>*>(from),
-                  static_cast<std::int64_t>(bytes / 16), sink);
+                  static_cast<Pack<unsigned, 4>*>(from), static_cast<std::int64_t>(bytes / 16));
 }
 
 double loop_operations(unsigned blocks, int rounds) {

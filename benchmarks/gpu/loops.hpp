@@ -15,9 +15,8 @@ namespace byzccl::bench {
 /// Fills row [d] with the values of vector i (benchmarks/common/values.hpp), rounded to the dtype.
 void fill_row(void* row, std::int64_t d, DType dtype, int i, cudaStream_t stream);
 
-/// Reads `bytes` bytes, a multiple of 16; `sink` is not written in practice.
-void read_all(const void* from, std::size_t bytes, unsigned blocks, unsigned* sink,
-              cudaStream_t stream);
+/// Reads `bytes` bytes, a multiple of 16. It may overwrite the first word, but not in practice.
+void read_all(void* from, std::size_t bytes, unsigned blocks, cudaStream_t stream);
 
 /// Returns the number of float32 operations in one launch of either loop below.
 double loop_operations(unsigned blocks, int rounds);
