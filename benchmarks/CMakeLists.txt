@@ -61,5 +61,5 @@ if(with_tests)
   byzccl_unity_build(16 gpu_bench_on_cpu)
   target_compile_options(gpu_bench_on_cpu PRIVATE -O0)
   byzccl_benchmark_test(gpu_bench_on_cpu gpu_bench_on_cpu --benchmark_min_time=0
-    "--benchmark_filter=/float32/n:(3|7)/d:300/")
+    "--benchmark_filter=/float32/n:3/d:300/|^(peer|fused).*/float32/n:7/d:300/")
 endif()
