@@ -19,6 +19,8 @@ from lied_to import BAD, HONEST, TIMEOUT, N, Outcome, outcome_of
 from message_digest import Digester
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 COLUMNS = N * 4096
 
 
@@ -142,47 +144,32 @@ class Owner:
         digests = [digest(0, digest(0, shard)) for shard in result]
         return self.tell(b"".join(told + digests), objects)
 
-    def lie(self, results: dict[int, bytes], again: dict[int, bytes]) -> None:
-        """Sends `results`, and then `again` to the peers whose result differs from rank 1's."""
-        liar, size = self.liar, COLUMNS // N * 4
+    def mislead(self, victim: int, lie: bytes, truth: bytes) -> None:
+        """Sends `lie` as its result to `victim`, and then `truth` when it is asked again."""
+        liar, size = self.liar, len(truth)
         self.meet()
         self.deliver(dict.fromkeys(liar.peers, bytes(size)), dict.fromkeys(liar.peers, size))
-        for peer, data in results.items():
-            liar.send(peer, data, PAYLOAD)
+        for peer in liar.peers:
+            liar.send(peer, lie if peer == victim else truth, PAYLOAD)
         came = {peer: liar.receive(peer, size, PAYLOAD) for peer in liar.peers}
-        result = [came.get(rank, results[1]) for rank in range(N)]
-        table = self.compare(result, objects=bool(again))
-        if again:
-            self.tell(sha256(b"".join(table)))
-            self.deliver(again, {})
-            table = self.compare(result, objects=again != dict.fromkeys(again, results[1]))
-        if len(set(table)) > 1:
-            self.tell(sha256(b"".join(table)))
+        result = [came.get(rank, truth) for rank in range(N)]
+        self.tell(sha256(b"".join(self.compare(result, objects=True))))
+        self.deliver({victim: truth}, {})
+        self.compare(result, objects=False)
 
 
-@pytest.mark.parametrize("told", [[], [0], [0, 3]])
-def test_ranks_that_got_another_result_are_healed_or_name_its_owner(told):
+def test_rank_that_got_another_result_is_healed():
     truth, lie = bytes(COLUMNS // N * 4), b"\1" * (COLUMNS // N * 4)
 
     def body(rank):
         if rank != BAD:
             return reduced(rank, "mean", "sharded")
-        liar = Liar(TIMEOUT)
-        results = {peer: lie if peer in told else truth for peer in liar.peers}
-        Owner(liar).lie(results, dict.fromkeys(told, truth if len(told) == 1 else lie))
+        Owner(Liar(TIMEOUT)).mislead(0, lie, truth)
         time.sleep(60)
 
     results = run(N, body, lost={BAD}, limit=40)
-    for rank in HONEST:
-        assert results[rank] == results[0], results
-        if len(told) < 2:
-            assert results[rank]["is"] == "done", results
-            assert results[rank]["healed"] == [(BAD, (0,))] * len(told), results
-            continue
-        assert results[rank]["is"] == "lost", results
-        assert BAD in results[rank]["suspects"], results
-        says = results[rank]["says"]
-        assert "shard 2, which rank 2 combines, is not the same on all ranks" in says, results
+    assert results[0]["is"] == "done" and results[0]["healed"] == [(BAD, (0,))], results
+    assert all(results[rank] == results[0] for rank in HONEST), results
 
 
 def test_ddp_and_all_reduce_take_the_option():

@@ -1,12 +1,15 @@
 # SPDX-License-Identifier: MIT
-"""The other ranks blame the sender of short, long, out-of-order or random messages."""
+"""The other ranks blame the sender of short, long, out-of-order or contradictory messages.
+
+These tests cover the framing over Gloo. tests/cpp/collective/ has the cases of the protocol itself.
+"""
 
 import os
 
 import pytest
 
 from liar import ACCOUNTS, ECHOES, HEADERS, PAYLOAD, PIECE, Liar, pack
-from lied_to import N, check_named, outcomes
+from lied_to import BAD, N, check_named, outcomes, same_for_all
 
 SIZES = [0, 1, 511, 513, 584, PIECE]
 
@@ -78,17 +81,39 @@ def test_flood_of_tags():
     check_named(outcomes(lie), "it sent bytes that are no message")
 
 
-@pytest.mark.parametrize("what", ["random", "zeros", "magic"])
-def test_header_of_noise(what):
+def test_header_of_noise():
     def lie(liar):
-        noise = bytes(512) if what == "zeros" else os.urandom(512)
-        if what == "magic":
-            noise = pack(liar.header())[:8] + noise[8:]
-        else:
-            liar.header()
-        liar.send_all(noise, HEADERS)
+        liar.header()
+        liar.send_all(os.urandom(512), HEADERS)
 
     check_named(outcomes(lie), "rank 2 broke the protocol: a header ")
+
+
+@pytest.mark.parametrize("size", [0, N + 1, PIECE])
+@pytest.mark.parametrize("channel", [ECHOES, ACCOUNTS])
+def test_echo_or_account_of_another_size_is_data(channel, size):
+    def lie(liar):
+        liar.tell_all(liar.header())
+        if channel == ACCOUNTS:
+            liar.send_all(b"\1" + bytes(N - 1), ECHOES)
+        liar.send_raw_all(os.urandom(size), channel)
+
+    check_named(outcomes(lie), "rank 2 broke the protocol: it sent ")
+
+
+def test_rank_that_tells_one_rank_another_rule_is_named_with_it():
+    def lie(liar):
+        got = liar.headers()
+        mine = got[0] | {"rank": BAD}
+        told = {peer: mine | {"rule": b"mean"} if peer == 0 else mine for peer in liar.peers}
+        for peer, header in told.items():
+            liar.send(peer, pack(header), HEADERS)
+        for peer, header in told.items():
+            liar.give(peer, liar.account(header, got))
+
+    found = same_for_all(outcomes(lie))
+    assert found["is"] == "lost" and found["suspects"] == [0, BAD], found
+    assert "rank 2 told others something else, or ranks 0, 2 do not all say" in found["says"], found
 
 
 def test_silent_rank_is_named():

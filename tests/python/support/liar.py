@@ -126,10 +126,6 @@ class Liar:
         for peer in self.peers:
             self.receive(peer, self.n, ECHOES)
 
-    def take_accounts(self) -> None:
-        for peer in self.peers:
-            self.receive(peer, self.n * HEADER_BYTES, ACCOUNTS)
-
     def account(self, mine: Header, got: dict[int, Header]) -> list[bytes]:
         """Returns an honest rank's account: its own header and those that it received."""
         return [pack(mine if rank == self.rank else got[rank]) for rank in range(self.n)]
