@@ -50,12 +50,21 @@ def test_tensor_parallel():
     assert loss < 0.01 and excluded == [0, 0, 20]
 
 
-def test_train_gpt_survives_a_faulty_rank_and_names_it():
-    said = output_of("train_gpt.py", "--steps=20", "--batch=4", "--fault=spike", "--faulty-rank=3")
-    *_, bar, loss, time, suspects = said.splitlines()
-    assert "step 20/20" in bar and re.fullmatch(r"time per step: [\d.]+ ms", time)
-    assert float(loss.split()[2]) < 4  # An untrained model has ln 256 = 5.5.
-    assert re.search(r"rank 3 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
+def train_gpt(*arguments: str) -> tuple[float, list[str]]:
+    """Trains with a faulty rank, and returns the validation loss and the lines about suspects."""
+    text = EXAMPLES.parents[1] / "tests" / "released" / "old_0_2_0.cpp"  # It never changes.
+    settings = f"--text={text}", "--steps=80", "--batch=4", "--fault=spike", "--faulty-rank=2"
+    progress, results = output_of("train_gpt.py", *settings, *arguments, n=3).split("validation")
+    loss, time, *suspects = results.splitlines()
+    assert "step 80/80" in progress and re.fullmatch(r"time per step: [\d.]+ ms", time)
+    return float(loss.split()[1]), suspects
+
+
+def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it():
+    plain, _ = train_gpt("--rule=none")
+    robust, [suspects] = train_gpt()
+    assert robust < plain - 0.1
+    assert re.search(r"rank 2 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
 
 
 def test_replay_finds_the_device_that_no_rule_sees(tmp_path, monkeypatch):
