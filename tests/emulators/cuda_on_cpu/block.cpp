@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <numeric>
 #include <random>
+#include <utility>
 
 #include "cuda_on_cpu/lane.hpp"
 
@@ -36,7 +37,7 @@ Block::Block(const GridShape& shape, uint3 index)
     : shape_(shape),
       index_(index),
       shared_(new std::byte[shape.shared_bytes + 16]),
-      copies_(shape.threads.x, LaneCopies(1)) {
+      copies_(shape.threads.x) {
   std::memset(shared_.get(), kGarbage, shape.shared_bytes + 16);
 }
 
@@ -80,15 +81,17 @@ void copy_later(void* to, const void* from, std::size_t bytes, std::size_t zeros
     throw DeviceError("an asynchronous copy at " + to_text(here) + " of " + std::to_string(bytes) +
                       " bytes that are not aligned to as many");
   }
-  current->copies(threadIdx.x).back().push_back({to, from, bytes, zeros});
+  current->copies(threadIdx.x).open.push_back({to, from, bytes, zeros});
 }
 
-void end_copies() { current->copies(threadIdx.x).emplace_back(); }
+void end_copies() {
+  LaneCopies& copies = current->copies(threadIdx.x);
+  copies.committed.push_back(std::exchange(copies.open, {}));
+}
 
 void make_copies(std::size_t behind) {
-  LaneCopies& batches = current->copies(threadIdx.x);
-  // The open batch does not count as one of those to wait for.
-  for (; batches.size() > behind + 1; batches.pop_front()) {
+  auto& batches = current->copies(threadIdx.x).committed;
+  for (; batches.size() > behind; batches.pop_front()) {
     for (const Copy& copy : batches.front()) {
       std::memcpy(copy.to, copy.from, copy.bytes - copy.zeros);
       std::memset(static_cast<std::byte*>(copy.to) + copy.bytes - copy.zeros, 0, copy.zeros);

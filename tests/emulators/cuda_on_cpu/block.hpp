@@ -5,7 +5,7 @@
 
 #include <cstddef>
 #include <cstring>
-#include <deque>
+#include <list>
 #include <memory>
 #include <source_location>
 #include <string>
@@ -24,8 +24,11 @@ struct Copy {
   std::size_t zeros = 0;
 };
 
-/// A lane's batches of copies, in order. The last one is still open.
-using LaneCopies = std::deque<std::vector<Copy>>;
+/// The copies that a lane has enqueued. It allocates nothing in a kernel that has none.
+struct LaneCopies {
+  std::list<std::vector<Copy>> committed;  ///< the batches, in order
+  std::vector<Copy> open;
+};
 
 class Block {
  public:

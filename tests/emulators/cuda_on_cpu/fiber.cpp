@@ -31,6 +31,7 @@ thread_local Fiber* entering = nullptr;
 
 // Stacks are mapped in groups of this size.
 constexpr std::size_t kGrowth = 256;
+constexpr std::size_t kCacheLine = 64;
 
 #if defined(__SANITIZE_ADDRESS__)
 void clear_marks(const void* memory, std::size_t bytes) {
@@ -123,7 +124,9 @@ Fiber& FiberPool::at(std::size_t i) {
     if (memory == MAP_FAILED) throw std::bad_alloc();
     stacks_.push_back(static_cast<std::byte*>(memory));
     for (std::size_t k = 0; k < kGrowth; ++k) {
-      fibers_.emplace_back(stacks_.back() + k * stack_bytes_, stack_bytes_);
+      // Stacks that all began at the same offset in a page would evict each other from the cache.
+      const std::size_t offset = k * 7 % 64 * kCacheLine;
+      fibers_.emplace_back(stacks_.back() + k * stack_bytes_, stack_bytes_ - offset);
     }
   }
   return fibers_[i];

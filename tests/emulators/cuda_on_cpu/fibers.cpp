@@ -26,9 +26,13 @@ struct FiberLane {
 class Ready {
  public:
   void add(FiberLane* lane) { lanes_.push_back(lane); }
+  void add(const std::vector<FiberLane*>& lanes) {
+    lanes_.insert(lanes_.end(), lanes.begin(), lanes.end());
+  }
   bool empty() const { return lanes_.empty(); }
   FiberLane* draw() {
-    const std::size_t k = random_() % lanes_.size();
+    // A 32-bit division is several times faster on some processors.
+    const unsigned k = static_cast<unsigned>(random_()) % static_cast<unsigned>(lanes_.size());
     std::swap(lanes_[k], lanes_.back());
     FiberLane* lane = lanes_.back();
     lanes_.pop_back();
@@ -125,7 +129,7 @@ class FiberBlock final : public Block {
     FiberLane* const lane = running_;
     meeting.waiting.push_back(lane);
     if (meeting.waiting.size() == meeting.size) {
-      for (FiberLane* other : meeting.waiting) ready_.add(other);
+      ready_.add(meeting.waiting);
       meeting.waiting.clear();
     }
     lane->fiber->suspend();
