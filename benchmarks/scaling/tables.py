@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +21,7 @@ from benchmarks.scaling.seconds import (
 )
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job, nccl_ring_sum
 
-MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "selection.json"
+MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "kernels.json"
 MOST_VECTORS, MOST_FUSED = 256, 16
 MOST_LEFT_OUT = 31  # the largest f of mda
 IN_NODE = (
@@ -220,9 +221,9 @@ def where_it_pays(clusters: Sequence[Cluster]) -> str:
 def selecting(rule: str, n: int) -> str:
     """Returns the measured ms, or extrapolates as n^2 log n, since each row of D is sorted."""
     found = {
-        figure["n"]: 1e3 * figure["seconds"]
-        for figure in json.loads(MEASURED.read_text())["figures"]
-        if figure.get("rule", "").startswith(f"{rule}(")
+        int(name[1]): row["real_time"] / 1e3  # from microseconds
+        for row in json.loads(MEASURED.read_text())["benchmarks"]
+        if (name := re.match(rf"select/{rule}/float32/n:(\d+)/", row["name"]))
     }
     most = max(found)
     if n in found:
