@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // main() for the tests that need a GPU. Without one, it prints a notice and exits with kNothingRun,
-// which ctest and the suite count as "not run".
+// which ctest counts as "not run". With BYZCCL_REQUIRE_GPU in the environment, it fails instead.
 
 #if defined(BYZCCL_CATCH2_V3)
 #include <catch2/catch_session.hpp>
@@ -44,6 +44,6 @@ int main(int argc, char** argv) {
   // unloaded one.
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
   setenv("CUDA_MODULE_LOADING", "EAGER", 0);
-  if (!has_device()) return kNothingRun;
+  if (!has_device()) return std::getenv("BYZCCL_REQUIRE_GPU") ? EXIT_FAILURE : kNothingRun;
   return Catch::Session().run(argc, argv);
 }

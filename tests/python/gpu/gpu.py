@@ -18,6 +18,8 @@ elif _C.build_info()["cuda"] == 0:
     MISSING = "needs a byzccl built with CUDA"
 else:
     MISSING = ""
+if MISSING and "BYZCCL_REQUIRE_GPU" in os.environ:
+    raise RuntimeError(f"BYZCCL_REQUIRE_GPU is set, but this test {MISSING}")
 
 NEEDS_GPU = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 NEEDS_NCCL = pytest.mark.skipif(
