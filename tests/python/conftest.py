@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Imports slow modules once, before any test forks its ranks, and defines shared fixtures."""
 
+import contextlib
 import os
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ import torch.distributed
 
 import byzccl
 import byzccl.__main__
+import ranks
 
 # Ranks are forked: the parent must not have started threads that a child would wait for.
 torch.set_num_threads(1)
@@ -27,25 +29,20 @@ if torch.cuda.device_count() == 0:
     torch.ones(1, requires_grad=True).sum().backward()
 
 
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    """When .ci/pytest runs two processes, runs the files that the other has not claimed."""
-    folder = os.environ.get("BYZCCL_TAKEN_FILES")
-    if folder is None or session.testsfailed:  # pytest's own loop reports collection errors
-        return None
-    files: dict[Path, list[pytest.Item]] = {}
-    for item in session.items:
-        files.setdefault(item.path, []).append(item)
-    for path, items in files.items():
-        try:
-            (Path(folder) / path.name).touch(exist_ok=False)
-        except FileExistsError:
-            continue
-        # The next file is not known yet, so the last test of a file tears down all fixtures.
-        for item, following in zip(items, [*items[1:], None], strict=True):
-            item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
-            if session.shouldfail:
-                raise session.Failed(session.shouldfail)
-    return True
+@pytest.fixture(scope="module")
+def pool():
+    with contextlib.closing(ranks.Pool()) as pool:
+        yield pool
+
+
+@pytest.fixture
+def reused_ranks(pool, request):
+    """Makes ranks.run() reuse the ranks of this file's earlier tests, where that is possible."""
+    # These fixtures change this process, which only a new fork would inherit.
+    if {"monkeypatch", "caplog", "capsys", "capfd", "recwarn"}.isdisjoint(request.fixturenames):
+        ranks.pool = pool
+    yield
+    ranks.pool = None
 
 
 @pytest.fixture

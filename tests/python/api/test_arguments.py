@@ -15,6 +15,8 @@ import byzccl
 from byzccl import attack, functional
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 WRONG = 1
 LARGE = 100_000
 X = torch.ones(4, 3)

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import byzccl
 
 NAMES = [
@@ -28,6 +30,7 @@ NAMES = [
 ]
 
 
+@pytest.mark.slow
 def test_torchs_own_tests_pass():
     package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
     paths = [str(package), os.environ.get("PYTHONPATH", "")]

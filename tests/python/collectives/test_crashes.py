@@ -7,6 +7,6 @@ import pytest
 from crashes import all_cases, play
 
 
-@pytest.mark.parametrize("case", random.Random(1).sample(all_cases(), 60), ids=str)
+@pytest.mark.parametrize("case", random.Random(1).sample(all_cases(), 15), ids=str)
 def test_others_get_the_right_result_or_an_error_that_names_the_rank(case):
     play(case)

@@ -128,6 +128,7 @@ def test_compiled_in_one_graph():
     run(3, body, limit=120)
 
 
+@pytest.mark.slow
 def test_compiled_by_inductor():
     """The graph has no arithmetic, because Inductor's own kernels are slow to compile."""
 

@@ -12,6 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 3
 WRONG = 1
 

@@ -16,6 +16,8 @@ import byzccl
 from interrupts import SIGNALS, send_soon
 from ranks import await_events, mark, run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 4
 COUNT = 3000
 

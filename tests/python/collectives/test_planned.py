@@ -12,6 +12,8 @@ from byzccl import functional
 from byzccl.ddp import _peer_buckets
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 3
 RULE = "clipped_mean(f=1)"
 SKETCHED = {"algorithm": "sketched", "sketch_seed": 1}

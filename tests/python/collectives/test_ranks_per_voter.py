@@ -19,6 +19,8 @@ from byzccl.attack import inject
 from byzccl.options import CommunicatorOptions
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 6
 
 

@@ -96,7 +96,9 @@ def test_an_optimizer_with_parameters_outside_the_model(build, caplog):
     run(2, body)
 
 
-@pytest.mark.parametrize("case", ["one rank", "backend", "compiled"])
+@pytest.mark.parametrize(
+    "case", ["one rank", "backend", pytest.param("compiled", marks=pytest.mark.slow)]
+)
 def test_optimizers_that_cause_no_warning(case, caplog):
     def body(rank):
         model, scale = DistributedDataParallel(net()), torch.nn.Parameter(torch.ones(3))

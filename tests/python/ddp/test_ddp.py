@@ -15,6 +15,8 @@ from byzccl.attack import inject
 from ranks import run
 from replicas import SMALL_BUCKETS, Net, batch, gradients, model, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=10)
 
 

@@ -45,8 +45,8 @@ def train(module: torch.nn.Module, rank: int) -> list[torch.Tensor]:
     ("backend", "optimize_ddp", "graphs"),
     [
         ("aot_eager", True, 2),
-        ("aot_eager", False, 1),
-        ("inductor", True, 2),  # only one case, because it compiles C++ for half a minute
+        pytest.param("aot_eager", False, 1, marks=pytest.mark.slow),
+        pytest.param("inductor", True, 2, marks=pytest.mark.slow),  # It compiles C++.
     ],
 )
 def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):

@@ -14,6 +14,8 @@ from byzccl.attack import inject
 from ranks import run
 from replicas import batch, gradients, model, once, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=10)
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 HOOKS = {"bf16": default_hooks.bf16_compress_hook, "fp16": default_hooks.fp16_compress_hook}

@@ -13,6 +13,8 @@ import byzccl
 from ranks import run
 from replicas import batch, gradients, model, once, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 NOT_CONNECTED = "is a copy of one that was robustified, and is not connected"
 
 

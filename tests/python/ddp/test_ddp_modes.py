@@ -10,6 +10,8 @@ import byzccl
 from ranks import run
 from replicas import batch, model, once, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 3
 STEPS = 4
 SECONDS = timedelta(seconds=10)

@@ -12,6 +12,8 @@ import byzccl
 from ranks import run
 from replicas import SMALL_BUCKETS, WIDTH, Net, gradients, model, once
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=10)
 TOKENS = [12, 9, 14, 10, 11]
 

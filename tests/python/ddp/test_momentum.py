@@ -12,6 +12,8 @@ import byzccl
 from ranks import run
 from replicas import Net, batch, gradients, model, once
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=10)
 BETA = 0.9
 N = 3

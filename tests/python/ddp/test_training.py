@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Under attack the mean fails to train, while the robust rules train and exclude the attackers."""
 
+import functools
+
 import numpy as np
 import pytest
 
@@ -9,16 +11,9 @@ from byzccl.lab.demo.coordinator import team
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
 
 ATTACK = "sign_flip(scale=10)"
-ROBUST = [
-    "krum",
-    "multi_krum",
-    "mda",
-    "bulyan",
-    "geometric_median",
-    "guarded_mean",
-    "median",
-    "trimmed_mean",
-]
+SLOW = ["multi_krum", "bulyan", "geometric_median", "trimmed_mean"]
+SELECTORS = ["krum", "guarded_mean", pytest.param("mda", marks=pytest.mark.slow)]
+ROBUST = [*SELECTORS, "median", *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
 SETTINGS = DemoSettings(steps=50, batch=128, lr=0.02, model="mlp", evaluations=1, seed=7)
 
 
@@ -36,49 +31,49 @@ def blobs(side: int = 8, spread: float = 2.0) -> Dataset:
 
 
 @pytest.fixture(scope="module")
-def results() -> dict[tuple[str, bool], DemoResult]:
-    """Maps (rule name, attacked) to the result of one training."""
-    found = {}
+def trained():
+    """Returns a function that trains once with a rule, with or without the attack."""
     with team(SETTINGS, blobs()) as workers:
-        for name in [BASELINE, *ROBUST]:
+
+        @functools.cache
+        def train(name: str, attacked: bool) -> DemoResult:
             rule, f = fit(name, SETTINGS.workers, SETTINGS.byzantine)
             byzantine = list(range(SETTINGS.workers - f, SETTINGS.workers))
-            for attacked in (False, True):
-                run = Run(rule, ATTACK if attacked else "none", byzantine)
-                found[name, attacked] = workers.train(run)
-    return found
+            return workers.train(Run(rule, ATTACK if attacked else "none", byzantine))
+
+        yield train
 
 
-def test_the_mean_learns_without_and_breaks_under_attack(results):
-    assert results[BASELINE, False].accuracy >= 0.8
-    assert results[BASELINE, True].accuracy <= 0.3
+def test_the_mean_learns_without_and_breaks_under_attack(trained):
+    assert trained(BASELINE, False).accuracy >= 0.8
+    assert trained(BASELINE, True).accuracy <= 0.3
 
 
 @pytest.mark.parametrize("name", ROBUST)
-def test_a_robust_rule_learns_as_well_under_attack(results, name):
-    clean, attacked = results[name, False], results[name, True]
+def test_a_robust_rule_learns_as_well_under_attack(trained, name):
+    clean, attacked = trained(name, False), trained(name, True)
     assert clean.accuracy >= 0.75
     assert attacked.accuracy >= clean.accuracy - 0.05
 
 
-@pytest.mark.parametrize("name", ["krum", "mda", "guarded_mean"])
-def test_the_attackers_are_left_out(results, name):
-    result = results[name, True]
+@pytest.mark.parametrize("name", SELECTORS)
+def test_the_attackers_are_left_out(trained, name):
+    result = trained(name, True)
     assert len(result.weights) == SETTINGS.steps
     steps = sum(all(step[rank] == 0 for rank in result.byzantine) for step in result.weights)
     assert steps >= 0.95 * SETTINGS.steps
 
 
-def test_guarded_mean_without_attack_is_the_mean(results):
-    guarded = results["guarded_mean", False]
+def test_guarded_mean_without_attack_is_the_mean(trained):
+    guarded = trained("guarded_mean", False)
     assert guarded.exclusion(list(range(SETTINGS.workers))) == 0
-    assert abs(guarded.accuracy - results[BASELINE, False].accuracy) <= 0.02
+    assert abs(guarded.accuracy - trained(BASELINE, False).accuracy) <= 0.02
 
 
 @pytest.mark.parametrize("attacked", [False, True])
 @pytest.mark.parametrize("name", ROBUST)
-def test_replicas_stay_identical_and_nothing_fails_closed(results, name, attacked):
-    result = results[name, attacked]
+def test_replicas_stay_identical_and_nothing_fails_closed(trained, name, attacked):
+    result = trained(name, attacked)
     assert result.replicas_identical
     assert result.failed_steps == 0
     assert len(result.losses) == SETTINGS.steps

@@ -26,6 +26,8 @@ from interrupts import Preempted
 from ranks import run
 from replicas import batch, model, once
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=20)
 
 
@@ -213,6 +215,7 @@ def raising_once_at_each_line(reached: set[str]) -> Callable[..., Any]:
     return trace
 
 
+@pytest.mark.slow
 def test_an_exception_at_any_line_of_a_check():
     """A simulated signal interrupts the drifting rank, and the next forward pass resumes."""
 

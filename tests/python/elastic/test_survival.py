@@ -70,8 +70,13 @@ def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
     ("rule", "scores", "options"),
     [
         ("trimmed_mean(f=1)", 0, {}),
-        ("krum(f=1)", 6, {"compress": "bf16", "momentum": 0.5}),
-        ("bucketing(s=2)+mda(f=1)", 3, {"algorithm": "ring", "integrity": "checked"}),
+        pytest.param("krum(f=1)", 6, {"compress": "bf16", "momentum": 0.5}, marks=pytest.mark.slow),
+        pytest.param(
+            "bucketing(s=2)+mda(f=1)",
+            3,
+            {"algorithm": "ring", "integrity": "checked"},
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_whenever_a_rank_dies_the_others_stay_replicas(rule, scores, options):
@@ -103,6 +108,7 @@ def test_whenever_a_rank_dies_the_others_stay_replicas(rule, scores, options):
     assert [results[rank] for rank in (0, 2, 3, 4, 5)] == [(1,)] * 5
 
 
+@pytest.mark.slow
 def test_whichever_message_a_rank_dies_at_in_the_last_steps():
     """Some ranks may get the result and exit, while others see only the failure."""
     n = 6

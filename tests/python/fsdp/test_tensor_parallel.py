@@ -58,7 +58,9 @@ def assert_mean_is_torchs(make, seed: int, backward=once, tolerance: float = 1e-
     assert robust.report().n == 2
 
 
-@pytest.mark.parametrize("sizes", [(2, 2), (2, 2, 2)], ids=["fsdp", "hsdp"])
+@pytest.mark.parametrize(
+    "sizes", [(2, 2), pytest.param((2, 2, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
+)
 def test_with_mean_a_step_equals_torchs_own(sizes):
     def body(rank):
         mesh = mesh_of(*sizes)
@@ -152,7 +154,9 @@ def test_a_bad_rank_is_stopped_and_its_replica_named(sizes):
     run(6, body, limit=60)
 
 
-@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
+@pytest.mark.parametrize(
+    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
+)
 def test_a_resume_continues_with_the_same_bits(sizes, tmp_path):
     def body(rank):
         mesh = mesh_of(*sizes)

@@ -122,9 +122,13 @@ def test_fewer_attackers_are_reported():
 @pytest.mark.parametrize(
     ("module", "arguments", "message"),
     [
-        ("sklearn", ["--data", "digits"], "pip install scikit-learn"),
+        pytest.param(
+            "sklearn", ["--data", "digits"], "pip install scikit-learn", marks=pytest.mark.slow
+        ),
         ("matplotlib", [], 'matplotlib is missing: pip install "byzccl[demo]"'),
-        ("rich", [], 'rich is missing: pip install "byzccl[demo]"'),
+        pytest.param(
+            "rich", [], 'rich is missing: pip install "byzccl[demo]"', marks=pytest.mark.slow
+        ),
     ],
 )
 def test_a_missing_package_is_named(module, arguments, message, tmp_path):

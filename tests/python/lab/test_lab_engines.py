@@ -74,11 +74,16 @@ def test_a_simulated_run_takes_as_long_as_its_training() -> None:
 SCHEDULES = int(os.environ.get("BYZCCL_SCHEDULES", "120"))
 
 
+@pytest.mark.parametrize(
+    "seeds",
+    [range(5), pytest.param(range(5, SCHEDULES // len(ASYNCHRONOUS)), marks=pytest.mark.slow)],
+    ids=str,
+)
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
-def test_quorums_hold_under_any_schedule(name: str) -> None:
+def test_quorums_hold_under_any_schedule(name: str, seeds: range) -> None:
     """Every quorum consists of exactly the requested number of distinct nodes."""
     e = replace(ASYNCHRONOUS[name], steps=4, model="logistic", batch=1, evaluations=1)
-    for seed in range(SCHEDULES // len(ASYNCHRONOUS)):
+    for seed in seeds:
         outcome = run(replace(e, seed=seed))
         assert outcome.failed is None, seed
         for heard in outcome.heard:

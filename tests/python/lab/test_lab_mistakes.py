@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from byzccl.lab import fields
-from byzccl.lab.engines import processes
-from forked_launcher import FORKING
+from byzccl.lab.recipes import RECIPES
 from lab_results import filled
 
 
@@ -109,23 +108,22 @@ DOCS = Path(__file__).parents[3] / "docs" / "guide" / "lab.md"
 
 
 def test_the_examples_of_the_docs_can_be_planned(call, tmp_path, monkeypatch):
-    """Runs each documented command, except that runs and sweeps are only planned.
-
-    Recipes do run, in their quick form.
-    """
+    """Runs each documented command, but only plans runs and sweeps, and only looks up recipes."""
     text = DOCS.read_text()
     (config,) = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
     (tmp_path / "sweep.toml").write_text(config)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(processes, "subprocess", FORKING)
     (tmp_path / "lab-out").mkdir()
     filled(tmp_path / "lab-out" / "results.sqlite").close()
     lines = re.findall(r"^python -m byzccl lab (.*)$", text, re.MULTILINE)
     assert len(lines) >= 8
     for line in lines:
         name, *rest = shlex.split(line)
+        if name == "recipe":  # test_lab_recipes.py runs them.
+            assert set(rest) <= {*RECIPES, "--quick"}, line
+            continue
         code, _, errors = call("plan" if name in ("run", "sweep") else name, *rest)
-        assert code == 0 and (not errors or name == "recipe"), (line, errors)
+        assert code == 0 and not errors, (line, errors)
 
 
 def test_none_is_nothing_where_a_field_may_be_empty():

@@ -68,6 +68,7 @@ def test_nodes_that_check_messages_name_who_tampers() -> None:
     assert run(replace(e, integrity="none")).failed is None
 
 
+@pytest.mark.slow
 def test_what_an_asynchronous_run_heard_replays() -> None:
     real = run_experiment(replace(BYZSGD, quorum=3, server_quorum=4, steps=12))
     assert real is not None and real.failed is None

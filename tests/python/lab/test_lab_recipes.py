@@ -9,10 +9,12 @@ from dataclasses import asdict
 import pytest
 
 from byzccl.lab.checks import checked
+from byzccl.lab.engines import processes
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import RECIPES, contraction
 from byzccl.lab.recipes.recipe import SEEDS, pivot, rule_of
 from byzccl.lab.results import Result
+from forked_launcher import FORKING
 
 
 @pytest.mark.parametrize("name", RECIPES)
@@ -69,6 +71,14 @@ def test_overheads_are_reported_against_plain_sgd() -> None:
     convergence, throughput = contraction.tables(made_up("contraction"))
     assert [cell.text for cell in convergence.rows[0]][2:4] == ["20", "+0 %"]
     assert throughput.rows[0][2].text == "+0 %"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in RECIPES if name != "momentum"])
+def test_every_other_recipe_runs_in_its_quick_form(name, call, tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "subprocess", FORKING)
+    code, _, errors = call("recipe", name, "--quick", "--out", tmp_path)
+    assert code == 0, errors
 
 
 def test_a_quick_recipe_from_the_command_line(call, tmp_path):

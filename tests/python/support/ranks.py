@@ -1,9 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Runs ranks as forked processes, so torch is imported only once and tests start quickly."""
+"""Runs ranks as processes, which are forked so that torch is imported only once.
+
+A forked rank still spends most of a short test on page faults, so test files can reuse their ranks
+through the fixture `reused_ranks`.
+"""
 
 import contextlib
 import faulthandler
 import gc
+import logging
 import os
 import pickle
 import random
@@ -13,12 +18,14 @@ import sys
 import tempfile
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Collection, Iterator
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, NoReturn
 
+import cloudpickle
 import torch
 import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
@@ -116,26 +123,112 @@ def _run_body(
     return result
 
 
-def _child(rank: int, work: Callable[[], Any], folder: Path) -> None:
+def _attempt(rank: int, work: Callable[[int], Any], folder: Path, limit: float) -> None:
+    """Leaves the result of `work` in the folder, or ends the process after writing its error."""
     global _folder
     _folder = folder
-    # The garbage collector would otherwise scan the parent's objects and so copy all their pages.
-    gc.freeze()
-    status = 1
+    faulthandler.enable()
+    faulthandler.dump_traceback_later(max(1.0, limit - 1), exit=False)
     try:
         torch.set_num_threads(1)
-        result = work()
+        result = pickle.dumps(work(rank))
         gc.collect()
         if dist.is_initialized():
             dist.destroy_process_group()
-        (folder / f"result{rank}").write_bytes(pickle.dumps(result))
-        status = 0
+        (folder / f"result{rank}").write_bytes(result)
     except BaseException:
         (folder / f"error{rank}").write_text(traceback.format_exc())
-    finally:
+        _exit(1)
+    faulthandler.cancel_dump_traceback_later()
+
+
+def _exit(status: int) -> NoReturn:
+    try:
         sys.stdout.flush()
         sys.stderr.flush()
+    finally:
         os._exit(status)
+
+
+def _fork(main: Callable[[], None]) -> int:
+    sys.stdout.flush()
+    sys.stderr.flush()
+    pid = os.fork()
+    if pid == 0:
+        # The garbage collector would otherwise scan the parent's objects and copy all their pages.
+        gc.freeze()
+        try:
+            main()
+        except BaseException:
+            traceback.print_exc()
+            _exit(1)
+        _exit(0)
+    return pid
+
+
+def _process_state() -> tuple[Any, ...]:
+    """What a test can leave behind that the next one would notice."""
+    logger = logging.getLogger("byzccl")
+    threads = len(os.listdir("/proc/self/task"))
+    return dict(os.environ), os.getcwd(), list(logger.handlers), logger.level, threads
+
+
+class Pool:
+    """Ranks that stay alive between runs. Each run has a new process group.
+
+    They get their work as a pickle, so they see no later change to this process. A rank that fails,
+    or whose state a run has changed, exits and is replaced.
+    """
+
+    def __init__(self) -> None:
+        self._ranks: dict[int, tuple[int, BinaryIO]] = {}
+
+    def start(self, n: int, attempt: Callable[[int], None]) -> dict[int, int]:
+        """Makes n ranks call attempt(rank), and returns their process IDs."""
+        job = cloudpickle.dumps((attempt, torch.get_rng_state()))
+        for rank in range(n):
+            if rank not in self._ranks:
+                theirs, ours = os.pipe()
+                pid = _fork(partial(self._serve, rank, theirs, ours))
+                os.close(theirs)
+                self._ranks[rank] = pid, open(ours, "wb")  # noqa: SIM115
+        for rank in range(n):
+            self._ranks[rank][1].write(job)
+            self._ranks[rank][1].flush()
+        return {rank: self._ranks[rank][0] for rank in range(n)}
+
+    @staticmethod
+    def _serve(rank: int, theirs: int, ours: int) -> None:
+        os.close(ours)
+        state = _process_state()
+        with open(theirs, "rb") as jobs:
+            while jobs.peek(1):
+                attempt, random_state = pickle.load(jobs)
+                torch.set_rng_state(random_state)
+                with warnings.catch_warnings():
+                    attempt(rank)
+                del attempt
+                gc.collect()
+                if _process_state() != state:
+                    return
+                sys.stdout.flush()
+                sys.stderr.flush()
+                mark(f"idle{rank}")
+
+    def forget(self, rank: int) -> None:
+        """Drops a rank whose process has been waited for."""
+        self._ranks.pop(rank)[1].close()
+
+    def close(self) -> None:
+        for rank, (pid, _) in list(self._ranks.items()):
+            with contextlib.suppress(ProcessLookupError, ChildProcessError):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+            self.forget(rank)
+
+
+pool: Pool | None = None
+"""If set, it runs the ranks of ordinary groups in which no rank is lost."""
 
 
 def run(
@@ -156,18 +249,18 @@ def run(
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         where = f"tcp://127.0.0.1:{free_port()}" if tcp else f"file://{folder}/store"
-        sys.stdout.flush()
-        sys.stderr.flush()
-        pids: dict[int, int] = {}
-        for rank in range(n):
-            pid = os.fork()
-            if pid == 0:
-                faulthandler.enable()
-                faulthandler.dump_traceback_later(max(1.0, limit - 1), exit=False)
-                work = partial(_run_body, rank, n, body, where if init else None, lost)
-                _child(rank, work, folder)
-            pids[rank] = pid
-        failures = _collect(pids, limit, lost, folder)
+        work = partial(_run_body, n=n, body=body, where=where if init else None, lost=lost)
+        attempt = partial(_attempt, work=work, folder=folder, limit=limit)
+        if pool is not None and init and not lost and not tcp:
+            failures = _collect(pool.start(n, attempt), limit, lost, folder)
+            for rank in range(n):
+                if not (folder / f"idle{rank}").exists():
+                    pool.forget(rank)
+            if failures:
+                pool.close()
+        else:
+            pids = {rank: _fork(partial(attempt, rank)) for rank in range(n)}
+            failures = _collect(pids, limit, lost, folder)
         if failures:
             raise AssertionError("\n".join(failures))
         return [
@@ -184,6 +277,8 @@ def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: 
         for rank, pid in list(running.items()):
             done, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
             if done == 0:
+                if (folder / f"idle{rank}").exists():
+                    del running[rank]
                 continue
             (folder / f"halted{rank}").touch()
             if os.WIFSTOPPED(status):

@@ -17,6 +17,8 @@ import shards
 from byzccl._training import capture
 from ranks import run
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 RULE = "guarded_mean(f=1)"
 both = pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
 

@@ -17,6 +17,8 @@ from byzccl.attack import inject
 from ranks import run
 from replicas import gradients, model, once, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 SECONDS = timedelta(seconds=20)
 N, BAD = 5, 2
 RULE = "guarded_mean(f=1)"
