@@ -14,6 +14,8 @@ set(BYZCCL_TORCH AUTO CACHE STRING "Build the LibTorch extension: AUTO, ON or OF
 set(BYZCCL_TESTS AUTO CACHE STRING "Build the tests: AUTO (at the top level, where Catch2 is), ON or OFF")
 set(BYZCCL_BENCHMARKS AUTO CACHE STRING "Build the benchmarks: AUTO (with the tests), ON or OFF")
 set(BYZCCL_SANITIZE "" CACHE STRING "Sanitizers, such as address,undefined or thread")
+option(BYZCCL_EXTRA_TESTS "With the tests, build the examples and the test that includes torch" ON)
+option(BYZCCL_ONLY_AVX2 "Build the CPU kernels only for AVX2, if this machine has it" OFF)
 option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
 option(BYZCCL_WERROR "Our own warnings are errors (the presets turn it on)" OFF)
 
@@ -58,14 +60,6 @@ if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)
 endif()
 
 add_subdirectory(csrc)
-if(BYZCCL_SANITIZE)
-  # Only one instruction set of the vector code: each takes gcc up to half a minute a file, and a
-  # processor only ever runs its best one.
-  if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
-    target_compile_options(byzccl PRIVATE -march=haswell)
-    target_compile_definitions(byzccl PRIVATE HWY_COMPILE_ONLY_STATIC)
-  endif()
-endif()
 # pip passes an environment variable here, which users also set to 1 or 0.
 if(NOT BYZCCL_CUDA MATCHES "^(AUTO|auto)?$")
   if(BYZCCL_CUDA)
@@ -95,7 +89,9 @@ include(cmake/Install.cmake)
 if(BYZCCL_TESTS STREQUAL "ON" OR (BYZCCL_TESTS STREQUAL "AUTO" AND PROJECT_IS_TOP_LEVEL))
   enable_testing()
   add_subdirectory(tests)
-  add_subdirectory(docs/examples examples)
+  if(BYZCCL_EXTRA_TESTS)
+    add_subdirectory(docs/examples examples)
+  endif()
   set(with_tests ON)
 endif()
 if(BYZCCL_BENCHMARKS STREQUAL "ON" OR

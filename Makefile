@@ -12,10 +12,36 @@ export BYZCCL_START := $(shell date +%s)
 endif
 BIN := $(BYZCCL_VENV)/bin
 CORES := $(shell nproc)
-CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python
-# AUTO builds the CUDA part where nvcc is found; ON and OFF are the other values.
-BYZCCL_CUDA ?= AUTO
-CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(BYZCCL_CUDA)
+ifneq ($(shell command -v ccache),)
+export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
+export CMAKE_CUDA_COMPILER_LAUNCHER ?= ccache
+# With these, ccache also serves other checkouts, and files that use a precompiled header.
+export CCACHE_BASEDIR ?= $(CURDIR)
+export CCACHE_NOHASHDIR ?= 1
+export CCACHE_SLOPPINESS ?= pch_defines,time_macros
+endif
+CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python \
+  $(foreach name,CMAKE_CXX_COMPILER_LAUNCHER CMAKE_CUDA_COMPILER_LAUNCHER,-D$(name)=$($(name)))
+GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
+# Two presets share build/, and changing between them compiles only what differs. The one for tests
+# leaves out what they do not run. BYZCCL_CUDA is AUTO (build CUDA where nvcc is found), ON or OFF.
+CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),AUTO)
+CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
+BUILD := $(BIN)/cmake --build build --target
+# $(call while_building,TARGET,COMMAND) gives the build the time in which COMMAND leaves a core idle.
+while_building = nice $(BUILD) $(1) >build/background.log 2>&1 & build=$$!; \
+	trap 'pkill -P $$build' EXIT; $(2); \
+	echo 'Waiting for the build; build/background.log shows its progress.'; \
+	wait $$build || { cat build/background.log; exit 1; }; trap - EXIT
+# Tests wait a lot, for timeouts and for each other's ranks, so there is one more job than cores.
+JOBS := $(shell expr $(CORES) + 1)
+CTEST := $(BIN)/ctest --output-on-failure --no-tests=error -j $(JOBS) --test-dir
+PYTEST := $(BIN)/python -m pytest -q --durations=5
+PYTHON_TESTS := $(PYTEST) -n $(JOBS) --maxprocesses 8 --dist loadfile tests/python
+NEED_PTX := ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || \
+	{ echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }
+SUBMAKE = $(MAKE) --no-print-directory -o setup
+RELEASED = PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.h' '*.c' '*.hpp' '*.cpp' '*.cu' '*.cuh'
 TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
@@ -44,17 +70,19 @@ SEEDS :=
 # For each of the five targets that are fuzzed.
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
-PARTS := test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
+PARTS := ctest-whole test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
          source-install-test ptx simulate-losses battery soak stalls fuzz tidy
 
-.PHONY: help demo test ci ptx docs test-torch test-torch-quick nightly setup build package ctest pytest released install-test source-install-test \
+.PHONY: help demo test ci ptx docs test-torch test-torch-quick nightly setup build package test-package test-build whole-build-test ctest ctest-whole pytest slow-pytest released install-test source-install-test \
         simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy tidy-new tidy-setup wheel bench \
         gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
 	@echo 'make test       style, docs, build, the C++, emulated CUDA and Python tests, and earlier releases'
-	@echo 'make ci         make test, then clang-tidy on new files, the install test, ASan and UBSan'
+	@echo 'make ci         make test, then slow tests, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
+	@echo 'make ctest-whole'
+	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
 	@echo 'make test-torch VERSION=$(VERSION)'
 	@echo '                installs and tests beside that torch, in an environment of its own'
@@ -90,18 +118,26 @@ help:
 	@echo 'make setup      only install what all of them need (they do it by themselves)'
 
 # The demo runs on the CPU. It builds the CUDA part only for a GPU, or to keep an existing one current.
-demo: BYZCCL_CUDA = $(if $(wildcard /dev/nvidia0 torch_ext/byzccl/libbyzccl_torch_cuda.so),AUTO,OFF)
+demo: BYZCCL_CUDA = $(if $(GPU)$(wildcard torch_ext/byzccl/libbyzccl_torch_cuda.so),AUTO,OFF)
 demo: package
 	$(call stage,Demo)
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
-# Style and docs come first: they fail within minutes.
-test: setup lint docs build ctest pytest released
+# Style and docs come first, because they fail within minutes.
+test: setup
+	$(call stage,Style and docs while the package builds)
+	@$(CONFIGURE_TEST)
+	@$(call while_building,byzccl_python,$(SUBMAKE) stage= lint docs)
+	$(call stage,Python tests while the C++ tests build)
+	@$(call while_building,all,$(PYTHON_TESTS) -m 'not slow')
+	$(call stage,C++ tests)
+	@$(CTEST) build -LE 'ptx|slow'
+	$(call stage,Earlier releases)
+	@$(RELEASED)
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
-# TSan has its own job in the workflow, because a slow machine would reach CI's timeout with it.
-ci: test tidy-new install-test asan
+ci: test slow-pytest whole-build-test install-test tidy-new sanitize
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
@@ -116,18 +152,19 @@ test-torch-quick:
 	@$(STAGE_TABLE)
 
 # PyTorch's own tests of torch.distributed, on the backend "byzccl".
-torch-suite: package
+torch-suite: test-package
 	$(call stage,PyTorch's tests of torch.distributed)
 	@cd tests/python/support && $(BIN)/python torch_backend.py >/dev/null
 
-test-integrations: package
+test-integrations: test-package
 	$(call stage,Frameworks)
 	@.ci/test-integrations $(TESTS)
 
-# Other seeds every night.
+# Other seeds every night. Each part has a make of its own, because parts need different presets.
 nightly: SEEDS = $(shell day=$$(($$(date +%s) / 86400)); echo $${day}000000:$${day}200000)
 nightly: FUZZ_SECONDS := 900
-nightly: setup $(PARTS)
+nightly: setup
+	@for part in $(PARTS); do $(SUBMAKE) $$part SEEDS=$(SEEDS) FUZZ_SECONDS=$(FUZZ_SECONDS); done
 	$(call stage,make nightly passed)
 	@$(STAGE_TABLE)
 
@@ -138,40 +175,64 @@ setup:
 build: setup
 	$(call stage,Build)
 	@$(CONFIGURE_DEFAULT)
-	@$(BIN)/cmake --build build
+	@$(BUILD) all
 
 # Everything that Python needs, without the C++ tests.
 package: setup
 	$(call stage,Build)
 	@$(CONFIGURE_DEFAULT) -DBYZCCL_TESTS=AUTO
-	@$(BIN)/cmake --build build --target byzccl_python
+	@$(BUILD) byzccl_python
 
-ctest: build
+test-package: setup
+	$(call stage,Build)
+	@$(CONFIGURE_TEST) -DBYZCCL_TESTS=AUTO
+	@$(BUILD) byzccl_python
+
+test-build: setup
+	$(call stage,Build)
+	@$(CONFIGURE_TEST)
+	@$(BUILD) all
+
+ctest: test-build
 	$(call stage,C++ tests)
-	@$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -LE ptx
+	@$(CTEST) build -LE 'ptx|slow'
+
+# The sweeps over sizes, dtypes and seeds in full, on the best instruction set of this machine.
+ctest-whole: build
+	$(call stage,All cases of the C++ tests)
+	@BYZCCL_ALL_CASES=1 $(CTEST) build -LE ptx
+
+pytest: test-package
+	$(call stage,Python tests)
+	@$(PYTHON_TESTS) -m 'not slow'
+
+slow-pytest: test-package
+	$(call stage,Slow Python tests)
+	@$(PYTHON_TESTS) -m slow
+
+# The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.
+released: test-package
+	$(call stage,Earlier releases)
+	@$(RELEASED) $(ARGS)
+
+# What `make test` leaves out of its build, and the tests whose results depend on that.
+whole-build-test: build
+	$(call stage,Instruction sets and CUDA libraries; benchmarks and examples)
+	@$(CTEST) build -L 'instruction_sets|gpu|benchmarks|extra'
+	@$(PYTEST) tests/python/collectives/test_on_cuda.py tests/python/doctor/test_command_line.py
 
 ptx: build
 	$(call stage,Kernels on the PTX interpreter)
-	@ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
-	$(BIN)/ctest --test-dir build --output-on-failure -j $(CORES) -L ptx --no-tests=error
-
-pytest: build
-	$(call stage,Python tests)
-	@$(BIN)/python .ci/pytest -q --durations=5 tests/python
-
-# The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.
-released: package
-	$(call stage,Earlier releases)
-	@PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py $(ARGS)
+	@$(NEED_PTX); $(CTEST) build -L ptx
 
 # The library as others get it: installed for CMake projects, and as a wheel.
 install-test: build
 	$(call stage,Installed library and wheel)
-	@$(BIN)/python -m pytest -q --durations=5 tests/install
+	@$(PYTEST) tests/install
 
 source-install-test: package
 	$(call stage,Installs from a source distribution and from git)
-	@$(BIN)/python -m pytest -q --durations=5 tests/install/from_sources.py
+	@$(PYTEST) tests/install/from_sources.py
 
 docs: setup
 	$(call stage,Docs)
@@ -221,82 +282,75 @@ wheel-aarch64: package
 
 sanitize: asan tsan
 
+# The quick sets leave out the slow test files of tests/SelectTests.cmake.
+QUICK := ON
+asan-whole tsan-whole: QUICK := OFF
+asan-whole: asan
+tsan-whole: tsan
+
 asan: setup
 	$(call stage,Build with ASan and UBSan)
-	@$(CONFIGURE) --preset asan
-	@$(BIN)/cmake --build build-asan --target quick_tests
-	$(call stage,Quick C++ tests under ASan and UBSan)
-	@$(BIN)/ctest --test-dir build-asan --output-on-failure -j $(CORES) -L quick --no-tests=error
-
-asan-whole: setup
-	$(call stage,All C++ tests under ASan and UBSan)
-	@$(CONFIGURE) --preset asan
+	@$(CONFIGURE) --preset asan -DBYZCCL_QUICK_TESTS=$(QUICK)
 	@$(BIN)/cmake --build build-asan
-	@$(BIN)/ctest --test-dir build-asan --output-on-failure -j $(CORES)
+	$(call stage,C++ tests under ASan and UBSan)
+	@$(CTEST) build-asan -j $(CORES)
 
 tsan: setup
 	$(call stage,Build with TSan)
-	@$(CONFIGURE) --preset tsan
-	@$(BIN)/cmake --build build-tsan --target quick_tests
-	$(call stage,Quick parallel C++ tests under TSan)
-	@$(NO_ASLR) $(BIN)/ctest --test-dir build-tsan --output-on-failure -j $(CORES) -L quick --no-tests=error
-
-tsan-whole: setup
-	$(call stage,All C++ tests under TSan)
-	@$(CONFIGURE) --preset tsan
+	@$(CONFIGURE) --preset tsan -DBYZCCL_QUICK_TESTS=$(QUICK)
 	@$(BIN)/cmake --build build-tsan
-	@$(NO_ASLR) $(BIN)/ctest --test-dir build-tsan --output-on-failure -j $(CORES)
+	$(call stage,C++ tests under TSan)
+	@$(NO_ASLR) $(CTEST) build-tsan -j $(CORES)
 
 test-aarch64: setup
 	$(call stage,C++ tests for aarch64)
 	@.ci/setup-aarch64
 	@$(CONFIGURE) --preset aarch64
 	@$(BIN)/cmake --build build-aarch64
-	@$(BIN)/ctest --test-dir build-aarch64 --output-on-failure -j $(CORES)
+	@$(CTEST) build-aarch64
 
 schedules: build
 	$(call stage,10000 schedules of nodes)
-	@BYZCCL_SCHEDULES=10000 build/tests/node_schedules_test
+	@BYZCCL_SCHEDULES=10000 build/tests/cpp_tests -# '[#node_schedules_test]'
 	$(call stage,2048 ranks as 256 voters)
-	@build/tests/voters_test '[2048]'
+	@build/tests/cpp_tests '[2048]'
 	$(call stage,20 schedules of the fused kernels)
-	@ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || { echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }; \
-	export LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu; \
-	build/tests/fused_all_reduce_gpu '[slow-on-ptx]'; \
-	for seed in $$(seq 20); do for test in fused_all_reduce fused_mixes; do PTX_SEED=$$seed \
-	  build/tests/$${test}_gpu '~[slow-on-ptx]' || { echo "PTX_SEED=$$seed failed"; exit 1; }; done; done
+	@$(NEED_PTX); \
+	LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu build/tests/cuda/gpu/gpu_tests '[slow-on-ptx]'; \
+	for seed in $$(seq 20); do echo "PTX_SEED=$$seed"; \
+	  PTX_SEED=$$seed $(CTEST) build -R 'fused_(all_reduce|mixes)_ptx'; done
 
 simulate: setup
 	$(call stage,Simulated groups with bad ranks)
-	@$(CONFIGURE_DEFAULT) >/dev/null
-	@$(BIN)/cmake --build build --target simulate
+	@$(CONFIGURE_TEST) >/dev/null
+	@$(BUILD) simulate
 	@build/tests/simulate $(or $(SEEDS),0:1000000000 60)
 
 simulate-losses: setup
 	$(call stage,Simulated groups that lose ranks)
-	@$(CONFIGURE_DEFAULT) >/dev/null
-	@$(BIN)/cmake --build build --target simulate_losses
+	@$(CONFIGURE_TEST) >/dev/null
+	@$(BUILD) simulate_losses
 	@build/tests/simulate_losses $(or $(SEEDS),0:1000000000 60)
 
-battery: package models
+battery: test-package models
 	$(call stage,Every fault in every message)
-	@$(BIN)/cmake --build build --target fault_matrix_test
-	@BYZCCL_STRIKES=1000000 build/tests/fault_matrix_test
+	@$(BUILD) simulator_tests
+	@BYZCCL_STRIKES=1000000 build/tests/simulator_tests -# '[#fault_matrix_test]'
 	$(call stage,Processes that crash)
 	@$(BIN)/python tests/python/support/crashes.py
 
-soak: package
+soak: test-package
 	$(call stage,Small steps with faults)
 	@$(BIN)/python tests/python/support/soak.py $(ARGS)
 	$(call stage,Random kills of the recovery example)
 	@$(BIN)/python tests/python/support/soak.py --kills 200
 
-stalls: build
+stalls: test-build
 	$(call stage,Tests with stalled threads)
-	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(BIN)/ctest --test-dir build --output-on-failure -j $(CORES)
-	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(BIN)/python .ci/pytest -q tests/python
+	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(CTEST) build -LE 'ptx|slow'
+	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(PYTHON_TESTS)
 
-fuzz: package
+fuzz: test-package
 	$(call stage,Build with libFuzzer)
 	@.ci/setup clang libclang-rt-dev
 	@command -v clang++ >/dev/null || { echo 'libFuzzer needs clang and libclang-rt-dev'; exit 1; }
@@ -312,9 +366,10 @@ fuzz-quick: fuzz
 bench: package
 	$(call stage,Benchmarks)
 	@.ci/setup iproute2
-	@$(BIN)/cmake --build build --target byzccl_kernels_bench byzccl_selection_cost byzccl_sketch_rate
-	@benchmarks/run $(ARGS)
+	@$(BUILD) byzccl_kernels_bench
+	@$(BIN)/python -m benchmarks $(ARGS)
 
+PYTHON3 = $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
 models:
 	$(call stage,Models of protocols)
 	@command -v spin >/dev/null || .ci/setup spin
@@ -327,12 +382,11 @@ gpu-build: setup
 	@$(BIN)/cmake --build build-archs --target byzccl_cuda
 
 # Without the setup: on a machine with a GPU there may be nothing to download from.
-PYTHON3 = $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
 gpu-suite:
-	@$(PYTHON3) -m benchmarks.gpu_suite run $(ARGS)
+	@benchmarks/gpu_suite $(ARGS)
 
 gpu-bundle: setup
-	@$(BIN)/python -m benchmarks.gpu_suite bundle $(ARGS)
+	@benchmarks/gpu_suite --make-bundle $(ARGS)
 
 clean:
 	rm -rf build build-wheel build-tidy build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-torch-* \

@@ -44,6 +44,18 @@ set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BY
 
 # Highway includes these files once for each instruction set, so they are compiled separately.
 byzccl_unity_build(16 byzccl)
-set_source_files_properties(device/cpu/combine_columns.cpp device/cpu/convert.cpp
-  device/cpu/pairwise_distances.cpp device/cpu/sketch.cpp device/cpu/weighted_sum.cpp
-  integrity/digest.cpp integrity/projector.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+set(vector_code device/cpu/combine_columns.cpp device/cpu/convert.cpp device/cpu/pairwise_distances.cpp
+  device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp)
+set_source_files_properties(${vector_code} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+
+# Each instruction set takes gcc up to half a minute a file, so builds for tests have only one.
+if(BYZCCL_ONLY_AVX2 AND NOT CMAKE_CROSSCOMPILING)
+  file(STRINGS /proc/cpuinfo has_avx2 REGEX "^flags.* aes .* avx2 " LIMIT_COUNT 1)
+endif()
+if(has_avx2)
+  # Highway counts AES as a part of AVX2, and gcc's Haswell does not include it.
+  set_source_files_properties(${vector_code} PROPERTIES COMPILE_OPTIONS "-march=haswell;-maes"
+    COMPILE_DEFINITIONS HWY_COMPILE_ONLY_STATIC)
+else()
+  set(BYZCCL_ONLY_AVX2 OFF PARENT_SCOPE)
+endif()

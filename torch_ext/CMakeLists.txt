@@ -36,7 +36,7 @@ target_include_directories(byzccl_torch
   PRIVATE ${PROJECT_SOURCE_DIR})
 target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}/csrc/transport/gloo_stub)
 target_link_libraries(byzccl_torch PUBLIC byzccl::byzccl wheel::torch_cpu
-  PRIVATE byzccl_flags)
+  PRIVATE byzccl_flags ${CMAKE_DL_LIBS})
 
 # CUDA tensors, where the kernels are built and torch has the same CUDA: its runtime serves both.
 if(TARGET byzccl_cuda)
@@ -66,8 +66,8 @@ if(BYZCCL_TORCH_WITH_CUDA)
   target_compile_options(byzccl_torch_cuda PRIVATE ${cuda_headers})
   target_link_libraries(byzccl_torch_cuda PRIVATE byzccl_torch byzccl_cuda wheel::c10_cuda
     byzccl_flags)
-  target_compile_definitions(byzccl_torch PRIVATE BYZCCL_WITH_CUDA_PART)
-  target_link_libraries(byzccl_torch PRIVATE ${CMAKE_DL_LIBS})
+  set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES
+    COMPILE_DEFINITIONS BYZCCL_WITH_CUDA_PART)
   # A program names c10_cuda itself, used or not: what it finds torch by does not count for what its
   # libraries ask for. In one word, as CMake would part a flag from its library. A module, such as
   # Python's, names nothing of CUDA: beside another torch there may be none.
@@ -82,7 +82,8 @@ file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
 Python_add_library(byzccl_python MODULE ${bindings})
 target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
 set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
-byzccl_unity_build(20 byzccl_torch byzccl_python)
+byzccl_unity_build(64 byzccl_torch byzccl_python)
+set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # The bindings only convert arguments, and pybind11's templates are slow to optimize.
 target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)
 target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python

@@ -24,7 +24,8 @@ jobs:
       matrix:
         include:
           - { name: lint, targets: lint tidy-new }
-          - { name: tests, targets: ctest pytest released install-test }
+          - { name: tests, targets: ctest pytest slow-pytest released }
+          - { name: whole-build, targets: whole-build-test install-test }
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }
           - { name: newest-torch, targets: test-torch-quick }

@@ -20,6 +20,7 @@ jobs:
       matrix:
         # All of PARTS in the Makefile but test-aarch64 and ptx, which are below.
         part:
+          - ctest-whole
           - test-torch
           - torch-suite
           - test-integrations

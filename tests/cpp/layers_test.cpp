@@ -14,6 +14,7 @@
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
 
+namespace layers_test {
 namespace {
 
 namespace fs = std::filesystem;
@@ -316,3 +317,5 @@ TEST_CASE("Nothing includes tests or benchmarks") {
     }
   }
 }
+
+}  // namespace layers_test

@@ -17,7 +17,7 @@
 #include "tests/cuda/support/device_rows.hpp"
 #include "tests/cuda/support/gate.hpp"
 
-namespace byzccl {
+namespace byzccl::aggregate_cuda_test {
 namespace {
 
 using test::Row;
@@ -146,7 +146,7 @@ TEST_CASE("columns of rows that are formed, in 16 bits, for every size of the ne
   const std::int64_t d = 150;
   for (const DType dtype : {DType::kFloat16, DType::kBFloat16}) {
     for (const int n : {3, 7, 12, 20, 30, 40, 60, 70}) {
-      if (test::kInstrumented && n % 20 != 0) continue;
+      if (test::kSampled && n % 20 != 0) continue;
       if (test::kTsan && n != 20) continue;
       for (const char* text :
            {"nnm(f=1)+median", "nnm(f=1)+trimmed_mean(f=1)", "nnm(f=1)+phocas(f=1)"}) {
@@ -187,7 +187,7 @@ TEST_CASE("vectors that weigh more, or do not participate, count as on the CPU")
 
 TEST_CASE("ties of multi_bulyan fall as in fractions") {
   test::SplitMix random(2);
-  for (int round = 0; round < (test::kTsan ? 3 : 60); ++round) {
+  for (int round = 0; round < (test::kTsan ? 3 : test::kSampled ? 15 : 60); ++round) {
     const int f = 1 + round % 3;
     const int n = 4 * f + 3 + random.below(4);
     const std::int64_t d = 6;
@@ -292,4 +292,4 @@ TEST_CASE("mistakes are reported before anything is enqueued") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::aggregate_cuda_test

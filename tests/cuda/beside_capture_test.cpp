@@ -17,7 +17,7 @@
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::beside_capture_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -149,4 +149,4 @@ TEST_CASE("aggregate and its report come beside a capture, the first of a device
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::beside_capture_test

@@ -10,9 +10,10 @@
 
 #include "cuda_on_cpu/run_kernel.hpp"
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl::kernels {
+namespace byzccl::kernels::block_test {
 namespace {
 
 constexpr int kThreads = 96;
@@ -67,7 +68,7 @@ TEST_CASE("every thread sees all lines sorted, and rows at the same distance in 
       for (int i = 0; i < kThreads; ++i) CHECK(seen[i] == right[(i + 32) % kThreads * size]);
     };
     // Longer rows of D use the same barriers, and take a minute when lanes are OS threads.
-    if (n <= 97) {
+    if (n == kThreads || (n == 97 && !test::kSampled)) {
       test::each_way(check);
     } else {
       check();
@@ -76,4 +77,4 @@ TEST_CASE("every thread sees all lines sorted, and rows at the same distance in 
 }
 
 }  // namespace
-}  // namespace byzccl::kernels
+}  // namespace byzccl::kernels::block_test

@@ -25,7 +25,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 
-namespace byzccl {
+namespace byzccl::c_api_test {
 namespace {
 
 using test::expect;
@@ -373,8 +373,9 @@ TEST_CASE("A repeated sum allocates nothing and is captured, and a rank that dif
 }
 
 TEST_CASE("A rank that does not call is named on every rank, and the parent stays usable") {
-  // Disable fusing, or its self-test would also have to pass within the timeout.
-  const test::Wish messages("0");
+  std::optional<test::Wish> messages;  // By default these ranks fuse.
+  if (GENERATE(false, true)) messages.emplace("0");
+  CAPTURE(messages.has_value());
   const test::Devices devices(3);
   struct Case {
     Call call;
@@ -397,7 +398,6 @@ TEST_CASE("A rank that does not call is named on every rank, and the parent stay
 }
 
 TEST_CASE("Without a store, calls work and a timeout says why no rank is named") {
-  const test::Wish messages("0");
   const test::Variable interface("NCCL_SOCKET_IFNAME", "absent");
   const test::Devices devices(3);
   miss_call(test::kTsan ? Call::kFirst : Call::kRepeated, 1, true,
@@ -419,4 +419,4 @@ TEST_CASE("byzcclCommInit gives up on a missing rank, and does not abort the par
   });
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::c_api_test

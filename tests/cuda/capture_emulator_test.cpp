@@ -12,7 +12,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::capture_emulator_test {
 namespace {
 
 struct Stream {
@@ -204,4 +204,4 @@ TEST_CASE("no mode allows what a capture contradicts") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::capture_emulator_test

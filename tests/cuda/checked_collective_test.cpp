@@ -12,7 +12,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::checked_collective_test {
 namespace {
 
 using test::Bytes;
@@ -34,6 +34,7 @@ std::vector<Bytes> results(const Setting& setting, Integrity integrity) {
   const int n = setting.n;
   std::vector<std::string> rules{concat("mda(f=", (n - 1) / 2, ")"), "mean", "median",
                                  "clip(tau=1)+mean", "centered_clipping(tau=1)"};
+  if (test::kSampled) rules = {rules[0], "median"};
   if (test::kTsan) rules.resize(1);
   const std::int64_t longest = test::kTsan ? 9 : 1500;
   std::vector<Bytes> all(static_cast<std::size_t>(n));
@@ -78,7 +79,7 @@ std::vector<Bytes> results(const Setting& setting, Integrity integrity) {
 TEST_CASE("no result depends on the integrity that ranks with devices ask for") {
   Setting setting;
   setting.algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  setting.n = test::kTsan ? 2 : GENERATE(1, 4);
+  setting.n = test::kTsan ? 2 : GENERATE(1, test::kSampled ? 3 : 4);
   CAPTURE(setting.n, to_text(setting.algorithm));
   const std::vector<Bytes> plain = results(setting, Integrity::kNone);
   if (!test::kTsan) CHECK(results(setting, Integrity::kChecked) == plain);
@@ -110,4 +111,4 @@ TEST_CASE("messages that are to be checked cannot be one kernel") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::checked_collective_test

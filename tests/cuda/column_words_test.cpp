@@ -13,7 +13,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::kernels {
+namespace byzccl::kernels::column_words_test {
 namespace {
 
 /// Values of both signs in ascending order, -0 before +0.
@@ -123,4 +123,4 @@ TEST_CASE("two columns a word: every element in either half, and their order") {
 }
 
 }  // namespace
-}  // namespace byzccl::kernels
+}  // namespace byzccl::kernels::column_words_test

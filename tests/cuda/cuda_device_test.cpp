@@ -23,7 +23,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/two_sides.hpp"
 
-namespace byzccl {
+namespace byzccl::cuda_device_test {
 namespace {
 
 using test::Case;
@@ -184,7 +184,7 @@ TEST_CASE("zeros may be all that has weight, and need not have all of it") {
 TEST_CASE("the most vectors there may be are formed, and sorted, within their tables") {
   compare("clip(tau=1)+mean", 256, 5, DType::kFloat32, false);
   compare("clip(tau=1)+median", 256, 5, DType::kFloat32, false);
-  compare("clip(tau=1)+krum(f=1)", 256, 5, DType::kFloat32, false);
+  if (!test::kSampled) compare("clip(tau=1)+krum(f=1)", 256, 5, DType::kFloat32, false);
   // Fill every slot of the largest sorting network that runs in registers.
   compare("trimmed_mean(f=0)", 64, 5, DType::kFloat32, false);
 }
@@ -194,7 +194,7 @@ TEST_CASE("the most vectors there may be are formed, and sorted, within their ta
 #if !defined(__SANITIZE_THREAD__) && !defined(__SANITIZE_ADDRESS__)
 
 TEST_CASE("columns have the CPU's bits for every n") {
-  for (int n = 1; n <= 70; ++n) {
+  for (int n = 1; n <= 70; n += n > 17 ? test::stride(7) : 1) {
     const std::string f = "(f=" + std::to_string((n - 1) / 3) + ")";
     for (const char* rule : {"median", "trimmed_mean", "meamed", "phocas"}) {
       for (const DType dtype : test::kEveryDType) compare(rule + f, n, 67, dtype, true, 1);
@@ -224,6 +224,7 @@ TEST_CASE("columns have the CPU's bits for every n") {
 
 TEST_CASE("columns of rows that are formed have the CPU's bits for every n") {
   for (const int n : {3, 7, 8, 9, 15, 16, 17}) {
+    if (test::kSampled && (n == 7 || n == 15)) continue;
     const std::string f = "(f=" + std::to_string((n - 1) / 4) + ")";
     for (const DType dtype : test::kEveryDType) {
       for (const char* rule : {"median", "phocas"}) {
@@ -238,6 +239,7 @@ TEST_CASE("columns of rows that are formed have the CPU's bits for every n") {
 
 TEST_CASE("sums have the CPU's bits for many rows") {
   for (const int n : {20, 33, 65, 256}) {
+    if (test::kSampled && n == 256) continue;
     compare("multi_krum(f=3)", n, 517, DType::kBFloat16, false);
     compare("geometric_median(f=3)", n, 130, DType::kFloat32, false, 1);
   }
@@ -245,6 +247,7 @@ TEST_CASE("sums have the CPU's bits for many rows") {
 
 TEST_CASE("lines of D have the CPU's order, however long, and where values tie") {
   for (const int n : {5, 96, 97, 128, 256}) {
+    if (test::kSampled && n > 97) continue;
     const std::string f = "(f=" + std::to_string(n / 6) + ")";
     for (const char* rule : {"krum", "bulyan", "multi_bulyan", "medoid", "nnm"}) {
       const std::string text = rule + f + (rule == std::string("nnm") ? "+multi_krum" + f : "");
@@ -452,4 +455,4 @@ TEST_CASE("The kernels that nvcc has compiled can all be loaded ahead of their l
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::cuda_device_test

@@ -19,7 +19,7 @@
 #include "kernels/device/shared_memory.cuh"
 #include "support/catch.hpp"
 
-namespace byzccl::kernels {
+namespace byzccl::kernels::device_emulator_test {
 namespace {
 
 using cuda_on_cpu::device;
@@ -257,4 +257,4 @@ TEST_CASE("what no GPU of today can do is refused") {
 }
 
 }  // namespace
-}  // namespace byzccl::kernels
+}  // namespace byzccl::kernels::device_emulator_test

@@ -19,7 +19,7 @@
 #include "support/stack.hpp"
 #include "tests/cuda/support/device_rows.hpp"
 
-namespace byzccl {
+namespace byzccl::digest_test {
 namespace {
 
 using test::Row;
@@ -142,4 +142,4 @@ TEST_CASE("a copy is cleared where an element is not finite") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::digest_test

@@ -16,7 +16,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_adds_test {
 namespace {
 
 using test::Bytes;
@@ -96,7 +96,7 @@ std::vector<CommunicatorOptions> ways(int n) {
 }
 
 TEST_CASE("several adds have the bits and report of messages, by every rule that fuses") {
-  const int n = test::kInstrumented ? 2 : 3;
+  const int n = test::kSampled ? 2 : 3;
   const Devices devices(n);
   const test::Wish wish("1");
   std::vector<Rule> rules = test::every_rule(n);
@@ -200,4 +200,4 @@ TEST_CASE("where there is no memory for a larger add, a rule without distances c
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_adds_test

@@ -14,7 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/fused_bits.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_all_reduce_test {
 namespace {
 
 using kernels::FusedShape;
@@ -65,11 +65,11 @@ void check_every_rule(int n, const FusedSetting& setting = {}) {
 }
 
 TEST_CASE("a fused all-reduce has the bits of aggregate for every rule") {
-  for (int n = 1; n <= (test::kAsan ? 3 : 8); ++n) check_every_rule(n);
+  for (int n = 1; n <= (test::kSampled ? 3 : 8); ++n) check_every_rule(n);
 }
 
 TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slow-on-ptx]") {
-  if (!test::kAsan) check_every_rule(16, {.most_blocks = 2});
+  if (!test::kSampled) check_every_rule(16, {.most_blocks = 2});
   const FusedRanks ranks(15);  // these rules need one more row of D
   std::int64_t turn = 0;
   for (const char* rule :
@@ -82,7 +82,7 @@ TEST_CASE("every rule has these bits at the most ranks that it fuses for", "[slo
 TEST_CASE("a fused all-reduce takes every type, size and alignment, also in place") {
   std::int64_t turn = 0;  // the number of rules is odd, so each gets both sets of shapes
   for (const int n : {3, 7}) {
-    if (test::kAsan && n == 7) continue;
+    if (test::kSampled && n == 7) continue;
     const FusedRanks ranks(n);
     for (const DType dtype : test::kEveryDType) {
       for (const std::int64_t d : {0, 2, 1025, 3 * 1024 + 4}) {
@@ -245,4 +245,4 @@ TEST_CASE("the first barrier compares the plans, and nothing is written if they 
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_all_reduce_test

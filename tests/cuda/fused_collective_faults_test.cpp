@@ -23,7 +23,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_collective_faults_test {
 namespace {
 
 using test::Bytes;
@@ -247,4 +247,4 @@ TEST_CASE("a rank that gives up ends the kernels of the others at once") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_collective_faults_test

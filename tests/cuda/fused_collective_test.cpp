@@ -21,7 +21,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_collective_test {
 namespace {
 
 using test::Bytes;
@@ -288,4 +288,4 @@ TEST_CASE("ranks that request different paths get an error") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_collective_test

@@ -12,7 +12,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/fused_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_faults_test {
 namespace {
 
 using kernels::Fault;
@@ -223,4 +223,4 @@ TEST_CASE(
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_faults_test

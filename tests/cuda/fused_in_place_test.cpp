@@ -18,7 +18,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_in_place_test {
 namespace {
 
 using test::Bytes;
@@ -159,4 +159,4 @@ TEST_CASE("a place is a byte of memory that has an owner") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_in_place_test

@@ -13,7 +13,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/fused_bits.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_measure_test {
 namespace {
 
 using kernels::FusedShape;
@@ -85,4 +85,4 @@ TEST_CASE("calls whose vectors are alike change nothing in what is decided over 
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_measure_test

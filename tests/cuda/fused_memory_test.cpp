@@ -12,7 +12,7 @@
 #include "support/catch.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl::kernels {
+namespace byzccl::kernels::fused_memory_test {
 namespace {
 
 bool does_fuse(const std::string& rule, int n, DType dtype = DType::kFloat32) {
@@ -144,4 +144,4 @@ TEST_CASE("the parts of a call's memory do not overlap, and slots lie behind the
 }
 
 }  // namespace
-}  // namespace byzccl::kernels
+}  // namespace byzccl::kernels::fused_memory_test

@@ -7,7 +7,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/fused_bits.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_mixes_test {
 namespace {
 
 using kernels::FusedShape;
@@ -91,4 +91,4 @@ TEST_CASE("every rank hears how many columns became NaN, whoever combined them")
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_mixes_test

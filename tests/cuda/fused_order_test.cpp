@@ -9,7 +9,7 @@
 #include "support/catch.hpp"
 #include "tests/cuda/support/fused_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_order_test {
 namespace {
 
 using cuda_on_cpu::device;
@@ -92,4 +92,4 @@ TEST_CASE("one-shot calls take what was sent for them, though the next vector is
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_order_test

@@ -14,7 +14,7 @@
 #include "tests/cuda/support/device_rows.hpp"
 #include "tests/cuda/support/processes.hpp"
 
-namespace byzccl {
+namespace byzccl::fused_processes_test {
 namespace {
 
 using kernels::FusedShape;
@@ -119,4 +119,4 @@ TEST_CASE("kernels of processes that share a device reduce together") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fused_processes_test

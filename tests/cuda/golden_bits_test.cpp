@@ -19,7 +19,7 @@
 #include "support/stack.hpp"
 #include "tests/cuda/support/device_rows.hpp"
 
-namespace byzccl {
+namespace byzccl::golden_bits_test {
 namespace {
 
 std::string golden_file() {
@@ -135,4 +135,4 @@ TEST_CASE("D and outputs have the golden bits") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::golden_bits_test

@@ -13,7 +13,7 @@
 #include "tests/cuda/support/device_rows.hpp"
 #include "tests/cuda/support/fused_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::graph_capture_test {
 namespace {
 
 using bench::Graph;
@@ -101,4 +101,4 @@ TEST_CASE("a fused all-reduce is captured in a graph on each rank, and the repla
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::graph_capture_test

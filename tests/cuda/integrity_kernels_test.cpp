@@ -17,7 +17,7 @@
 #include "support/stack.hpp"
 #include "tests/cuda/support/device_rows.hpp"
 
-namespace byzccl {
+namespace byzccl::integrity_kernels_test {
 namespace {
 
 using integrity::Digest;
@@ -122,4 +122,4 @@ TEST_CASE("a projection on a device is the host's but for rounding") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::integrity_kernels_test

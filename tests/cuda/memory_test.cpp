@@ -16,7 +16,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/gate.hpp"
 
-namespace byzccl {
+namespace byzccl::memory_test {
 namespace {
 
 /// Allocates from the runtime and tracks outstanding allocations.
@@ -190,4 +190,4 @@ TEST_CASE("The build says what it was compiled with") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::memory_test

@@ -12,7 +12,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/device_rows.hpp"
 
-namespace byzccl {
+namespace byzccl::nan_told_cuda_test {
 namespace {
 
 using test::Row;
@@ -44,12 +44,11 @@ TEST_CASE("a device's result is NaN only where the report says failed or counts 
   for (const DType dtype : test::kEveryDType) {
     if (test::kInstrumented && dtype != DType::kFloat32) continue;
     check(test::every_rule_pre_aggregated(7), 7, dtype,
-          test::kTsan                               ? 67
-          : test::kAsan || dtype != DType::kFloat32 ? 17
-                                                    : 5);
+          dtype == DType::kFloat32 && !test::kTsan ? (test::kSampled ? 17 : 5)
+                                                   : (test::kSampled ? 67 : 17));
     check({"clip(tau=1)+mean", "clip(tau=1)+median", "clip(tau=1)+geometric_median"}, 1, dtype, 1);
   }
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nan_told_cuda_test

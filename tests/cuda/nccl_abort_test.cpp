@@ -30,7 +30,7 @@
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_abort_test {
 namespace {
 
 using cuda_on_cpu::hang_aborts;
@@ -347,4 +347,4 @@ TEST_CASE("a question that fails is no answer: what is under way is not done") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_abort_test

@@ -20,7 +20,7 @@
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_collective_faults_test {
 namespace {
 
 using cuda_on_cpu::nccl_world;
@@ -201,4 +201,4 @@ TEST_CASE("ranks that know only the id name the rank that stops") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_collective_faults_test

@@ -21,7 +21,7 @@
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_collective_test {
 namespace {
 
 using test::Bytes;
@@ -77,6 +77,7 @@ std::vector<Case> cases_for(int n) {
 
 TEST_CASE("all_reduce over NCCL has the bits of cuda::aggregate on every rank") {
   const int n = test::kTsan ? 2 : test::kAsan ? 3 : GENERATE(1, 2, 3, 5);
+  if (test::kSampled && n == 5) return;
   CAPTURE(n);
   const cuda_on_cpu::WorldScope scope;
   cuda_on_cpu::nccl_world().longest_delay = std::chrono::microseconds(20);
@@ -291,4 +292,4 @@ TEST_CASE("ranks that disagree get an error over NCCL too, and continue") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_collective_test

@@ -15,7 +15,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_devices_test {
 namespace {
 
 using cuda_on_cpu::reaches;
@@ -104,4 +104,4 @@ TEST_CASE("ranks on several devices reduce as ranks on one do, whether these rea
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_devices_test

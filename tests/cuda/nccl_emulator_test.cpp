@@ -13,7 +13,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_emulator_test {
 namespace {
 
 using cuda_on_cpu::nccl_communicators;
@@ -295,4 +295,4 @@ TEST_CASE("wrong calls are refused") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_emulator_test

@@ -14,7 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_faults_test {
 namespace {
 
 using cuda_on_cpu::nccl_communicators;
@@ -281,4 +281,4 @@ TEST_CASE("headers over NCCL itself: host memory, deadlines and a store") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_faults_test

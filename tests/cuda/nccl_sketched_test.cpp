@@ -24,7 +24,7 @@
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_sketched_test {
 namespace {
 
 using test::Bytes;
@@ -85,7 +85,7 @@ TEST_CASE("sketched over NCCL decides as on the host, and uses NCCL's own sums")
   cuda_on_cpu::nccl_world().longest_delay = std::chrono::microseconds(20);
   const std::vector<std::string> rules{"clipped_mean(f=2)", "mda(f=2)", "guarded_mean(f=2)",
                                        "clip(tau=60)+mean"};
-  for (std::size_t turn = 0; turn < (test::kInstrumented ? 1 : rules.size()); ++turn) {
+  for (std::size_t turn = 0; turn < (test::kSampled ? 1 : rules.size()); ++turn) {
     const Rule rule = Rule::parse(rules[turn]);
     const DType dtype = test::kEveryDType[turn];
     CAPTURE(rules[turn], to_text(dtype));
@@ -204,4 +204,4 @@ TEST_CASE("voters on devices get the host's result, over the connections that th
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::nccl_sketched_test

@@ -18,12 +18,13 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping_transport.hpp"
 #include "tests/cuda/support/surviving_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_survival_test {
 namespace {
 
 using cuda_on_cpu::nccl_communicators;
@@ -90,7 +91,7 @@ TEST_CASE(
   constexpr int kLost = 1;
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const WorldScope scope;
-  const int stride = test::kInstrumented ? 5 : 1;
+  const int stride = test::stride(5);
   bool has_failed = true;
   int batch = 0;
   for (; has_failed; batch += stride) {
@@ -316,4 +317,4 @@ TEST_CASE("a rank whose device does not let go of the vectors does not go on") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_survival_test

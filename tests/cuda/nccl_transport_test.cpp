@@ -23,7 +23,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_transport_test {
 namespace {
 
 using test::Bytes;
@@ -329,4 +329,4 @@ TEST_CASE("batches are neither nested nor waited for from inside") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_transport_test

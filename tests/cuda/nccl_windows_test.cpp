@@ -19,7 +19,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::nccl_windows_test {
 namespace {
 
 using cuda_on_cpu::nccl_windows;
@@ -177,4 +177,4 @@ TEST_CASE("windows out of reach are none, and the reason is that of the handles"
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nccl_windows_test

@@ -9,10 +9,11 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 #include "tests/cuda/support/pair_sums.hpp"
 
-namespace byzccl {
+namespace byzccl::pairwise_kernels_test {
 namespace {
 
 using test::PairSums;
@@ -69,6 +70,7 @@ TEST_CASE("distances agree with float64 for every n, dtype and number of columns
   for (int n = 1; n <= 20; ++n) counts.push_back(n);
   for (const int n : counts) {
     for (const DType dtype : test::kEveryDType) {
+      if (test::kSampled && n > 9 && dtype != test::kEveryDType[(n + 1) % 4]) continue;
       for (const std::int64_t d :
            {std::int64_t{0}, std::int64_t{1}, std::int64_t{n} - 1, kTile - 1, kTile, kTile + 1}) {
         // 256 rows have 32,640 pairs, so one dtype is enough for the larger column counts.
@@ -190,4 +192,4 @@ TEST_CASE("values that are not finite, or overflow, reach the sums of their row 
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::pairwise_kernels_test

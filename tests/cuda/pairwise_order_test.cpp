@@ -8,7 +8,7 @@
 #include "cuda_on_cpu/device.hpp"
 #include "tests/cuda/support/pair_sums.hpp"
 
-namespace byzccl {
+namespace byzccl::pairwise_order_test {
 namespace {
 
 using cuda_on_cpu::device;
@@ -67,4 +67,4 @@ TEST_CASE("without any one of its barriers a distance pass gives other sums") {
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::pairwise_order_test

@@ -15,7 +15,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/processes.hpp"
 
-namespace byzccl {
+namespace byzccl::peer_memory_test {
 namespace {
 
 using test::Bytes;
@@ -93,4 +93,4 @@ TEST_CASE("the self-test notices if the ranks' flags arrive but their vectors do
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::peer_memory_test

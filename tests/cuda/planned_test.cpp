@@ -30,7 +30,7 @@
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::planned_test {
 namespace {
 
 using bench::Graph;
@@ -659,4 +659,4 @@ TEST_CASE("a fused reduce_scatter is cut into pieces that fit the shared memory"
   });
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::planned_test

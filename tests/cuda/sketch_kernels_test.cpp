@@ -14,7 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/device_rows.hpp"
 
-namespace byzccl {
+namespace byzccl::sketch_kernels_test {
 namespace {
 
 using test::Row;
@@ -83,4 +83,4 @@ TEST_CASE("a vector's share is its net weight") {
   CHECK(weight_of(-1) == 0);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::sketch_kernels_test

@@ -13,7 +13,7 @@
 #include "kernels/distances/pairwise_tiled.cuh"
 #include "support/catch.hpp"
 
-namespace byzccl::kernels {
+namespace byzccl::kernels::strips_test {
 namespace {
 
 constexpr std::size_t kMostShared = 48 << 10;  // the limit without an opt-in
@@ -177,4 +177,4 @@ TEST_CASE("the sorted columns of a block fit its shared memory") {
 }
 
 }  // namespace
-}  // namespace byzccl::kernels
+}  // namespace byzccl::kernels::strips_test

@@ -12,7 +12,7 @@
 #include "csrc/transport/nccl/store_connection.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl::nccl {
+namespace byzccl::nccl::tcp_store_test {
 namespace {
 
 constexpr std::chrono::seconds kPatience{30};
@@ -67,4 +67,4 @@ TEST_CASE("the interface is chosen by the rules of NCCL_SOCKET_IFNAME") {
 }
 
 }  // namespace
-}  // namespace byzccl::nccl
+}  // namespace byzccl::nccl::tcp_store_test

@@ -12,6 +12,7 @@
 #include "support/catch.hpp"
 #include "support/crafted.hpp"
 
+namespace attack_column_test {
 namespace {
 
 using byzccl::AttackContext;
@@ -160,3 +161,5 @@ TEST_CASE("Weights and receivers that are none are refused") {
   CHECK(message("dissensus", x, {.n = 7, .f = 0, .rank = 6}) ==
         "dissensus needs f >= 1, got f = 0");
 }
+
+}  // namespace attack_column_test

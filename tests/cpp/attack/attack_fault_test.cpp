@@ -13,6 +13,7 @@
 #include "support/catch.hpp"
 #include "support/crafted.hpp"
 
+namespace attack_fault_test {
 namespace {
 
 using byzccl::Adversary;
@@ -233,3 +234,5 @@ TEST_CASE("What cannot be crafted is refused") {
   CHECK_THROWS_AS(Adversary(Attack{.kind = byzccl::AttackKind::kStale, .age = -1}),
                   byzccl::InvalidArgument);
 }
+
+}  // namespace attack_fault_test

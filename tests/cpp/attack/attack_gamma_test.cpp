@@ -12,6 +12,7 @@
 #include "support/catch.hpp"
 #include "support/crafted.hpp"
 
+namespace attack_gamma_test {
 namespace {
 
 using byzccl::DType;
@@ -154,3 +155,5 @@ TEST_CASE("Where there is no way to go the mean is sent") {
     CHECK(!std::isfinite(out[1]));
   }
 }
+
+}  // namespace attack_gamma_test

@@ -12,6 +12,7 @@
 #include "support/catch.hpp"
 #include "support/crafted.hpp"
 
+namespace attack_search_test {
 namespace {
 
 using byzccl::Adversary;
@@ -258,3 +259,5 @@ TEST_CASE("What cannot be tried on a rule is refused, and says why") {
   context.f = 0;
   CHECK(message("fang_krum", context) == "fang_krum needs f >= 1, got f = 0");
 }
+
+}  // namespace attack_search_test

@@ -11,6 +11,7 @@
 #include "support/catch.hpp"
 #include "support/crafted.hpp"
 
+namespace attack_test {
 namespace {
 
 using byzccl::Attack;
@@ -175,3 +176,5 @@ TEST_CASE("What is out of range is refused, with the numbers") {
   CHECK_THROWS_AS(craft(Attack{}, one, -1, type, kContext, &out), byzccl::InvalidArgument);
   CHECK_THROWS_AS(craft(Attack{}, one, 1, type, kContext, nullptr), byzccl::InvalidArgument);
 }
+
+}  // namespace attack_test

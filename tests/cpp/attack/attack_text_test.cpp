@@ -8,6 +8,7 @@
 
 #include "support/catch.hpp"
 
+namespace attack_text_test {
 namespace {
 
 using byzccl::Attack;
@@ -131,3 +132,5 @@ TEST_CASE("The table lists every attack once, with what holds where a parameter 
   CHECK(table[4].parameters[0].fallback == "std");
   CHECK(table[3].parameters[0].fallback == "<from n and f>");
 }
+
+}  // namespace attack_text_test

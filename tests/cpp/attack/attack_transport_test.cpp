@@ -19,7 +19,7 @@
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::attack_transport_test {
 namespace {
 
 // The tests compare an exchange of five ranks, one of them malicious, with an honest exchange.
@@ -303,4 +303,4 @@ TEST_CASE("Only an attack on messages makes a deceiving transport") {
   CHECK_THROWS_AS(deceiving_transport(nullptr, Attack::parse("tamper")), InvalidArgument);
 }
 
-}  // namespace byzccl::test
+}  // namespace byzccl::test::attack_transport_test

@@ -11,7 +11,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::ballot_test {
 namespace {
 
 using test::Bytes;
@@ -168,4 +168,4 @@ TEST_CASE("a ballot that is none is refused, and the others hear of it") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::ballot_test

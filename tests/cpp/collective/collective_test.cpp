@@ -14,7 +14,7 @@
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::collective_test {
 namespace {
 
 using test::Bytes;
@@ -35,13 +35,13 @@ std::vector<Bytes> vectors(int n, std::int64_t d, DType dtype) {
 }
 
 /// All rules with all lengths. The dtypes rotate, so that every rule is tested with each. Case k
-/// runs as step k. Under a sanitizer the lengths rotate too.
+/// runs as step k. In a sample, the lengths rotate too.
 std::vector<Case> cases_for(int n) {
   set_threads(1);  // the ranks already are threads; exchange_test varies the thread count
   const std::vector<std::int64_t> lengths{0, 1, n - 1, 7, 1000, 5000, 70001};
   std::vector<Case> cases;
   for (const Rule& rule : test::every_rule(n)) {
-    for (std::size_t k = 0; k < (test::kInstrumented ? 1 : lengths.size()); ++k) {
+    for (std::size_t k = 0; k < (test::kSampled ? 1 : lengths.size()); ++k) {
       const std::int64_t step = std::ssize(cases);
       const std::int64_t d = lengths[cases.size() % lengths.size()];
       const DType dtype = static_cast<DType>(step % 4);
@@ -99,7 +99,7 @@ TEST_CASE("reduce_scatter writes each rank's columns, outside x or in place") {
   std::vector<Case> cases;
   for (const Rule& rule : test::every_rule(n)) {
     if (rule.before.bucketing) continue;  // the two calls below are two steps
-    for (std::size_t k = 0; k < (test::kInstrumented ? 1 : lengths.size()); ++k) {
+    for (std::size_t k = 0; k < (test::kSampled ? 1 : lengths.size()); ++k) {
       const std::int64_t d = lengths[cases.size() % lengths.size()];
       const auto x = vectors(n, d, DType::kFloat32);
       cases.push_back({rule, d, DType::kFloat32, test::expected_of(x, d, DType::kFloat32, rule)});
@@ -286,4 +286,4 @@ TEST_CASE("bytes sent are those that the algorithm promises") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::collective_test

@@ -18,7 +18,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::equivocation_test {
 namespace {
 
 /// The length of the float32 vector in follow(): one tile, which rank 0 owns.
@@ -317,4 +317,4 @@ TEST_CASE("two liars together") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::equivocation_test

@@ -15,7 +15,7 @@
 #include "support/catch.hpp"
 #include "support/decided.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::hostile_distances_test {
 namespace {
 
 constexpr double kInf = std::numeric_limits<double>::infinity();
@@ -117,4 +117,4 @@ TEST_CASE("Whatever the distances are, what has not failed has weights that are 
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::hostile_distances_test

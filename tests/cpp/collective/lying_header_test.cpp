@@ -16,7 +16,7 @@
 #include "support/catch.hpp"
 #include "support/trial.hpp"
 
-namespace byzccl {
+namespace byzccl::lying_header_test {
 namespace {
 
 using test::Bytes;
@@ -158,4 +158,4 @@ TEST_CASE("the last step there is, from one rank, makes no liar of an honest one
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::lying_header_test

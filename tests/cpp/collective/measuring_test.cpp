@@ -12,7 +12,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::measuring_test {
 namespace {
 
 TEST_CASE("adds that come while one is measured share its thread, in their order") {
@@ -57,4 +57,4 @@ TEST_CASE("after a measurement that failed no other begins, and wait() throws it
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::measuring_test

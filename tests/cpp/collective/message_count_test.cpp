@@ -16,7 +16,7 @@
 #include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::message_count_test {
 namespace {
 
 using test::Bytes;
@@ -152,4 +152,4 @@ TEST_CASE("the model of large clusters counts as the collectives do") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::message_count_test

@@ -10,7 +10,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::mixed_dtypes_test {
 namespace {
 
 using test::Bytes;
@@ -90,4 +90,4 @@ TEST_CASE("among several dtypes the narrowest says which distance counts as infi
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::mixed_dtypes_test

@@ -17,7 +17,7 @@
 #include "support/every_rule.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::parts_test {
 namespace {
 
 using test::Bytes;
@@ -153,4 +153,4 @@ TEST_CASE("What vectors in parts cannot do is refused on every rank, and the res
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::parts_test

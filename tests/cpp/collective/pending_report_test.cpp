@@ -13,7 +13,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::pending_report_test {
 namespace {
 
 struct Case {
@@ -52,4 +52,4 @@ TEST_CASE("a count of NaN columns that cannot be is thrown by name, and -1 where
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::pending_report_test

@@ -11,7 +11,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::previous_output_test {
 namespace {
 
 using test::Bytes;
@@ -152,4 +152,4 @@ TEST_CASE("a previous output that the result would be written over is refused") 
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::previous_output_test

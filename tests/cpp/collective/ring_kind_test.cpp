@@ -14,7 +14,7 @@
 #include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::ring_kind_test {
 namespace {
 
 /// The CPU device under another name.
@@ -114,4 +114,4 @@ TEST_CASE("ranks that measure the same columns demand the same kind of device") 
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::ring_kind_test

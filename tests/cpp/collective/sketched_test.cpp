@@ -20,7 +20,7 @@
 #include "support/simulation.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::sketched_test {
 namespace {
 
 using test::Bytes;
@@ -205,7 +205,7 @@ TEST_CASE("a decision with a margin above the sketch's error is the exact one, f
   for (const Rule& rule : supported_rules(kRanks)) {
     CAPTURE(to_text(rule));
     int with_margin = 0;
-    for (std::uint64_t seed = 0; with_margin < (test::kInstrumented ? 1 : 4); ++seed) {
+    for (std::uint64_t seed = 0; with_margin < (test::kSampled ? 1 : 4); ++seed) {
       REQUIRE(seed < 400);
       CAPTURE(seed);
       test::SplitMix random(seed);
@@ -534,4 +534,4 @@ TEST_CASE("a report lists the vectors that are zero in all adds") {
         }).report.zeros == std::vector{1});
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::sketched_test

@@ -18,7 +18,7 @@
 #include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::voters_test {
 namespace {
 
 using test::Bytes;
@@ -262,4 +262,4 @@ TEST_CASE("more than 256 ranks reduce, and each talks only to its voter and its 
 
 TEST_CASE("2,048 ranks reduce as 256 voters", "[.2048]") { check_peers(256, 8); }
 
-}  // namespace byzccl
+}  // namespace byzccl::voters_test

@@ -13,7 +13,7 @@
 #include "csrc/communicator/request.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::arguments_test {
 namespace {
 
 using collective::Bucket;
@@ -118,4 +118,4 @@ TEST_CASE("a rule's text fits its place in a header, or is refused") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::arguments_test

@@ -13,7 +13,7 @@
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::exchange_test {
 namespace {
 
 using test::Bytes;
@@ -275,4 +275,4 @@ TEST_CASE("options out of range are refused, and algorithms have names") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::exchange_test

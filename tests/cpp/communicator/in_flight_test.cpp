@@ -14,7 +14,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::in_flight_test {
 namespace {
 
 class HoldingTransport final : public test::PassingTransport {
@@ -81,4 +81,4 @@ TEST_CASE("after another rank's failure, only a stalled device gets time to name
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::in_flight_test

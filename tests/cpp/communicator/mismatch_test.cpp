@@ -10,7 +10,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::mismatch_test {
 namespace {
 
 using test::Bytes;
@@ -241,4 +241,4 @@ TEST_CASE("a mistake of one rank is reported to all at once") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::mismatch_test

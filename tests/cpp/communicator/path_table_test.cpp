@@ -8,7 +8,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::path_table_test {
 namespace {
 
 constexpr Algorithm kSharded = Algorithm::kSharded;
@@ -90,4 +90,4 @@ TEST_CASE("a mistake is reported with its line") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::path_table_test

@@ -7,7 +7,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::bench {
+namespace byzccl::bench::tuning_test {
 namespace {
 
 std::string table(const std::vector<TimedPaths>& sizes) {
@@ -33,4 +33,4 @@ TEST_CASE("a line begins where another path is clearly faster") {
 }
 
 }  // namespace
-}  // namespace byzccl::bench
+}  // namespace byzccl::bench::tuning_test

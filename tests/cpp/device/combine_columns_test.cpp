@@ -16,7 +16,7 @@
 #include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::combine_columns_test {
 namespace {
 
 using test::Row;
@@ -199,4 +199,4 @@ TEST_CASE("the output may be one of the rows, on any number of threads") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::combine_columns_test

@@ -22,10 +22,9 @@
 #include <hwy/targets.h>
 
 #include "support/catch.hpp"
-#include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::instruction_sets_test {
 namespace {
 
 using test::Row;
@@ -48,14 +47,17 @@ class OnTarget {
 /// Calls run(name) on each supported target.
 template <class Run>
 void on_every_target(const Run& run) {
-  std::vector<std::int64_t> targets = hwy::SupportedAndGeneratedTargets();
+#if defined(BYZCCL_ONLY_AVX2)
+  const std::vector<std::int64_t> targets{HWY_AVX2};
+#else
+  const std::vector<std::int64_t> targets = hwy::SupportedAndGeneratedTargets();
+#endif
   REQUIRE(!targets.empty());
-  if (test::kInstrumented) targets.resize(1);  // a sanitizer build has only one target
   for (const std::int64_t target : targets) {
     const OnTarget chosen(target);
     const std::string_view name = cpu::target_name();
     CAPTURE(name);
-    if (!test::kInstrumented) REQUIRE(name == hwy::TargetName(target));
+    REQUIRE(name == hwy::TargetName(target));
     run(name);
   }
 }
@@ -202,4 +204,4 @@ TEST_CASE("where D is the same, every machine gives the same output") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::instruction_sets_test

@@ -12,7 +12,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::cpu {
+namespace byzccl::cpu::memory_pool_test {
 namespace {
 
 constexpr std::size_t kBlock = MemoryPool::kLeastKept;
@@ -81,4 +81,4 @@ TEST_CASE("threads never share a block") {
 }
 
 }  // namespace
-}  // namespace byzccl::cpu
+}  // namespace byzccl::cpu::memory_pool_test

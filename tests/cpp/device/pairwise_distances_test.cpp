@@ -17,7 +17,7 @@
 #include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::pairwise_distances_test {
 namespace {
 
 using test::Row;
@@ -224,4 +224,4 @@ TEST_CASE("denormals count although the caller flushes them, and the caller's mo
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::pairwise_distances_test

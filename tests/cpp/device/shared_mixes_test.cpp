@@ -10,7 +10,7 @@
 #include "support/catch.hpp"
 #include "support/expected_columns.hpp"
 
-namespace byzccl {
+namespace byzccl::shared_mixes_test {
 namespace {
 
 using test::Row;
@@ -102,4 +102,4 @@ TEST_CASE("rows that share most vectors are the same sums in rank order") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::shared_mixes_test

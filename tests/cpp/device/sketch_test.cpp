@@ -15,7 +15,7 @@
 #include "support/reference_sketch.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::sketch_test {
 namespace {
 
 using rules::kSketchValues;
@@ -128,4 +128,4 @@ TEST_CASE("squared distances are unbiased, with a deviation of at most sqrt(2 / 
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::sketch_test

@@ -11,7 +11,7 @@
 #include "support/catch.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::weighted_sum_test {
 namespace {
 
 using test::Row;
@@ -132,7 +132,7 @@ TEST_CASE("rows without weight are not read") {
   CHECK(std::fabs(out[0] - 0.5 * (rows[0].at(0) + rows[1].at(0))) < 1e-6);
 }
 
-TEST_CASE("the output may be one of the rows, on any number of threads") {
+TEST_CASE("a weighted sum may overwrite one of its rows, on any number of threads") {
   const int before = threads();
   for (const DType dtype : test::kEveryDType) {
     const std::int64_t d = 200'003;
@@ -164,4 +164,4 @@ TEST_CASE("NaN, infinity and overflow go through") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::weighted_sum_test

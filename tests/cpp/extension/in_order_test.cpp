@@ -11,6 +11,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
+namespace in_order_test {
 namespace {
 
 using byzccl::torch::InOrder;
@@ -79,3 +80,4 @@ TEST_CASE("what the thread enters with lives until all is taken, and ends on the
 }
 
 }  // namespace
+}  // namespace in_order_test

@@ -17,7 +17,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::circles_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -175,4 +175,4 @@ TEST_CASE("a rank is not stuck on a peer that ends a short wait, however long it
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::circles_test

@@ -11,7 +11,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::failure_watch_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -55,4 +55,4 @@ TEST_CASE("each rank is warned once of a straggler, and all continue with the sa
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::failure_watch_test

@@ -13,7 +13,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::false_accusation_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -85,4 +85,4 @@ TEST_CASE("nobody believes a false verdict, whatever reason stands beside it") {
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::false_accusation_test

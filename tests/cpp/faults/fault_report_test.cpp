@@ -9,7 +9,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::fault_report_test {
 namespace {
 
 using Kind = FaultReport::Kind;
@@ -256,4 +256,4 @@ TEST_CASE("with one character changed a fault_report is refused, or says what it
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::fault_report_test

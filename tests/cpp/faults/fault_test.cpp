@@ -15,7 +15,7 @@
 #include "support/passing_transport.hpp"
 #include "support/trial.hpp"
 
-namespace byzccl {
+namespace byzccl::fault_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -256,4 +256,4 @@ TEST_CASE("an exchange may outlive its communicator") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::fault_test

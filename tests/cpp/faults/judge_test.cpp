@@ -19,7 +19,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::judge_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -300,4 +300,4 @@ TEST_CASE("the alarm is raised by who judges and by who gives up") {
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::judge_test

@@ -10,7 +10,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::missed_ranks_test {
 namespace {
 
 using Kind = FaultReport::Kind;
@@ -84,4 +84,4 @@ TEST_CASE("ranks that have waited for half of the timeout only confirm what anot
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::missed_ranks_test

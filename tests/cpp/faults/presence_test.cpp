@@ -16,7 +16,7 @@
 #include "support/passing_transport.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::presence_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -271,4 +271,4 @@ TEST_CASE("a rank answers in time, however often its worker turns to something e
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::presence_test

@@ -9,7 +9,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::report_reader_test {
 namespace {
 
 using Kind = FaultReport::Kind;
@@ -28,4 +28,4 @@ TEST_CASE("the answer of a rank that has failed since counts where a rank is cal
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::report_reader_test

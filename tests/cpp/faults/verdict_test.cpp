@@ -9,7 +9,7 @@
 #include "csrc/faults/store_text.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl::collective {
+namespace byzccl::collective::verdict_test {
 namespace {
 
 using Kind = FaultReport::Kind;
@@ -231,4 +231,4 @@ TEST_CASE("a contested verdict shows both, and names whom the rank would name, n
 }
 
 }  // namespace
-}  // namespace byzccl::collective
+}  // namespace byzccl::collective::verdict_test

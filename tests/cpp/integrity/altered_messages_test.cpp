@@ -17,7 +17,7 @@
 #include "support/faulty_transport.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::altered_messages_test {
 namespace {
 
 using test::Bytes;
@@ -168,4 +168,4 @@ TEST_CASE("a link that always alters is named by all") {
              "");
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::altered_messages_test

@@ -18,10 +18,9 @@
 #include "support/checked_ranks.hpp"
 #include "support/fitting_lies.hpp"
 #include "support/passing_transport.hpp"
-#include "support/sanitizers.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::audited_test {
 namespace {
 
 using test::Bytes;
@@ -279,7 +278,7 @@ TEST_CASE("a wrong result that one rank gets is found when that rank audits its 
 
 TEST_CASE("a lying owner is caught after as many calls as the guide says") {
   constexpr double kRate = 0.2;
-  constexpr int kGroups = test::kInstrumented ? 20 : 200;
+  constexpr int kGroups = 200;   // The standard error of the mean is then about 6 %.
   const int f = GENERATE(1, 2);  // the second malicious rank is an accomplice that never accuses
   const Alter keep_quiet = [](std::span<std::byte> message) {
     if (message.size() == sizeof(std::int32_t)) std::ranges::fill(message, std::byte{0xff});
@@ -311,7 +310,7 @@ TEST_CASE("a lying owner is caught after as many calls as the guide says") {
   const double mean = static_cast<double>(calls) / kGroups;
   const double promised = (kRanks - 1) / (kRate * (kRanks - f));
   CAPTURE(f, mean, promised);
-  CHECK((test::kInstrumented || std::fabs(mean / promised - 1) < 0.15));
+  CHECK(std::fabs(mean / promised - 1) < 0.15);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::audited_test

@@ -12,7 +12,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::beacon_test {
 namespace {
 
 using collective::Beacon;
@@ -79,4 +79,4 @@ TEST_CASE("a rank that repeats what another one says is found") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::beacon_test

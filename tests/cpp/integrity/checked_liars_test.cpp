@@ -21,7 +21,7 @@
 #include "support/fitting_lies.hpp"
 #include "support/passing_transport.hpp"
 
-namespace byzccl {
+namespace byzccl::checked_liars_test {
 namespace {
 
 using test::Bytes;
@@ -131,4 +131,4 @@ TEST_CASE("ranks that received different digests repair nothing, and wait for no
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::checked_liars_test

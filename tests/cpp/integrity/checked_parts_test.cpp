@@ -18,7 +18,7 @@
 #include "support/fitting_lies.hpp"
 #include "support/passing_transport.hpp"
 
-namespace byzccl {
+namespace byzccl::checked_parts_test {
 namespace {
 
 using test::Bytes;
@@ -219,4 +219,4 @@ TEST_CASE("a rank that tells those with the same part different sums is named by
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::checked_parts_test

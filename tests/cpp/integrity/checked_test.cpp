@@ -9,7 +9,7 @@
 #include "support/every_rule.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::checked_test {
 namespace {
 
 using test::Bytes;
@@ -92,4 +92,4 @@ TEST_CASE("the text of an integrity is read back") {
   CHECK_THROWS_AS(parse_integrity("verified"), InvalidArgument);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::checked_test

@@ -16,7 +16,7 @@
 #include "support/faulty_transport.hpp"
 #include "support/fitting_lies.hpp"
 
-namespace byzccl {
+namespace byzccl::healing_test {
 namespace {
 
 using test::Bytes;
@@ -282,4 +282,4 @@ TEST_CASE("a commitment that a link alters is followed by others") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::healing_test

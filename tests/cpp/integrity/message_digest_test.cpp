@@ -11,7 +11,7 @@
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::message_digest_test {
 namespace {
 
 using integrity::Digest;
@@ -83,4 +83,4 @@ TEST_CASE("a digest does not depend on where the message lies") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::message_digest_test

@@ -9,7 +9,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::projector_test {
 namespace {
 
 using integrity::Projection;
@@ -66,4 +66,4 @@ TEST_CASE("an error of a hundred bounds is missed no more often than is said") {
   CHECK(missed <= 1.42 / 100 * kSeeds * 1.2);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::projector_test

@@ -22,7 +22,7 @@
 #include "support/faulty_transport.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::relays_test {
 namespace {
 
 using test::Bytes;
@@ -190,4 +190,4 @@ TEST_CASE("a rank that tells one other alone that it has asked again is named wi
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::relays_test

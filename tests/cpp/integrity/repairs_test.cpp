@@ -8,7 +8,7 @@
 #include "csrc/collective/repairs.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::repairs_test {
 namespace {
 
 using collective::Held;
@@ -61,4 +61,4 @@ TEST_CASE("a sender that contradicts most others is given nothing") {
   CHECK(repairs.next(split) == std::nullopt);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::repairs_test

@@ -15,7 +15,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::replayed_messages_test {
 namespace {
 
 using test::Bytes;
@@ -99,4 +99,4 @@ TEST_CASE("a message that comes in place of a later one comes again as it should
                         "again"});
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::replayed_messages_test

@@ -18,7 +18,7 @@
 #include "support/fitting_lies.hpp"
 #include "support/passing_transport.hpp"
 
-namespace byzccl {
+namespace byzccl::secrets_test {
 namespace {
 
 using test::Bytes;
@@ -126,4 +126,4 @@ TEST_CASE("nobody can know the digests of results before") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::secrets_test

@@ -9,7 +9,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl::integrity {
+namespace byzccl::integrity::sha256_test {
 namespace {
 
 Sha256 digest_of(const std::string& text) { return sha256(std::as_bytes(std::span(text))); }
@@ -33,4 +33,4 @@ TEST_CASE("sha256 gives the published digests, whatever is left for the last blo
   }
 }
 
-}  // namespace byzccl::integrity
+}  // namespace byzccl::integrity::sha256_test

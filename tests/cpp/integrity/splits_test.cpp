@@ -8,7 +8,7 @@
 #include "csrc/collective/splits.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::splits_test {
 namespace {
 
 using collective::find_split;
@@ -78,4 +78,4 @@ TEST_CASE("one liar cannot have another rank named without itself") {
   }
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::splits_test

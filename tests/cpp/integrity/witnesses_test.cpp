@@ -16,7 +16,7 @@
 #include "support/passing_transport.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::witnesses_test {
 namespace {
 
 using test::Bytes;
@@ -190,4 +190,4 @@ TEST_CASE("who tells a witness a false number causes an audit, and harms nobody"
   CHECK(audits > 0);
 }
 
-}  // namespace byzccl
+}  // namespace byzccl::witnesses_test

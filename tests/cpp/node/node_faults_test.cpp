@@ -13,7 +13,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::node_faults_test {
 namespace {
 
 using node::NodeFrame;
@@ -250,4 +250,4 @@ TEST_CASE("What a rank sent before it ended is collected") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::node_faults_test

@@ -10,7 +10,7 @@
 #include "support/node_world.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::node_schedules_test {
 namespace {
 
 using test::Role;
@@ -77,4 +77,4 @@ TEST_CASE("A schedule comes again from its seed") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::node_schedules_test

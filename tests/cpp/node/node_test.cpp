@@ -15,7 +15,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::node_test {
 namespace {
 
 using std::chrono::hours;
@@ -286,4 +286,4 @@ TEST_CASE("Mistakes of the caller") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::node_test

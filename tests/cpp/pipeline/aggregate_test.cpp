@@ -13,13 +13,14 @@
 #include "support/catch.hpp"
 #include "support/every_rule.hpp"
 #include "support/reference.hpp"
+#include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 #include "support/vectors_run.hpp"
 #if defined(__linux__)
 #include "support/pages.hpp"
 #endif
 
-namespace byzccl {
+namespace byzccl::aggregate_test {
 namespace {
 
 using test::Row;
@@ -309,9 +310,10 @@ TEST_CASE("each rule states its limit, against which only participants count") {
 
 #if defined(__linux__)
 TEST_CASE("more than 2^31 columns", "[large]") {
-#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-  WARN("left out under sanitizers, where it takes minutes");
-#else
+  if (test::kSampled) {
+    WARN("left to `make ctest-whole`, because it is slow");
+    return;
+  }
   const std::int64_t d = (std::int64_t{1} << 31) + 5;
   const std::size_t bytes = static_cast<std::size_t>(d) * sizeof(Float16);
   test::ZeroPages a(bytes), b(bytes), sum(bytes), window(bytes);
@@ -334,9 +336,8 @@ TEST_CASE("more than 2^31 columns", "[large]") {
   aggregate(x, d, DType::kFloat16, Rule::parse("median"), window.data());
   for (const std::int64_t column : planted) CHECK(widen(at(window, column)) == 4.0f);
   CHECK(widen(at(window, d - 2)) == 0.0f);
-#endif
 }
 #endif
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::aggregate_test

@@ -9,7 +9,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl {
+namespace byzccl::centered_clipping_test {
 namespace {
 
 using test::Bytes;
@@ -102,4 +102,4 @@ TEST_CASE("one vector is the result as it is, and the result may replace the pre
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::centered_clipping_test

@@ -20,6 +20,7 @@
 #include "support/checkout.hpp"
 #include "support/vectors_run.hpp"
 
+namespace conformance_test {
 namespace {
 
 using byzccl::DType;
@@ -197,3 +198,5 @@ TEST_CASE("Conformance vectors") {
               not_compared.size());
   CHECK(not_compared.size() <= 30);
 }
+
+}  // namespace conformance_test

@@ -13,7 +13,7 @@
 #include "support/catch.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl {
+namespace byzccl::float_mode_test {
 namespace {
 
 #if defined(__x86_64__)
@@ -86,4 +86,4 @@ TEST_CASE("an adversary of denormal vectors sends the same bits") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::float_mode_test

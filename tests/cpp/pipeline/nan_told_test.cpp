@@ -11,7 +11,7 @@
 #include "support/nan_told.hpp"
 #include "support/sanitizers.hpp"
 
-namespace byzccl {
+namespace byzccl::nan_told_test {
 namespace {
 
 using test::Row;
@@ -95,4 +95,4 @@ TEST_CASE("Where no row has a finite norm, nothing is left, and every column is 
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::nan_told_test

@@ -14,6 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "support/vectors.hpp"
 
+namespace pre_aggregate_test {
 namespace {
 
 using byzccl::DType;
@@ -282,3 +283,5 @@ TEST_CASE("What cannot be made is refused, with the numbers") {
   CHECK(message(PreAggregations::parse("bucketing(s=2)+nnm(f=1)"), x, 4, out) ==
         "nnm needs n >= 2 f + 1, got n = 2 (n = 4 before bucketing), f = 1");
 }
+
+}  // namespace pre_aggregate_test

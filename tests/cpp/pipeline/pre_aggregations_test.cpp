@@ -13,6 +13,7 @@
 #include "support/sanitizers.hpp"
 #include "support/vectors_run.hpp"
 
+namespace pre_aggregations_test {
 namespace {
 
 using byzccl::DType;
@@ -34,7 +35,7 @@ constexpr DType kDouble = DType::kFloat64;
 constexpr double kTolerance = 1e-7;
 
 // The number of random cases for each rule and combination.
-constexpr int kRounds = byzccl::test::kInstrumented ? 20 : 60;
+const int kRounds = byzccl::test::kSampled ? 20 : 60;
 
 // Adds combination `k` of 0 .. 11: with or without bucketing; no scaling, clip or arc; with or
 // without nnm.
@@ -190,3 +191,5 @@ TEST_CASE("a scaled row's norm is tau by definition") {
   CHECK(got.selected() == std::vector<int>{0, 1, 2, 3});
   CHECK(got.report.weights[1] == 0.05);
 }
+
+}  // namespace pre_aggregations_test

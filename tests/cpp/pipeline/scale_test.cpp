@@ -10,7 +10,7 @@
 #include "support/awkward.hpp"
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::scale_test {
 namespace {
 
 using test::Row;
@@ -109,4 +109,4 @@ TEST_CASE("So it does where caf takes power steps, and smea many sets") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::scale_test

@@ -14,7 +14,7 @@
 #include "support/ranks.hpp"
 #include "support/vectors_run.hpp"
 
-namespace byzccl {
+namespace byzccl::votes_test {
 namespace {
 
 using test::Matrix;
@@ -238,4 +238,4 @@ TEST_CASE("votes that cannot be counted are refused") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::votes_test

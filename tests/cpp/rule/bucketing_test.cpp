@@ -10,6 +10,7 @@
 #include "support/stack.hpp"
 #include "support/vectors_run.hpp"
 
+namespace bucketing_test {
 namespace {
 
 using byzccl::DType;
@@ -106,3 +107,5 @@ TEST_CASE("columns behind buckets of two sizes: each member sum is divided by it
     CHECK(report.weights[i] == (bucket[i] == 0 ? 1.0 / 3 : 1.0 / 2) / 2);
   }
 }
+
+}  // namespace bucketing_test

@@ -8,7 +8,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::columns_test {
 namespace {
 
 TEST_CASE("every network sorts every column of zeros and ones") {
@@ -84,4 +84,4 @@ TEST_CASE("worked windows") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::columns_test

@@ -9,7 +9,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::dtype_test {
 namespace {
 
 // sign (1 + fraction / 2^bits) 2^(exponent - bias), from the definition of the format.
@@ -110,4 +110,4 @@ TEST_CASE("names and sizes of the types") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::dtype_test

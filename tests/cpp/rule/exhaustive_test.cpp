@@ -12,6 +12,7 @@
 #include "support/catch.hpp"
 #include "support/vectors_run.hpp"
 
+namespace exhaustive_test {
 namespace {
 
 using byzccl::DType;
@@ -126,3 +127,5 @@ TEST_CASE("smea finds the planted set where there are too many to walk") {
     CHECK(chosen(with_f("smea", f), x) == good);
   }
 }
+
+}  // namespace exhaustive_test

@@ -17,7 +17,7 @@
 #include "support/sanitizers.hpp"
 #include "support/selector_rules.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::far_distances_test {
 namespace {
 
 struct Size {
@@ -74,7 +74,7 @@ TEST_CASE("the longest reach is an eighth of a float32's range, or a 2048th of a
 TEST_CASE("every selector decides alike just under the largest finite distance") {
   for (const DType dtype : {DType::kFloat32, DType::kFloat64}) {
     for (const Size size : {Size{9, 1}, {24, 4}, {256, 31}}) {
-      if (kInstrumented && size.n == 256) continue;
+      if (kSampled && size.n == 256) continue;
       const Distances D = three_groups(size);
       // A power of four that scales a reach of 1 to just below the largest that counts as finite.
       const double most = rules::longest_reach(dtype);
@@ -105,4 +105,4 @@ TEST_CASE("every selector decides alike just under the largest finite distance")
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::far_distances_test

@@ -13,7 +13,7 @@
 #include "support/mda_inputs.hpp"
 #include "support/ranks.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::mda_test {
 namespace {
 
 double diameter(const Distances& D, int n, const std::vector<int>& set) {
@@ -151,4 +151,4 @@ TEST_CASE("mda finds a planted set") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::mda_test

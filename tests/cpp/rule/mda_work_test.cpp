@@ -14,7 +14,7 @@
 #include "support/decided.hpp"
 #include "support/mda_inputs.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::mda_work_test {
 namespace {
 
 /// Distances whose far pairs are `degree` random matchings of the first `rows` rows, so that no row
@@ -167,4 +167,4 @@ TEST_CASE("a search for a cover takes the rounds that its bound says, at most") 
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::mda_work_test

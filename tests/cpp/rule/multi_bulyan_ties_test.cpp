@@ -9,7 +9,7 @@
 #include "support/exact_multi_bulyan.hpp"
 #include "support/stack.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::multi_bulyan_ties_test {
 namespace {
 
 TEST_CASE("ties of multi_bulyan fall as in fractions") {
@@ -33,4 +33,4 @@ TEST_CASE("ties of multi_bulyan fall as in fractions") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::multi_bulyan_ties_test

@@ -12,7 +12,7 @@
 
 #include "support/catch.hpp"
 
-namespace byzccl {
+namespace byzccl::plan_test {
 namespace {
 
 Plan plan_of(const std::string& text, int n) { return plan(Rule::parse(text), n); }
@@ -264,4 +264,4 @@ TEST_CASE("each rule asks for its steps") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::plan_test

@@ -15,6 +15,7 @@
 #include "support/reference_geometry.hpp"
 #include "support/vectors_run.hpp"
 
+namespace rule_properties_test {
 namespace {
 
 using byzccl::DType;
@@ -267,3 +268,5 @@ TEST_CASE("Worked cases: far rows") {
   CHECK(equal.report.broken == std::vector<int>{1, 4});
   CHECK(equal.out[0] == 3);
 }
+
+}  // namespace rule_properties_test

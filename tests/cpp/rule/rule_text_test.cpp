@@ -11,7 +11,7 @@
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
 
-namespace byzccl {
+namespace byzccl::rule_text_test {
 namespace {
 
 std::string error_of(const std::string& text) {
@@ -138,4 +138,4 @@ TEST_CASE("errors say what is known, or which bound broke") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::rule_text_test

@@ -14,6 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "support/vectors_run.hpp"
 
+namespace rules_test {
 namespace {
 
 using byzccl::DType;
@@ -210,7 +211,7 @@ TEST_CASE("Every rule agrees with the reference") {
     for (const int n : counts) {
       for (const DType dtype : kTypes) {
         for (int repeat = 0; repeat < (n <= 20 ? 8 : 2); ++repeat, ++k) {
-          if (byzccl::test::kInstrumented && k % 5 != 0) continue;
+          if (byzccl::test::kSampled && k % 5 != 0) continue;
           int largest = 0;
           while (largest < 8 && is_legal(info.kind, n, largest + 1)) ++largest;
           if (!is_legal(info.kind, n, largest)) continue;
@@ -225,7 +226,7 @@ TEST_CASE("Every rule agrees with the reference") {
       }
     }
     CAPTURE(info.name);
-    CHECK(met.size() > (byzccl::test::kInstrumented ? 45 : 90));
+    CHECK(met.size() > (byzccl::test::kSampled ? 45 : 90));
   }
   int cases = 0;
   int redrawn = 0;
@@ -240,3 +241,5 @@ TEST_CASE("Every rule agrees with the reference") {
   CHECK(50 * tally.close_columns <= tally.columns);
   CHECK(tally.cases.size() == byzccl::rule_table().size());
 }
+
+}  // namespace rules_test

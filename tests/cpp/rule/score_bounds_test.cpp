@@ -14,7 +14,7 @@
 #include "support/catch.hpp"
 #include "support/decided.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::score_bounds_test {
 namespace {
 
 using Indices = std::vector<int>;
@@ -185,4 +185,4 @@ TEST_CASE("Rounds that keep bounds choose as rounds that add up every score") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::score_bounds_test

@@ -14,7 +14,7 @@
 #include "support/decided.hpp"
 #include "support/selector_rules.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::select_reference_test {
 namespace {
 
 using Indices = std::vector<int>;
@@ -218,4 +218,4 @@ TEST_CASE("renaming the rows renames the decision, where there are no ties") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::select_reference_test

@@ -11,7 +11,7 @@
 #include "support/decided.hpp"
 #include "support/selector_rules.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::select_team_test {
 namespace {
 
 /// One of `size` threads that emulate rules::Block.
@@ -90,4 +90,4 @@ TEST_CASE("threads that share the loops decide as one thread does") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::select_team_test

@@ -8,7 +8,7 @@
 #include "support/decided.hpp"
 #include "support/selector_rules.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::select_test {
 namespace {
 
 using Indices = std::vector<int>;
@@ -155,4 +155,4 @@ TEST_CASE("guarded_mean flags what lies beyond the threshold, and nothing else")
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::select_test

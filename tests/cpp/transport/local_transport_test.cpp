@@ -13,7 +13,7 @@
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"
 
-namespace byzccl {
+namespace byzccl::local_transport_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -225,4 +225,4 @@ TEST_CASE("the store keeps the last put and the first put_first") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::local_transport_test

@@ -13,7 +13,7 @@
 #include "support/passing_transport.hpp"
 #include "support/trial.hpp"
 
-namespace byzccl {
+namespace byzccl::simulation_test {
 namespace {
 
 using std::chrono::seconds;
@@ -79,4 +79,4 @@ TEST_CASE("time jumps to the next deadline when all wait") {
 }
 
 }  // namespace
-}  // namespace byzccl
+}  // namespace byzccl::simulation_test

@@ -4,7 +4,7 @@ find_package(Threads REQUIRED)
 file(GLOB emulator_sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER emulator_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
 add_library(cuda_on_cpu STATIC ${emulator_sources})
-byzccl_unity_build(16 cuda_on_cpu)
+byzccl_unity_build(32 cuda_on_cpu)
 # The private types of these two clash with those of other files, or appear in NCCL's handles.
 set_source_files_properties(nccl_windows.cpp runtime_memory.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests/emulators)
@@ -23,9 +23,12 @@ file(GLOB gpu_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/kernels/*.cu
   ${PROJECT_SOURCE_DIR}/csrc/transport/nccl/*.cpp library/*.cpp)
 set_source_files_properties(${gpu_sources} PROPERTIES LANGUAGE CXX)
 add_library(gpu_on_cpu OBJECT ${gpu_sources})
-byzccl_unity_build(16 gpu_on_cpu)
+byzccl_unity_build(32 gpu_on_cpu)
 list(FILTER gpu_sources INCLUDE REGEX "\\.cu$")  # nvcc compiles each of them separately, too
 set_source_files_properties(${gpu_sources} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+# Most kernels compile faster than the standard headers that they include.
+target_precompile_headers(gpu_on_cpu PRIVATE <algorithm> <atomic> <chrono> <cmath> <functional> <map>
+  <memory> <mutex> <optional> <set> <span> <sstream> <string> <thread> <vector>)
 target_include_directories(gpu_on_cpu PUBLIC ${PROJECT_SOURCE_DIR})
 target_link_libraries(gpu_on_cpu PUBLIC cuda_on_cpu byzccl::byzccl PRIVATE byzccl_flags)
 # The sources say what is unrolled: above -O1 the compiler only takes longer.

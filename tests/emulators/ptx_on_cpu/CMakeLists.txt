@@ -20,7 +20,9 @@ target_link_libraries(ptx_interpreter PRIVATE byzccl_flags)
 byzccl_unity_build(16 ptx_interpreter)
 # It runs for minutes. Without -mfma each fma is a call.
 target_compile_options(ptx_interpreter PRIVATE $<$<CONFIG:Release>:-O3> -mfma)
-add_test_program(ptx_interpreter_test.cpp LIBRARIES ptx_interpreter)
+add_executable(ptx_interpreter_test ptx_interpreter_test.cpp)
+compile_as_tests(ptx_interpreter_test ptx_interpreter)
+add_file_tests(ptx_interpreter_test FILES ptx_interpreter_test.cpp)
 
 add_library(ptx_on_cpu SHARED registry.cpp runtime.cpp streams.cpp)
 target_include_directories(ptx_on_cpu SYSTEM PRIVATE
@@ -36,15 +38,10 @@ set_target_properties(ptx_on_cpu PROPERTIES OUTPUT_NAME cudart CXX_VISIBILITY_PR
   SOVERSION ${CUDAToolkit_VERSION_MAJOR} LINK_DEPENDS ${exports})
 target_link_options(ptx_on_cpu PRIVATE -Wl,--version-script=${exports})
 
-set(interpreted LD_LIBRARY_PATH=$<TARGET_FILE_DIR:ptx_on_cpu>)
-set(cases "~[slow-on-ptx]")  # `make schedules` runs the others
-# All but those of graphs and of processes: nothing is captured here, nor shared between processes.
-foreach(program aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes
-    golden_bits integrity_kernels pairwise_kernels sketch_kernels)
-  add_test(NAME ${program}_ptx COMMAND ${program}_gpu ${cases})
-  set_tests_properties(${program}_ptx PROPERTIES TIMEOUT ${test_seconds}
-    ENVIRONMENT "${interpreted}")
-endforeach()
+# Nothing is captured here, nor shared between processes. `make schedules` runs the slow cases.
+list(FILTER gpu_files EXCLUDE REGEX "graph_capture|fused_processes")
+add_file_tests(gpu_tests SUFFIX _ptx FILES ${gpu_files} WITHOUT slow-on-ptx
+  PROPERTIES ENVIRONMENT LD_LIBRARY_PATH=$<TARGET_FILE_DIR:ptx_on_cpu>)
 
 # `make test` leaves these tests to `make ptx`.
 set_property(DIRECTORY PROPERTY LABELS ptx)

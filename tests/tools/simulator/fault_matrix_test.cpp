@@ -20,7 +20,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/tools/simulator/promises.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::fault_matrix_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -135,7 +135,7 @@ constexpr std::size_t kFewStrikes = 2;
 
 std::size_t strikes() {
   const char* const set = std::getenv("BYZCCL_STRIKES");
-  return set != nullptr ? std::strtoul(set, nullptr, 10) : kFewStrikes;
+  return set != nullptr ? std::strtoul(set, nullptr, 10) : kSampled ? 1 : kFewStrikes;
 }
 
 using Struck = std::set<std::pair<std::string_view, Part>>;
@@ -209,7 +209,7 @@ TEST_CASE("the same holds where vectors lie in parts") {
 
 // When ranks time out together, the last one may know something that the others do not.
 TEST_CASE("in every schedule an error leads to the rank that misdirects a header") {
-  for (std::uint64_t seed = 0; seed < 300; ++seed) {
+  for (std::uint64_t seed = 0; seed < 300; seed += stride(3)) {
     Scenario scenario = scenario_for({.n = 4}, fault("misdirects"), {.part = Part::kHeader});
     scenario.seed = seed;
     CHECK(has_struck(check(scenario)));
@@ -271,4 +271,4 @@ TEST_CASE("the same faults strike on the real clock") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::fault_matrix_test

@@ -14,7 +14,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/tools/simulator/promises.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::hostile_bytes_test {
 namespace {
 
 constexpr int kBad = 2;
@@ -49,7 +49,7 @@ TEST_CASE("a header with any bit flipped is refused, or says nothing else") {
   const auto in = [](std::size_t byte, std::size_t begin, std::size_t size) {
     return byte >= begin && byte < begin + size;
   };
-  const int step = kInstrumented ? 7 : 1;
+  const int step = stride(7);
   for (int bit = 0; bit < static_cast<int>(8 * sizeof(Header)); bit += step) {
     const std::size_t byte = static_cast<std::size_t>(bit / 8);
     const Fault fault = header_fault(
@@ -73,7 +73,7 @@ TEST_CASE("a header with any bit flipped is refused, or says nothing else") {
 }
 
 TEST_CASE("a header of any other length breaks the protocol") {
-  const std::size_t step = kInstrumented ? 61 : 1;
+  const std::size_t step = stride(61);
   for (std::size_t size = 1; size <= 2 * sizeof(collective::Header); size += step) {
     if (size == sizeof(collective::Header)) continue;
     const Fault fault =
@@ -91,4 +91,4 @@ TEST_CASE("a header of any other length breaks the protocol") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::hostile_bytes_test

@@ -4,12 +4,12 @@
 
 #include "torch_ext/csrc/tensor/cuda_part.hpp"
 
+#include <dlfcn.h>
+
 #include <byzccl/error.hpp>
 #include <string>
 
-#ifdef BYZCCL_WITH_CUDA_PART
-#include <dlfcn.h>
-#endif
+#include "torch_ext/csrc/tensor/has_cuda_part.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -21,9 +21,15 @@ struct Found {
   bool was_built = true;
 };
 
-#ifdef BYZCCL_WITH_CUDA_PART
 /// Loads the CUDA library from the directory of this library. It is never unloaded.
 Found load() {
+  if (!has_cuda_part()) {
+    return {nullptr,
+            "this byzccl was built without CUDA. With nvcc and a torch that has CUDA: pip install "
+            "--no-build-isolation --config-settings=cmake.define.BYZCCL_CUDA=ON . "
+            "(docs/guide/install.md)",
+            false};
+  }
   Dl_info self{};
   if (dladdr(reinterpret_cast<const void*>(&load), &self) == 0) return {nullptr, dlerror()};
   const std::string path(self.dli_fname);
@@ -35,15 +41,6 @@ Found load() {
           concat("this byzccl was built with CUDA, which cannot be loaded here: ", dlerror(),
                  ". It needs a torch that has CUDA, of the same major version")};
 }
-#else
-Found load() {
-  return {nullptr,
-          "this byzccl was built without CUDA. With nvcc and a torch that has CUDA: pip install "
-          "--no-build-isolation --config-settings=cmake.define.BYZCCL_CUDA=ON . "
-          "(docs/guide/install.md)",
-          false};
-}
-#endif
 
 const Found& found() {
   static const Found once = load();

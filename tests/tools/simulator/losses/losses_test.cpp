@@ -8,9 +8,10 @@
 #include <string_view>
 
 #include "support/catch.hpp"
+#include "support/sanitizers.hpp"
 #include "tests/tools/simulator/losses/loss_promises.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::losses_test {
 namespace {
 
 TEST_CASE("a seed loses the same ranks in the same way each time") {
@@ -73,7 +74,7 @@ TEST_CASE("a rank dies when some have a message of it, and all others go on alik
 TEST_CASE("a rank dies in the last call, and a liar cannot part the results of the others") {
   for (const Lie& lie : all_lies()) {
     if (lie.word != "progress" && lie.word != "left") continue;
-    for (std::uint64_t seed = 0; seed < 40; ++seed) {
+    for (std::uint64_t seed = 0; seed < 40; seed += stride(7)) {
       LossScenario scenario = plain_group(7, seed);
       Scenario& group = scenario.group;
       group.options.algorithm = Algorithm::kSharded;
@@ -113,7 +114,7 @@ TEST_CASE("a mistake that all ranks make reaches the caller as it is") {
 
 // A rank that rejects a call does not wait, so it may be several calls ahead of the others.
 TEST_CASE("a rank is lost in a call that fails by a mistake, and all others stay in step") {
-  for (int turns = 0; turns < 240; ++turns) {
+  for (int turns = 0; turns < 240; turns += stride(11)) {
     LossScenario scenario = plain_group(7, static_cast<std::uint64_t>(turns));
     Scenario& group = scenario.group;
     group.calls.assign(5, {.rule = "trimmed_mean(f=1)", .adds = {1}});
@@ -151,7 +152,7 @@ TEST_CASE("two ranks stop at about the same time, and all others go on") {
   using Then = Halt::Then;
   for (const Then first : {Then::kDies, Then::kGoesOnLate}) {
     for (const Then second : {Then::kGoesOn, Then::kDies}) {
-      for (int turns = 0; turns < 100; ++turns) {
+      for (int turns = 0; turns < 100; turns += stride(7)) {
         LossScenario scenario = plain_group(5, static_cast<std::uint64_t>(turns));
         Scenario& group = scenario.group;
         group.options.algorithm = turns % 2 == 0 ? Algorithm::kRing : Algorithm::kSharded;
@@ -187,15 +188,15 @@ TEST_CASE("a rank that comes as the time is up, or right after, does not stop th
         lie.name != "comes a little too late") {
       continue;
     }
-    for (std::uint64_t seed = 0; seed < 100; ++seed) check(second_loss(lie, seed));
+    for (std::uint64_t seed = 0; seed < 100; seed += stride(7)) check(second_loss(lie, seed));
   }
 }
 
 TEST_CASE("whatever a rank says while the others meet, they keep their promises") {
   for (const Lie& lie : all_lies()) {
-    for (std::uint64_t seed = 0; seed < 5; ++seed) check(second_loss(lie, seed));
+    for (std::uint64_t seed = 0; seed < 5; seed += stride(3)) check(second_loss(lie, seed));
   }
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::losses_test

@@ -23,7 +23,7 @@
 #include "tests/tools/simulator/draw.hpp"
 #include "tests/tools/simulator/losses/job_store.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::membership_test {
 namespace {
 
 using std::chrono::milliseconds;
@@ -197,4 +197,4 @@ TEST_CASE("A restarted process waits for survivors that Gloo holds up for five t
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::membership_test

@@ -11,7 +11,7 @@
 #include "support/catch.hpp"
 #include "tests/tools/simulator/losses/job_store.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::progress_test {
 namespace {
 
 using recovery::Ends;
@@ -51,4 +51,4 @@ TEST_CASE("a rank goes by its own progress, whatever the store says about it") {
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::progress_test

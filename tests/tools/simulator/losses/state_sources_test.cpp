@@ -12,7 +12,7 @@
 #include "support/catch.hpp"
 #include "tests/tools/simulator/draw.hpp"
 
-namespace byzccl::test {
+namespace byzccl::test::state_sources_test {
 namespace {
 
 using recovery::Claim;
@@ -95,4 +95,4 @@ TEST_CASE("one liar never provides the state alone while two honest processes su
 }
 
 }  // namespace
-}  // namespace byzccl::test
+}  // namespace byzccl::test::state_sources_test

@@ -1,6 +1,13 @@
 # SPDX-License-Identifier: MIT
-# The tests that run under a sanitizer for every change. They have the label "quick", and the target
-# quick_tests builds them. `make nightly` runs all others, too.
+# The test files that a build leaves out: under a sanitizer, and for another processor.
+
+option(BYZCCL_QUICK_TESTS "Under a sanitizer, build only the tests that CI has time for" ON)
+if(BYZCCL_QUICK_TESTS AND BYZCCL_SANITIZE STREQUAL "thread")
+  set(only_threads TRUE)
+endif()
+
+# The first reads sources, and the others run only code that other tests run as well.
+set(never_sanitized layers_test conformance_test message_count_test golden_bits_test)
 
 # Each of these takes from 15 seconds to many minutes under that sanitizer.
 set(slow_under_asan block_test checked_collective_test cuda_device_test fault_matrix_test
@@ -42,21 +49,43 @@ function(runs_threads source result)
   endforeach()
 endfunction()
 
-add_custom_target(quick_tests)
+# Under qemu, only the results that could differ on another processor are tested: numbers, and ranks
+# that exchange them.
+set(on_other_processors aggregate centered_clipping collective columns combine_columns conformance
+  dtype exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
+  pairwise_distances pre_aggregate previous_output rule_properties rules scale select
+  select_reference sha256 shared_mixes sketch weighted_sum)
+list(TRANSFORM on_other_processors APPEND _test)
 
-# Makes the test `name` a quick one, if it is. It runs the target `program`.
-function(label_if_quick name program)
-  if(BYZCCL_SANITIZE STREQUAL "thread")
-    get_target_property(sources ${program} SOURCES)
-    list(GET sources 0 source)
+function(is_selected source result)
+  set(${result} FALSE PARENT_SCOPE)
+  cmake_path(GET source STEM name)
+  if((CMAKE_CROSSCOMPILING AND NOT name IN_LIST on_other_processors)
+     OR (BYZCCL_SANITIZE AND name IN_LIST never_sanitized))
+    return()
+  endif()
+  if(only_threads)
     runs_threads(${source} threads)
     if(NOT (threads OR name IN_LIST threads_within) OR name IN_LIST without_threads
        OR name IN_LIST slow_under_tsan)
       return()
     endif()
-  elseif(NOT BYZCCL_SANITIZE OR name IN_LIST slow_under_asan)
+  elseif(BYZCCL_QUICK_TESTS AND BYZCCL_SANITIZE AND name IN_LIST slow_under_asan)
     return()
   endif()
-  set_tests_properties(${name} PROPERTIES LABELS quick)
-  add_dependencies(quick_tests ${program})
+  set(${result} TRUE PARENT_SCOPE)
+endfunction()
+
+# Sets `result` to the files below these folders that match *_test.cpp and belong in this build.
+function(select_tests result)
+  list(TRANSFORM ARGN APPEND /*_test.cpp)
+  file(GLOB sources CONFIGURE_DEPENDS ${ARGN})
+  set(selected "")
+  foreach(source IN LISTS sources)
+    is_selected(${source} is_in)
+    if(is_in)
+      list(APPEND selected ${source})
+    endif()
+  endforeach()
+  set(${result} ${selected} PARENT_SCOPE)
 endfunction()

@@ -1,0 +1,16 @@
+# SPDX-License-Identifier: MIT
+# The tests of the kernels once more, against the CUDA runtime and the code that nvcc built. They
+# compile everywhere; without a GPU they run nothing, and end with 77.
+set(files aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes fused_processes
+  golden_bits graph_capture integrity_kernels pairwise_kernels sketch_kernels)
+list(TRANSFORM files REPLACE ".+" "../\\0_test.cpp")
+set(gpu_files ${files} PARENT_SCOPE)
+
+add_library(gpu_test_main OBJECT main.cpp rank_streams.cpp ../support/processes.cpp)
+target_link_libraries(gpu_test_main PRIVATE test_support byzccl_cuda CUDA::cudart)
+target_compile_options(gpu_test_main PRIVATE -O0)  # it holds all of Catch2
+add_executable(gpu_tests ${files})
+compile_as_tests(gpu_tests gpu_test_main byzccl_cuda CUDA::cudart)
+# The path is relative, so that the copy of this folder in `make gpu-bundle` runs elsewhere.
+add_file_tests(./gpu_tests SUFFIX _gpu FILES ${files}
+  PROPERTIES LABELS gpu SKIP_RETURN_CODE 77 ENVIRONMENT BYZCCL_ALL_CASES=1)
