@@ -85,13 +85,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.write:
         pages.write()
         return 0
+    before = {path: path.stat().st_mtime_ns for _, path in runs.values() if path.exists()}
     for name, (options, path) in runs.items():
         if args.show:
             print(all_fields(read(path).rows) if path.exists() else f"There is no {path}.")
         elif not runner.run(f"benchmarks.cases.{CASES[name].module}", name, options, path):
             return 1
     for name, (_, path) in runs.items():
-        if path.exists():
+        # A case that cannot run here leaves its stored file, which is no result of this run.
+        if path.exists() and (args.show or path.stat().st_mtime_ns != before.get(path)):
             print(f"\nThe results of {name} are in {path}.")
             # A summary expects the variants and settings that the case has by itself.
             if hasattr(summaries, name) and not args.changed:

@@ -39,7 +39,7 @@ contraction every T steps."""
 DELAY_MS = 400
 """The delay of each message when an all-reduce's rounds are counted. It far exceeds all work."""
 ROUNDS = {"ring": 10, "sharded": 4}
-"""The documented rounds of the all-reduces. Counting them takes real time, so no test does it."""
+"""The documented rounds of the all-reduces. Counting them is slow: `make schedules` does it."""
 
 BASE = Experiment(
     data="synthetic", model="mlp", workers=8, byzantine=0, f=1, rule="mda", steps=10, batch=4,

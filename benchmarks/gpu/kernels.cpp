@@ -2,6 +2,7 @@
 // byzccl_gpu_bench: measures the CUDA kernels and every rule against the GPU's peak rates from the
 // same run. A benchmark's time is that of its median iteration.
 
+#include <byzccl/error.hpp>
 #include <cstdio>
 #include <cstdlib>
 #include <string>
@@ -28,7 +29,7 @@ int run_on_gpu() {
     if (2 * device_bytes(shape) <= free_bytes()) {
       add_steps(shape, setup);
     } else {
-      left_out += " " + shape.to_name();
+      left_out += concat(" ", shape.to_name());
     }
   }
   Facts facts = device_facts();

@@ -13,4 +13,4 @@ add_executable(gpu_tests ${files})
 compile_as_tests(gpu_tests gpu_test_main byzccl_cuda CUDA::cudart)
 # The path is relative, so that the copy of this folder in `make gpu-bundle` runs elsewhere.
 add_file_tests(./gpu_tests SUFFIX _gpu FILES ${files}
-  PROPERTIES LABELS gpu SKIP_RETURN_CODE 77 ENVIRONMENT BYZCCL_ALL_CASES=1)
+  PROPERTIES TIMEOUT 120 LABELS gpu SKIP_RETURN_CODE 77 ENVIRONMENT BYZCCL_ALL_CASES=1)
