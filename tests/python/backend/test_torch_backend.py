@@ -30,7 +30,7 @@ NAMES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_torchs_own_tests_pass():
     package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
     paths = [str(package), os.environ.get("PYTHONPATH", "")]

@@ -46,7 +46,10 @@ def new_communicator(rank):
     return lambda: byzccl.Communicator().all_reduce(torch.ones(3), "median").wait()
 
 
-@pytest.mark.parametrize("prepare", [all_reduce, training_step, healing, new_communicator])
+@pytest.mark.parametrize(
+    "prepare",
+    [all_reduce, training_step, pytest.param(healing, marks=pytest.mark.slow), new_communicator],
+)
 def test_repeated_calls_leave_no_objects(prepare):
     def body(rank):
         logging.disable()  # pytest would keep every log record.

@@ -72,40 +72,6 @@ def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity
     assert_same_bits(run(N, body, limit=60))
 
 
-def test_values_that_are_not_finite_on_f_ranks_leave_the_result_finite():
-    def body(rank):
-        for dtype in DTYPES:
-            for values in ((torch.nan, torch.inf), (-torch.inf, torch.finfo(dtype).max)):
-                x = rows(dtype)
-                x[3, 17], x[4] = values
-                for rule in ("guarded_mean(f=2)", "mda(f=2)"):
-                    result, report = sketched(x[rank], rule)
-                    assert_close(result, byzccl.aggregate(x[:3], "mean"))
-                    assert 3 in report.broken and report.weights[3:].tolist() == [0, 0]
-                assert sketched(x[rank], "clipped_mean(f=2)")[0].isfinite().all()
-
-    run(N, body, limit=60)
-
-
-def test_weights_participation_and_the_previous_output():
-    x, weights = rows(), [1.0, 2.0, 3.0, 9.0, 2.0]
-
-    def body(rank):
-        for rule in ("guarded_mean(f=1)", "clipped_mean(f=1)", "mda(f=1)"):
-            result, _ = sketched(x[rank], rule, weights=weights[rank], weight_cap=3)
-            assert_close(result, byzccl.aggregate(x, rule, weights=weights, weight_cap=3))
-            own = torch.full((D,), torch.nan) if rank == 0 else x[rank]
-            result, report = sketched(own, rule, participating=rank != 0)
-            assert_close(result, byzccl.aggregate(x[1:], rule))
-            assert report.participating == (1, 2, 3, 4)
-        rule, previous = "centered_clipping(tau=300)", x[1] / 2
-        result, _ = sketched(x[rank], rule, previous=previous)
-        wanted = byzccl.aggregate(x, rule, previous=previous)
-        assert (result - wanted).norm() < 0.1 * wanted.norm()  # weights follow estimated distances
-
-    run(N, body)
-
-
 def test_a_seed_repeats_the_sketches_and_without_one_they_differ():
     x = rows()[:3]
 

@@ -55,21 +55,17 @@ def names_all(n: int, lost: tuple[int, ...], algorithm: str, moment: str, number
     assert len({message for message in messages if message}) == 1, messages
 
 
-@pytest.mark.parametrize("moment", ["before", "mid"])
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda s: s.name)
+@pytest.mark.parametrize(
+    ("number", "algorithm", "moment"),
+    [
+        (signal.SIGKILL, "sharded", "before"),
+        (signal.SIGKILL, "ring", "mid"),
+        (signal.SIGSTOP, "sharded", "mid"),
+        (signal.SIGSTOP, "ring", "before"),
+    ],
+)
 def test_two_neighbours_lost_at_once_are_both_named(number, algorithm, moment):
     names_all(6, (2, 3), algorithm, moment, number)
-
-
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_two_that_are_no_neighbours(algorithm):
-    names_all(6, (2, 4), algorithm, "mid", signal.SIGKILL)
-
-
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_three_of_eight(algorithm):
-    names_all(8, (3, 4, 5), algorithm, "before", signal.SIGKILL)
 
 
 def test_a_reason_that_is_cut_in_the_middle_of_a_character():

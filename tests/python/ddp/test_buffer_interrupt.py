@@ -97,7 +97,7 @@ def raising_at(event: int) -> tuple[Callable[..., Any], list[str]]:
     return trace, where
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_exception_at_any_line_of_the_package():
     """Each forward pass is interrupted one line later than the last, as by a signal handler."""
 

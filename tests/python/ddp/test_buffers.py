@@ -71,7 +71,7 @@ def statistics(ddp):
     return torch.cat([b.flatten().double() for b in ddp.module.buffers()])
 
 
-@pytest.mark.parametrize("bad_step", [1, LAST])
+@pytest.mark.parametrize("bad_step", [1, pytest.param(LAST, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("mode", MODES)
 def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(mode, bad_step):
     options, step_of = MODES[mode]

@@ -26,8 +26,6 @@ from interrupts import Preempted
 from ranks import run
 from replicas import batch, model, once
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 SECONDS = timedelta(seconds=20)
 
 

@@ -213,7 +213,14 @@ def values(model, optimizer) -> list:
 
 @pytest.mark.parametrize(
     ("steps", "agreed"),
-    [((7, 7, 7), 7), ((7,), 7), ((6, 7), 7), ((2, 7, 7), 7), ((6, 6, 7, 7), 7), ((6, 6, 6, 7), 6)],
+    [
+        pytest.param((7, 7, 7), 7, marks=pytest.mark.slow),
+        ((7,), 7),
+        ((6, 7), 7),
+        pytest.param((2, 7, 7), 7, marks=pytest.mark.slow),
+        pytest.param((6, 6, 7, 7), 7, marks=pytest.mark.slow),
+        ((6, 6, 6, 7), 6),
+    ],
     ids=str,
 )
 def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):

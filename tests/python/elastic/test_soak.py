@@ -8,13 +8,13 @@ import torch.distributed as dist
 from footprint import SIZES, growth, sizes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_job_outlives_each_fault():
     steps = 10 * len(soak.WAYS)
     assert soak.main(["--ranks", "4", "--every", "10", "--steps", str(steps)]) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_example_of_the_recovery_guide_outlives_random_kills():
     assert soak.main(["--kills", "4"]) == 0
 

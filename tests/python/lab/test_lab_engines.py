@@ -76,7 +76,7 @@ SCHEDULES = int(os.environ.get("BYZCCL_SCHEDULES", "120"))
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(5), pytest.param(range(5, SCHEDULES // len(ASYNCHRONOUS)), marks=pytest.mark.slow)],
+    [range(5), pytest.param(range(5, SCHEDULES // len(ASYNCHRONOUS)), marks=pytest.mark.nightly)],
     ids=str,
 )
 @pytest.mark.parametrize("name", ASYNCHRONOUS)

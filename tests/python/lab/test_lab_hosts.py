@@ -53,7 +53,7 @@ def wait_until(
         time.sleep(0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_host_that_is_cut_off(tmp_path: Path) -> None:
     try:
         with hosts(len(PROCESSES)) as world:

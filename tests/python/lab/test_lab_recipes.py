@@ -73,7 +73,7 @@ def test_overheads_are_reported_against_plain_sgd() -> None:
     assert throughput.rows[0][2].text == "+0 %"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", [name for name in RECIPES if name != "momentum"])
 def test_every_other_recipe_runs_in_its_quick_form(name, call, tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "subprocess", FORKING)

@@ -25,7 +25,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn
 
-import cloudpickle
 import torch
 import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
@@ -170,7 +169,8 @@ def _process_state() -> tuple[Any, ...]:
     """What a test can leave behind that the next one would notice."""
     logger = logging.getLogger("byzccl")
     threads = len(os.listdir("/proc/self/task"))
-    return dict(os.environ), os.getcwd(), list(logger.handlers), logger.level, threads
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    return dict(os.environ), os.getcwd(), list(logger.handlers), logger.level, threads, handlers
 
 
 class Pool:
@@ -183,8 +183,33 @@ class Pool:
     def __init__(self) -> None:
         self._ranks: dict[int, tuple[int, BinaryIO]] = {}
 
-    def start(self, n: int, attempt: Callable[[int], None]) -> dict[int, int]:
-        """Makes n ranks call attempt(rank), and returns their process IDs."""
+    def run(self, n: int, attempt: Callable[[int], None], limit: float, folder: Path) -> list[str]:
+        """Makes n ranks call attempt(rank), and returns their failures."""
+        failures = ["the run was interrupted"]
+        try:
+            failures = _collect(self._start(n, attempt), limit, (), folder)
+        finally:
+            for rank in list(self._ranks):
+                if failures or (rank < n and not (folder / f"idle{rank}").exists()):
+                    self._drop(rank)
+        return failures
+
+    def close(self) -> None:
+        for rank in list(self._ranks):
+            self._drop(rank)
+
+    def _drop(self, rank: int) -> None:
+        pid, jobs = self._ranks.pop(rank)
+        with contextlib.suppress(ChildProcessError):  # It has been waited for.
+            if os.waitpid(pid, os.WNOHANG)[0] == 0:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+        with contextlib.suppress(BrokenPipeError):
+            jobs.close()
+
+    def _start(self, n: int, attempt: Callable[[int], None]) -> dict[int, int]:
+        import cloudpickle  # The GPU tests and the long runs do without it.
+
         job = cloudpickle.dumps((attempt, torch.get_rng_state()))
         for rank in range(n):
             if rank not in self._ranks:
@@ -215,17 +240,6 @@ class Pool:
                 sys.stderr.flush()
                 mark(f"idle{rank}")
 
-    def forget(self, rank: int) -> None:
-        """Drops a rank whose process has been waited for."""
-        self._ranks.pop(rank)[1].close()
-
-    def close(self) -> None:
-        for rank, (pid, _) in list(self._ranks.items()):
-            with contextlib.suppress(ProcessLookupError, ChildProcessError):
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
-            self.forget(rank)
-
 
 pool: Pool | None = None
 """If set, it runs the ranks of ordinary groups in which no rank is lost."""
@@ -252,12 +266,7 @@ def run(
         work = partial(_run_body, n=n, body=body, where=where if init else None, lost=lost)
         attempt = partial(_attempt, work=work, folder=folder, limit=limit)
         if pool is not None and init and not lost and not tcp:
-            failures = _collect(pool.start(n, attempt), limit, lost, folder)
-            for rank in range(n):
-                if not (folder / f"idle{rank}").exists():
-                    pool.forget(rank)
-            if failures:
-                pool.close()
+            failures = pool.run(n, attempt, limit, folder)
         else:
             pids = {rank: _fork(partial(attempt, rank)) for rank in range(n)}
             failures = _collect(pids, limit, lost, folder)

@@ -2,7 +2,7 @@
 """Compares each system's traffic formula with the counted bytes and the documented table.
 
 test_lab_processes.py checks that both engines count the same bytes, and
-`python -m benchmarks systems` checks ROUNDS against real delays.
+`make schedules` checks ROUNDS against real delays.
 """
 
 from __future__ import annotations
