@@ -20,7 +20,8 @@ export CCACHE_BASEDIR ?= $(CURDIR)
 export CCACHE_NOHASHDIR ?= 1
 export CCACHE_SLOPPINESS ?= pch_defines,time_macros
 endif
-CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python \
+CONFIGURE := $(BIN)/cmake --no-warn-unused-cli -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja \
+  -DPython_EXECUTABLE=$(BIN)/python \
   $(foreach name,CMAKE_CXX_COMPILER_LAUNCHER CMAKE_CUDA_COMPILER_LAUNCHER,-D$(name)=$($(name)))
 GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
 # Two presets share build/, and changing between them compiles only what differs. The one for tests
@@ -43,7 +44,7 @@ NEED_PTX := ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 ||
 SUBMAKE = $(MAKE) --no-print-directory -o setup
 RELEASED = PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.h' '*.c' '*.hpp' '*.cpp' '*.cu' '*.cuh'
-TIDY = xargs -r -P $(CORES) -n 1 $(BIN)/clang-tidy -p build-tidy --quiet --extra-arg=-fbracket-depth=1024 \
+TIDY = $(BIN)/clang-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
        --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
 # gcc's TSan cannot start under more address randomisation than it knows; where the machine lets
@@ -70,12 +71,15 @@ SEEDS :=
 # For each of the five targets that are fuzzed.
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
-PARTS := ctest-whole test-torch torch-suite test-integrations test-aarch64 asan-whole tsan-whole schedules simulate \
-         source-install-test ptx simulate-losses battery soak stalls fuzz tidy
+PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
+         asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
+         soak stalls fuzz tidy
 
-.PHONY: help demo test ci ptx docs test-torch test-torch-quick nightly setup build package test-package test-build whole-build-test ctest ctest-whole pytest slow-pytest released install-test source-install-test \
-        simulate simulate-losses battery soak stalls fuzz fuzz-quick test-integrations torch-suite lint sanitize asan asan-whole tsan tsan-whole schedules tidy tidy-new tidy-setup wheel bench \
-        gpu-build gpu-bundle gpu-suite models test-aarch64 wheel-aarch64 clean
+.PHONY: help demo test ci nightly setup build package test-build test-package ctest ctest-whole pytest \
+        slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
+        tidy-setup test-torch test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
+        asan-whole tsan tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
+        models bench wheel wheel-aarch64 gpu-build gpu-bundle gpu-suite clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
@@ -100,7 +104,7 @@ help:
 	@echo 'make stalls     the C++ and Python tests while their threads are stalled at random, to find flaky ones'
 	@echo 'make fuzz       hostile bytes and text by libFuzzer, FUZZ_SECONDS=$(FUZZ_SECONDS) for each of five targets; needs clang'
 	@echo 'make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, models, sanitizers, schedules, clang-tidy'
-	@echo 'make build      the library and the PyTorch extension, into build/ and torch_ext/byzccl/'
+	@echo 'make build      the library, the PyTorch extension, tests, benchmarks and examples, into build/ and torch_ext/byzccl/'
 	@echo 'make docs       the documentation as a site, build/site/index.html; its links are checked'
 	@echo 'make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
 	@echo 'make source-install-test'
@@ -129,9 +133,9 @@ test: setup
 	@$(CONFIGURE_TEST)
 	@$(call while_building,byzccl_python,$(SUBMAKE) stage= lint docs)
 	$(call stage,Python tests while the C++ tests build)
-	@$(call while_building,all,$(PYTHON_TESTS) -m 'not slow')
+	@$(call while_building,all,$(PYTHON_TESTS) -m 'not slow and not nightly')
 	$(call stage,C++ tests)
-	@$(CTEST) build -LE 'ptx|slow'
+	@$(CTEST) build -LE 'ptx|nightly'
 	$(call stage,Earlier releases)
 	@$(RELEASED)
 	$(call stage,make test passed)
@@ -195,7 +199,7 @@ test-build: setup
 
 ctest: test-build
 	$(call stage,C++ tests)
-	@$(CTEST) build -LE 'ptx|slow'
+	@$(CTEST) build -LE 'ptx|nightly'
 
 # The sweeps over sizes, dtypes and seeds in full, on the best instruction set of this machine.
 ctest-whole: build
@@ -204,11 +208,15 @@ ctest-whole: build
 
 pytest: test-package
 	$(call stage,Python tests)
-	@$(PYTHON_TESTS) -m 'not slow'
+	@$(PYTHON_TESTS) -m 'not slow and not nightly'
 
 slow-pytest: test-package
 	$(call stage,Slow Python tests)
 	@$(PYTHON_TESTS) -m slow
+
+nightly-pytest: test-package
+	$(call stage,Nightly Python tests)
+	@$(PYTHON_TESTS) -m nightly
 
 # The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.
 released: test-package
@@ -254,17 +262,13 @@ tidy-setup: setup
 
 tidy: tidy-setup
 	$(call stage,clang-tidy)
-	@git ls-files 'csrc/*.cpp' | grep -vE 'c_api|device/cuda|transport/nccl' | $(TIDY)
+	@git ls-files 'csrc/*.cpp' | grep -vE 'c_api|device/cuda|transport/nccl' | \
+	  xargs -r -P $(CORES) -n 1 $(TIDY) -p build-tidy
+	@$(BIN)/python .ci/tidy-new --separately $(TIDY)
 
-# The C++ files that were added after release 0.2.0, tests included. Without CUDA the build lacks some.
 tidy-new: tidy-setup
 	$(call stage,clang-tidy on new files)
-	@git cat-file -e 735ef5b 2>/dev/null || { echo 'Skipped: this clone lacks release 0.2.0.'; exit 0; }; \
-	new() { git diff --name-only --diff-filter=A -M20% -l0 735ef5b -- "$$1" ':!tests/released'; }; \
-	for file in $$(new '*.cpp'); do \
-	  if grep -q "/$$file\"" build-tidy/compile_commands.json; then echo $$file; \
-	  else echo "Skipped: $$file is not in this build." >&2; fi; \
-	done | $(TIDY) --header-filter="$$(new '*.hpp' | paste -sd '|')"
+	@$(BIN)/python .ci/tidy-new $(TIDY)
 
 wheel: BYZCCL_CUDA = OFF
 wheel: setup
@@ -307,16 +311,19 @@ test-aarch64: setup
 	@.ci/setup-aarch64
 	@$(CONFIGURE) --preset aarch64
 	@$(BIN)/cmake --build build-aarch64
-	@$(CTEST) build-aarch64
+	@BYZCCL_ALL_CASES=1 $(CTEST) build-aarch64
 
 schedules: build
 	$(call stage,10000 schedules of nodes)
 	@BYZCCL_SCHEDULES=10000 build/tests/cpp_tests -# '[#node_schedules_test]'
 	$(call stage,2048 ranks as 256 voters)
 	@build/tests/cpp_tests '[2048]'
+	$(call stage,Message rounds of each system)
+	@$(BIN)/python -m benchmarks systems
 	$(call stage,20 schedules of the fused kernels)
 	@$(NEED_PTX); \
-	LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu build/tests/cuda/gpu/gpu_tests '[slow-on-ptx]'; \
+	BYZCCL_ALL_CASES=1 LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu \
+	  build/tests/cuda/gpu/gpu_tests '[slow-on-ptx]'; \
 	for seed in $$(seq 20); do echo "PTX_SEED=$$seed"; \
 	  PTX_SEED=$$seed $(CTEST) build -R 'fused_(all_reduce|mixes)_ptx'; done
 
@@ -335,7 +342,7 @@ simulate-losses: setup
 battery: test-package models
 	$(call stage,Every fault in every message)
 	@$(BUILD) simulator_tests
-	@BYZCCL_STRIKES=1000000 build/tests/simulator_tests -# '[#fault_matrix_test]'
+	@BYZCCL_ALL_CASES=1 BYZCCL_STRIKES=1000000 build/tests/simulator_tests -# '[#fault_matrix_test]'
 	$(call stage,Processes that crash)
 	@$(BIN)/python tests/python/support/crashes.py
 
@@ -347,7 +354,7 @@ soak: test-package
 
 stalls: test-build
 	$(call stage,Tests with stalled threads)
-	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(CTEST) build -LE 'ptx|slow'
+	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(CTEST) build -LE 'ptx|nightly'
 	@$(BIN)/python tests/python/support/stalls.py $(ARGS) $(PYTHON_TESTS)
 
 fuzz: test-package

@@ -52,9 +52,10 @@ target_compile_options(test_support PUBLIC
 set(test_seconds 300)
 if(BYZCCL_SANITIZE)
   set(test_seconds 1200)
-  # Only the library and the kernels read vectors at odd addresses.
+  # Only the library and the kernels read vectors at odd addresses. Tracking the scopes of the
+  # temporaries in Catch2's macros would take a third of the compile time.
   add_library(test_flags INTERFACE)
-  target_compile_options(test_flags INTERFACE -fno-sanitize=alignment)
+  target_compile_options(test_flags INTERFACE -fno-sanitize=alignment -fno-sanitize-address-use-after-scope)
   target_link_libraries(test_support PUBLIC test_flags)  # after byzccl_flags
 elseif(CMAKE_CROSSCOMPILING)
   set(test_seconds 1800)
@@ -154,7 +155,7 @@ add_file_tests(cuda_tests FILES ${cuda_files} PROPERTIES LABELS emulator)
 if(TARGET integrity_cases)
   target_sources(cuda_tests PRIVATE $<TARGET_OBJECTS:integrity_cases>)
   add_file_tests(cuda_tests SUFFIX _on_device FILES ${integrity_files} PROPERTIES LABELS emulator)
-  set_property(TEST altered_messages_on_device checked_parts_on_device APPEND PROPERTY LABELS slow)
+  set_property(TEST altered_messages_on_device checked_parts_on_device APPEND PROPERTY LABELS nightly)
 endif()
 
 # The LibTorch extension as it was built, with the emulator as a device of torch. The two sources are

@@ -21,6 +21,7 @@ jobs:
         # All of PARTS in the Makefile but test-aarch64 and ptx, which are below.
         part:
           - ctest-whole
+          - nightly-pytest
           - test-torch
           - torch-suite
           - test-integrations

@@ -41,7 +41,8 @@ target_link_options(ptx_on_cpu PRIVATE -Wl,--version-script=${exports})
 # Nothing is captured here, nor shared between processes. `make schedules` runs the slow cases.
 list(FILTER gpu_files EXCLUDE REGEX "graph_capture|fused_processes")
 add_file_tests(gpu_tests SUFFIX _ptx FILES ${gpu_files} WITHOUT slow-on-ptx
-  PROPERTIES ENVIRONMENT LD_LIBRARY_PATH=$<TARGET_FILE_DIR:ptx_on_cpu>)
+  PROPERTIES ENVIRONMENT LD_LIBRARY_PATH=$<TARGET_FILE_DIR:ptx_on_cpu>
+  ENVIRONMENT_MODIFICATION BYZCCL_ALL_CASES=set:1)
 
 # `make test` leaves these tests to `make ptx`.
 set_property(DIRECTORY PROPERTY LABELS ptx)
