@@ -20,8 +20,7 @@ export CCACHE_BASEDIR ?= $(CURDIR)
 export CCACHE_NOHASHDIR ?= 1
 export CCACHE_SLOPPINESS ?= pch_defines,time_macros
 endif
-CONFIGURE := $(BIN)/cmake --no-warn-unused-cli -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja \
-  -DPython_EXECUTABLE=$(BIN)/python \
+CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python \
   $(foreach name,CMAKE_CXX_COMPILER_LAUNCHER CMAKE_CUDA_COMPILER_LAUNCHER,-D$(name)=$($(name)))
 GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
 # Two presets share build/, and changing between them compiles only what differs. The one for tests

@@ -11,8 +11,9 @@ set(never_sanitized layers_test conformance_test message_count_test golden_bits_
 
 # Each of these takes from 15 seconds to many minutes under that sanitizer.
 set(slow_under_asan block_test checked_collective_test cuda_device_test fault_matrix_test
-  fused_collective_faults_test losses_test nccl_collective_faults_test nccl_survival_test
-  planned_test pre_aggregations_test rules_test)
+  fused_adds_test fused_collective_faults_test fused_faults_test losses_test
+  nccl_collective_faults_test nccl_devices_test nccl_survival_test planned_test pre_aggregations_test
+  rules_test)
 set(slow_under_tsan attack_transport_test beside_capture_test c_api_test checked_test collective_test
   fused_adds_test fused_collective_faults_test fused_collective_test fused_faults_test
   fused_in_place_test memory_test nccl_collective_faults_test nccl_collective_test
