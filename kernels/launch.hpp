@@ -9,6 +9,7 @@
 
 #include <byzccl/dtype.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/rules/budget.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/digest.hpp>
 #include <byzccl/rules/grid.hpp>
@@ -97,6 +98,12 @@ void summarize(const rules::SketchedView& vector, void* summary, void* scratch,
 ///                   earlier kernel has written. It does nothing if that plan has no vectors
 void select(const Plan& plan, const rules::Distances& distances, const rules::Decision& decision,
             void* scratch, cudaStream_t stream, const Plan* chosen = nullptr);
+
+/// Runs rules::apply_budget() after select(). If only the device knows which vectors participate,
+/// `chosen` is as in select(), and counted [plan.n] has their weights.
+void apply_budget(const Plan& plan, const rules::BudgetCall& call, const double* D,
+                  const rules::Decision& decision, cudaStream_t stream,
+                  const Plan* chosen = nullptr, const double* counted = nullptr);
 
 /// Applies `weights` [ranks], which are positive and in host memory, to the single row of W.
 void weigh(std::span<const double> weights, const rules::Decision& decision, cudaStream_t stream);

@@ -140,13 +140,16 @@ std::size_t voter_scratch_bytes(const Plan& plan) {
 }
 
 void select_voters(const CountedVotes& votes, const Plan& plan, const rules::Distances& distances,
-                   const rules::Decision& decision, void* scratch, cudaStream_t stream) {
+                   const rules::Decision& decision, void* scratch, cudaStream_t stream,
+                   const rules::BudgetCall* budget) {
   auto* const chosen = static_cast<Plan*>(scratch);
   auto* const compacted = reinterpret_cast<double*>(chosen + 1);
   launch("compact_voters", compact_kernel, block_for(plan.n), stream, votes, plan.n, plan.lines,
          distances.D, decision.scales, chosen, compacted);
   select(plan, {compacted, distances.dtype}, decision,
          static_cast<std::byte*>(scratch) + voter_scratch_bytes(plan), stream, chosen);
+  if (budget != nullptr)
+    apply_budget(plan, *budget, compacted, decision, stream, chosen, votes.weights);
   launch("expand_voters", expand_kernel, block_for(plan.n), stream, votes, plan.n, decision);
 }
 

@@ -46,9 +46,10 @@ void centre_of_voters(const CountedVotes& votes, const Vectors& vectors, void* s
 /// The bytes of scratch that select_voters() needs in addition to those of select().
 std::size_t voter_scratch_bytes(const Plan& plan);
 
-/// As select() and then weigh() in launch.hpp, for a plan that takes weights. A vector that does
-/// not participate gets zeros in the decision. If too few do, the decision fails closed.
+/// As select(), apply_budget() and weigh() in launch.hpp, for a plan that takes weights. A vector
+/// that does not participate gets zeros in the decision. If too few do, the decision fails closed.
 void select_voters(const CountedVotes& votes, const Plan& plan, const rules::Distances& distances,
-                   const rules::Decision& decision, void* scratch, cudaStream_t stream);
+                   const rules::Decision& decision, void* scratch, cudaStream_t stream,
+                   const rules::BudgetCall* budget = nullptr);
 
 }  // namespace byzccl::kernels

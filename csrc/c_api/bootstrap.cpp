@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <byzccl/communicator.hpp>
+#include <byzccl/threat.hpp>
 #include <chrono>
 #include <cstddef>
 #include <exception>
@@ -31,17 +32,34 @@ void read_config(const byzcclConfig_t* config, Setup& setup) {
   BYZCCL_CHECK(config != nullptr, "config is NULL");
   BYZCCL_CHECK(config->magic == BYZCCL_CONFIG_MAGIC,
                "config was not initialized with BYZCCL_CONFIG_INITIALIZER");
-  BYZCCL_CHECK(config->version == 1 && config->size == sizeof *config, "config has version ",
-               config->version, " and ", config->size, " bytes, but this library has version 1");
+  const bool is_version_1 =
+      config->version == 1 && config->size == offsetof(byzcclConfig_t, against);
+  BYZCCL_CHECK(is_version_1 || (config->version == 2 && config->size == sizeof *config),
+               "config has version ", config->version, " and ", config->size,
+               " bytes, but this library has version 2");
   BYZCCL_CHECK(config->timeoutMs >= 0, "timeoutMs must not be negative, got ", config->timeoutMs);
+  const char* const against = is_version_1 ? nullptr : config->against;
   CommunicatorOptions& options = setup.options;
+  options.ranks_per_voter = config->ranksPerVoter;
+  options.planned = true;
+  if (against != nullptr) {
+    BYZCCL_CHECK(config->ranksPerVoter >= 1, "ranksPerVoter must be at least 1, got ",
+                 config->ranksPerVoter);
+    Setting setting = setting_against(
+        parse_threat(against),
+        {.ranks = setup.size,
+         .has_gpus = true,
+         .ranks_per_voter = config->ranksPerVoter == 1 ? 0 : config->ranksPerVoter});
+    options = std::move(setting.options);
+    setup.rule = setting.rule;
+  }
   if (config->timeoutMs > 0) options.timeout = std::chrono::milliseconds(config->timeoutMs);
   if (config->algorithm != nullptr) options.algorithm = parse_algorithm(config->algorithm);
-  options.ranks_per_voter = config->ranksPerVoter;
-  options.planned = config->planned != 0;
+  if (config->planned == 0) options.planned = false;
   check_options(options, setup.size);
-  BYZCCL_CHECK(config->rule != nullptr, "config has no rule, such as \"guarded_mean(f=1)\"");
-  setup.rule = Rule::parse(config->rule);
+  BYZCCL_CHECK(config->rule != nullptr || against != nullptr,
+               R"-(config has no rule, such as "guarded_mean(f=1)", and `against` is NULL)-");
+  if (config->rule != nullptr) setup.rule = Rule::parse(config->rule);
   const int voters = setup.size / options.ranks_per_voter;
   check_algorithm(setup.rule, voters, options.algorithm);
   BYZCCL_CHECK(!plan(setup.rule, voters).needs_previous, to_text(setup.rule),
@@ -52,7 +70,8 @@ void read_config(const byzcclConfig_t* config, Setup& setup) {
 std::string shared_settings(const Setup& setup) {
   return concat(to_text(setup.rule), ", ", to_text(setup.options.algorithm),
                 ", ranksPerVoter = ", setup.options.ranks_per_voter,
-                ", planned = ", setup.options.planned);
+                ", planned = ", setup.options.planned, ", integrity ",
+                to_text(setup.options.integrity));
 }
 
 /// A positive integer that a float holds exactly.

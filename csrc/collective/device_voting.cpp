@@ -18,10 +18,11 @@ bool can_vote_on_device(const std::vector<Header>& headers) {
 Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot) {
   const int members = everybody_.options().ranks_per_voter;
   Votes votes = plain_votes(everybody_.size() / members);
+  votes.lowers_f = ballot.lowers_f;
   for (const int voter : ballot.ignored) std::erase(votes.voters, voter);
   const int most = static_cast<int>(votes.voters.size());
   // A first call waits for these, so they come before any work that waits for other ranks.
-  const PlansByCount of_rule = plans_of(rule, most, votes.ranks - most);
+  const PlansByCount of_rule = plans_of(rule, most, votes.ranks - most, ballot.lowers_f);
   const PlansByCount of_mean = plans_of(Rule(), kMaxVectors, 0);
 
   weights_ = device_.allocate(sizeof(double) * everybody_.size());
@@ -46,13 +47,15 @@ Votes DeviceVoting::of_members(double weight_cap) {
   return votes;
 }
 
-PlansByCount DeviceVoting::plans_of(const Rule& rule, int most, int ignored) {
-  PlansByCount& known = plans_[{to_text(rule), most, ignored}];
+PlansByCount DeviceVoting::plans_of(const Rule& rule, int most, int ignored, bool lowers_f) {
+  PlansByCount& known = plans_[{to_text(rule), most, ignored, lowers_f}];
   if (known.plans != nullptr) return known;
   std::vector<Plan> plans(static_cast<std::size_t>(most) + 1);
   for (int count = 0; count <= most; ++count) {
     try {
-      plans[count] = plan(rule, plain_votes(count), ignored);
+      Votes votes = plain_votes(count);
+      votes.lowers_f = lowers_f;
+      plans[count] = plan(rule, votes, ignored);
       known.scratch_bytes =
           std::max(known.scratch_bytes, rules::select_scratch_bytes(plans[count]));
     } catch (const InvalidArgument&) {

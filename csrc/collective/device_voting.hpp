@@ -33,13 +33,14 @@ class DeviceVoting {
   Votes of_members(double weight_cap);
 
  private:
-  PlansByCount plans_of(const Rule& rule, int most, int ignored);
+  PlansByCount plans_of(const Rule& rule, int most, int ignored, bool lowers_f = false);
 
   Subgroup& everybody_;
   Device& device_;
   PlannedDevice& planned_;
-  std::shared_ptr<void> weights_;                                    // [ranks] float64
-  std::map<std::tuple<std::string, int, int>, PlansByCount> plans_;  // by plans_of()'s arguments
+  std::shared_ptr<void> weights_;  // [ranks] float64
+  std::map<std::tuple<std::string, int, int, bool>, PlansByCount>
+      plans_;  // by plans_of()'s arguments
 };
 
 }  // namespace byzccl::collective

@@ -86,6 +86,7 @@ const Field kPathField{"the fastest path",
 /// Fields in which the ballots must agree.
 const Field kBallotFields[] = {
     {"weight_cap", [](const Header& h) { return concat(weight_cap_of(h)); }},
+    {"lowers_f", [](const Header& h) { return std::string(h.lowers_f != 0 ? "true" : "false"); }},
     {"ignored ranks", describe_ignored}};
 /// Fields in which the ranks must always agree.
 const Field kCallFields[] = {

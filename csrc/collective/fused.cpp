@@ -69,8 +69,11 @@ void FusedReduction::measure(Add& add) {
 void FusedReduction::reduce_whole(FusedVector& vector) {
   const Timed timed(tools_.phases.combine);
   if (forgets_previous()) vector.previous = nullptr;
-  FusedDecision decision = reducer_.all_reduce(vector);
-  take_decision({plan_, votes_, std::move(decision.memory), std::move(decision.distances)});
+  std::shared_ptr<void> record;
+  const std::optional<rules::BudgetCall> budget = tools_.budget.next(plan_, votes_, record);
+  FusedDecision decision = reducer_.all_reduce(vector, budget ? &*budget : nullptr);
+  take_decision({plan_, votes_, std::move(decision.memory), std::move(decision.distances), nullptr,
+                 std::move(record)});
 }
 
 void FusedReduction::finish() {

@@ -31,6 +31,9 @@ void merge(const Report& add, Report& all) {
     all.scores[i] += add.scores[i];
   }
   all.typical_reach += add.typical_reach;
+  all.buckets.insert(all.buckets.end(), add.buckets.begin(), add.buckets.end());
+  all.step_reach = add.step_reach;
+  all.typical_step_reach = add.typical_step_reach;
   unite(all.broken, add.broken);
   unite(all.flagged, add.flagged);
   if (add.failed) all.failure = add.failure;
@@ -41,6 +44,7 @@ void merge(const Report& add, Report& all) {
 /// On entry `report` describes the first bucket, with the distances of all buckets.
 void merge_adds(const PendingReport& pending, Device& device, Report& report) {
   report.d = pending.adds.front().columns;
+  if (!report.buckets.empty()) report.buckets.front().d = report.d;
   for (std::size_t i = 1; i < pending.adds.size(); ++i) {
     Report add;
     add.d = pending.adds[i].columns;

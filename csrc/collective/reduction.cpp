@@ -8,6 +8,11 @@
 
 namespace byzccl::collective {
 
+bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const CommunicatorOptions& options) {
+  if (!plan.separable) return false;
+  return algorithm == Algorithm::kSketched || (algorithm == Algorithm::kSharded && options.planned);
+}
+
 Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
     : tools_(tools),
       call_(call),
@@ -27,14 +32,8 @@ void Reduction::count(const Bucket& bucket) {
   if (bucket.dtype != DType::kFloat64 || decides_per_bucket()) narrowest_ = bucket.dtype;
 }
 
-bool Reduction::decides_per_bucket() const {
-  if (!plan_.separable) return false;
-  return call_.algorithm == Algorithm::kSketched ||
-         (call_.algorithm == Algorithm::kSharded && tools_.vectors.options().planned);
-}
-
 void Reduction::keep_bucket_decision(std::int64_t columns) {
-  of_adds_.push_back({{plan_, votes_, selection_.memory}, columns});
+  of_adds_.push_back({selection_.without_distances(), columns});
   if (!all_distances_) {
     all_distances_ = selection_.distances;
     return;
@@ -99,8 +98,8 @@ void Reduction::decide(const SourceOfSums& sums) {
   const SourceOfSums over_all_parts = [&](Squares squares, const rules::Decision& decision) {
     return gather_parts(sums(squares, decision), sums_count(plan_, squares));
   };
-  selection_ =
-      byzccl::decide(plan_, votes_, narrowest_, tools_.device, over_all_parts, tools_.phases);
+  selection_ = byzccl::decide(plan_, votes_, narrowest_, tools_.device, over_all_parts,
+                              tools_.phases, &tools_.budget);
 }
 
 /// Afterwards every rank of the communicator has identical sums and makes the same decision.

@@ -38,11 +38,15 @@ struct Tools {
   Echoes& echoes;
   Device& device;
   Phases& phases;
+  BudgetUse& budget;
   /// Waits until the device has finished all enqueued work. It does nothing on the CPU.
   /// @throws PeerError  if the device waits for another rank that does not respond
   std::function<void()> drain;
   const std::int64_t* device_step = nullptr;  ///< PlannedDevice::step(), if there is one
 };
+
+/// Whether each bucket of an exchange has its own decision, so that its result need not wait.
+bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const CommunicatorOptions& options);
 
 /// Before each add() and finish(), this rank has received matching headers from all ranks and has
 /// echoed them; both functions settle the echoes before they write a result. A reduction that
@@ -80,8 +84,9 @@ class Reduction {
 
   /// Whether the rule needs norms or distances, so that the vectors are kept until finish().
   bool keeps_vectors() const { return plan_.needs_norms || plan_.needs_distances; }
-  /// Whether each bucket has its own decision, so that its result need not wait for the others.
-  bool decides_per_bucket() const;
+  bool decides_per_bucket() const {
+    return collective::decides_per_bucket(plan_, call_.algorithm, tools_.vectors.options());
+  }
   /// Adds the latest decision, which was for one bucket of so many columns, to the report.
   void keep_bucket_decision(std::int64_t columns);
   /// Records the size and dtype of a bucket that the decision covers.

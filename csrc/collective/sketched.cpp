@@ -256,7 +256,7 @@ class Sketched final : public Reduction {
       return {total, 1, plan_.has_pre_aggregations() ? nullptr : norms};
     };
     Selection selection =
-        byzccl::decide(plan_, votes_, dtype, tools_.device, source, tools_.phases);
+        byzccl::decide(plan_, votes_, dtype, tools_.device, source, tools_.phases, &tools_.budget);
     selection.norms = std::move(norms);
     take_decision(std::move(selection));
     return total;
@@ -270,7 +270,7 @@ class Sketched final : public Reduction {
           return measure(add, squares, decision);
         });
     accumulate(total, first_squares_, total_);
-    of_adds_.push_back({{plan_, votes_, selection().memory}, add.bucket.d});
+    of_adds_.push_back({selection().without_distances(), add.bucket.d});
   }
 
   Selection with_all_distances(Selection selection) {

@@ -21,7 +21,7 @@ namespace byzccl {
 
 struct Request {
   explicit Request(collective::Call made, Ballot cast = {})
-      : call(std::move(made)), ballot(std::move(cast)) {}
+      : call(std::move(made)), ballot(std::move(cast)), budget(ballot.budget) {}
 
   /// The step and the call, for error messages.
   std::string context() const;
@@ -34,6 +34,7 @@ struct Request {
   const Ballot ballot;
 
   // Only the worker accesses the members below until it has set the outcome.
+  BudgetUse budget;
   Phases phases;
   std::unique_ptr<collective::Reduction> exchange;
   /// Once it is set, the rest of the exchange is skipped. At the end the worker gives it to the

@@ -342,6 +342,8 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
   if (plan_check_.is_used() && !plan_check_.has_started()) start_checks(task);
   if (adds || !request.exchange) make_reduction(task, agreement.last);
   if (request.error) return false;
+  // A voter is declared zero if only one of its ranks is.
+  if (!has_voters()) request.budget.count_zeros(static_cast<int>(request.zeros.size()));
   if (plan == nullptr) {
     if (plan_check_.is_used()) keep_plan(task, mine.header, agreement.last);
   } else if (plan->takes_summaries) {
@@ -403,8 +405,8 @@ void Worker::start_checks(const Task& task) {
 
 collective::Tools Worker::tools_for(Request& request) {
   const auto drain = [this, &request] { drain_device(request); };
-  return {vectors_, parts_,         everybody_, headers_,     echoes_,
-          *device_, request.phases, drain,      device_step()};
+  return {vectors_, parts_,         everybody_,     headers_, echoes_,
+          *device_, request.phases, request.budget, drain,    device_step()};
 }
 
 Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint64_t previous) {
@@ -482,6 +484,7 @@ std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, 
   Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
   plan.step = request.step;
   plan.device_step = device_step();
+  prepare_budget(task, plan, whole);
   if (task.adds()) {
     auto fused = fusing_.make_reduction(tools, {request.call, plan, votes, task.bucket, whole});
     request.fused = fused.get();
@@ -504,6 +507,23 @@ std::unique_ptr<collective::Reduction> Worker::begin_exchange(const Task& task, 
   return collective::make_reduction(tools, request.call, plan, std::move(votes));
 }
 
+/// Exchanges of other tensors must not share a history, so each layout has its own budget.
+void Worker::prepare_budget(const Task& task, const Plan& plan, bool whole) {
+  constexpr std::size_t kMostBudgets = 64;
+  Request& request = *task.request;
+  if (!request.ballot.budget && !whole &&
+      collective::decides_per_bucket(plan, request.call.algorithm, options_)) {
+    const std::pair key(request.call.rule_text, task.bucket.d);
+    const auto found = budgets_.find(key);
+    const auto budget = found != budgets_.end() ? found->second : std::make_shared<StepBudget>();
+    if (budgets_.size() < kMostBudgets) budgets_.emplace(key, budget);
+    budget->begin_step();
+    request.budget = BudgetUse(budget);
+  }
+  request.budget.use_device(device_, task.capture != 0);
+  if (task.capture != 0) captured_budgets_.insert(request.budget.budget());
+}
+
 Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) {
   if (options_.parts > 1) {
     Votes votes = plain_votes(vectors_.size());
@@ -512,6 +532,7 @@ Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) 
   }
   Votes votes =
       count_votes(collective::votes_of(headers_), collective::weight_cap_of(headers_.front()));
+  votes.lowers_f = request.ballot.lowers_f;
   const Rule& rule = request.call.rule;
   if (!voting_ || !collective::can_vote_on_device(headers_)) return votes;
   // Only a first call has this step's headers, and it reports too few voters as other calls do.

@@ -8,12 +8,15 @@
 #include <byzccl/communicator.hpp>
 #include <deque>
 #include <exception>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "csrc/collective/device_voting.hpp"
@@ -90,6 +93,7 @@ class Worker {
   std::vector<int> declared_zeros() const;
   void make_reduction(const Task& task, bool whole);
   std::unique_ptr<collective::Reduction> begin_exchange(const Task& task, bool whole);
+  void prepare_budget(const Task& task, const Plan& plan, bool whole);
   Votes count_votes_of(Request& request, const std::vector<int>& ignored);
   void warn_if_unprotected(const collective::Call& call, const Plan& plan);
   std::span<std::byte> output_of(const Task& task) const;
@@ -141,6 +145,9 @@ class Worker {
   const std::uint64_t nonce_;
   const std::uint64_t node_;  // the Header::place under `sketched`, and otherwise 0
   bool has_warned_ = false;
+  // The budgets of exchanges that bring none, by their rule and the size of their first bucket.
+  std::map<std::pair<std::string, std::int64_t>, std::shared_ptr<StepBudget>> budgets_;
+  std::set<std::shared_ptr<StepBudget>> captured_budgets_;  // Replays still use their memory.
   InFlights in_flights_;
   const std::shared_ptr<const InFlight> lifetime_ =
       in_flights_.add_captured(nullptr);  // for poll()

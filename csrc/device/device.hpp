@@ -6,6 +6,7 @@
 
 #include <byzccl/dtype.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/rules/budget.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/message_digest.hpp>
 #include <byzccl/rules/projection.hpp>
@@ -104,6 +105,10 @@ class Device {
   /// Computes W. `distances` is not read unless the plan needs it. Not called when plan.rows is 0.
   virtual void select(const Plan& plan, const rules::Distances& distances,
                       const rules::Decision& decision) = 0;
+
+  /// Revises W after select(), as rules::apply_budget().
+  virtual void apply_budget(const Plan& plan, const rules::BudgetCall& call, const double* D,
+                            const rules::Decision& decision) = 0;
 
   /// Turns the single row of W into that of the weighted mean. weights [ranks] must be above 0.
   virtual void weigh(std::span<const double> weights, const rules::Decision& decision) = 0;

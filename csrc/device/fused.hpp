@@ -7,6 +7,7 @@
 #include <byzccl/dtype.hpp>
 #include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/rules/budget.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <chrono>
 #include <cstddef>
@@ -90,8 +91,8 @@ class FusedReducer {
 
   // Each method below enqueues its work, on vectors that all ranks have prepared.
 
-  /// Reduces a whole vector with a distance-based rule.
-  virtual FusedDecision all_reduce(const FusedVector& vector) = 0;
+  /// Reduces a whole vector with a distance-based rule. `budget` may be null.
+  virtual FusedDecision all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) = 0;
   /// Measures one of several buckets for a distance-based rule, and adds its sums to total [pairs]
   /// float64 as Device::add_shards() does. Returns the data that combine() needs. x is not
   /// modified, and must stay valid until then.

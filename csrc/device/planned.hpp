@@ -118,10 +118,11 @@ class PlannedDevice {
                      const rules::Decision& decision) = 0;
   /// Returns the centre [columns] of the vectors that participate, for Plan::needs_centre.
   virtual std::shared_ptr<void> centre(const VotesOnDevice& votes, const Rows& vectors) = 0;
-  /// As Device::select() and Device::weigh(), among the vectors that participate. If they are too
-  /// few for the rule, it fails closed.
+  /// As Device::select(), apply_budget() and weigh(), among the vectors that participate. If they
+  /// are too few for the rule, it fails closed. `budget` may be null.
   virtual void select(const VotesOnDevice& votes, const Plan& plan,
-                      const rules::Distances& distances, const rules::Decision& decision) = 0;
+                      const rules::Distances& distances, const rules::Decision& decision,
+                      const rules::BudgetCall* budget) = 0;
 
   /// Call it in a capture, before end(). Each replay that has not failed then logs the
   /// concatenation of `pieces`, whose addresses and sizes must be multiples of 8.

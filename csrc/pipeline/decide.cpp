@@ -2,6 +2,7 @@
 #include "csrc/pipeline/decide.hpp"
 
 #include <byzccl/rules/grid.hpp>
+#include <optional>
 #include <vector>
 
 #include "csrc/pipeline/report.hpp"
@@ -20,7 +21,7 @@ std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes) {
 }
 
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
-                 const SourceOfSums& sums, Phases& phases) {
+                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget) {
   Selection selection{plan, votes, device.allocate(rules::decision_bytes(plan))};
   // A selector writes all but the scales, which only weights and pre-aggregations read.
   const bool saves_launch = device.enqueues() && plan.needs_distances &&
@@ -62,11 +63,16 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
   }
 
   // 3. D -> W [rows, n].
+  std::optional<rules::BudgetCall> call;
+  if (budget != nullptr) call = budget->next(plan, votes, selection.budget_record);
+  if (call) call->norms = plan.has_norm_line() ? D + n * n : static_cast<double*>(norms.get());
   if (votes.on_device) {
-    votes.on_device->device->select(*votes.on_device, plan, {D, dtype}, decision);
+    votes.on_device->device->select(*votes.on_device, plan, {D, dtype}, decision,
+                                    call ? &*call : nullptr);
     return selection;
   }
   device.select(plan, {D, dtype}, decision);
+  if (call) device.apply_budget(plan, *call, D, decision);
   if (votes.differ() && takes_weights(plan)) device.weigh(votes.weights, decision);
   return selection;
 }
@@ -81,6 +87,7 @@ void Selection::for_each_block(const BlockVisitor& visit) {
   visit(memory, rules::decision_bytes(plan));
   visit(distances, sizeof(double) * plan.lines * plan.n);
   visit(norms, sizeof(double) * plan.ranks);
+  visit(budget_record, sizeof(double) * rules::budget_record_size(votes.ranks));
   if (votes.on_device) visit(votes.on_device->weights, sizeof(double) * plan.ranks);
 }
 
@@ -102,10 +109,15 @@ void Selection::describe(const Rule& rule, Device& device, Report& report) const
   } else if (distances && plan.has_norm_line() && !plan.has_pre_aggregations()) {
     describe_norms(votes, D.data() + n * n, report);
   }
-  if (!votes.on_device) return;
-  std::vector<double> weights(n);
-  device.read(weights.data(), votes.on_device->weights.get(), n * sizeof(double));
-  describe_participation(rule, votes, weights.data(), report);
+  if (votes.on_device) {
+    std::vector<double> weights(n);
+    device.read(weights.data(), votes.on_device->weights.get(), n * sizeof(double));
+    describe_participation(rule, votes, weights.data(), report);
+  }
+  if (!budget_record) return;
+  std::vector<double> record(rules::budget_record_size(votes.ranks));
+  device.read(record.data(), budget_record.get(), record.size() * sizeof(double));
+  describe_budget(record.data(), report);
 }
 
 }  // namespace byzccl

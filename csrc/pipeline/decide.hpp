@@ -17,6 +17,7 @@
 #include <memory>
 
 #include "csrc/device/device.hpp"
+#include "csrc/pipeline/budget_use.hpp"
 #include "csrc/pipeline/phases.hpp"
 #include "csrc/pipeline/votes.hpp"
 
@@ -53,9 +54,14 @@ struct Selection {
   std::shared_ptr<void> memory = nullptr;     ///< rules::decision_bytes(plan)
   std::shared_ptr<void> distances = nullptr;  ///< D [lines, n] float64; null: none
   std::shared_ptr<void> norms = nullptr;  ///< [voters] float64, squared; null: in D, if anywhere
+  std::shared_ptr<void> budget_record = nullptr;  ///< rules::BudgetCall::record; null: no budget
 
   rules::Decision decision() const { return rules::decision_at(plan, memory.get()); }
-  /// Fills the same fields as describe() in report.hpp, and the norms. Waits for the device.
+  /// The decision without the distances and norms, which the report needs only over all buckets.
+  Selection without_distances() const {
+    return {plan, votes, memory, nullptr, nullptr, budget_record};
+  }
+  /// Fills the fields that the functions of report.hpp fill. Waits for the device.
   void describe(const Rule& rule, Device& device, Report& report) const;
   /// Visits the memory that describe() reads.
   void for_each_block(const BlockVisitor& visit);
@@ -65,7 +71,7 @@ struct Selection {
 /// @param votes  the voters that the plan was made for; x holds their vectors
 /// @param dtype  the vectors' type; float64 only if all of them are
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
-                 const SourceOfSums& sums, Phases& phases);
+                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget = nullptr);
 
 /// The decision of the plain mean of the voters, with their weights.
 Selection decide_mean(Votes votes, Device& device);

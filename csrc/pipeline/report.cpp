@@ -104,6 +104,21 @@ void describe_norms(const Votes& votes, const double* squares, Report& report) {
   }
 }
 
+void describe_budget(const double* record, Report& report) {
+  const auto n = static_cast<std::size_t>(report.n);
+  report.typical_step_reach = record[0];
+  report.step_reach.assign(n, kNotMeasured);
+  std::vector<double> norms;
+  for (const int i : report.participating) {
+    report.step_reach[i] = record[1 + i];
+    const double square = record[1 + n + i];
+    if (!(square >= 0)) continue;
+    norms.resize(n, kNotMeasured);
+    norms[i] = std::sqrt(square);
+  }
+  report.buckets = {{report.d, report.typical_reach, report.reach, norms, report.flagged}};
+}
+
 void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
                             Report& report) {
   const int n = votes.ranks;
@@ -120,7 +135,7 @@ void describe_participation(const Rule& rule, const Votes& votes, const double* 
   }
   if (!report.failed) return;
   try {
-    plan(rule, {.ranks = n, .voters = report.participating},
+    plan(rule, {.ranks = n, .voters = report.participating, .lowers_f = votes.lowers_f},
          n - static_cast<int>(votes.voters.size()));
   } catch (const InvalidArgument& error) {
     report.failure = error.what();

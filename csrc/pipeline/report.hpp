@@ -35,4 +35,7 @@ void describe_norms(const Votes& votes, const double* squares, Report& report);
 void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
                             Report& report);
 
+/// Fills buckets, step_reach and typical_step_reach from a rules::BudgetCall::record. Call it last.
+void describe_budget(const double* record, Report& report);
+
 }  // namespace byzccl

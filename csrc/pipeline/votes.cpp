@@ -31,13 +31,14 @@ void check_takes_weights(const Plan& plan, const Rule& rule) {
                    : "column rules, centered_clipping and bucketing do not");
 }
 
-Rule less_tolerant(const Rule& rule, std::int64_t ignored) {
+Rule less_tolerant(const Rule& rule, const Votes& votes, std::int64_t ignored) {
   Rule rest = rule;
   const auto lower = [&](std::optional<std::int64_t>& f) {
     if (!f) return;
     BYZCCL_CHECK(*f >= ignored, to_text(rule), " tolerates f = ", *f, ", but ", ignored,
                  " ranks are ignored");
     *f -= ignored;
+    if (votes.lowers_f) *f = std::min<std::int64_t>(*f, (std::ssize(votes.voters) - 1) / 2);
   };
   lower(rest.f);
   if (rest.before.scaling) lower(rest.before.scaling->f);
@@ -118,7 +119,8 @@ void check_ballot(const Ballot& ballot, const Rule& rule, int ranks) {
 
 Plan plan(const Rule& rule, const Votes& votes, int ignored, Planner planner) {
   try {
-    const Plan plan = planner(less_tolerant(rule, ignored), static_cast<int>(votes.voters.size()));
+    const Plan plan =
+        planner(less_tolerant(rule, votes, ignored), static_cast<int>(votes.voters.size()));
     if (!votes.weights.empty()) check_takes_weights(plan, rule);
     return plan;
   } catch (const InvalidArgument& error) {

@@ -23,6 +23,7 @@ struct Votes {
   std::vector<double> weights = {};
   /// If it is set, `voters` are all vectors that are not ignored, and it has their weights.
   std::optional<VotesOnDevice> on_device = std::nullopt;
+  bool lowers_f = false;  ///< as in Ballot
 
   /// Whether the voters' weights are not all equal.
   bool differ() const;
@@ -54,7 +55,7 @@ void check_ballot(const Ballot& ballot, const Rule& rule, int ranks);
 using Planner = Plan (*)(const Rule& rule, int n);
 
 /// The plan of `rule` for the voters. Each of the `ignored` vectors, which do not vote, lowers f by
-/// one.
+/// one, and with Votes::lowers_f too few voters lower it further.
 /// @throws InvalidArgument as plan(rule, n) does for n voters, if they have weights and the rule
 ///         takes none, or if more are ignored than the rule tolerates
 Plan plan(const Rule& rule, const Votes& votes, int ignored = 0, Planner planner = plan);

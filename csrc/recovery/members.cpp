@@ -84,6 +84,12 @@ Report Members::for_callers(Report report) const {
   }
   report.broken = named(std::move(report.broken));
   report.flagged = named(std::move(report.flagged));
+  spread(report.step_reach, kNotMeasured);
+  for (BucketReport& bucket : report.buckets) {
+    spread(bucket.reach, kNotMeasured);
+    spread(bucket.norms, kNotMeasured);
+    bucket.flagged = named(std::move(bucket.flagged));
+  }
   return report;
 }
 

@@ -29,8 +29,8 @@ extern "C" {
 
 typedef struct byzcclComm* byzcclComm_t;
 
-/// Initialize it with BYZCCL_CONFIG_INITIALIZER, and then set `rule`. Later releases may append
-/// fields; `size` and `version` tell the library which ones the program knows.
+/// Initialize it with BYZCCL_CONFIG_INITIALIZER, and then set `against` or `rule`. Later releases
+/// may append fields; `size` and `version` tell the library which ones the program knows.
 typedef struct {
   size_t size;
   unsigned magic;
@@ -48,11 +48,15 @@ typedef struct {
   /// With 1, the default, the ranks compare each distinct call only once. With 0 they compare every
   /// call, which is much slower but trusts them less (docs/internals/threat_model.md).
   int planned;
+  /// "faults" or "attackers" chooses the setting for that threat (byzccl/threat.hpp); NULL chooses
+  /// nothing. `rule` and `algorithm` still apply unless they are NULL, and `ranksPerVoter` unless
+  /// it is 1. "attackers" audits every call's messages, and so turns `planned` off.
+  const char* against;
 } byzcclConfig_t;
 
 #define BYZCCL_CONFIG_MAGIC 0xb12cc1u
 #define BYZCCL_CONFIG_INITIALIZER \
-  {sizeof(byzcclConfig_t), BYZCCL_CONFIG_MAGIC, 1, NULL, NULL, 0, 1, 1}
+  {sizeof(byzcclConfig_t), BYZCCL_CONFIG_MAGIC, 2, NULL, NULL, 0, 1, 1, NULL}
 
 /// What the rule decided in one reduction. The library owns it, and later releases may append
 /// fields.
@@ -75,7 +79,7 @@ typedef struct {
 } byzcclReport_t;
 
 /// Creates a communicator with the ranks and the device of `parent`. All ranks must call it with
-/// the same rule, algorithm, ranksPerVoter and planned. If a configuration is invalid or differs,
+/// the same configuration, except for timeoutMs. If a configuration is invalid or differs,
 /// all ranks get an error, and *comm is NULL.
 ///
 /// The call runs one small ncclAllReduce on `parent` and `stream`, and waits for it. byzccl keeps

@@ -20,6 +20,8 @@
 #include <byzccl/report.hpp>
 #include <byzccl/rule.hpp>
 #include <byzccl/segments.hpp>
+#include <byzccl/step_budget.hpp>
+#include <byzccl/threat.hpp>
 #include <byzccl/transport.hpp>
 #include <byzccl/version.hpp>
 #include <byzccl/vote.hpp>

@@ -60,7 +60,8 @@ class Pending {
 /// One reduction over several buckets: add() each bucket as it becomes ready, then finish(). The
 /// rule selects once, over everything that was added. The exceptions are guarded_mean and
 /// clipped_mean with `Algorithm::kSketched`, or with `kSharded` and `planned`. They decide per
-/// bucket, so that each bucket's result can be sent at once.
+/// bucket, so that each bucket's result can be sent at once, and a StepBudget keeps a small or
+/// rarely used bucket from deciding alone.
 class Exchange {
  public:
   class State;

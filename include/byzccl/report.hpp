@@ -33,6 +33,16 @@ struct Healed {
   friend bool operator==(const Healed&, const Healed&) = default;
 };
 
+/// What guarded_mean or clipped_mean measured and decided in one bucket. The fields are as in
+/// Report.
+struct BucketReport {
+  std::int64_t d = 0;
+  double typical_reach = 0;
+  std::vector<double> reach = {};
+  std::vector<double> norms = {};  ///< [n]; empty if they are not measured
+  std::vector<int> flagged = {};
+};
+
 struct Report {
   std::string rule;       ///< canonical text
   std::string algorithm;  ///< "local", "sharded", "ring" or "sketched"
@@ -76,6 +86,12 @@ struct Report {
   /// Ballot::finds_zeros, or from explain() on the CPU. A voter is listed if one of its ranks is.
   std::vector<int> zeros;
   bool planned = false;  ///< ran without headers between the hosts (CommunicatorOptions::planned)
+
+  // The next three are filled only if a StepBudget applied.
+
+  std::vector<BucketReport> buckets;  ///< one for each decision
+  std::vector<double> step_reach;     ///< [n] what each vector has spent in this step so far
+  double typical_step_reach = 0;      ///< the budget is the rule's threshold times this
 };
 
 }  // namespace byzccl

@@ -83,6 +83,7 @@ struct Rule {
   std::optional<double> threshold = std::nullopt;         ///< outlier reach, in units of M
   std::optional<double> tau = std::nullopt;               ///< radius of centered_clipping
   PreAggregations before = {};
+  std::optional<std::int64_t> centered = std::nullopt;  ///< 1: the centered form of clipped_mean
 
   /// Parses text such as `krum(f=2)` or `bucketing(s=2)+nnm+krum(f=2)`, of at most 400 characters.
   /// Spaces between tokens are ignored.
@@ -234,6 +235,7 @@ struct Plan {
   /// The rule's error bound holds for any range of columns, so it may decide per bucket.
   bool separable = false;
   bool scales_outliers = false;  ///< W need not add up to 1, because outliers are scaled down
+  bool pulls_outliers = false;   ///< outliers are pulled toward the mean of the other rows
 
   /// If it is set, kernels read the step from this device memory, and `step` is not used. Each
   /// replay of a CUDA graph then draws new buckets.

@@ -3,6 +3,8 @@
 
 #pragma once
 
+#include <byzccl/step_budget.hpp>
+#include <memory>
 #include <optional>
 #include <vector>
 
@@ -42,6 +44,12 @@ struct Ballot {
   /// If true, this rank reports to the others when its vector is exactly zero (Report::zeros). The
   /// search ends at the first non-zero value. Vectors on a CUDA device are not searched.
   bool finds_zeros = false;
+  /// If true, f is at most what the participating vectors allow for a majority. One or two then get
+  /// their plain mean from most rules, instead of an error. It is the same on all ranks.
+  bool lowers_f = false;
+  /// The budget of the training step to which this reduction belongs. If it is null, an Exchange
+  /// that decides per bucket is one step, with a budget that the communicator keeps.
+  std::shared_ptr<StepBudget> budget = nullptr;
 };
 
 }  // namespace byzccl

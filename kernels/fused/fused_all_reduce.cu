@@ -28,6 +28,10 @@ void decide_between(const FusedLaunch& launch, cudaStream_t stream) {
     spread(sums_of(call), plan.ranks, plan.lines, plan.n, D, stream);
   }
   select(plan, {D, call.dtype}, fused_decision(call), launch.decided() + launch.at.scratch, stream);
+  if (call.budget == nullptr) return;
+  rules::BudgetCall budget = *call.budget;
+  budget.norms = plan.has_norm_line() ? D + static_cast<std::size_t>(plan.n) * plan.n : nullptr;
+  apply_budget(plan, budget, D, fused_decision(call), stream);
 }
 
 /// Launches the second half, which applies the decision in block 0's memory.

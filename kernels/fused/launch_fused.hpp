@@ -7,6 +7,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <byzccl/rules/budget.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <chrono>
 #include <cstddef>
@@ -56,6 +57,8 @@ struct FusedCall {
   /// If it has memory, the first barrier does the work of fused_plan_check(). A ring has no such
   /// barrier, and neither has fused_combine().
   PlanCheck check = {};
+  /// The step's budget of a separable plan, in host memory, or null. Its `norms` are not read.
+  const rules::BudgetCall* budget = nullptr;
 };
 
 std::size_t control_bytes();

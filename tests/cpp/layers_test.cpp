@@ -53,6 +53,7 @@ const std::map<std::string, Names> kMayInclude{
     {"c_api",
      {"base", "scheduler", "rule", "device", "device/cuda", "transport", "transport/nccl",
       "collective", "communicator"}},
+    {"watch", {"base"}},
     {"attack", {"base", "rule", "device/cpu", "pipeline", "transport"}},
     {"node", {"base", "scheduler", "transport", "device/cpu"}},
     {"recovery", {"base", "scheduler", "rule", "transport", "communicator"}},

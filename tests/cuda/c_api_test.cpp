@@ -254,6 +254,22 @@ TEST_CASE("The report describes the last reduction") {
   });
 }
 
+TEST_CASE("A threat chooses the setting, and a configuration of version 1 has none") {
+  const std::string against = GENERATE("faults", "attackers", "not read");
+  run_program(3, [&](Program& c) {
+    const bool is_old = against == "not read";
+    c.config.against = against.c_str();
+    if (is_old) {
+      c.config.version = 1;
+      c.config.size = offsetof(byzcclConfig_t, against);
+    }
+    c.init(is_old ? "median" : nullptr);
+    Floats x(40, c.rank == 1 ? 1e6f : 1);
+    c.succeeds(c.average(x));
+    expect(x == Floats(40, 1), "the outlier has reached the result");
+  });
+}
+
 TEST_CASE("With ranksPerVoter a sum still counts all ranks") {
   run_program(6, [](Program& c) {
     c.config.ranksPerVoter = 2;
@@ -279,12 +295,13 @@ TEST_CASE("A bad configuration on one rank fails on all, and leaves the parent u
       c.fails(result, ncclInvalidUsage, "failed on rank 1");
     };
     refused([](byzcclConfig_t& config) { config = {}; }, "BYZCCL_CONFIG_INITIALIZER");
-    refused([](byzcclConfig_t& config) { config.version = 2; }, "version 2");
+    refused([](byzcclConfig_t& config) { config.version = 3; }, "version 3");
     refused([](byzcclConfig_t& config) { config.rule = nullptr; }, "no rule");
     refused([](byzcclConfig_t& config) { config.rule = "krum(f=1)"; }, "n >= 2 f + 3");
     refused([](byzcclConfig_t& config) { config.rule = "centered_clipping(tau=1)"; }, "previous");
     refused([](byzcclConfig_t& config) { config.algorithm = "sketched"; }, "cannot run median");
     refused([](byzcclConfig_t& config) { config.timeoutMs = -1; }, "timeoutMs");
+    refused([](byzcclConfig_t& config) { config.against = "attackers"; }, "at least 3 ranks");
     refused([](byzcclConfig_t& config) { config.ranksPerVoter = 0; }, "ranks_per_voter");
     c.fails(c.try_init(c.rank == 0 ? "mean" : "median"), ncclInvalidUsage,
             concat("rank ", 1 - c.rank, " has another configuration"));

@@ -324,8 +324,8 @@ TEST_CASE("Results become NaN if either word is set, and no byte beside them cha
 }
 
 TEST_CASE("Votes that the device counts give the bits of the host's decision among the voters") {
-  const std::string text =
-      GENERATE("mean", "multi_krum(f=2)", "cge(f=2)", "clipped_mean(f=2)", "arc+geometric_median");
+  const std::string text = GENERATE("mean", "multi_krum(f=2)", "cge(f=2)", "clipped_mean(f=2)",
+                                    "clipped_mean(f=2,centered=1)", "arc+geometric_median");
   const Rule rule = Rule::parse(text);
   const int n = text == "mean" ? kMaxVectors : 45;  // The voters span several warps.
   CAPTURE(text);

@@ -62,7 +62,7 @@ std::string reduce(int rank, const Gather& gather) {
     const std::string obstacle = reducer->prepare(vector, gather);
     if (!obstacle.empty()) return obstacle;
     if (vector.plan.needs_distances) {
-      reducer->all_reduce(vector);
+      reducer->all_reduce(vector, nullptr);
     } else {
       const auto memory = streams->allocate(rules::decision_bytes(vector.plan));
       reducer->combine(vector, nullptr, rules::decision_at(vector.plan, memory.get()));

@@ -256,6 +256,45 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
   });
 }
 
+TEST_CASE("the step's budget lives on the device, and advances in replays as on the host") {
+  using Case = std::pair<std::string, bool>;
+  const Case drawn =
+      GENERATE(Case{"sketched", false}, Case{"sketched", true}, Case{"fused sharded", false});
+  CAPTURE(drawn.first, drawn.second);
+  const CommunicatorOptions options = options_of(drawn.first);
+  // Only rank 1 has data for the first bucket. It exceeds the budget in step 2, and so has none
+  // in 3.
+  const std::vector<double> sizes{1e-3, 1e-3, 1e3, 1e-3, 1e-3};
+  run_ranks(options, [&](const Rank& rank) {
+    Ballot ballot{.budget = std::make_shared<StepBudget>()};
+    if (drawn.second) ballot.vote.weight = 1 + rank.number;
+    Bytes x(800);
+    std::optional<Pending> pending;
+    const auto call = [&] {
+      ballot.budget->begin_step();
+      pending = rank.reduce(x, "clipped_mean(f=1,centered=1)", 2, ballot);
+    };
+    std::optional<Graph> graph;
+    for (int step = 0; step < std::ssize(sizes); ++step) {
+      std::ranges::copy(test::random_vector(rank.number, 200, kFloat, step), x.begin());
+      std::ranges::copy(test::constant_vector(rank.number == 1 ? sizes[step] : 0, 100, kFloat),
+                        x.begin());
+      if (step == 0) call();
+      if (step == 1) graph.emplace(rank.stream, call);
+      if (graph) graph->launch(rank.stream);
+      cuda::synchronize(rank.stream);
+      const Report report = pending->report();
+      const bool is_altered = step == 2 || step == 3;
+      float first = 0;
+      std::memcpy(&first, x.data(), sizeof first);
+      expect(report.flagged.size() == (is_altered ? 1 : 0) && (first == 0) == is_altered,
+             concat("step ", step));
+      expect(report.buckets.size() == 2 && report.buckets[0].norms[0] == 0, "the buckets");
+    }
+    expect(ballot.budget->history().typical_reach.size() == 5, "the history");
+  });
+}
+
 TEST_CASE("the reports of the latest 16 replays are read while the next is stalled") {
   run_ranks(options_of("sharded"), [](const Rank& rank) {
     Bytes x(40);
@@ -443,6 +482,11 @@ TEST_CASE("if too few ranks participate, a first call throws and a repeated call
       expect(std::isnan(first), "the output is not NaN");
     }
     expect(!reduce(3).failed && x == test::constant_vector(2, 10, kFloat), "the next call");
+    for (const int participating : {3, 2, 1}) {
+      const Ballot ballot{.vote = {.weight = rank.number < participating ? 1 : 0},
+                          .lowers_f = true};
+      expect(!rank.reduce(x, "mda(f=1)", 1, ballot).report().failed, "lowers_f");
+    }
   });
 }
 

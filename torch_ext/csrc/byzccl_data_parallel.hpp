@@ -3,11 +3,13 @@
 
 #pragma once
 
+#include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
 #include <cstdint>
 #include <functional>
 #include <memory>
 #include <optional>
+#include <utility>
 
 namespace byzccl::torch {
 
@@ -34,6 +36,21 @@ struct DataParallelOptions {
   double momentum = 0;
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;
+  bool lowers_f = false;  ///< as Ballot::lowers_f
+
+  /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
+  /// changed afterwards.
+  ///
+  ///     DataParallelOptions::against(Threat::kFaults, {.ranks = group->getSize()})
+  ///
+  /// @throws InvalidArgument as setting_against()
+  static DataParallelOptions against(Threat threat, const Cluster& cluster) {
+    Setting setting = setting_against(threat, cluster);
+    return {.rule = setting.rule,
+            .communicator = std::move(setting.options),
+            .momentum = setting.momentum,
+            .lowers_f = setting.lowers_f};
+  }
 };
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.

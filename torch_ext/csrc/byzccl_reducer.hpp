@@ -51,6 +51,7 @@ struct ReducerHookOptions {
   /// Makes the hook wait until each bucket's work is enqueued on the device. Set it if the backward
   /// pass also launches NCCL collectives, because NCCL needs one launch order on all ranks.
   bool keeps_launch_order = false;
+  bool lowers_f = false;  ///< as Ballot::lowers_f
 };
 
 /// Statistics over all steps of a hook.
@@ -58,6 +59,13 @@ struct StepCounts {
   std::int64_t steps = 0;              ///< steps that produced a report
   std::vector<std::int64_t> excluded;  ///< [n] successful steps that gave a participant weight 0
   std::vector<std::int64_t> broken;    ///< [n] steps in which a voter's vector was broken
+  /// [n] successful steps in which a voter was flagged, and so was left out or scaled down
+  std::vector<std::int64_t> altered = {};
+  /// Successful steps in which only one or two of at least three voters participated.
+  std::int64_t unguarded = 0;
+  /// Backward passes. FSDP and its like make several selections in each, and all counts above count
+  /// selections.
+  std::int64_t passes = 0;
 };
 
 /// Where this rank's gradient contained NaN or Inf.
@@ -69,7 +77,7 @@ struct NotFinite {
 
 /// The record of one step, as ReducerHook::steps() returns it.
 struct StepReport {
-  std::int64_t step = 0;  ///< the number of earlier steps that produced a report
+  std::int64_t step = 0;  ///< the number of earlier backward passes that produced a report
   Report report;
   /// Set if this rank's vector was broken and the non-finite values could be located.
   std::optional<NotFinite> own;
@@ -77,9 +85,12 @@ struct StepReport {
   std::string deviating_parameter = {};
   /// False for a later selection of the same backward pass, which only FSDP and its like make.
   bool begins_step = true;
+  /// What each of Report::buckets holds, as text for a message; empty if that is unknown.
+  std::vector<std::string> bucket_names = {};
 };
 
-/// The communication hook of one Reducer. The rule selects once per step, over the whole gradient.
+/// The communication hook of one Reducer. The rule selects once per step, over the whole gradient,
+/// unless it decides per bucket (see byzccl::Exchange).
 ///
 /// Each bucket's exchange starts as soon as the Reducer passes the bucket in, and the hook blocks
 /// only with `keeps_launch_order`. After the last parameter that the Reducer manages, the hook's
@@ -137,6 +148,8 @@ class ReducerHook {
   NamedTensors previous_outputs() const;
   /// This rank's momentum for each parameter's gradient; empty if momentum is off.
   NamedTensors momentum() const;
+  /// The budget of this hook's steps, for a checkpoint. Call counts() before you read its history.
+  StepBudget& budget();
   /// Restores saved state.
   /// @throws InvalidArgument if a name or shape does not match the model
   void load(StepCounts counts, const NamedTensors& previous_outputs,

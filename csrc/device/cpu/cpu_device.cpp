@@ -104,6 +104,12 @@ class CpuDevice final : public Device {
     rules::select(rules::Solo{}, plan, distances, decision, scratch.data());
   }
 
+  void apply_budget(const Plan& plan, const rules::BudgetCall& call, const double* D,
+                    const rules::Decision& decision) override {
+    const cpu::FloatMode mode;
+    rules::apply_budget(rules::Solo{}, plan, call, D, decision, nullptr, call.weight);
+  }
+
   void weigh(std::span<const double> weights, const rules::Decision& decision) override {
     const cpu::FloatMode mode;
     rules::weigh(rules::Solo{}, static_cast<int>(weights.size()), weights.data(), decision);

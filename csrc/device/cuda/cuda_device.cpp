@@ -182,6 +182,11 @@ class CudaDevice final : public Device {
     kernels::select(plan, distances, decision, scratch.get(), stream_);
   }
 
+  void apply_budget(const Plan& plan, const rules::BudgetCall& call, const double* D,
+                    const rules::Decision& decision) override {
+    kernels::apply_budget(plan, call, D, decision, stream_);
+  }
+
   void weigh(std::span<const double> weights, const rules::Decision& decision) override {
     kernels::weigh(weights, decision, stream_);
   }

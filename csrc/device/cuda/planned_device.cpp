@@ -118,11 +118,11 @@ class CudaPlannedDevice final : public PlannedDevice {
     return out;
   }
   void select(const VotesOnDevice& votes, const Plan& plan, const rules::Distances& distances,
-              const rules::Decision& decision) override {
+              const rules::Decision& decision, const rules::BudgetCall* budget) override {
     const auto scratch =
         streams_->allocate(kernels::voter_scratch_bytes(plan) + votes.of_rule.scratch_bytes);
     kernels::select_voters(votes_of(votes), plan, distances, decision, scratch.get(),
-                           streams_->compute());
+                           streams_->compute(), budget);
   }
 
   std::shared_ptr<ReplayLog> log_replays(

@@ -259,8 +259,9 @@ std::shared_ptr<void> FusedRank::copy(const void* from, std::size_t bytes) const
   return to;
 }
 
-FusedDecision FusedRank::all_reduce(const FusedVector& vector) {
+FusedDecision FusedRank::all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) {
   Call call = call_for(vector, shape_of(vector), 0);
+  call.call.budget = budget;
   enqueue_whole(vector, call);
   // Copy the decision out: a report may live long, and the call's memory holds whole vectors.
   // The decision follows D there.

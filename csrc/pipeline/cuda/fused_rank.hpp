@@ -33,7 +33,7 @@ class FusedRank final : public FusedReducer {
   std::string self_test(const Gather& gather) override;
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
   void check_plan(const kernels::PlanCheck& check, bool is_deferred) override;
-  FusedDecision all_reduce(const FusedVector& vector) override;
+  FusedDecision all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) override;
   std::shared_ptr<void> measure(const FusedVector& vector, double* total) override;
   void combine(const FusedVector& vector, std::shared_ptr<void> kept,
                const rules::Decision& decision) override;

@@ -126,8 +126,8 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
   std::string failure;
   const auto limit = std::exchange(group_.limit, self_test_limit());
   try {
-    decision =
-        all_reduce({.plan = plan(rule, n), .path = Path::kKernel, .x = row(group_.rank), .d = d});
+    decision = all_reduce(
+        {.plan = plan(rule, n), .path = Path::kKernel, .x = row(group_.rank), .d = d}, nullptr);
     if (!ends_by(stream, deadline)) failure = late;
   } catch (const CudaError& error) {
     failure = error.what();

@@ -49,7 +49,7 @@ struct Decision {
   std::uint8_t* flagged = nullptr;  ///< [n] not 0: the row is broken, or an outlier
 };
 
-/// The value of Decision::flagged for an outlier that is scaled down. With 1 it is left out.
+/// The value of Decision::flagged for an outlier that is scaled toward zero.
 inline constexpr std::uint8_t kScaledDown = 2;
 
 /// The number of entries of W.

@@ -41,12 +41,19 @@ struct GuardedMean : DistanceRule {
   template <class Team, class Index>
   BYZCCL_HD static void select(Team team, const Plan& plan, const InputOf<Index>& /*in*/,
                                const Decision& decision) {
-    const int n = plan.n;
     const double most = exact_mul(plan.threshold, decision.outcome->typical_reach);
+    team.for_each(plan.n, [=](int i) {
+      decision.flagged[i] = decision.broken[i] || decision.reach[i] > most;
+    });
+    leave_out_flagged(team, plan.n, decision);
+  }
+
+  /// Makes W the mean of the rows that are not flagged.
+  template <class Team>
+  BYZCCL_HD static void leave_out_flagged(Team team, int n, const Decision& decision) {
     team.for_each(n, [=](int i) {
-      const bool flagged = decision.broken[i] || decision.reach[i] > most;
-      decision.flagged[i] = flagged;
-      decision.weights[i] = flagged ? 0 : 1;
+      decision.flagged[i] = decision.flagged[i] != 0;
+      decision.weights[i] = decision.flagged[i] ? 0 : 1;
     });
     team.once([=] {
       int kept = 0;

@@ -54,6 +54,10 @@ class RenamedDevice final : public Device {
               const rules::Decision& decision) override {
     inner_->select(plan, distances, decision);
   }
+  void apply_budget(const Plan& plan, const rules::BudgetCall& call, const double* D,
+                    const rules::Decision& decision) override {
+    inner_->apply_budget(plan, call, D, decision);
+  }
   void weigh(std::span<const double> weights, const rules::Decision& decision) override {
     inner_->weigh(weights, decision);
   }

@@ -137,6 +137,12 @@ TEST_CASE("Worked cases: clipped_mean") {
   for (const double dropped : {1e30, kNan}) {  // The square of 1e30 overflows in float32.
     CHECK(weights_of(dropped) == std::vector<double>{0.25, 0.25, 0.25, 0.25, 0});
   }
+  // The others have the mean 2.5, and their distances from it have the lower median 0.5.
+  const char* const centered = "clipped_mean(f=1,centered=1)";
+  CHECK(std::fabs(value_of(centered, {1, 2, 3, 4, 128}) - 2.6) < 1e-6);
+  CHECK(std::fabs(value_of(centered, {101, 102, 103, 104, -1e18}) - 102.4) < 1e-4);
+  CHECK(value_of(centered, {1, 2, 3, 4, kNan}) == 2.5);
+  CHECK(value_of(centered, {7, 7, 7, 7, 9}) == 7);
 }
 
 TEST_CASE("One rank that sends NaN, infinity or huge values never makes the output so") {

@@ -81,6 +81,7 @@ Rule draw_rule(RuleKind kind, int n, int f, Random& random) {
   if (kind == kind_of<rules::GuardedMean> || kind == kind_of<rules::ClippedMean>) {
     rule.threshold = random() % 2 == 0 ? 1.5 : 3;
   }
+  if (kind == kind_of<rules::ClippedMean>) rule.centered = between(0, 1, random);
   return rule;
 }
 

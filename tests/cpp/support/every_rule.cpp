@@ -32,6 +32,7 @@ std::vector<Rule> every_rule(int n) {
     texts.push_back(concat("multi_bulyan(f=", (n - 3) / 4, ")"));
   }
   texts.push_back(concat("clipped_mean(f=", (n - 1) / 2, ", threshold=1)"));
+  texts.push_back(concat("clipped_mean(f=", (n - 1) / 2, ", threshold=1, centered=1)"));
   texts.push_back("bucketing(s=1)+mean");
   texts.push_back("nnm+mean");
   texts.push_back("clip(tau=0.5)+median");

@@ -155,6 +155,41 @@ void clipped_mean(Answer& answer, const Rule& rule, const Geometry& g, Matrix x,
   }
 }
 
+// Moves the flagged rows themselves toward the mean of the others, and then takes a plain mean.
+void centered_clipped_mean(Answer& answer, const Rule& rule, const Geometry& g, Matrix x) {
+  std::vector<int> rows = flag_outliers(answer, rule, g);
+  Column centre(x[0].size());
+  for (const int i : rows) {
+    for (std::size_t k = 0; k < centre.size(); ++k)
+      centre[k] += x[i][k] / static_cast<double>(rows.size());
+  }
+  const auto distance_of = [&](int i) {
+    double distance = 0;
+    for (std::size_t k = 0; k < centre.size(); ++k)
+      distance = std::hypot(distance, x[i][k] - centre[k]);
+    return distance;
+  };
+  std::vector<double> usual;
+  usual.reserve(rows.size());
+  for (const int i : rows) usual.push_back(distance_of(i));
+  std::sort(usual.begin(), usual.end());
+  const double most = g.typical_reach == 0 ? 0 : usual[(usual.size() - 1) / 2];
+  // The rule takes this distance from D, in which one that is nearly 0 is lost to rounding.
+  if (g.typical_reach > 0 && !answer.flagged.empty() && most < 0.01 * usual.back()) {
+    answer.margin = 0;
+    answer.never_exact = true;
+  }
+  for (const int i : answer.flagged) {
+    if (std::isinf(g.reach[i]) || most == 0) continue;
+    const double share = std::min(1.0, most / distance_of(i));
+    for (std::size_t k = 0; k < centre.size(); ++k)
+      x[i][k] = centre[k] + share * (x[i][k] - centre[k]);
+    rows.push_back(i);
+  }
+  std::sort(rows.begin(), rows.end());
+  average(answer, x, rows);
+}
+
 void distance_rule(Answer& answer, const Rule& rule, const Geometry& g, const Matrix& x,
                    const std::vector<double>& line, const Asked& asked) {
   const std::vector<int> rows = g.unbroken();
@@ -200,6 +235,7 @@ void distance_rule(Answer& answer, const Rule& rule, const Geometry& g, const Ma
     case kind_of<rules::GuardedMean>:
       return average(answer, x, flag_outliers(answer, rule, g));
     case kind_of<rules::ClippedMean>:
+      if (rule.centered == 1) return centered_clipped_mean(answer, rule, g, x);
       return clipped_mean(answer, rule, g, x, line);
     default:
       throw std::logic_error("no reference for " + to_text(rule));

@@ -15,6 +15,7 @@ inline std::vector<std::string> rules_at(int n, int f) {
       "mda" + of_f + ")",
       "guarded_mean" + of_f + ")",
       "clipped_mean" + of_f + ")",
+      "clipped_mean" + of_f + ",centered=1)",
       "geometric_median" + of_f + ")",
       "medoid" + of_f + ")",
       "aksel" + of_f + ")",

@@ -133,7 +133,7 @@ struct Shards {
   at::Tensor x;
   at::Tensor shard;
   std::shared_ptr<Communicator> communicator;
-  StepStatistics tally{kRanks, 2};
+  StepStatistics tally{kRanks, StepStatistics::Selections::kSeveralPerStep};
 };
 
 c10::intrusive_ptr<RobustBackend> backend_of(const Rank& rank) {

@@ -159,21 +159,43 @@ void bind_communicator(py::module_& m) {
 
   byzccl::torch::bind_wire(m);
 
+  using byzccl::StepBudget;
+  py::class_<StepBudget, std::shared_ptr<StepBudget>>(m, "StepBudget")
+      .def(py::init<>())
+      .def("begin_step", &StepBudget::begin_step)
+      .def(
+          "history",
+          [](const StepBudget& budget) {
+            StepBudget::History history = budget.history();
+            return std::pair(std::move(history.typical_reach), std::move(history.exceeded));
+          },
+          NoGil())
+      .def(
+          "load",
+          [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded) {
+            budget.load({std::move(typical_reach), std::move(exceeded)});
+          },
+          py::arg("typical_reach"), py::arg("exceeded"));
+
   py::class_<byzccl::Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
-                       bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored) {
+                       bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored,
+                       bool lowers_f, std::shared_ptr<StepBudget> budget) {
              byzccl::Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
              ballot.enforce = enforce;
              ballot.exact = exact;
              ballot.finds_zeros = finds_zeros;
+             ballot.lowers_f = lowers_f;
+             ballot.budget = std::move(budget);
              return ballot;
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
            py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
            py::arg("exact") = false, py::arg("finds_zeros") = false,
-           py::arg("ignored") = std::vector<int>());
+           py::arg("ignored") = std::vector<int>(), py::arg("lowers_f") = false,
+           py::arg("budget") = py::none());
 
-  const py::class_<Job> job(m, "Job");  // opaque: from a Membership, for survive()
+  py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")
       .def(py::init<Job>(), py::arg("job"))
       .def_readonly("job", &JobGroup::job);

@@ -5,12 +5,12 @@
 
 #include <torch/csrc/Exceptions.h>
 
+#include <algorithm>
 #include <functional>
 #include <memory>
 #include <optional>
 #include <stdexcept>
 #include <string>
-#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -23,9 +23,6 @@
 
 namespace byzccl::torch {
 namespace {
-
-/// FSDP adds reports from the start of a backward pass, when the step before may still be running.
-constexpr std::int64_t kUnreadPasses = WatchSchedule::kUnreadSteps + 1;
 
 /// Gives the storage of `buffer`, and so all its views, the memory of `target` with the old values.
 /// No other stream may be using it.
@@ -79,15 +76,23 @@ py::object object_of(const std::exception_ptr& error) {
   return py::error_already_set().value();
 }
 
-using Counts = std::tuple<std::int64_t, std::vector<std::int64_t>, std::vector<std::int64_t>>;
-
-Counts tuple_of(StepCounts counts) {
-  return {counts.steps, std::move(counts.excluded), std::move(counts.broken)};
-}
-
-StepCounts counts_of(Counts tuple) {
-  auto [steps, excluded, broken] = std::move(tuple);
-  return {steps, std::move(excluded), std::move(broken)};
+/// Records one selection of FSDP or an adapter, which has packed a module's gradients together.
+/// @param is_late  whether reading the report would wait for a device
+void add_selection(StepStatistics& statistics, Pending pending, std::optional<Pending> measured,
+                   const std::string& module, int voter, bool begins_step, bool is_late) {
+  const auto describe = [module, voter, measured](Report report) mutable {
+    StepReport record;
+    record.report =
+        measured ? with_distances(std::move(report), measured->report()) : std::move(report);
+    record.deviating_parameter = module;
+    if (!module.empty() && std::ranges::count(record.report.broken, voter) > 0)
+      record.own = {-1, module};
+    if (record.report.buckets.size() <= 1) record.bucket_names = {module};
+    return record;
+  };
+  UnreadReduction selection{std::move(pending), describe, begins_step};
+  if (is_late) return statistics.add_unread(std::move(selection));
+  statistics.add(selection.record_of(selection.pending.report()));
 }
 
 std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
@@ -95,7 +100,8 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                                        const Rule& rule, NamedTensors parameters,
                                        bool buckets_may_be_skipped, py::object tamper,
                                        std::optional<at::ScalarType> compress, double weight_cap,
-                                       double momentum, bool enforce, bool keeps_launch_order) {
+                                       double momentum, bool enforce, bool keeps_launch_order,
+                                       bool lowers_f) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -104,7 +110,8 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                              tamper_by(std::move(tamper)),
                              compress,
                              enforce,
-                             keeps_launch_order};
+                             keeps_launch_order,
+                             lowers_f};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -120,15 +127,35 @@ void bind_reducer(py::module_& m) {
   m.def("check_surviving_reducer", &check_surviving_reducer, py::arg("find_unused_parameters"));
   m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));
 
+  using Each = std::vector<std::int64_t>;
+  py::class_<StepCounts>(m, "StepCounts")
+      .def(py::init([](std::int64_t steps, Each excluded, Each broken, Each altered,
+                       std::int64_t unguarded, std::int64_t passes) {
+             return StepCounts{
+                 steps, std::move(excluded), std::move(broken), std::move(altered), unguarded,
+                 passes};
+           }),
+           py::arg("steps"), py::arg("excluded"), py::arg("broken"), py::arg("altered"),
+           py::arg("unguarded"), py::arg("passes"))
+      .def_readonly("steps", &StepCounts::steps)
+      .def_readonly("excluded", &StepCounts::excluded)
+      .def_readonly("broken", &StepCounts::broken)
+      .def_readonly("altered", &StepCounts::altered)
+      .def_readonly("unguarded", &StepCounts::unguarded)
+      .def_readonly("passes", &StepCounts::passes);
+
   py::class_<NotFinite>(m, "NotFinite")
-      .def_readonly("bucket", &NotFinite::bucket)
+      .def_property_readonly("bucket",
+                             [](const NotFinite& found) {
+                               return found.bucket < 0 ? std::nullopt : std::optional(found.bucket);
+                             })
       .def_readonly("parameter", &NotFinite::parameter)
       .def_readonly("parameters", &NotFinite::parameters);
 
   py::class_<StepReport, std::shared_ptr<StepReport>>(m, "StepReport")
       .def_readonly("step", &StepReport::step)
       .def_readonly("report", &StepReport::report)
-      .def_readonly("begins_step", &StepReport::begins_step)
+      .def_readonly("bucket_names", &StepReport::bucket_names)
       .def_readonly("own", &StepReport::own)
       .def_readonly("deviating_parameter", &StepReport::deviating_parameter);
 
@@ -137,7 +164,7 @@ void bind_reducer(py::module_& m) {
            py::arg("parameters"), py::arg("buckets_may_be_skipped") = false,
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
-           py::arg("keeps_launch_order") = false)
+           py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false)
       .def(
           "use_rule", [](ReducerHook& hook, const Rule& rule) { hook.use_rule(rule); },
           py::arg("rule"))
@@ -150,20 +177,18 @@ void bind_reducer(py::module_& m) {
       .def("ignore", &ReducerHook::ignore, py::arg("ranks"))
       .def("error", [](const ReducerHook& hook) { return object_of(hook.error()); })
       .def("report", &ReducerHook::report, NoGil())
-      .def(
-          "counts", [](ReducerHook& hook) { return tuple_of(hook.counts()); }, NoGil())
+      .def("counts", &ReducerHook::counts, NoGil())
+      .def_property_readonly("budget",
+                             [](const std::shared_ptr<ReducerHook>& hook) {
+                               return std::shared_ptr<StepBudget>(hook, &hook->budget());
+                             })
       .def("watch", &ReducerHook::watch, py::arg("on"))
       .def("steps", &ReducerHook::steps, py::arg("first"), py::arg("all") = false, NoGil())
       .def("measure", &ReducerHook::measure, py::arg("every"), py::arg("rule"))
       .def("previous_outputs", &ReducerHook::previous_outputs, NoGil())
       .def("momentum", &ReducerHook::momentum, NoGil())
-      .def(
-          "load",
-          [](ReducerHook& hook, Counts counts, const NamedTensors& previous_outputs,
-             const NamedTensors& momentum) {
-            hook.load(counts_of(std::move(counts)), previous_outputs, momentum);
-          },
-          py::arg("counts"), py::arg("previous_outputs"), py::arg("momentum"), NoGil())
+      .def("load", &ReducerHook::load, py::arg("counts"), py::arg("previous_outputs"),
+           py::arg("momentum"), NoGil())
       .def("read_reports_late", &ReducerHook::read_reports_late, py::arg("late"))
       .def_property_readonly("begun", &ReducerHook::begun)
       .def_property_readonly("unread", &ReducerHook::unread);
@@ -171,7 +196,6 @@ void bind_reducer(py::module_& m) {
   py::class_<WatchSchedule>(m, "WatchSchedule")
       .def(py::init<std::int64_t, std::int64_t>(), py::arg("every") = 0, py::arg("first") = 0)
       .def("measures", &WatchSchedule::measures, py::arg("step"));
-  m.attr("unread_steps") = WatchSchedule::kUnreadSteps;
 
   m.def("move_storage", &move_storage, py::arg("buffer"), py::arg("target"), NoGil());
   m.def(
@@ -186,19 +210,12 @@ void bind_reducer(py::module_& m) {
 
   py::class_<StepStatistics, Holder<StepStatistics>>(m, "StepStatistics")
       .def(py::init([](int ranks) {
-             return Holder<StepStatistics>(new StepStatistics(ranks, kUnreadPasses));
+             return Holder<StepStatistics>(
+                 new StepStatistics(ranks, StepStatistics::Selections::kSeveralPerStep));
            }),
            py::arg("ranks"))
-      .def(
-          "add",
-          [](StepStatistics& statistics, Pending pending, const std::string& module,
-             bool begins_step) {
-            const auto describe = [module](Report report) {
-              return StepReport{0, std::move(report), std::nullopt, module};
-            };
-            statistics.add_unread({std::move(pending), describe, begins_step});
-          },
-          py::arg("pending"), py::arg("module"), py::arg("begins_step"), NoGil())
+      .def("add", &add_selection, py::arg("pending"), py::arg("measured"), py::arg("module"),
+           py::arg("voter"), py::arg("begins_step"), py::arg("is_late"), NoGil())
       .def("follow_replays", &StepStatistics::follow_replays, py::arg("communicator"), NoGil())
       .def("late_error",
            [](const StepStatistics& statistics) { return object_of(statistics.late_error()); })
@@ -211,15 +228,8 @@ void bind_reducer(py::module_& m) {
             return last ? std::optional(last->report) : std::nullopt;
           },
           NoGil())
-      .def(
-          "counts", [](StepStatistics& statistics) { return tuple_of(statistics.counts()); },
-          NoGil())
-      .def(
-          "load",
-          [](StepStatistics& statistics, Counts counts) {
-            statistics.load(counts_of(std::move(counts)));
-          },
-          py::arg("counts"), NoGil());
+      .def("counts", &StepStatistics::counts, NoGil())
+      .def("load", &StepStatistics::load, py::arg("counts"), NoGil());
 }
 
 }  // namespace byzccl::torch

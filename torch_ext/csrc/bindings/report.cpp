@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for Report and explain().
+// Python bindings for Report, explain() and the order test.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -12,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/watch/order_test.hpp"
 #include "torch_ext/csrc/tensor/local_call.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
@@ -51,7 +52,17 @@ Report explain_entries(const std::vector<at::Tensor>& rows, std::int64_t n, cons
 }  // namespace
 
 void bind_report(py::module_& m) {
+  py::class_<BucketReport>(m, "BucketReport")
+      .def_readonly("d", &BucketReport::d)
+      .def_readonly("typical_reach", &BucketReport::typical_reach)
+      .def_readonly("reach", &BucketReport::reach)
+      .def_readonly("norms", &BucketReport::norms)
+      .def_readonly("flagged", &BucketReport::flagged);
+
   py::class_<Report>(m, "Report")
+      .def_readonly("buckets", &Report::buckets)
+      .def_readonly("step_reach", &Report::step_reach)
+      .def_readonly("typical_step_reach", &Report::typical_step_reach)
       .def_readonly("rule", &Report::rule)
       .def_readonly("algorithm", &Report::algorithm)
       .def_readonly("fused", &Report::fused)
@@ -104,6 +115,21 @@ void bind_report(py::module_& m) {
         }
         return spans;
       });
+
+  py::class_<OrderTest>(m, "OrderTest")
+      .def(py::init<int, double>(), py::arg("ranks"), py::arg("threshold"))
+      .def(
+          "observe",
+          [](OrderTest& test, const std::vector<const Report*>& reports) { test.observe(reports); },
+          py::arg("reports"))
+      .def("findings",
+           [](const OrderTest& test) {
+             py::list all;
+             for (const auto& [rank, statistic, bucket] : test.findings())
+               all.append(py::make_tuple(rank, static_cast<int>(statistic), bucket));
+             return all;
+           })
+      .def("forget", &OrderTest::forget, py::arg("rank"));
 
   py::class_<UnreadReport, Holder<UnreadReport>>(m, "Explained")
       .def("read", [](const UnreadReport& explained) { return explained.read(); }, NoGil());

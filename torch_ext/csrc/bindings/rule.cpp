@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for Rule, and for the tables of rules and pre-aggregations.
+// Python bindings for Rule, the tables of rules and pre-aggregations, and the threats.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
 #include <byzccl/limits.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/threat.hpp>
 #include <span>
+#include <string>
 #include <utility>
 
 #include "torch_ext/csrc/common/rule_checks.hpp"
@@ -64,6 +66,23 @@ std::pair<bool, bool> plan_of(const Rule& rule, int n) {
   return {plan.needs_distances, plan.combiner == Combiner::kColumns || plan.needs_centre};
 }
 
+/// Returns the setting by the names of Python's keywords.
+py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ranks_per_node,
+                    int ranks_per_voter) {
+  const Setting setting =
+      setting_against(parse_threat(threat), {ranks, has_gpus, ranks_per_node, ranks_per_voter});
+  py::dict keywords;
+  keywords["rule"] = to_text(setting.rule);
+  keywords["algorithm"] = to_text(setting.options.algorithm);
+  keywords["integrity"] = to_text(setting.options.integrity);
+  keywords["fused"] = to_text(setting.options.fused);
+  keywords["planned"] = setting.options.planned;
+  keywords["ranks_per_voter"] = setting.options.ranks_per_voter;
+  keywords["momentum"] = setting.momentum;
+  keywords["lowers_f"] = setting.lowers_f;
+  return keywords;
+}
+
 }  // namespace
 
 void bind_rule(py::module_& m) {
@@ -79,12 +98,17 @@ void bind_rule(py::module_& m) {
       .def("check_surviving", &check_surviving_call, py::arg("has_previous") = false)
       .def("plan", &plan_of, py::arg("n"))
       .def(
-          "is_separable", [](const Rule& rule, int n) { return byzccl::plan(rule, n).separable; },
-          py::arg("n"))
-      .def(
           "needs_previous",
           [](const Rule& rule, int n) { return byzccl::plan(rule, n).needs_previous; },
           py::arg("n"));
+  m.def("setting_against", &setting_of, py::arg("threat"), py::arg("ranks"),
+        py::arg("has_gpus") = false, py::arg("ranks_per_node") = 1, py::arg("ranks_per_voter") = 0);
+  m.def(
+      "rule_against",
+      [](const std::string& threat, int voters) {
+        return to_text(rule_against(parse_threat(threat), voters));
+      },
+      py::arg("threat"), py::arg("voters"));
   m.def("rule_table", [] { return table_of(rule_table()); });
   m.def("pre_aggregation_table", [] { return table_of(pre_aggregation_table()); });
 }

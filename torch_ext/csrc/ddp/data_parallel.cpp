@@ -122,7 +122,8 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                                              .parameters = trained(parameters),
                                                              .tamper = std::move(options.tamper),
                                                              .compress = options.compress,
-                                                             .enforce = options.enforce})) {
+                                                             .enforce = options.enforce,
+                                                             .lowers_f = options.lowers_f})) {
   attach(hook_, *reducer_);
 }
 

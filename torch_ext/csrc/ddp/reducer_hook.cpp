@@ -42,15 +42,19 @@ class StepChoices {
  public:
   /// The constructor and use_rule() throw InvalidArgument if the communicator needs a rule that can
   /// survive lost ranks or run on sketches, and this rule cannot.
-  StepChoices(Rule rule, double weight_cap, bool enforce, const Communicator& communicator)
+  StepChoices(const ReducerHookOptions& options, const Communicator& communicator)
       : survives_(communicator.survival() != nullptr),
         ranks_(communicator.size()),
         options_(communicator.options()) {
-    ballot_.weight_cap = weight_cap;
-    ballot_.enforce = enforce;
+    ballot_.weight_cap = options.weight_cap;
+    ballot_.enforce = options.enforce;
     ballot_.finds_zeros = true;
-    use_rule(std::move(rule));
+    ballot_.lowers_f = options.lowers_f;
+    ballot_.budget = budget_;
+    use_rule(options.rule);
   }
+
+  StepBudget& budget() const { return *budget_; }
 
   void use_rule(Rule rule) {
     if (survives_) check_surviving_rule(rule);
@@ -88,6 +92,7 @@ class StepChoices {
   const bool survives_;
   const int ranks_;
   const CommunicatorOptions options_;
+  const std::shared_ptr<StepBudget> budget_ = std::make_shared<StepBudget>();
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;
@@ -145,7 +150,7 @@ class ReducerHook::Impl {
         compression_(options.compress),
         outputs_(options.parameters),
         momentum_(options.momentum, options.parameters),
-        choices_(std::move(options.rule), options.weight_cap, options.enforce, *open()),
+        choices_(options, *open()),
         survival_(open()->survival()),
         device_(open()->device()),
         stream_(completion_stream(device_)),
@@ -155,7 +160,7 @@ class ReducerHook::Impl {
         reads_late_(is_gpu(device_) && !survival_),
         watching_(tamper_ || options.momentum != 0),
         statistics_(open()->size() / open()->options().ranks_per_voter / parts_,
-                    WatchSchedule::kUnreadSteps),
+                    StepStatistics::Selections::kOnePerStep),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
                 [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); }) {}
 
@@ -233,6 +238,7 @@ class ReducerHook::Impl {
       error_ = nullptr;
     }
     std::tie(step_.rule, step_.ballot) = choices_.now();
+    choices_.budget().begin_step();
     step_.keeps_output = row_of(step_.rule.kind).needs_previous;
     step_.watched = watching_.begin(begun_++, reads_late_);
     // The fault may lie in another rank's part, so this rank cannot name the parameter.
@@ -422,6 +428,8 @@ void ReducerHook::measure(std::int64_t every, Rule rule) {
 NamedTensors ReducerHook::previous_outputs() const { return impl_->outputs().state(); }
 
 NamedTensors ReducerHook::momentum() const { return impl_->momentum().state(); }
+
+StepBudget& ReducerHook::budget() { return impl_->choices().budget(); }
 
 void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
                        const NamedTensors& momentum) {

@@ -8,13 +8,18 @@
 #include <string_view>
 #include <utility>
 
+#include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
 
 /// The limit on steps that are kept for a watcher, in case it never fetches them.
-constexpr std::size_t kMostKept = 128;
+constexpr std::int64_t kMostKept = 128;
+/// The limit on their reports, in case a step never ends.
+constexpr std::size_t kMostKeptReports = 65536;
+/// Fewer voters cannot outvote a bad one.
+constexpr int kLeastMajority = 3;
 /// The limit on unread reports, in case a step never ends.
 constexpr std::size_t kMostUnreadReports = 1024;
 /// The interval between two polls for finished replays.
@@ -22,16 +27,20 @@ constexpr std::chrono::milliseconds kReplayPause{1};
 
 }  // namespace
 
-StepStatistics::StepStatistics(int ranks, std::int64_t most_unread) : most_unread_(most_unread) {
+StepStatistics::StepStatistics(int ranks, Selections selections)
+    : has_several_(selections == Selections::kSeveralPerStep) {
   const auto n = static_cast<std::size_t>(ranks);
   counts_.excluded.resize(n);
   counts_.broken.resize(n);
+  counts_.altered.resize(n);
 }
 
 void StepStatistics::keep(StepReport step) {
   const std::lock_guard lock(mutex_);
   const Report& report = step.report;
-  step.step = counts_.steps++;
+  ++counts_.steps;
+  if (step.begins_step) ++counts_.passes;
+  step.step = counts_.passes - 1;
   for (const int rank : report.broken) ++counts_.broken.at(static_cast<std::size_t>(rank));
   // Coordinate-wise rules report no weights. A failed step uses no rank's vector, so it does not
   // count as an exclusion of any rank.
@@ -39,12 +48,19 @@ void StepStatistics::keep(StepReport step) {
     for (const int rank : report.participating) {
       counts_.excluded.at(rank) += report.weights.at(rank) == 0;
     }
+    // After bucketing, the flags belong to buckets of ranks.
+    if (std::ssize(report.reach) == report.n) {
+      for (const int rank : report.flagged) ++counts_.altered.at(rank);
+    }
   }
+  counts_.unguarded += !report.failed && report.n >= kLeastMajority &&
+                       std::ssize(report.participating) < kLeastMajority;
   last_ = std::make_shared<StepReport>(std::move(step));
   if (!watched_) return;
   kept_.push_back(last_);
-  if (kept_.size() <= kMostKept * std::max<std::size_t>(1, replays_.size())) return;
-  kept_.pop_front();
+  const std::int64_t oldest = kept_.front()->step;
+  if (last_->step - oldest < kMostKept && kept_.size() <= kMostKeptReports) return;
+  while (!kept_.empty() && kept_.front()->step == oldest) kept_.pop_front();
   if (followed_) has_fallen_behind_ = true;
 }
 
@@ -53,7 +69,7 @@ void StepStatistics::add(StepReport step) {
   const std::lock_guard in_order(reading_);
   keep(std::move(step));
   const std::lock_guard lock(mutex_);
-  read_by_all_ = counts_.steps;
+  read_by_all_ = counts_.passes;
 }
 
 void StepStatistics::add_unread(UnreadReduction reduction) {
@@ -66,7 +82,8 @@ void StepStatistics::add_unread(UnreadReduction reduction) {
   while (has_too_many_unread()) read_next();
   const std::lock_guard lock(mutex_);
   // One rank alone may have requested the newest reports.
-  read_by_all_ = counts_.steps + std::ssize(unread_) - most_unread_;
+  read_by_all_ = counts_.passes + std::ranges::count_if(unread_, &UnreadReduction::begins_step) -
+                 WatchSchedule::kUnreadSteps;
 }
 
 bool StepStatistics::has_too_many_unread() const {
@@ -75,12 +92,20 @@ bool StepStatistics::has_too_many_unread() const {
   const auto later_steps =
       std::count_if(unread_.begin() + 1, unread_.end(),
                     [](const UnreadReduction& each) { return each.begins_step; });
-  return later_steps >= most_unread_ || unread_.size() > kMostUnreadReports;
+  return later_steps >= WatchSchedule::kUnreadSteps + (has_several_ ? 1 : 0) ||
+         unread_.size() > kMostUnreadReports;
 }
 
 bool StepStatistics::is_next_done() const {
   const std::lock_guard lock(mutex_);
   return !unread_.empty() && unread_.front().pending.done();
+}
+
+/// Whether the oldest unread report belongs to a step that steps() returns on all ranks.
+bool StepStatistics::is_next_due() const {
+  const std::lock_guard lock(mutex_);
+  if (unread_.empty() || followed_) return false;
+  return counts_.passes - (unread_.front().begins_step ? 0 : 1) < read_by_all_;
 }
 
 /// Waits for the oldest unread report. Returns false if there is none.
@@ -198,11 +223,19 @@ void StepStatistics::watch(bool on) {
 
 std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool all) {
   if (all) read();
+  if (is_next_due()) {
+    const std::lock_guard reading(reading_);
+    while (is_next_due()) read_next();
+  }
   const std::lock_guard lock(mutex_);
+  // Among replays, only the first report of the next step shows that a step has no further ones.
+  const std::int64_t end = all         ? counts_.passes
+                           : followed_ ? counts_.passes - (has_several_ ? 1 : 0)
+                                       : read_by_all_;
   while (!kept_.empty() && kept_.front()->step < first) kept_.pop_front();
   std::vector<Step> steps;
   for (const Step& step : kept_) {
-    if (all || followed_ || step->step < read_by_all_) steps.push_back(step);
+    if (step->step < end) steps.push_back(step);
   }
   return steps;
 }
@@ -216,7 +249,10 @@ void StepStatistics::load(StepCounts counts) {
   unread_.clear();
   kept_.clear();
   counts_ = std::move(counts);
-  read_by_all_ = counts_.steps;
+  // Counts that were saved by earlier releases lack these.
+  counts_.altered.resize(counts_.excluded.size());
+  if (!has_several_) counts_.passes = counts_.steps;
+  read_by_all_ = counts_.passes;
 }
 
 std::size_t StepStatistics::unread() const {

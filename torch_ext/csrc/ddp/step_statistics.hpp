@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Collects the reports of a hook's steps: the latest one, counts over all of them, and a history
-// for watchers.
+// Records the reports of the steps of DDP, FSDP and the adapters: the latest one, counts over all
+// of them, and a history for watchers.
 
 #pragma once
 
@@ -24,8 +24,11 @@ class StepStatistics {
  public:
   using Step = std::shared_ptr<StepReport>;
 
-  /// @param most_unread  the number of newest steps that add_unread() leaves unread
-  StepStatistics(int ranks, std::int64_t most_unread);
+  /// With kSeveralPerStep, reports come from the start of a backward pass on, when the step before
+  /// may still be running. add_unread() then leaves one more step unread.
+  enum class Selections : std::uint8_t { kOnePerStep, kSeveralPerStep };
+
+  StepStatistics(int ranks, Selections selections);
 
   void add(StepReport step);
   /// Adds a report that is read later, on request or when enough newer ones have been added. If a
@@ -47,7 +50,7 @@ class StepStatistics {
 
   /// Whether steps are kept for steps() from now on.
   void watch(bool on);
-  /// As ReducerHook::steps().
+  /// As ReducerHook::steps(). With kSeveralPerStep it may wait for the step before the newest.
   std::vector<Step> steps(std::int64_t first, bool all);
 
   /// Restores saved counts and discards unread reports.
@@ -60,6 +63,7 @@ class StepStatistics {
   void note_error();
   bool has_too_many_unread() const;
   bool is_next_done() const;
+  bool is_next_due() const;
   // These need `reading_`.
   void keep(StepReport step);
   bool read_next();
@@ -67,7 +71,7 @@ class StepStatistics {
   void fetch_replays();
   void keep_replays_before(std::int64_t step);
 
-  const std::int64_t most_unread_;
+  const bool has_several_;
   std::mutex reading_;     // serializes reading, to keep the step order; lock it before `mutex_`
   ReplayReports replays_;  // guarded by `reading_`
   std::atomic<bool> has_fallen_behind_ = false;

@@ -131,6 +131,17 @@ std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
   return worst ? names.name_of(*worst) : std::string();
 }
 
+std::vector<std::string> OwnGradient::name_buckets(const PreviousOutputs& names) const {
+  std::vector<std::string> texts;
+  for (const Bucket& bucket : buckets_) {
+    const auto largest = std::ranges::max_element(
+        bucket.parameters, {}, [](const at::Tensor& parameter) { return parameter.numel(); });
+    texts.push_back((bucket.parameters.size() > 1 ? "the bucket of " : "") +
+                    names.name_of(*largest));
+  }
+  return texts;
+}
+
 namespace {
 
 /// The number of steps for which another outlier is expected after an ordinary and after a huge
@@ -175,12 +186,13 @@ StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& name
       measured ? with_distances(std::move(report), measured->report()) : std::move(report);
   if (!own) return step_report;
   const Report& seen = step_report.report;
+  if (seen.buckets.size() > 1) step_report.bucket_names = own->name_buckets(names);
   const bool broken = contains(seen.broken, row);
   // After bucketing, the reaches belong to buckets and not to rows.
   const double reach = std::ssize(seen.reach) == seen.n ? seen.reach.at(row) : 0;
   const double limit = threshold * seen.typical_reach;
   if (broken) step_report.own = own->find(names);
-  if (broken || reach > limit) {
+  if (broken || reach > limit || contains(seen.flagged, row)) {
     step_report.deviating_parameter = own->find_deviating(names);
     *alert = std::max(alert->load(), reach > kHuge * limit ? kLongAlertSteps : kAlertSteps);
   }

@@ -43,6 +43,8 @@ class OwnGradient {
   /// string if that is unknown. If only norms were kept, it compares them with the aggregate's;
   /// with `late` it takes the largest norm.
   std::string find_deviating(const PreviousOutputs& names) const;
+  /// Describes each bucket by its largest parameter.
+  std::vector<std::string> name_buckets(const PreviousOutputs& names) const;
 
  private:
   struct Bucket {

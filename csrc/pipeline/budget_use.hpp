@@ -1,0 +1,42 @@
+// SPDX-License-Identifier: MIT
+// Connects the decisions of one reduction to a StepBudget.
+
+#pragma once
+
+#include <byzccl/rules/budget.hpp>
+#include <byzccl/step_budget.hpp>
+#include <memory>
+#include <optional>
+
+#include "csrc/device/device.hpp"
+#include "csrc/pipeline/votes.hpp"
+
+namespace byzccl {
+
+class BudgetUse {
+ public:
+  /// Create it on the caller's thread, because it takes over a preceding StepBudget::begin_step().
+  /// @param budget  may be null
+  explicit BudgetUse(std::shared_ptr<StepBudget> budget = nullptr);
+
+  const std::shared_ptr<StepBudget>& budget() const { return budget_; }
+
+  /// Call it before the first decision. @param is_captured  whether a CUDA graph captures it
+  void use_device(std::shared_ptr<Device> device, bool is_captured);
+  /// Sets BudgetCall::zeros for the next decision.
+  void count_zeros(int zeros) { zeros_ = zeros; }
+
+  /// Returns the call for the next decision, without `norms`, or nothing if no budget applies.
+  /// @param record  receives the memory of BudgetCall::record
+  std::optional<rules::BudgetCall> next(const Plan& plan, const Votes& votes,
+                                        std::shared_ptr<void>& record);
+
+ private:
+  std::shared_ptr<StepBudget> budget_;
+  std::shared_ptr<Device> device_;
+  bool begins_step_ = false;
+  bool is_captured_ = false;
+  int zeros_ = 0;
+};
+
+}  // namespace byzccl

@@ -1,0 +1,112 @@
+// SPDX-License-Identifier: MIT
+// Implements StepBudget and BudgetUse.
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <cmath>
+#include <iterator>
+#include <mutex>
+#include <utility>
+
+#include "csrc/pipeline/budget_use.hpp"
+
+namespace byzccl {
+
+struct StepBudget::State {
+  std::mutex mutex;
+  bool begins_step = true;
+  /// The history with which the next decision restarts. It travels as an argument of the kernel,
+  /// because a copy from the host could wait for other ranks without a timeout.
+  std::optional<rules::BudgetHistory> loaded;
+  std::shared_ptr<Device> device;
+  std::shared_ptr<void> memory;  ///< a rules::BudgetState on `device`
+  int vectors = 0;
+};
+
+StepBudget::StepBudget() : state_(std::make_unique<State>()) {}
+StepBudget::~StepBudget() = default;
+
+void StepBudget::begin_step() {
+  const std::lock_guard lock(state_->mutex);
+  state_->begins_step = true;
+}
+
+StepBudget::History StepBudget::history() const {
+  const std::lock_guard lock(state_->mutex);
+  rules::BudgetState copy{};
+  if (state_->loaded) {
+    copy.history = *state_->loaded;
+  } else if (state_->memory) {
+    state_->device->reader().read(&copy, state_->memory.get(), sizeof copy);
+    // The memory is arbitrary if a captured first decision has not been replayed yet.
+    if (copy.history.steps < 0 || copy.history.steps > rules::kRecentSteps) return {};
+    rules::end_step(rules::Solo{}, state_->vectors, copy);
+  }
+  History history;
+  history.typical_reach.assign(copy.history.recent, copy.history.recent + copy.history.steps);
+  for (int i = 0; i < kMaxVectors; ++i) {
+    if (copy.history.exceeded[i] != 0) history.exceeded.push_back(i);
+  }
+  return history;
+}
+
+void StepBudget::load(const History& history) {
+  rules::BudgetHistory loaded;
+  BYZCCL_CHECK(std::ssize(history.typical_reach) <= rules::kRecentSteps, "a budget keeps at most ",
+               rules::kRecentSteps, " steps, got ", history.typical_reach.size());
+  for (const double reach : history.typical_reach) {
+    BYZCCL_CHECK(std::isfinite(reach) && reach > 0,
+                 "the typical reach of a step must be finite and positive, got ", reach);
+    loaded.recent[loaded.steps++] = reach;
+  }
+  for (const int rank : history.exceeded) {
+    BYZCCL_CHECK(rank >= 0 && rank < kMaxVectors, "a budget has no rank ", rank);
+    loaded.exceeded[rank] = 1;
+  }
+  const std::lock_guard lock(state_->mutex);
+  state_->loaded = loaded;
+}
+
+BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget) : budget_(std::move(budget)) {
+  if (!budget_) return;
+  const std::lock_guard lock(budget_->state_->mutex);
+  begins_step_ = std::exchange(budget_->state_->begins_step, false);
+}
+
+void BudgetUse::use_device(std::shared_ptr<Device> device, bool is_captured) {
+  device_ = std::move(device);
+  is_captured_ = is_captured;
+}
+
+std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& votes,
+                                                 std::shared_ptr<void>& record) {
+  if (!budget_ || !plan.separable) return std::nullopt;
+  StepBudget::State& state = *budget_->state_;
+  const std::lock_guard lock(state.mutex);
+  rules::BudgetCall call;
+  // Ranks that continue after a loss have a new device, and may have been at different steps.
+  if (state.device != device_) {
+    state.memory = device_->allocate(sizeof(rules::BudgetState));
+    state.device = device_;
+    state.vectors = votes.ranks;
+    call.restarts = true;
+  }
+  if (state.loaded && !is_captured_) {  // Every replay would load it again.
+    call.history = *state.loaded;
+    call.restarts = true;
+    state.loaded.reset();
+  }
+  record = device_->allocate(rules::budget_record_size(votes.ranks) * sizeof(double));
+  call.state = static_cast<rules::BudgetState*>(state.memory.get());
+  call.record = static_cast<double*>(record.get());
+  call.vectors = votes.ranks;
+  call.zeros = zeros_;
+  call.begins_step = std::exchange(begins_step_, false);
+  std::ranges::transform(votes.voters, std::begin(call.vector),
+                         [](int voter) { return static_cast<std::uint8_t>(voter); });
+  std::ranges::fill(call.weight, 1.0);
+  std::ranges::copy(votes.weights, std::begin(call.weight));
+  return call;
+}
+
+}  // namespace byzccl

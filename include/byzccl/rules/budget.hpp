@@ -1,0 +1,148 @@
+// SPDX-License-Identifier: MIT
+// The step's budget (docs/rules.md, section 10). guarded_mean and clipped_mean decide for each
+// bucket of a gradient, but alter an outlier only once it deviates too much for the whole step.
+
+#pragma once
+
+#include <byzccl/rules/clipped_mean.hpp>
+#include <byzccl/rules/guarded_mean.hpp>
+#include <byzccl/rules/reach.hpp>
+#include <cstddef>
+#include <cstdint>
+
+namespace byzccl::rules {
+
+inline constexpr int kRecentSteps = 5;
+
+/// What the budget keeps from one step to the next.
+struct BudgetHistory {
+  double recent[kRecentSteps] = {};  ///< the typical reaches of `steps` whole steps, oldest first
+  int steps = 0;
+  std::uint8_t exceeded[kMaxVectors] = {};  ///< 1: the vector exceeded the budget of the last step
+};
+
+/// It lives in memory of the device that decides, and is equal on all ranks.
+struct BudgetState {
+  BudgetHistory history;
+  double typical;             ///< the sum of M over this step's buckets so far
+  double threshold;           ///< that of the latest bucket; 0 if the step has had none
+  double spent[kMaxVectors];  ///< the sum of each vector's reaches over the same buckets
+};
+
+/// The budget's part in the decision for one bucket. It is passed to a kernel by value. A "voter"
+/// is a vector that the rule is given.
+struct BudgetCall {
+  BudgetState* state = nullptr;
+  double* record = nullptr;       ///< receives [budget_record_size(vectors)], for the report
+  const double* norms = nullptr;  ///< [voters] squared; null if they are not measured
+  int vectors = 0;                ///< the number of all vectors
+  int zeros = 0;                  ///< how many voters the hosts know to be exactly zero
+  bool begins_step = false;
+  bool restarts = false;  ///< `state` is not read, and begins with `history`
+  BudgetHistory history = {};
+  std::uint8_t vector[kMaxVectors] = {};  ///< [voters] each voter's index among all vectors
+  double weight[kMaxVectors] = {};        ///< [voters] as Votes::weights, or 1
+};
+
+/// A record holds the typical reach of the step, then BudgetState::spent of each vector, and then
+/// its squared norm in the bucket. A norm that was not measured is negative.
+BYZCCL_HD constexpr std::size_t budget_record_size(int vectors) {
+  return 1 + 2 * static_cast<std::size_t>(vectors);
+}
+
+/// The lower median of the recent steps, or this step's sum so far if that is larger.
+BYZCCL_HD inline double typical_step_reach(const BudgetState& state) {
+  const BudgetHistory& history = state.history;
+  for (int i = 0; i < history.steps; ++i) {
+    const double value = history.recent[i];
+    int before = 0;
+    for (int j = 0; j < history.steps; ++j)
+      before += history.recent[j] < value || (history.recent[j] == value && j < i);
+    if (before == (history.steps - 1) / 2 && value > state.typical) return value;
+  }
+  return state.typical;
+}
+
+/// Moves the current step into the history. A step without any spread tells nothing about scale.
+template <class Team>
+BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
+  BudgetHistory& history = state.history;
+  team.for_each(vectors, [&](int i) {
+    const double budget = exact_mul(state.threshold, typical_step_reach(state));
+    if (state.threshold > 0) history.exceeded[i] = budget > 0 && state.spent[i] > budget;
+    state.spent[i] = 0;
+  });
+  team.once([&] {
+    if (state.typical > 0 && state.typical < kInfinity) {
+      if (history.steps == kRecentSteps) {
+        for (int i = 1; i < kRecentSteps; ++i) history.recent[i - 1] = history.recent[i];
+        --history.steps;
+      }
+      history.recent[history.steps++] = state.typical;
+    }
+    state.typical = 0;
+    state.threshold = 0;
+  });
+}
+
+/// How much a vector may have spent, with this bucket, before it is altered as an outlier.
+/// @param zeros  the number of rows that are exactly zero in this bucket
+BYZCCL_HD inline double step_budget(const Plan& plan, const BudgetState& state, int zeros) {
+  const double typical = typical_step_reach(state);
+  if (state.history.steps > 0 || zeros <= plan.f) return exact_mul(plan.threshold, typical);
+  // Healthy ranks have no data for this bucket, and no earlier step gives a scale for the others.
+  return typical > 0 ? exact_mul(kFarOut, typical) : kInfinity;
+}
+
+/// Charges the reaches of a bucket to the budget, and revises the decision of a separable plan.
+/// Call it between select() and weigh(). If plan.ranks is 0, too few vectors participate, and the
+/// decision is not read.
+/// @param voter   [plan.n] the voter of each row; null if all voters participate
+/// @param weight  [plan.n] the weight of each row
+template <class Team>
+BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call, const double* D,
+                            const Decision& decision, const int* voter, const double* weight) {
+  BudgetState& state = *call.state;
+  if (call.restarts) {
+    team.for_each(call.vectors, [&](int i) { state.spent[i] = 0; });
+    team.once([&] {
+      state.history = call.history;
+      state.typical = 0;
+      state.threshold = 0;
+    });
+  } else if (call.begins_step) {
+    end_step(team, call.vectors, state);
+  }
+
+  double* const spent = call.record + 1;
+  double* const norms = spent + call.vectors;
+  team.for_each(call.vectors, [&](int i) { norms[i] = -1; });
+  if (plan.ranks > 0 && decision.outcome->failure == Failure::kNone) {
+    const auto voter_of = [&](int row) { return voter == nullptr ? row : voter[row]; };
+    team.once([&] {
+      state.typical = exact_add(state.typical, decision.outcome->typical_reach);
+      state.threshold = plan.threshold;
+    });
+    int zeros = 0;
+    for (int row = 0; row < plan.n && state.history.steps == 0 && call.norms != nullptr; ++row)
+      zeros += call.norms[voter_of(row)] == 0;
+    const double budget = step_budget(plan, state, zeros > call.zeros ? zeros : call.zeros);
+    team.for_each(plan.n, [&](int row) {
+      const int i = call.vector[voter_of(row)];
+      const double reach = decision.reach[row];
+      // A mean of fewer samples deviates more, and counts less in the result.
+      const double share = weight[row] < 1 ? weight[row] : 1;
+      state.spent[i] = exact_add(state.spent[i], exact_mul(share, reach));
+      if (call.norms != nullptr) norms[i] = finite_sum_or_infinity(call.norms[voter_of(row)]);
+      if (reach == kInfinity || state.history.exceeded[i] || state.spent[i] > budget) return;
+      decision.flagged[row] = decision.broken[row] = 0;
+      decision.scores[row] = reach;
+    });
+    GuardedMean::leave_out_flagged(team, plan.n, decision);
+    if (plan.kind == RuleKind::kClippedMean) ClippedMean::clip_flagged(team, plan, D, decision);
+  }
+  team.for_each(call.vectors, [&](int i) { spent[i] = state.spent[i]; });
+  team.once([&] { call.record[0] = typical_step_reach(state); });
+}
+
+}  // namespace byzccl::rules

@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: MIT
+// The state that lets guarded_mean and clipped_mean judge a bucket by the whole training step.
+
+#pragma once
+
+#include <memory>
+#include <vector>
+
+namespace byzccl {
+
+/// The budget of one model's steps (docs/rules.md, section 10). With it, guarded_mean and
+/// clipped_mean alter an outlier in a bucket only if its rank deviates too much for a whole
+/// gradient. Other rules ignore it.
+///
+///     budget->begin_step();
+///     for (Layer& layer : layers) communicator.all_reduce(..., rule, nullptr, {.budget = budget});
+///
+/// Each rank has its own object, and all ranks must use theirs alike. It serves one communicator,
+/// and loses its history if it is given to another. The class is thread-safe.
+class StepBudget {
+ public:
+  /// What a checkpoint needs. It is equal on all ranks.
+  struct History {
+    std::vector<double> typical_reach;  ///< of up to 5 recent steps, oldest first
+    std::vector<int> exceeded;  ///< the vectors that exceeded the last step's budget, ascending
+
+    friend bool operator==(const History&, const History&) = default;
+  };
+
+  StepBudget();
+  ~StepBudget();
+  StepBudget(const StepBudget&) = delete;
+  StepBudget& operator=(const StepBudget&) = delete;
+
+  /// Makes the next reduction that is given this budget the first of a new step.
+  void begin_step();
+
+  /// The history if the step ended now. Its reductions must have finished, also on a device.
+  History history() const;
+  /// Replaces the history from the next reduction on. Replays of a CUDA graph keep their own.
+  /// @throws InvalidArgument if history() cannot have returned it
+  void load(const History& history);
+
+ private:
+  friend class BudgetUse;
+  struct State;
+  const std::unique_ptr<State> state_;
+};
+
+}  // namespace byzccl

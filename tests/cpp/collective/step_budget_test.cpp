@@ -1,0 +1,191 @@
+// SPDX-License-Identifier: MIT
+// The step's budget of guarded_mean and clipped_mean (docs/rules.md, section 10).
+
+#include <algorithm>
+#include <byzccl/byzccl.hpp>
+#include <cmath>
+#include <functional>
+#include <limits>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "support/catch.hpp"
+#include "support/ranks.hpp"
+#include "support/reduced.hpp"
+
+namespace byzccl::step_budget_test {
+namespace {
+
+using test::expect;
+using Ranks = std::vector<int>;
+using Floats = std::vector<float>;
+
+constexpr int kRanks = 4;
+constexpr int kWidth = 4 * kRanks;
+
+/// The size of each rank's gradient in one bucket.
+using Bucket = std::vector<float>;
+using Step = std::vector<Bucket>;
+
+/// The gradients of different ranks are orthogonal, so ranks of size 1 have a reach of 2.
+Floats gradient_of(int rank, float size) {
+  Floats x(kWidth);
+  x[rank] = size;
+  return x;
+}
+
+Bucket usual() { return {1, 1, 1, 1}; }
+Bucket only(float size) { return {0, size, 0, 0}; }
+Bucket with(float size) { return {1, size, 1, 1}; }
+
+/// One rank that reduces each bucket by its own call, as FSDP does.
+struct Trainer {
+  Communicator& communicator;
+  Rule rule;
+  Ballot ballot = {.finds_zeros = true, .budget = std::make_shared<StepBudget>()};
+  Report last = {};
+
+  /// Returns the buckets in which rank 1 was altered, and checks that all others are the mean.
+  Ranks step(const Step& buckets) {
+    ballot.budget->begin_step();
+    Ranks altered;
+    for (int index = 0; index < std::ssize(buckets); ++index) {
+      const Bucket& sizes = buckets[index];
+      Floats x = gradient_of(communicator.rank(), sizes[communicator.rank()]);
+      last = communicator.all_reduce(x.data(), kWidth, DType::kFloat32, rule, nullptr, ballot)
+                 .report();
+      if (!last.flagged.empty()) {
+        expect(last.flagged == Ranks{1} && std::abs(x[1]) <= 1, "rank 1 is not limited");
+        altered.push_back(index);
+      } else if (!ballot.vote.weight) {
+        expect(last.broken.empty() && x[1] == sizes[1] / kRanks, "the result is not the mean");
+      }
+    }
+    return altered;
+  }
+};
+
+/// Runs `body` with each rule, and with sketches as well as exact distances.
+void train(const std::function<void(Trainer&)>& body) {
+  for (const char* rule :
+       {"guarded_mean(f=1)", "clipped_mean(f=1)", "clipped_mean(f=1,centered=1)"}) {
+    for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kSketched}) {
+      CAPTURE(rule, to_text(algorithm));
+      REQUIRE_NOTHROW(test::run(kRanks, {.algorithm = algorithm}, [&](Communicator& communicator) {
+        Trainer trainer{communicator, Rule::parse(rule)};
+        body(trainer);
+      }));
+    }
+  }
+}
+
+}  // namespace
+
+TEST_CASE("A bucket that one rank uses is the plain mean, also in the first step") {
+  train([](Trainer& t) {
+    for (int step = 0; step < 3; ++step) {
+      expect(t.step({only(3), usual()}).empty(), concat("step ", step, " is altered"));
+    }
+    expect(t.step({only(3), only(1)}).empty(), "the step of a single loss is altered");
+    expect(t.last.typical_step_reach == 2 && t.last.step_reach[1] == 10, "the report");
+    expect(t.ballot.budget->history() == StepBudget::History{{2, 2, 2}, {}}, "the history");
+  });
+}
+
+TEST_CASE("An outlier is altered once it has spent the budget, and then has none for one step") {
+  train([](Trainer& t) {
+    t.step({usual(), usual()});  // The budget is 9 * 4 from now on.
+    expect(t.step({only(4), only(4), only(4), usual()}) == Ranks{2}, "48 exceeds 36");
+    expect(t.ballot.budget->history().exceeded == Ranks{1}, "rank 1 has exceeded it");
+    expect(t.step({only(1), usual()}) == Ranks{0}, "it has a budget again too early");
+    expect(t.step({only(1), usual()}).empty(), "it has no budget again");
+  });
+}
+
+TEST_CASE("A large fault is altered in the first step, and one that is not finite in any") {
+  train([](Trainer& t) {
+    expect(t.step({with(100), usual()}) == Ranks{0}, "the first step");
+    t.step({usual(), usual()});
+    const float nan = std::numeric_limits<float>::quiet_NaN();
+    expect(t.step({only(nan), usual()}) == Ranks{0}, "NaN");
+    expect(t.last.step_reach[1] == std::numeric_limits<double>::infinity(), "the report");
+  });
+}
+
+TEST_CASE("The budget follows the median of the last five steps, and grows within a step") {
+  train([](Trainer& t) {
+    for (const float size : {9.0F, 1.0F, 1.0F, 100.0F, 1.0F, 1.0F}) t.step({Bucket(kRanks, size)});
+    expect(t.ballot.budget->history().typical_reach == std::vector<double>{2, 2, 2e4, 2, 2},
+           "five");
+    expect(t.step({Bucket(kRanks, 10), only(20)}).empty(), "a step of larger gradients");
+    expect(t.step({only(20)}) == Ranks{0}, "two large steps have raised the budget");
+  });
+}
+
+TEST_CASE("A rank with few samples may deviate more") {
+  train([](Trainer& t) {
+    const bool is_small = t.communicator.rank() == 1;
+    t.ballot.vote.weight = is_small ? 1 : 100;
+    expect(t.step({with(10)}).empty(), "a mean of 1 in 100 samples is 10 times as large");
+    t.ballot.vote.weight = 100;
+    expect(t.step({with(10)}) == Ranks{0}, "it is an outlier with equal weights");
+  });
+}
+
+TEST_CASE("A loaded history decides as the saved one does") {
+  train([](Trainer& t) {
+    t.ballot.budget->load({{2}, {1}});
+    expect(t.ballot.budget->history() == StepBudget::History{{2}, {1}}, "before a step");
+    expect(t.step({only(1)}) == Ranks{0}, "rank 1 had exceeded the budget");
+    t.ballot.budget->load({{200}, {}});
+    expect(t.step({with(30)}).empty(), "the budget is 1,800");
+  });
+  StepBudget budget;
+  CHECK_THROWS_AS(budget.load({{1, 1, 1, 1, 1, 1}, {}}), InvalidArgument);
+  CHECK_THROWS_AS(budget.load({{-1}, {}}), InvalidArgument);
+  CHECK_THROWS_AS(budget.load({{}, {kMaxVectors}}), InvalidArgument);
+}
+
+TEST_CASE("Exchanges that decide per bucket have a budget for each layout, single calls none") {
+  const CommunicatorOptions options = GENERATE(
+      CommunicatorOptions{.algorithm = Algorithm::kSketched}, CommunicatorOptions{.planned = true});
+  REQUIRE_NOTHROW(test::run(kRanks, options, [](Communicator& communicator) {
+    const Rule rule = Rule::parse("clipped_mean(f=1)");
+    const auto reduce = [&](const Step& buckets, int width) {
+      std::vector<Floats> x;
+      x.reserve(buckets.size());
+      Exchange exchange = communicator.begin(rule);
+      for (const Bucket& sizes : buckets) {
+        x.push_back(gradient_of(communicator.rank(), sizes[communicator.rank()]));
+        exchange.add(x.back().data(), width, DType::kFloat32);
+      }
+      return exchange.finish().report();
+    };
+    reduce({usual(), Bucket(kRanks, 10)}, kWidth);
+    const Report report = reduce({with(20), usual()}, kWidth);
+    expect(report.flagged.empty() && report.buckets.size() == 2, "the second step");
+    expect(report.buckets[0].d == kWidth && report.buckets[0].reach[1] == 401 &&
+               report.buckets[0].norms[1] == 20 && report.buckets[1].norms[1] == 1,
+           "its buckets");
+    expect(reduce({with(20), usual()}, kRanks).flagged == Ranks{1}, "another layout");
+    Floats x = gradient_of(communicator.rank(), with(20)[communicator.rank()]);
+    const Report alone = communicator.all_reduce(x.data(), kWidth, DType::kFloat32, rule).report();
+    expect(alone.flagged == Ranks{1} && alone.buckets.empty(), "a single call");
+  }));
+}
+
+TEST_CASE("With lowers_f, one or two participants get their mean") {
+  REQUIRE_NOTHROW(test::run(kRanks, {}, [](Communicator& communicator) {
+    for (const int participants : {1, 2}) {
+      const int rank = communicator.rank();
+      Floats x(1, static_cast<float>(1 + 2 * rank));
+      const Ballot ballot{.vote = {rank < participants}, .lowers_f = true};
+      const Rule rule = rule_against(Threat::kFaults, kRanks);
+      communicator.all_reduce(x.data(), 1, DType::kFloat32, rule, nullptr, ballot).wait();
+      expect(x[0] == static_cast<float>(participants), "the mean of 1, or of 1 and 3");
+    }
+  }));
+}
+
+}  // namespace byzccl::step_budget_test
