@@ -108,6 +108,7 @@ class Communicator:
         )
         self.rank = rank
         self.size = size
+        self._group_ranks = dist.get_process_group_ranks(group)
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
         """How many consecutive ranks vote as one. For "node" this is the detected number."""

@@ -278,12 +278,16 @@ class ClippedMean(Rule):
     without outliers bit for bit the plain mean.
 
     Needs n >= 2 f + 1. It finds outliers as guarded_mean does. A vector whose squared norm is not
-    finite is left out. The rule is this library's own.
+    finite is left out. In the centered form the weights add up to 1, so it also suits accumulated
+    gradients and parameters. The rule is this library's own.
 
     Args:
         f: Byzantine vectors tolerated; no more than f are ever scaled down or left out.
         threshold: at least 1; 9 if left out.
+        centered: 1 pulls an outlier toward the mean of the others instead of toward zero; 0 if left
+            out.
     """
 
     f: int
     threshold: float | None = None
+    centered: int | None = None

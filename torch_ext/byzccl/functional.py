@@ -26,6 +26,9 @@ from byzccl.options import (
 )
 from byzccl.rule import RuleLike, rule_text
 
+_PLAIN = CommunicatorOptions("sharded")
+"""The defaults as built-in types, which alone can be constants of a compiled graph."""
+
 
 def all_reduce(
     tensor: torch.Tensor,
@@ -35,11 +38,11 @@ def all_reduce(
     previous: torch.Tensor | None = None,
     algorithm: str | None = None,
     timeout: Timeout = CommunicatorOptions.timeout,
-    integrity: str = CommunicatorOptions.integrity,
+    integrity: str = _PLAIN.integrity,
     audit_rate: float | None = CommunicatorOptions.audit_rate,
     sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-    planned: bool = CommunicatorOptions.planned,
-    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
+    planned: bool = _PLAIN.planned,
+    ranks_per_voter: RanksPerVoter = _PLAIN.ranks_per_voter,
     weights: float | None = StepOptions.weights,
     participating: bool = StepOptions.participating,
     weight_cap: float = StepOptions.weight_cap,

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -48,6 +49,9 @@ def robustify(
     model: torch.nn.Module | object,
     rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = StepOptions.against,
+    probe_every: int = 0,
+    exclude_file: str | os.PathLike[str] | None = None,
     algorithm: str = CommunicatorOptions.algorithm,
     timeout: Timeout = CommunicatorOptions.timeout,
     integrity: str = CommunicatorOptions.integrity,
@@ -65,9 +69,9 @@ def robustify(
     robust_buffers: bool = StepOptions.robust_buffers,
     mesh: DeviceMesh | None = None,
 ) -> ddp.Robust | fsdp.Robust:
-    """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
+    """Replaces the mean of `model`'s gradients by a robust aggregate.
 
-        robust = byzccl.robustify(DistributedDataParallel(model), "krum(f=2)")
+        robust = byzccl.robustify(DistributedDataParallel(model), against="faults", probe_every=100)
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
 
     This calls byzccl.ddp.robustify for a DistributedDataParallel, byzccl.fsdp.robustify for a

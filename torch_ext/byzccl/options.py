@@ -11,7 +11,8 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, TypeAlias, TypeVar
+from functools import cache
+from typing import Any, TypeAlias, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -22,7 +23,37 @@ from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
 
-DEFAULT_RULE = "guarded_mean(f=1)"
+
+class _Default:
+    """Marks a default, which BYZCCL_ALGORITHM or `against` overrides, unlike an equal argument."""
+
+
+class _DefaultText(_Default, str):
+    pass
+
+
+class _DefaultCount(_Default, int):
+    pass
+
+
+class _DefaultNumber(_Default, float):
+    pass
+
+
+class _DefaultFalse(_Default, int):  # Python does not allow a subclass of bool.
+    def __repr__(self) -> str:
+        return "False"
+
+
+def is_default(value: object) -> bool:
+    """Returns whether an argument that `against` can choose was left out."""
+    return isinstance(value, _Default)
+
+
+DEFAULT_RULE: str = _DefaultText("guarded_mean(f=1)")
+
+LEAST_MAJORITY = 3
+"""Fewer ranks cannot outvote a bad one."""
 
 ALGORITHMS = {
     "sharded": "sends what a plain all-reduce sends, 2 (n-1)/n d; trusts each rank with its shard",
@@ -47,13 +78,6 @@ def compressed_dtype(compress: str | None) -> torch.dtype | None:
     if not isinstance(compress, str) or compress not in _COMPRESSED:
         raise InvalidArgument(f'compress must be "bf16", "fp16" or None, got {compress!r}')
     return _COMPRESSED[compress]
-
-
-class _Default(str):
-    """Marks the default of `algorithm`.
-
-    BYZCCL_ALGORITHM overrides this default, but not an explicit "sharded".
-    """
 
 
 def default_algorithm() -> str:
@@ -81,7 +105,7 @@ class CommunicatorOptions:
     A value of the wrong type raises InvalidArgument, as does one that cannot apply.
     """
 
-    algorithm: str = _Default("sharded")
+    algorithm: str = _DefaultText("sharded")
     """"sharded", "ring" or "sketched". If it is not given, the environment variable
     BYZCCL_ALGORITHM chooses, and without that it is "sharded". The first two give bitwise identical
     results. "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is
@@ -92,7 +116,7 @@ class CommunicatorOptions:
     least 1 ms. Longer values are capped at 24.8 days. None means the timeout of the process
     group."""
 
-    integrity: str = "none"
+    integrity: str = _DefaultText("none")
     """"checked" detects messages that are altered in transit, and ranks that send different results
     to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
     to all (docs/guide/integrity.md). Results do not depend on this option."""
@@ -106,7 +130,7 @@ class CommunicatorOptions:
     repeatable. With None the ranks draw a random seed, so that no input can be fitted to the
     sketches."""
 
-    ranks_per_voter: RanksPerVoter = 1
+    ranks_per_voter: RanksPerVoter = _DefaultCount(1)  # noqa: RUF009
     """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
     count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else the number with
     the same host name. It applies only to all-reduces, and cannot be combined with `integrity`,
@@ -128,7 +152,7 @@ class CommunicatorOptions:
     selects once for all parts. It applies only to all-reduces with the same number of elements on
     every rank."""
 
-    planned: bool = False
+    planned: bool = cast(bool, _DefaultFalse())
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
     if ranks differ in such a call, and `participating=False` needs `weights` (docs/guide/cuda.md).
@@ -136,19 +160,19 @@ class CommunicatorOptions:
     clipped_mean decide for each bucket. It cannot be combined with `integrity` or `survive`."""
 
     def __post_init__(self) -> None:
-        algorithm = default_algorithm() if isinstance(self.algorithm, _Default) else self.algorithm
+        algorithm = default_algorithm() if is_default(self.algorithm) else self.algorithm
         rate, seed, chunk = self.audit_rate, self.sketch_seed, self.chunk_bytes
         voter = core_ranks_per_voter(self.ranks_per_voter)
         vars(self).update(
             algorithm=text_of(algorithm, "algorithm"),
-            integrity=text_of(self.integrity, "integrity"),
+            integrity=str(text_of(self.integrity, "integrity")),
             audit_rate=None if rate is None else number_of(rate, "audit_rate"),
             sketch_seed=None if seed is None else integer_of(seed, "sketch_seed"),
-            ranks_per_voter="node" if voter == _C.ranks_of_node else voter,
+            ranks_per_voter="node" if voter == _C.ranks_of_node else int(voter),
             chunk_bytes=None if chunk is None else integer_of(chunk, "chunk_bytes"),
             fused=text_of(self.fused, "fused"),
             parts=integer_of(self.parts, "parts", 32),
-            planned=flag_of(self.planned, "planned"),
+            planned=not is_default(self.planned) and flag_of(self.planned, "planned"),
         )
         if self.audit_rate is not None:
             if self.integrity != "audited":
@@ -214,7 +238,7 @@ class StepOptions:
     run all later reductions without them (docs/guide/recovering.md). The rule must have an f. On a
     CUDA device each reduction then waits for the device."""
 
-    momentum: float = 0.0
+    momentum: float = _DefaultNumber(0)
     """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
     gradient, so that honest ranks are closer to each other. The optimizer then needs no momentum of
     its own (docs/guide/ddp.md)."""
@@ -230,7 +254,19 @@ class StepOptions:
     (docs/guide/ddp.md). Without it, a UserWarning says so if DDP broadcasts floating-point
     buffers."""
 
+    against: str | None = None
+    """The threat, for which robustify chooses the rule and every keyword that is not given:
+    "faults" for broken hardware, bugs and bad data, or "attackers" for ranks that may run altered
+    code (docs/guide/choosing.md). Against faults, a step with too few participants for the rule
+    lowers its f, down to their plain mean."""
+
+    @property
+    def _lowers_f(self) -> bool:
+        return self.against is not None and _lowers_f(self.against)
+
     def __post_init__(self) -> None:
+        if self.against is not None:
+            _lowers_f(text_of(self.against, "against"))  # It rejects unknown threats.
         compressed_dtype(self.compress)
         vars(self).update(
             weights=None if self.weights is None else number_of(self.weights, "weights"),
@@ -241,7 +277,12 @@ class StepOptions:
             momentum=number_of(self.momentum, "momentum"),
         )
 
-    def _ballot(self, finds_zeros: bool = False, ignored: Sequence[int] = ()) -> _C.Ballot:
+    def _ballot(
+        self,
+        finds_zeros: bool = False,
+        ignored: Sequence[int] = (),
+        budget: _C.StepBudget | None = None,
+    ) -> _C.Ballot:
         return _C.Ballot(
             self.participating,
             self.weights,
@@ -249,7 +290,14 @@ class StepOptions:
             self.enforce,
             finds_zeros=finds_zeros,
             ignored=ignored,
+            lowers_f=self._lowers_f,
+            budget=budget,
         )
+
+
+@cache
+def _lowers_f(threat: str) -> bool:
+    return bool(_C.setting_against(threat, LEAST_MAJORITY)["lowers_f"])
 
 
 def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
@@ -265,6 +313,7 @@ def refuse(function: str, given: Mapping[str, object], reasons: Mapping[str, str
     for name, value in given.items():
         if name not in reasons:
             raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
-        default = getattr(CommunicatorOptions, name, getattr(StepOptions, name, None))
+        other = 0 if name == "probe_every" else None
+        default = getattr(CommunicatorOptions, name, getattr(StepOptions, name, other))
         if not (value is default or (isinstance(value, (int, float, str)) and value == default)):
             raise InvalidArgument(f"{name} {reasons[name]}")

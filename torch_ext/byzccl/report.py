@@ -39,6 +39,17 @@ class Healed(NamedTuple):
     """The corrected ranks, ascending."""
 
 
+class Bucket(NamedTuple):
+    """What guarded_mean or clipped_mean found in one bucket. The fields are as in Report."""
+
+    d: int
+    typical_reach: float
+    reach: torch.Tensor
+    norms: torch.Tensor
+    """[n]; empty if not measured."""
+    flagged: tuple[int, ...]
+
+
 @dataclass(frozen=True, eq=False)
 class Report:
     """Describes one reduction. Tensors are float64, and empty if they do not apply to the rule."""
@@ -112,6 +123,12 @@ class Report:
     """Rows known to be exactly zero, ascending. A voter is listed if one of its ranks is zero."""
     planned: bool = False
     """Whether the call ran from a plan, without an exchange of headers between the hosts."""
+    buckets: tuple[Bucket, ...] = ()
+    """One entry for each decision under a step's budget (docs/rules.md, section 10), or none."""
+    step_reach: torch.Tensor = _NO_NORMS
+    """[n] how much of that budget each vector has spent in this step; empty without a budget."""
+    typical_step_reach: float = 0.0
+    """The budget is the rule's threshold times this."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -163,6 +180,12 @@ def read(raw: _C.Report) -> Report:
         norms=vector(raw.norms),
         zeros=tuple(raw.zeros),
         planned=raw.planned,
+        buckets=tuple(
+            Bucket(b.d, b.typical_reach, vector(b.reach), vector(b.norms), tuple(b.flagged))
+            for b in raw.buckets
+        ),
+        step_reach=vector(raw.step_reach),
+        typical_step_reach=raw.typical_step_reach,
     )
 
 

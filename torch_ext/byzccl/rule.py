@@ -30,6 +30,7 @@ def _canonical(
     `rule` is a placeholder rule, appended so that a pre-aggregation can be checked on its own.
     """
     given = [(key, value) for key, value in arguments if value is not None]
+    given = [(k, int(v) if k == "centered" and isinstance(v, bool) else v) for k, v in given]
     for key, value in given:
         if not isinstance(value, Real) or isinstance(value, bool):
             raise WrongType(f"{name}: {key} must be a number, got {type_name(value)}")

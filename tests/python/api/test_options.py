@@ -38,9 +38,9 @@ TAKEN = {
     byzccl.Communicator.begin: {*VOTE, "enforce"},
     byzccl.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive", "enforce"},
     functional.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive"},
-    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce"},
-    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce"},
-    byzccl.fsdp.robustify: {*SHARED, *VOTE, "timeout", "enforce"},
+    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against"},
+    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against"},
+    byzccl.fsdp.robustify: {*SHARED, *VOTE, "timeout", "enforce", "against"},
     byzccl.Options: {*SHARED, "ranks_per_voter"},
 }
 
@@ -71,8 +71,10 @@ def test_signatures_show_the_options_with_their_defaults(entry):
     parameters = inspect.signature(entry).parameters
     assert set(parameters) & set(DEFAULTS) == TAKEN[entry]
     for name in TAKEN[entry]:
-        if (entry, name) != (functional.all_reduce, "algorithm"):
+        if entry is not functional.all_reduce:
             assert parameters[name].default is DEFAULTS[name], name
+        elif name != "algorithm":
+            assert parameters[name].default == DEFAULTS[name], name
 
 
 def test_the_integrations_have_the_default_rule():

@@ -61,7 +61,8 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
     name = r"replica 2 \(ranks 4 to 5 on \S+\)" if replicated else r"rank 2 \(\S+\)"
     farther = r"is [\d,]+ times farther out than most, 3rd time in 20 steps"
     farther += "" if replicated else r"(, and deviates most in \S+)?"  # The root has no name.
-    assert len(said) == 1 and re.fullmatch(f"step 2: {name} {farther}", said[0]), said
+    assert len(said) == 2 and re.fullmatch(f"step 2: {name} {farther}", said[1]), said
+    assert re.match(rf"step 0: \S+ has left out the gradient of {name}", said[0])
     assert not any(others)
 
 
@@ -84,7 +85,8 @@ def test_steps_are_counted_whichever_forward_is_called(hooked):
 
         for number in range(3):
             step(number)
-            assert len(robust.watch.source._kept) == 3  # the parameter groups of one step
+            recorded = robust.watch.source.steps(number)
+            assert [group.step for group in recorded] == [number] * 3
         with pytest.raises(byzccl.SuspectError, match="rank 1"):
             step(3)
         step(4)
@@ -175,7 +177,7 @@ def test_distances_are_measured_for_a_column_rule_and_change_nothing(replicated)
 
 
 def test_without_a_watch_nothing_is_measured():
-    selections = WatchedSelections(voter=0)
+    selections = WatchedSelections(byzccl._C.StepStatistics(3))
     selections.watch(True)
     selections.measure(every=2, rule=byzccl._C.Rule("krum(f=1)"))
     assert selections.measuring() is not None
@@ -184,14 +186,18 @@ def test_without_a_watch_nothing_is_measured():
 
 
 def test_late_reports_follow_one_step_later_unless_they_are_requested():
-    selections = WatchedSelections(voter=0)
-    selections.reads_late = True
-    selections.watch(True)
-    found = []
-    for step in range(5):
-        selections.add("module", None, None)
-        found.append([selected.step for selected in selections.steps(0, all=step == 2)])
-    assert found == [[], [0], [1, 2], [], [3]]
+    def body(rank):
+        communicator, tally, found = byzccl.Communicator(), byzccl._C.StepStatistics(1), []
+        tally.watch(True)
+        for step in range(5):
+            for module in "ab":
+                pending = communicator.all_reduce(torch.ones(1), "mean")._core
+                tally.add(pending, None, module, 0, begins_step=module == "a", is_late=True)
+            first = max((step + 1 for steps in found for step in steps), default=0)
+            found.append([record.step for record in tally.steps(first, all=step == 2)])
+        return found
+
+    assert run(1, body) == [[[], [0, 0], [1, 1, 2, 2], [], [3, 3]]]
 
 
 def test_the_copies_of_a_failed_selection_are_not_measured_later():

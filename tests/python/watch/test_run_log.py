@@ -48,7 +48,7 @@ def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
 class OneStep:
     """A watch's source with one step, in which ranks 1 and 3 got a different shard from rank 2."""
 
-    step, own = 0, None
+    step, own, bucket_names = 0, None, ()
 
     def __init__(self) -> None:
         report = byzccl.explain(torch.randn(N, 50), "krum(f=2)")
@@ -343,4 +343,4 @@ def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
     # Step 4 may not have been logged.
     assert [step for step in steps if step != 4] == [*before, 5, 6, 7]
     others = [(entry["event"], entry.get("rank")) for entry in logged if entry["event"] != "step"]
-    assert others == [("start", None), ("suspect", 3)]
+    assert others == [("start", None), *[("altered", None)] * shared, ("suspect", 3)]

@@ -55,7 +55,9 @@ class Steps:
         return self.kept[first:]
 
     def take(self, report):
-        step = SimpleNamespace(step=len(self.kept), report=report, own=None, deviating_parameter="")
+        step = SimpleNamespace(
+            step=len(self.kept), report=report, own=None, deviating_parameter="", bucket_names=()
+        )
         self.kept.append(step)
         self.watching.look()
 

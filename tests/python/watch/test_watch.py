@@ -68,7 +68,8 @@ def test_a_bad_rank_is_named_once_without_asking():
 
     results = run(N, body)
     assert len({suspect for suspect, _ in results}) == 1
-    (said,) = results[0][1]
+    altered, said = results[0][1]
+    assert altered.startswith(f"step 0: {RULE} has left out the gradient of rank 2 (")
     assert re.fullmatch(
         r"step 2: rank 2 \(\S+\) is [\d,]+ times farther out than most, 3rd time in 20 steps, "
         r"and deviates most in \S+",
@@ -226,7 +227,7 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
     results = run(6, body, limit=90)
     wanted = [("last.bias", ""), ("last.bias", "last.bias"), ("", "")]
     assert [found for found, _ in results] == [wanted] * 6
-    lines = [line for _, said in results for line in said]
+    lines = [line for _, said in results for line in said if "robust.altered" not in line]
     assert len(lines) == 3
     assert all(re.match(r"step \d: rank 3 \(\S+\) of voter 1 ", line) for line in lines)
     start, step, *_ = map(json.loads, path.read_text().splitlines())

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 
 import torch.distributed as dist
 
@@ -34,6 +35,15 @@ def own_rank() -> int:
     """Returns this process's rank in the job, which is stable, or else its global rank."""
     link = _C.job_of(group_of(None))
     return link.rank if isinstance(link, _JobGroup) else dist.get_rank()
+
+
+def ranks_in_job(global_ranks: Sequence[int]) -> tuple[int, ...]:
+    """Returns the numbers that these processes keep when a Rendezvous forms a new group."""
+    link = _C.job_of(group_of(None))
+    if link is None:
+        return tuple(global_ranks)
+    numbers = link.job.ranks
+    return tuple(numbers[rank] for rank in global_ranks)
 
 
 def survive(communicator: Communicator, group: dist.ProcessGroup) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 _ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
+_SAVED_LATER = ("altered", "unguarded", "passes", "budgets")
 
 
 def allow_missing_state() -> None:
@@ -56,6 +57,8 @@ def _drop_missing(planner: Any, prefix: str) -> None:
     fixed = [prefix + name for name in _ALWAYS_SAVED]
     outputs, own = missing("parameters"), missing("momentum_by_rank")
     dropped = [*own, *missing("momentum")]
+    later = (prefix + name for name in _SAVED_LATER)
+    dropped += [key for key in later if key in wanted and key not in saved]
     if not any(key in saved for key in fixed):
         logging.getLogger("byzccl").warning(
             'the checkpoint holds no state of byzccl under "%s", so only the rest is loaded',

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl import _C
 from byzccl._inputs.arguments import integer_of, tensor_of, type_name
 from byzccl._training import dcp_planner
 from byzccl.errors import InvalidArgument
@@ -25,27 +26,33 @@ _BY_RANK = "momentum_by_rank"
 
 _logger = logging.getLogger("byzccl")
 
-Counts = tuple[int, list[int], list[int]]
+Budget = tuple[Sequence[float], Sequence[int]]
 Outputs = list[tuple[str, torch.Tensor]]
 
 
 class State(NamedTuple):
-    counts: Counts
+    counts: _C.StepCounts
     outputs: Outputs
     """The previous output of the rule, by the name of the parameter."""
     momentum: Outputs
+    budgets: Sequence[Budget] = ()
+    """StepBudget.history() for each communicator."""
 
 
 def write(rule: str, state: State) -> dict[str, Any]:
     """Returns the state as plain types and tensors, which torch.load(weights_only=True) reads."""
     dcp_planner.allow_missing_state()  # DCP asks for the state before it loads into it.
-    steps, excluded, broken = state.counts
+    counts = state.counts
     return {
         "version": _VERSION,
         "rule": rule,
-        "steps": steps,
-        "excluded": excluded,
-        "broken": broken,
+        "steps": counts.steps,
+        "excluded": counts.excluded,
+        "broken": counts.broken,
+        "altered": counts.altered,
+        "unguarded": counts.unguarded,
+        "passes": counts.passes,
+        "budgets": tuple((tuple(reach), tuple(ranks)) for reach, ranks in state.budgets),
         "parameters": {name: {"previous": output} for name, output in state.outputs},
         "momentum": dict(state.momentum),
     }
@@ -61,17 +68,31 @@ def read(state: object, size: int) -> State:
     if version != _VERSION:
         got = version if isinstance(version, int) else type_name(version)
         raise InvalidArgument(f"state of version {got}, expected {_VERSION}")
-    counts = (
+    counts = _C.StepCounts(
         _count(_entry(entries, "steps"), "steps"),
         _counts(_entry(entries, "excluded"), "excluded", size),
         _counts(_entry(entries, "broken"), "broken", size),
+        # States of earlier releases lack the entries from here on.
+        _counts(entries.get("altered", [0] * size), "altered", size),
+        _count(entries.get("unguarded", 0), "unguarded"),
+        _count(entries.get("passes", 0), "passes"),
     )
     outputs = []
     for name, kept in _by_name(_entry(entries, "parameters"), "parameters"):
         previous = _entry(_mapping(kept, "parameters"), "previous")
         outputs.append((name, tensor_of(previous, "previous")))
-    # States that predate the momentum option have no such entry.
-    return State(counts, outputs, _momentum(entries.get("momentum", {})))
+    return State(
+        counts,
+        outputs,
+        _momentum(entries.get("momentum", {})),
+        _budgets(entries.get("budgets", ())),
+    )
+
+
+def load_budgets(budgets: Sequence[_C.StepBudget], state: State) -> None:
+    """Gives each budget its saved history. One that the state lacks begins without a history."""
+    for index, budget in enumerate(budgets):
+        budget.load(*(state.budgets[index] if index < len(state.budgets) else ((), ())))
 
 
 def owned_by(rank: int, momentum: Outputs) -> dict[str, Any]:
@@ -135,6 +156,18 @@ def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgumen
             shape = list(tensor.shape)
             return InvalidArgument(f"state of a parameter {name} {shape}: the model has none")
     return None
+
+
+def _budgets(value: Any) -> list[Budget]:
+    try:
+        budgets: list[Budget] = [(list(reach), list(ranks)) for reach, ranks in value]
+        for budget in budgets:
+            _C.StepBudget().load(*budget)
+    except InvalidArgument:
+        raise
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument("budgets must hold pairs of reaches and ranks") from error
+    return budgets
 
 
 def _momentum(value: object) -> Outputs:

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl._distributed import jobs
 from byzccl.communicator import Communicator
 from byzccl.machine import Machine
 from byzccl.options import CommunicatorOptions
@@ -37,6 +38,14 @@ class Voters(NamedTuple):
     """This process's rank, if the rows are voters."""
     may_join: Callable[[], bool] = lambda: False
     """Whether ranks may have run out of data under Join, and so send zeros."""
+    job_ranks: tuple[int, ...] = ()
+    """The rank in the whole job of each rank of the communicator; empty if they are the same."""
+    momentum: float = 0.0
+    """The momentum of the vectors that the voters send."""
+
+    def job_rank(self, rank: int) -> int:
+        """Returns the number under which messages show a rank of the communicator."""
+        return self.job_ranks[rank] if self.job_ranks else rank
 
     def speaks(self) -> bool:
         """Returns whether this process is the one that logs for all voters."""
@@ -79,12 +88,15 @@ def ranks(
 
     rank, machines, store = communicator.rank, communicator.machines, communicator.store
     if isinstance(communicator, MeshCommunicator):
-        rows = replicas(communicator, communicator._options.parts, communicator.global_ranks)
-        return rows._replace(may_join=may_join)
+        in_job = jobs.ranks_in_job(communicator.global_ranks)
+        voters = replicas(communicator, communicator._options.parts, in_job)
+    else:
+        in_job = jobs.ranks_in_job(communicator._group_ranks)
+        voters = Voters(rank, True, lambda: communicator.left, machines, store, "rank")
     if communicator.ranks_per_voter > 1:
-        groups = replicas(communicator, communicator.ranks_per_voter)
-        return groups._replace(kind="voter", members=machines, member=rank, may_join=may_join)
-    return Voters(rank, True, lambda: communicator.left, machines, store, "rank", may_join=may_join)
+        groups = replicas(communicator, communicator.ranks_per_voter, in_job)
+        voters = groups._replace(kind="voter", members=machines, member=rank)
+    return voters._replace(may_join=may_join, job_ranks=in_job)
 
 
 def _numbers(ranks: list[int]) -> str:

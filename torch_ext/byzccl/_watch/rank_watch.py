@@ -21,7 +21,9 @@ from byzccl._compiler import outside_compiler
 from byzccl._inputs.user_input import user_path
 from byzccl._training import capture
 from byzccl._training.voters import Voters
+from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
+from byzccl._watch.order_test import OrderTest
 from byzccl._watch.rule_traits import blindness, protects, tolerated
 from byzccl._watch.run_log import RunLog
 from byzccl._watch.self_report import SelfReport, SelfReports
@@ -77,6 +79,8 @@ def reason_for(cause: Cause, record: RankRecord, limits: Limits) -> str:
     if cause == "zeros":
         count = f"{_ordinal(record.zeros)} time in {limits.m} steps"
         return f"sent a gradient that is exactly zero, {count}"
+    if cause == "altered":
+        return f"was flagged by the rule in {limits.lasting} of the last {limits.m} steps"
     if cause == "rare":
         count = f"{_ordinal(record.huge_outliers)} time in {limits.long:,} steps"
         said = f"is {_farther(record.times_farther)}, {count}"
@@ -126,6 +130,22 @@ class Reduction(Protocol):
     def deviating_parameter(self) -> str:
         """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
 
+    @property
+    def bucket_names(self) -> Sequence[str]:
+        """What each bucket of the report holds, if that is known."""
+
+
+def _bucket_names(reductions: Sequence[Reduction], reports: Sequence[Reported]) -> list[str]:
+    """Returns a name for each bucket of a step. A report without buckets counts as one."""
+    names: list[str] = []
+    for reduction, report in zip(reductions, reports, strict=True):
+        known, count = reduction.bucket_names, max(1, len(report.buckets))
+        if len(known) == count:
+            names += (name or "the root module" for name in known)
+        else:
+            names += [f"bucket {len(names) + index}" for index in range(count)]
+    return names
+
 
 class Source(Protocol):
     """Provides the reports of each step, as DDP's hook does."""
@@ -173,6 +193,10 @@ class Watch:
         self.limits = limits
         self._suspicion = self._no_suspicion()
         self._equal_gradients = EqualGradients(limits.k)
+        self._order_test = self._new_order_test()
+        self._alterations = Alterations(len(voters.machines))
+        self._first_step = 0
+        """The job's number of the step that the source numbers 0."""
         witness = voters.own if voters.member is None else voters.member
         self._self_reports = SelfReports(voters.store, witness)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
@@ -249,6 +273,7 @@ class Watch:
             self._take_in(all=self._follows_replays)
             self.source.ignore(sorted(self._ignored - {rank}))
             self._suspicion.forgive(rank)
+            self._order_test.forget(rank)
             self._reported.pop(rank, None)
             self._verdicts.pop(rank, None)
             self._raised.discard(rank)
@@ -263,6 +288,7 @@ class Watch:
         with self._lock:
             self._suspicion = self._no_suspicion()
             self._equal_gradients = EqualGradients(self.limits.k)
+            self._order_test, self._first_step = self._new_order_test(), 0
             self._reported.clear()
             self._warned.clear()
             self._raised.clear()
@@ -332,6 +358,9 @@ class Watch:
     def _no_suspicion(self) -> Suspicion:
         return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)
 
+    def _new_order_test(self) -> OrderTest:
+        return OrderTest(len(self.voters.machines), self.limits.threshold, self.voters.momentum)
+
     def _take_in(self, all: bool = False) -> None:
         with self._lock:
             if not self._closed and not self._is_in_callback:
@@ -352,15 +381,20 @@ class Watch:
 
     def _process_steps(self, all: bool) -> None:
         self._count_lasting()  # a signal handler may have interrupted the last call
-        steps = self.source.steps(self._suspicion.next_step, all)
-        for step, several in groupby(steps, key=lambda reduction: reduction.step):
+        steps = self.source.steps(self._suspicion.next_step - self._first_step, all)
+        for step, several in groupby(steps, lambda reduction: self._first_step + reduction.step):
             if self._closed:  # on_suspect has closed it.
                 return
             reductions = list(several)
             reports = [reduction.report for reduction in reductions]
             if self._spare_log and self.voters.speaks():
                 self._take_over_log(step, reports[0])
-            sights = self._suspicion.observe(step, reports, self._ignored, self.voters.may_join())
+            buckets = _bucket_names(reductions, reports)
+            findings = self._order_test.observe(step, reports, buckets)
+            may_join = self.voters.may_join()
+            sights = self._suspicion.observe(step, reports, self._ignored, may_join, findings)
+            for rank in self._suspicion.firm_suspects():
+                self._order_test.forget(rank)  # Its finding would outlast the fault.
             self._publish_own(step, sights[self.voters.own], reductions)
             if self._log:
                 if not self._rule:
@@ -369,6 +403,9 @@ class Watch:
                 for owner, ranks in (healed for report in reports for healed in report.healed):
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
             self._rule = reports[0].rule
+            suspects = self._suspicion.suspects()
+            if said := self._alterations.observe(sights, reports, buckets, suspects, self._names):
+                self._report_altered(step, said)
             self._tell(step)
             self._count_lasting()
             for ranks in self._equal_gradients.observe(reports):
@@ -405,7 +442,8 @@ class Watch:
             self._self_reports.give(_NOT_FINITE, next((found for found in said if found), None))
         if self._suspicion.since(self.voters.own) == step:
             worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
-            parameter = "" if own.zero else worst.deviating_parameter
+            is_known = not own.zero and self.voters.own in self._suspicion.firm_suspects()
+            parameter = worst.deviating_parameter if is_known else ""
             self._self_reports.give(f"deviation/{step}", SelfReport(parameter))
 
     def _tell(self, step: int) -> None:
@@ -416,12 +454,17 @@ class Watch:
             if self._log:
                 self._log.write("well", step=step, rank=rank)
         for rank in suspects:
-            if rank in self._reported:
+            told = self._reported.get(rank)
+            if told and told.suspect_since == self._suspicion.since(rank):
                 continue
-            record = self._record(rank, _PATIENCE)
-            why = reason_for(self._suspicion.cause(rank), record, self.limits)
+            record, cause = self._record(rank, _PATIENCE), self._suspicion.cause(rank)
+            why = (
+                self._suspicion.finding(rank)
+                if cause == "order"
+                else reason_for(cause, record, self.limits)
+            )
             self._reported[rank] = record = replace(record, reason=why)
-            said = f"{record} {why}{self._consequence(suspects)}"
+            said = f"{record} {why}{self._consequence(record)}"
             if not record.enforced:
                 said += f"; {not_enforced(self._rule, self._suspicion.sight(rank))}"
             if self.voters.speaks():
@@ -430,6 +473,12 @@ class Watch:
                 self._log.write("suspect", step=step, said=said, **asdict(record))
             if self._on_suspect:
                 self._call_back(self._on_suspect, record)
+
+    def _report_altered(self, step: int, said: str) -> None:
+        if self.voters.speaks():
+            _logger.warning("step %d: %s", step, said)
+        if self._log:
+            self._log.write("altered", step=step, said=said)
 
     def _report_equal(self, step: int, ranks: Sequence[int]) -> None:
         """Reports ranks with equal gradients, which usually indicate equal data, not a fault."""
@@ -473,7 +522,7 @@ class Watch:
 
     def _act(self) -> None:
         """Applies the policy. All ranks have seen the same steps, so they act alike."""
-        suspects = set(self._suspicion.suspects())
+        suspects = set(self._suspicion.firm_suspects())
         if not suspects:
             return
         bad = (suspects | self._ignored) & set(self.voters.left())
@@ -493,7 +542,10 @@ class Watch:
             self.source.ignore(sorted(ignored))
             self._ignored = ignored
 
-    def _consequence(self, suspects: Sequence[int]) -> str:
+    def _consequence(self, record: RankRecord) -> str:
+        if record.only_warns:
+            return "; it is faulty, or its data differ"
+        suspects = self._suspicion.firm_suspects()
         if len(suspects) > self._tolerated():
             return f"; {len(suspects)} are suspects now, and {self._rule} tolerates less"
         return "; its gradient is ignored until it is released" if self.policy == "ignore" else ""
@@ -516,6 +568,8 @@ class Watch:
                 return record
             witness = record.member
             record = replace(record, **self.voters.members[witness]._asdict())
+        if self.voters.kind != "replica":
+            record = replace(record, job_rank=self.voters.job_rank(witness))
         if record.suspect_since is not None:
             deviation = self._self_reports.of(f"deviation/{record.suspect_since}", witness, seconds)
             record = replace(record, deviating_parameter=deviation.parameter)

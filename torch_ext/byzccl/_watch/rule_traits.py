@@ -35,6 +35,18 @@ def protects(rule: str, n: int) -> bool:
     return can_ignore(rule) and tolerated(rule, n) > 0
 
 
+@lru_cache(maxsize=64)
+def alters_only_outliers(rule: str) -> bool:
+    """Returns whether the result is the plain mean unless the rule flags a gradient."""
+    return [name for name, _ in _C.Rule(rule).terms] in (["guarded_mean"], ["clipped_mean"])
+
+
+def scales_toward_zero(rule: str) -> bool:
+    """Returns whether the rule is clipped_mean in the form that is not centered."""
+    *_, (name, given) = _C.Rule(rule).terms
+    return name == "clipped_mean" and not given.get("centered")
+
+
 def blindness(rule: str) -> str:
     """The warning for a rule whose measures_ranks() is False."""
     return (

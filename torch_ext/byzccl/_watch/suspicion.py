@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
 from typing import Literal, NamedTuple, Protocol
@@ -12,9 +12,17 @@ from typing import Literal, NamedTuple, Protocol
 import torch
 
 from byzccl.machine import Machine
+from byzccl.options import LEAST_MAJORITY
 
 Floats = Sequence[float] | torch.Tensor
-Cause = Literal["frequent", "rare", "zeros"]
+Cause = Literal["frequent", "rare", "zeros", "altered", "order"]
+
+
+class Decided(Protocol):
+    """A report, or one of its buckets."""
+
+    @property
+    def flagged(self) -> Sequence[int]: ...
 
 
 class Reported(Protocol):
@@ -52,6 +60,12 @@ class Reported(Protocol):
     def ranks_per_voter(self) -> int: ...
     @property
     def enforced(self) -> bool: ...
+    @property
+    def buckets(self) -> Sequence[Decided]: ...
+    @property
+    def step_reach(self) -> Floats: ...
+    @property
+    def typical_step_reach(self) -> float: ...
 
 
 class Limits(NamedTuple):
@@ -127,7 +141,8 @@ class RankRecord:
     kind: str = "rank"
     """It is "replica" under HSDP and "voter" with `ranks_per_voter`; `rank` then numbers those."""
     member: int | None = None
-    """The rank inside a suspect voter whose norm stood out; `host` and `gpu` are then its own."""
+    """The rank inside a suspect voter whose norm explains the voter's deviation, if there is one.
+    `host` and `gpu` are then its own."""
     reason: str = ""
     """Why it became a suspect, as written in the log; empty if it is not a suspect."""
     deviating_parameter: str = ""
@@ -144,12 +159,20 @@ class RankRecord:
     verdict: str = ""
     """The outcome of its last replay that was not "healthy" (byzccl.Replay); empty if there is
     none. "device" stays until the rank is released."""
+    job_rank: int | None = None
+    """The rank in the whole job of this rank or of `member`, as messages show it. Unlike `rank` it
+    stays the same after a rejoin. None for a replica, and for a voter without a `member`."""
+    only_warns: bool = False
+    """Whether it is a suspect on evidence that unusual data gives too, on which no policy acts."""
 
     def __str__(self) -> str:
         machine = Machine(self.host, self.gpu)
         if self.member is not None:
-            return f"rank {self.member} ({machine}) of {self.kind} {self.rank}"
-        return f"{self.kind} {self.rank} ({machine})"
+            return f"rank {self._shown(self.member)} ({machine}) of {self.kind} {self.rank}"
+        return f"{self.kind} {self._shown(self.rank)} ({machine})"
+
+    def _shown(self, rank: int) -> int:
+        return rank if self.job_rank is None else self.job_rank
 
 
 class Sight(NamedTuple):
@@ -158,7 +181,7 @@ class Sight(NamedTuple):
     excluded: bool
     finite: bool
     ratio: float
-    """Its reach as a multiple of M; NaN if nothing was measured."""
+    """Its reach in the whole step as a multiple of the typical one; NaN if nothing was measured."""
     reach: float = math.nan
     score: float = math.nan
     failed: bool = False
@@ -202,6 +225,9 @@ class _Evidence(NamedTuple):
         return _Evidence(history, history != 0 and (self.holds or enough))
 
 
+_NO_EVIDENCE = _Evidence()
+
+
 class _State(NamedTuple):
     """The accumulated state of one rank."""
 
@@ -225,8 +251,17 @@ class _State(NamedTuple):
     """It is a huge outlier in k of `Limits.long` steps."""
     zeros: _Evidence = _Evidence()
     """Its gradient is zero in k of m steps."""
+    altered: _Evidence = _Evidence()
+    """The rule has flagged it in `Limits.lasting` of m steps. This only warns."""
+    finding: str = ""
+    """What the order test says about it. This only warns."""
 
-    def after(self, step: int, sight: Sight, limits: Limits) -> _State:
+    @property
+    def is_firm(self) -> bool:
+        """Whether it is a suspect on evidence on which a policy may act."""
+        return self.frequent.holds or self.rare.holds or self.zeros.holds
+
+    def after(self, step: int, sight: Sight, limits: Limits, finding: str) -> _State:
         # This runs for every rank in every step, so it builds one tuple and avoids _replace().
         bad = sight.is_outlier(limits)
         streak, last, far, lasted = self.streak, self.last, self.far, self.lasted
@@ -251,14 +286,20 @@ class _State(NamedTuple):
                 rare = rare.after(huge, limits.k, limits.long)
         if sight.zero is not None:
             zeros = zeros.after(sight.zero, limits.k, limits.m)
-        since = None
+        since, altered = None, _NO_EVIDENCE
         if frequent.holds or rare.holds or zeros.holds:
-            since = step if self.since is None else self.since
+            # Firm evidence makes it a new suspect, even if weaker evidence has named it before.
+            since, finding = self.since if self.is_firm else step, ""
+        else:
+            altered = self.altered.after(sight.flagged, limits.lasting, limits.m)
+            if altered.holds or finding:
+                since = step if self.since is None or self.is_firm else self.since
         first_bad = step if (bad or sight.zero) and self.first_bad is None else self.first_bad
         return _State(
             self.excluded + sight.excluded, streak, self.not_finite + (not sight.finite), first_bad,
             since, last, far, lasted, self.flagged + sight.flagged,
-            self.member if sight.member is None else sight.member, frequent, rare, zeros,
+            self.member if sight.member is None else sight.member, frequent, rare, zeros, altered,
+            finding,
         )  # fmt: skip
 
 
@@ -293,14 +334,15 @@ class Suspicion:
         reports: Sequence[Reported],
         ignored: Collection[int] = (),
         expects_zeros: bool = False,
+        findings: Mapping[int, str] | None = None,
     ) -> list[Sight]:
         """Processes one step, given a report for each of its reductions.
 
-        If there are several reductions, a rank's worst one counts. The state of `ignored` ranks
-        does not change. With `expects_zeros`, as under Join, a gradient of zeros is not a fault.
+        The state of `ignored` ranks does not change. With `expects_zeros`, as under Join, a
+        gradient of zeros is not a fault. `findings` are those of the order test.
         """
         books = self._books
-        sights = [max(several, key=badness) for several in zip(*map(see, reports), strict=True)]
+        sights, findings = _see_step(reports), findings or {}
         participating = set(reports[0].participating)
         zeros = participating.intersection(*(report.zeros for report in reports))
         for rank in zeros:
@@ -314,13 +356,19 @@ class Suspicion:
                     sights[voter] = sight._replace(member=_member(reports[0], voter, sight))
         for rank in ignored:
             sights[rank] = UNSEEN
-        pairs = zip(books.ranks, sights, strict=True)
-        after = [state.after(step, sight, self.limits) for state, sight in pairs]
+        after = [
+            state.after(step, sight, self.limits, findings.get(rank, ""))
+            for rank, (state, sight) in enumerate(zip(books.ranks, sights, strict=True))
+        ]
         self._books = _Books(step + 1, books.steps + 1, after, sights, reports[0].enforced)
         return sights
 
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
+
+    def firm_suspects(self) -> list[int]:
+        """Returns the suspects on which a policy may act."""
+        return [rank for rank, state in enumerate(self._books.ranks) if state.is_firm]
 
     def lasting(self) -> dict[int, Spell]:
         """Returns the suspects that were outliers for too long to be chance, with their spells.
@@ -348,11 +396,19 @@ class Suspicion:
     def cause(self, rank: int) -> Cause:
         """Returns the criterion that makes the rank a suspect."""
         state = self._books.ranks[rank]
+        if not state.is_firm:
+            return "altered" if state.altered.holds else "order"
         return "zeros" if state.zeros.holds else "frequent" if state.frequent.holds else "rare"
+
+    def finding(self, rank: int) -> str:
+        """Returns what the order test says about the rank, or ""."""
+        return self._books.ranks[rank].finding
 
     def is_blind(self) -> bool:
         """Returns whether steps were observed, but none has measured distances between ranks."""
         books = self._books
+        if len(books.ranks) < LEAST_MAJORITY:  # Distances would not identify anybody either.
+            return False
         return books.steps > 0 and all(math.isnan(state.last.ratio) for state in books.ranks)
 
     def forgive(self, rank: int) -> None:
@@ -383,7 +439,34 @@ class Suspicion:
             huge_outliers=state.rare.history.bit_count(),
             flagged_rate=state.flagged / max(1, books.steps),
             enforced=books.enforced,
+            only_warns=state.since is not None and not state.is_firm,
         )
+
+
+def _see_step(reports: Sequence[Reported]) -> list[Sight]:
+    """Returns the observation of each rank in a whole step.
+
+    A small or rarely used bucket has outliers among healthy ranks too, so the ratio is that of the
+    whole gradient. The rest is from the rank's worst reduction.
+    """
+    last = reports[-1]
+    spent, typical = listed(last.step_reach), last.typical_step_reach
+    if len(reports) == 1 and not spent:
+        return see(last)
+    seen = list(zip(*map(see, reports), strict=True))
+    has_budget = bool(spent)
+    if not has_budget:
+        spent = [sum(s.reach for s in own if not math.isnan(s.reach)) for own in seen]
+        typical = sum(report.typical_reach for report in reports if not report.failed)
+    sights = []
+    for own, reach in zip(seen, spent, strict=True):
+        worst, flagged = max(own, key=badness), any(sight.flagged for sight in own)
+        if worst.finite and not math.isnan(worst.ratio):
+            # A budget without any scale has accepted a gradient that only this rank has data for.
+            is_alone = has_budget and typical == 0 and not flagged
+            worst = worst._replace(ratio=1.0 if is_alone else _ratio(reach, typical))
+        sights.append(worst._replace(flagged=flagged))
+    return sights
 
 
 def see(report: Reported) -> list[Sight]:
@@ -403,7 +486,7 @@ def see(report: Reported) -> list[Sight]:
 
 
 def _member(report: Reported, voter: int, sight: Sight) -> int | None:
-    """Returns the voter's rank whose norm is 0, or is farthest from the other voters' median."""
+    """Returns the voter's rank whose norm is 0, or explains the voter's deviation, or None."""
     size, norms = report.ranks_per_voter, listed(report.norms)
     members = range(voter * size, (voter + 1) * size)
     if sight.zero:
@@ -416,7 +499,14 @@ def _member(report: Reported, voter: int, sight: Sight) -> int | None:
     usual = median_low(others)
     # NaN marks non-participants.
     measured = (rank for rank in members if not math.isnan(norms[rank]))
-    return max(measured, key=lambda rank: abs(norms[rank] - usual), default=None)
+    rank = max(measured, key=lambda rank: abs(norms[rank] - usual), default=None)
+    # A fault that keeps the norm, such as a wrong sign, leaves the farthest norm to chance. A rank
+    # moves its voter's mean by at least the change of its norm, divided by the voter's size.
+    if rank is None or (
+        sight.finite and abs(norms[rank] - usual) / size < math.sqrt(sight.reach) / 3
+    ):
+        return None
+    return rank
 
 
 def _ratio(reach: float, M: float) -> float:

@@ -53,7 +53,9 @@ def watch(
     stays a suspect until it has been healthy for m steps. A weight of 0 does not make a suspect:
     krum leaves out all ranks but one. A rank also becomes a suspect if its gradient is exactly zero
     in `k` of `m` steps while the others' are not, or if its reach exceeds 100 `threshold` M in `k`
-    of 50 `m` steps. Rank 0 logs a warning for each new suspect to the logger "byzccl":
+    of 50 `m` steps. A rank that the rule flags in half of `m` steps, or whose gradient differs in
+    the same way in most steps, is a suspect on which no policy acts. Rank 0 logs a warning for each
+    new suspect to the logger "byzccl":
 
         step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
         steps, and deviates most in blocks.7.mlp.weight
@@ -115,6 +117,7 @@ def watch(
     )  # fmt: skip
     new._ignored |= old._ignored
     new._verdicts |= old._verdicts
+    new._first_step, new._alterations = old._first_step, old._alterations
     finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
     measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
     new.source.measure(every, measuring)

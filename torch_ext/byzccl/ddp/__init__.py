@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-import warnings
+import os
 import weakref
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,7 +18,7 @@ from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas, among_ranks
 from byzccl._inputs import votes
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training import capture, checkpoints, coverage, robust_state, setting
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
@@ -52,7 +52,9 @@ class Robust:
 
     Each bucket is exchanged as soon as DDP hands it over, while the backward pass continues. The
     rule selects when every parameter that DDP manages has been seen; then all buckets become the
-    aggregate. With `mean` a step equals DDP's own up to rounding.
+    aggregate. With `algorithm="sketched"` or `planned`, guarded_mean and clipped_mean decide for
+    each bucket instead, within a budget for the whole step. With `mean` a step equals DDP's own up
+    to rounding.
 
     The hook runs no Python, except an injected `tamper`. So an exception from a signal handler
     (KeyboardInterrupt, a timer, a preemption) is raised when `backward()` is complete, as with
@@ -87,11 +89,13 @@ class Robust:
         weight_cap: float = StepOptions.weight_cap,
         momentum: float = StepOptions.momentum,
         enforce: bool = StepOptions.enforce,
+        against: str | None = StepOptions.against,
     ) -> None:
         step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
         self.communicator = communicator
         self._rule = core_rule(rule)
         self._enforce = step.enforce
+        self._against = step.against
         self._compress = compress
         self._assigned_error: tuple[int, BaseException | None] | None = None
         with _compatibility.injecting(tamper=tamper):
@@ -121,6 +125,7 @@ class Robust:
             momentum=step.momentum,
             enforce=step.enforce,
             keeps_launch_order=on_cuda and order_matters,
+            lowers_f=step._lowers_f,
         )
         if on_cuda:
             checkpoints.guard(model.module, self)
@@ -135,7 +140,7 @@ class Robust:
         self.participating = participating
         if model.logger is not None:  # DDP's constructor makes it
             model.logger._set_comm_hook_name("byzccl")
-        voters = ranks(communicator, self._replicas.model)
+        voters = ranks(communicator, self._replicas.model)._replace(momentum=step.momentum)
         self.watch = Watch(self, self._hook, voters, on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
         connect(model, self._before_forward)
@@ -232,8 +237,26 @@ class Robust:
         The counts stay 0 for coordinate-wise rules. On a CUDA device, reading them waits for all
         steps so far.
         """
-        _, excluded, _ = self._hook.counts()
-        return tuple(excluded)
+        return tuple(self._hook.counts().excluded)
+
+    @property
+    def altered(self) -> tuple[int, ...]:
+        """For each rank or voter, the number of steps in which it was flagged as an outlier.
+
+        guarded_mean has then left it out, and clipped_mean has limited it. While all counts are 0,
+        these rules have given the plain mean. It waits for a CUDA device like `excluded`.
+        """
+        return tuple(self._hook.counts().altered)
+
+    @property
+    def unguarded(self) -> int:
+        """The number of steps in which too few ranks participated to outvote a bad one."""
+        return self._hook.counts().unguarded
+
+    @property
+    def against(self) -> str | None:
+        """The threat that robustify was given, or None."""
+        return self._against
 
     def check_replicas(
         self,
@@ -263,6 +286,10 @@ class Robust:
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the ranks that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
+
+    def _continue_at(self, step: int) -> None:
+        """Gives the first backward pass this number in messages and in the run log."""
+        self.watch._first_step = step - self._hook.counts().passes
 
     def _before_forward(self) -> None:
         model = self._replicas.model()
@@ -304,7 +331,7 @@ class Robust:
         return Copied, ()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the counts, the rule's last output and this rank's momentum, for a checkpoint.
+        """Returns the counts, the rule's state and this rank's momentum, for a checkpoint.
 
         Only the momentum differs between ranks. The keys are complete before the first step, so
         torch.distributed.checkpoint can load into a new job.
@@ -318,7 +345,7 @@ class Robust:
             own = robust_state.owned_by(self._global_rank, momentum)
             if self._hook.begun == 0:
                 momentum = self._or_zeros(momentum)
-        state = robust_state.State(counts, outputs, momentum)
+        state = robust_state.State(counts, outputs, momentum, [self._hook.budget.history()])
         return robust_state.write(self.rule, state) | own
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
@@ -336,7 +363,8 @@ class Robust:
         its momentum from its next gradient. A previous output that the rule does not use may come
         from any model.
         """
-        counts, outputs, shown = robust_state.read(state, self._voters)
+        loaded = robust_state.read(state, self._voters)
+        counts, outputs, shown, _ = loaded
         if error := robust_state.misfit(outputs, self._shapes):
             if self._rule.needs_previous(self._voters):
                 raise error
@@ -347,27 +375,17 @@ class Robust:
                 raise error
             momentum = robust_state.momentum_of(self._global_rank, state)
         self._hook.load(counts, outputs, momentum)
+        robust_state.load_budgets([self._hook.budget], loaded)
         self.watch.begin_anew()
-
-
-def _warn_of_rare_buckets(rule: RuleLike, communicator: Communicator) -> None:
-    voters = _voters_of(communicator)
-    sketched = communicator.algorithm == "sketched"
-    planned = communicator.algorithm == "sharded" and communicator._options.planned
-    if (sketched or planned) and core_rule(rule).is_separable(voters):
-        option = 'algorithm="sketched"' if sketched else "planned=True"
-        warnings.warn(
-            f"with {option}, {core_rule(rule).text} decides for each bucket, so a bucket whose "
-            "parameters only f ranks or fewer have used gets a zero gradient. If the model has "
-            'such buckets, use algorithm="sharded" without planned',
-            stacklevel=3,
-        )
 
 
 def robustify(
     model: DistributedDataParallel | object,
     rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = StepOptions.against,
+    probe_every: int = 0,
+    exclude_file: str | os.PathLike[str] | None = None,
     algorithm: str = CommunicatorOptions.algorithm,
     timeout: Timeout = CommunicatorOptions.timeout,
     integrity: str = CommunicatorOptions.integrity,
@@ -422,10 +440,12 @@ def robustify(
     - the rule is unknown, needs more voters, or cannot run with the algorithm
     - an option cannot apply, such as `mesh`
     """
-    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    arguments = dict(locals())
+    setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, _UNSUPPORTED)
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group
+    rule, options, step = setting.choose(arguments, group.size(), device)
     core_rule(rule).check_ranks(group.size(), options._core())
     split = None
     if step.enforce and _tensor_parallel.meshes_of(ddp):  # A shared vote overwrites gradients.
@@ -445,9 +465,9 @@ def robustify(
             options = replace(options._for_group(group), parts=split.ranks.size(1))
             communicator = MeshCommunicator(split.ranks, device, options)
     # The size of a node is known only now.
+    arguments["ranks_per_voter"] = communicator.ranks_per_voter
+    rule = (chosen := setting.choose(arguments, group.size(), device)).rule
     core_rule(rule).check_ranks(communicator.size, communicator._options._core())
-    if step.enforce and ddp.find_unused_parameters:
-        _warn_of_rare_buckets(rule, communicator)
     if step.survive:
         jobs.survive(communicator, group)
     of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
@@ -464,7 +484,9 @@ def robustify(
             weight_cap=step.weight_cap,
             momentum=step.momentum,
             enforce=step.enforce,
+            against=step.against,
         )
+    setting.announce(chosen, robust.watch.voters)
     if split is not None:
         robust._split = split
         split.attach(ddp)

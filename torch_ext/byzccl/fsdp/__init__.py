@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,10 +16,11 @@ from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
+from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training import capture, checkpoints, coverage, robust_state, setting
 from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
 from byzccl._watch.rank_watch import Watch
@@ -29,7 +31,7 @@ from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
 from byzccl.pending import Pending
 from byzccl.report import Report, read
 from byzccl.rule import RuleLike
@@ -60,7 +62,11 @@ def _factor(op: _ReduceOp, n: int) -> float:
 class RobustReduceScatter(ReduceScatter):
     """FSDP calls this for one parameter group. The gradient of each rank is one vote."""
 
-    def __init__(self, name: str, communicator: Communicator, selections: Selections) -> None:
+    def __init__(
+        self, name: str, communicator: Communicator, selections: Selections, index: int = 0
+    ) -> None:
+        """`index` is that of the communicator among the model's."""
+        self._index = index
         self._name = name
         self._communicator = communicator
         self._selections = selections
@@ -83,7 +89,7 @@ class RobustReduceScatter(ReduceScatter):
         selections.begin(input_tensor)
 
         def start(rule: str) -> Pending:
-            ballot = selections.ballot()
+            ballot = selections.ballot(self._index)
             return self._communicator._reduce_scatter(output_tensor, input_tensor, rule, ballot)
 
         def measure(rule: str) -> Pending:
@@ -232,8 +238,26 @@ class Robust:
         The counts stay 0 for coordinate-wise rules. On a CUDA device, reading them waits for all
         selections so far.
         """
-        _, excluded, _ = self._selections.tally.counts()
-        return tuple(excluded)
+        return tuple(self._selections.tally.counts().excluded)
+
+    @property
+    def altered(self) -> tuple[int, ...]:
+        """For each rank or replica, the selections in which it was flagged as an outlier.
+
+        guarded_mean has then left it out, and clipped_mean has limited it. While all counts are 0,
+        these rules have given the plain mean. It waits for a CUDA device like `excluded`.
+        """
+        return tuple(self._selections.tally.counts().altered)
+
+    @property
+    def unguarded(self) -> int:
+        """The number of selections in which too few ranks participated to outvote a bad one."""
+        return self._selections.tally.counts().unguarded
+
+    @property
+    def against(self) -> str | None:
+        """The threat that robustify was given, or None."""
+        return self._selections.step.against
 
     @property
     def watch(self) -> Watch:
@@ -256,21 +280,24 @@ class Robust:
         return self.watch.suspects()
 
     def _look(self) -> None:
-        self._selections.begins_step = True
+        self._selections.begin_step()
         if self._watch is not None:
             self._watch.look()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the counts, for a checkpoint. They are the same on every rank."""
-        counts = self._selections.tally.counts()
-        return robust_state.write(self.rule, robust_state.State(counts, [], []))
+        """Returns the counts and the budget, for a checkpoint. They are the same on every rank."""
+        counts = self._selections.tally.counts()  # It waits for the selections.
+        budgets = [budget.history() for budget in self._selections.budgets]
+        return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a state_dict(). Raises InvalidArgument if its version or size differs."""
-        self._selections.tally.load(robust_state.read(state, self._selections.n).counts)
+        loaded = robust_state.read(state, self._selections.n)
+        self._selections.tally.load(loaded.counts)
+        robust_state.load_budgets(self._selections.budgets, loaded)
+        self._selections.begin_step()
         if self._watch is not None:
             self._watch.begin_anew()
-        self._selections.watched.taken = 0
 
 
 class _Steps:
@@ -347,9 +374,7 @@ class _Steps:
         self._robust._look()
 
 
-def _over_shards(
-    groups: list[ParameterGroup], rule: RuleLike, options: CommunicatorOptions, step: StepOptions
-) -> Robust:
+def _over_shards(groups: list[ParameterGroup], arguments: Mapping[str, Any]) -> Robust:
     """Sets up FSDP: each rank's gradient is a vote, and each rank gets its shard of the result."""
     sizes = {g.shard_group.size() for g in groups if g.shard_group is not None}
     if len(sizes) != 1:
@@ -357,6 +382,7 @@ def _over_shards(
             f"every parameter must be sharded over as many ranks, got {sorted(sizes)}"
         )
     (n,) = sizes
+    rule, options, step = chosen = setting.choose(arguments, n, groups[0].device)
     selections = Selections(rule, n, dist.get_rank(groups[0].shard_group), options, step)
     communicators: dict[tuple[dist.ProcessGroup, torch.device], Communicator] = {}
     for group in groups:
@@ -366,40 +392,37 @@ def _over_shards(
             communicators[key] = Communicator(
                 group.shard_group, device=group.device, **vars(options)
             )
-        reduction = RobustReduceScatter(group.name, communicators[key], selections)
+        index = list(communicators).index(key)
+        reduction = RobustReduceScatter(group.name, communicators[key], selections, index)
         group.module.set_custom_reduce_scatter(reduction)
     several = {tuple(dist.get_process_group_ranks(group)) for group, _ in communicators}
     found = list(communicators.values())
-    return Robust(selections, found, ranks(found[0]) if len(several) == 1 else None)
+    selections.budgets = [_C.StepBudget() for _ in found]
+    voters = ranks(found[0])
+    setting.announce(chosen, voters)
+    return Robust(selections, found, voters if len(several) == 1 else None)
 
 
-def _connect(
-    rows: torch.Tensor,
-    like: ParameterGroup,
-    rule: RuleLike,
-    options: CommunicatorOptions,
-    step: StepOptions,
-) -> Robust:
+def _connect(rows: torch.Tensor, like: ParameterGroup, arguments: Mapping[str, Any]) -> Robust:
     """Makes each of the `rows` [voters, parts] of global ranks one voter."""
     n, parts = rows.shape
+    rule, options, step = chosen = setting.choose(arguments, n, like.device)
     own = (rows == dist.get_rank()).any(dim=1).nonzero().item()
     options = replace(options, parts=parts)
     selections = Selections(rule, n, int(own), options, step)
     group = like.replicate_group if like.shard_group is None else like.shard_group
     assert group is not None
     communicator = MeshCommunicator(rows, like.device, options._for_group(group))
-    return Robust(selections, [communicator], ranks(communicator))
+    voters = ranks(communicator)
+    setting.announce(chosen, voters)
+    return Robust(selections, [communicator], voters)
 
 
 def _over_split_shards(
-    groups: list[ParameterGroup],
-    rule: RuleLike,
-    options: CommunicatorOptions,
-    step: StepOptions,
-    split: TensorParallel,
+    groups: list[ParameterGroup], arguments: Mapping[str, Any], split: TensorParallel
 ) -> Robust:
     """Sets up FSDP with tensor parallelism: each tensor-parallel group's gradient is a vote."""
-    robust = _connect(split.ranks, groups[0], rule, options, step)
+    robust = _connect(split.ranks, groups[0], arguments)
     for group in groups:
         reduction = _SplitReduceScatter(group, robust.communicators[0], robust._selections, split)
         group.module.set_custom_reduce_scatter(reduction)
@@ -408,9 +431,7 @@ def _over_split_shards(
 
 def _over_replicas(
     groups: list[ParameterGroup],
-    rule: RuleLike,
-    options: CommunicatorOptions,
-    step: StepOptions,
+    arguments: Mapping[str, Any],
     mesh: DeviceMesh | None,
     split: TensorParallel | None,
 ) -> tuple[Robust, Replicas]:
@@ -419,7 +440,7 @@ def _over_replicas(
     if not all(torch.equal(each, meshes[0]) for each in meshes):
         raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
     rows = in_shard_order(meshes[0], groups[0]) if split is None else split.ranks
-    robust = _connect(rows, groups[0], rule, options, step)
+    robust = _connect(rows, groups[0], arguments)
     reduction = Replicas(robust.communicators[0], robust._selections, split)
     for group in groups:
         if group.replicate_group is not None:
@@ -432,6 +453,9 @@ def robustify(
     model: torch.nn.Module,
     rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = StepOptions.against,
+    probe_every: int = 0,
+    exclude_file: str | os.PathLike[str] | None = None,
     algorithm: str = CommunicatorOptions.algorithm,
     timeout: Timeout = CommunicatorOptions.timeout,
     integrity: str = CommunicatorOptions.integrity,
@@ -475,7 +499,8 @@ def robustify(
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
             only the shard dimension.
     """
-    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    arguments = dict(locals())
+    setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, _UNSUPPORTED)
     if mesh is not None and not isinstance(mesh, DeviceMesh):
         raise WrongType(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
@@ -501,10 +526,10 @@ def robustify(
         split = TensorParallel(groups)
     reduction = None
     if mesh is not None or replicated == {True}:
-        robust, reduction = _over_replicas(groups, rule, options, step, mesh, split)
+        robust, reduction = _over_replicas(groups, arguments, mesh, split)
     elif split is not None:
-        robust = _over_split_shards(groups, rule, options, step, split)
+        robust = _over_split_shards(groups, arguments, split)
     else:
-        robust = _over_shards(groups, rule, options, step)
+        robust = _over_shards(groups, arguments)
     _Steps(model, groups, robust, reduction, split)
     return robust

@@ -44,7 +44,10 @@ class Selections:
         """The rule's canonical text."""
         self.use(rule)
         self.tally = _C.StepStatistics(n)
-        self.watched = WatchedSelections(voter)
+        self.watched = WatchedSelections(self.tally)
+        self.budgets = [_C.StepBudget()]
+        """The step's budget for each communicator."""
+        self._voter = voter
         self.error: Exception | None = None
         self._tamper = injection.current().tamper
         self._pending: dict[str, _C.Pending] = {}
@@ -54,8 +57,6 @@ class Selections:
         """Called before each reduction that a CUDA graph captures."""
         self._captured: list[tuple[str, _C.Pending]] = []
         self._device = torch.device("cpu")
-        self.begins_step = True
-        """Whether the next selection is the first of its step."""
         self._task = -1
         """The autograd graph task that was seen last."""
         self._in_step = False
@@ -96,13 +97,19 @@ class Selections:
         if len(communicators) > 1 or watch is None:
             raise capture.refusal("of parameters that are sharded over several process groups")
         watch._follow_replays()
-        self.watched.follow(self.tally)
+        self.watched.is_captured = True
         self.tally.follow_replays(communicators[0]._open())
         self._is_captured = True
 
-    def ballot(self) -> _C.Ballot:
-        """Returns this rank's ballot for the next selection."""
-        return self.step._ballot(finds_zeros=True, ignored=self.watched.ignored)
+    def ballot(self, communicator: int = 0) -> _C.Ballot:
+        """Returns this rank's ballot for the next selection on the communicator of that index."""
+        return self.step._ballot(True, self.watched.ignored, self.budgets[communicator])
+
+    def begin_step(self) -> None:
+        """Makes the next selection the first of its step. A step that never ends has no limit."""
+        self.watched.end_step()
+        for budget in self.budgets:
+            budget.begin_step()
 
     def enter(self) -> None:
         """Called before FSDP reduces a parameter group. Begins a step in a new backward pass."""
@@ -135,7 +142,6 @@ class Selections:
                 self._tamper(gradient)
             except Exception as error:  # the other ranks still wait for this gradient
                 self.fail_later(error)
-        self.watched.reads_late = gradient.is_cuda
         self._device = gradient.device
 
     def select(
@@ -143,8 +149,8 @@ class Selections:
     ) -> bool:
         """Runs the reduction `start(rule)`, waits for it, and returns whether it succeeded.
 
-        The report is read lazily. If the watch needs distances in this step, `measure(rule)` runs a
-        second reduction on copies of the same gradients.
+        If the watch needs distances in this step, `measure(rule)` runs a second reduction on
+        copies of the same gradients.
         """
         measured = None
         try:
@@ -156,19 +162,24 @@ class Selections:
             if (rule := self.watched.measuring()) is not None:
                 measured = measure(rule)
                 measured.wait()
-            self.tally.add(pending._core, name, self.begins_step)  # It reads earlier reports.
+            self.tally.add(  # It may read earlier reports, and raise their errors.
+                pending._core,
+                None if measured is None else measured._core,
+                name,
+                self._voter,
+                begins_step=self.watched.count_selection(),
+                is_late=self._device.type != "cpu",
+            )
         except TransportError as error:
             self.error = error
             raise  # at once: FSDP's next all-gather might wait for a lost rank
         except Error as error:
             self.fail_later(error)
             return False
-        self.begins_step = False
         if captures:
             self._captured.append((name, pending._core))
         else:
             self._pending[name] = pending._core
-        self.watched.add(name, pending._core, None if measured is None else measured._core)
         return True
 
     def reports(self) -> dict[str, report.Report]:

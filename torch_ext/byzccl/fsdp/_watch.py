@@ -3,9 +3,8 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 
 from byzccl import _C
 from byzccl._training import capture
@@ -24,6 +23,7 @@ class Selected:
         self.step = step
         self.deviating_parameter = module
         """The watch reads it from the selection in which this rank was the largest outlier."""
+        self.bucket_names = [module]
         self._module = module
         self._voter = voter
         self._read = read
@@ -44,79 +44,44 @@ class Selected:
 
 
 class WatchedSelections:
-    """Collects the selections of each step for a watch.
+    """Gives a watch the steps of a tally. It implements byzccl._watch.rank_watch.Source."""
 
-    A step ends when the watch next calls steps(), which is at the next backward pass at the latest.
-    After follow(), it ends when the first report of the next step arrives.
-    """
-
-    def __init__(self, voter: int) -> None:
-        self._voter = voter
-        self._step = 0
-        self._kept: deque[Selected] | None = None
-        self.reads_late = False
-        """Whether the gradients are on a GPU."""
+    def __init__(self, tally: _C.StepStatistics) -> None:
+        self._tally = tally
+        self._is_on = False
+        self._steps = 0
+        self._is_in_step = False
         self._schedule = _C.WatchSchedule()
         self._measuring = ""
         self.ignored: Sequence[int] = ()
         """The voters that all ranks leave out."""
-        self._tally: _C.StepStatistics | None = None
-        self.taken = 0
-        """The tally's number of the first selection that steps() has not returned."""
+        self.is_captured = False
 
-    def follow(self, tally: _C.StepStatistics) -> None:
-        """Takes all later selections from `tally`, which also has those of a graph's replays."""
-        tally.counts()  # It reads the earlier selections, which must not count twice.
-        tally.watch(self._kept is not None)
-        self._tally = tally
+    def end_step(self) -> None:
+        self._steps += self._is_in_step
+        self._is_in_step = False
 
-    def _steps_of(self, tally: _C.StepStatistics, all: bool) -> list[Selected]:
-        records = tally.steps(self.taken, all)
-        if not all:
-            del records[max((i for i, r in enumerate(records) if r.begins_step), default=0) :]
-        found = []
-        for i, record in enumerate(records):
-            self._step += i == 0 or record.begins_step
-            self.taken = record.step + 1
-            read = partial(getattr, record, "report")
-            found.append(Selected(self._step - 1, record.deviating_parameter, self._voter, read))
-        return found
+    def count_selection(self) -> bool:
+        """Returns whether the selection is the first of its step."""
+        is_first, self._is_in_step = not self._is_in_step, True
+        return is_first
 
     def measuring(self) -> str | None:
         """Returns the extra rule that measures distances in this step, or None."""
-        watched = self._kept is not None  # otherwise no steps are counted
-        return self._measuring if watched and self._schedule.measures(self._step) else None
-
-    def add(self, module: str, chosen: _C.Pending, measured: _C.Pending | None) -> None:
-        if self._kept is not None and self._tally is None:
-            read = partial(report_of, chosen, measured)
-            self._kept.append(Selected(self._step, module, self._voter, read))
-
-    # The remaining methods implement byzccl._watch.rank_watch.Source.
+        return self._measuring if self._is_on and self._schedule.measures(self._steps) else None
 
     def watch(self, on: bool) -> None:
-        self._kept = deque() if on else None
-        if self._tally is not None:
-            self._tally.watch(on)
+        self._is_on = on
+        self._tally.watch(on)
 
-    def steps(self, first: int, all: bool = False) -> Sequence[Selected]:
-        if self._tally is not None:
-            return self._steps_of(self._tally, all)
-        kept = self._kept
-        if not kept:
-            return ()
-        if kept[-1].step == self._step:
-            self._step += 1
-        end = self._step - (_C.unread_steps if self.reads_late and not all else 0)
-        found = [selected for selected in kept if first <= selected.step < end]
-        while kept and kept[0].step < end:
-            kept.popleft()
-        return found
+    def steps(self, first: int, all: bool = False) -> Sequence[_C.StepReport]:
+        return self._tally.steps(first, all)
 
     def measure(self, every: int, rule: _C.Rule) -> None:
-        self._schedule, self._measuring = _C.WatchSchedule(every, self._step), rule.text
+        self._schedule = _C.WatchSchedule(every, self._steps + self._is_in_step)
+        self._measuring = rule.text
 
     def ignore(self, ranks: Sequence[int]) -> None:
-        if self._tally is not None and tuple(ranks) != self.ignored:
+        if self.is_captured and tuple(ranks) != self.ignored:
             raise capture.unchangeable("the ignored ranks")
         self.ignored = tuple(ranks)

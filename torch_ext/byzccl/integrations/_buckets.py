@@ -22,7 +22,10 @@ from byzccl.rule import RuleLike
 def unsupported_options(framework: str) -> dict[str, str]:
     """Returns the options of DDP and HSDP, each with the reason why `framework` rejects it."""
     names = ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh")
-    return dict.fromkeys(names, f"does not apply to {framework}")
+    probes = f"does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass"
+    return dict.fromkeys(names, f"does not apply to {framework}") | dict.fromkeys(
+        ("probe_every", "exclude_file"), probes
+    )
 
 
 class BucketReducer:

@@ -1,0 +1,93 @@
+# SPDX-License-Identifier: MIT
+"""`against=`: fills the keywords that a call has not given from the core's setting for a threat."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from byzccl import _C
+from byzccl._inputs.arguments import text_of
+from byzccl._training.voters import Voters
+from byzccl.options import (
+    LEAST_MAJORITY,
+    CommunicatorOptions,
+    StepOptions,
+    collect,
+    core_ranks_per_voter,
+    is_default,
+)
+from byzccl.rule import RuleLike, core_rule
+
+_logger = logging.getLogger("byzccl")
+
+
+class Setting(NamedTuple):
+    rule: RuleLike
+    options: CommunicatorOptions
+    step: StepOptions
+
+
+def choose(
+    arguments: Mapping[str, Any], ranks: int | None = None, device: torch.device | None = None
+) -> Setting:
+    """Returns the setting for a function's `arguments`, which are its locals() at entry.
+
+    A function without the keyword `momentum` or `ranks_per_voter` gets a setting without it.
+    Without `ranks` the result serves only to check the arguments. Raises InvalidArgument.
+    """
+    if arguments.get("against") is not None:
+        arguments = {**arguments, **_chosen(arguments, ranks, device)}
+    options, step = collect(CommunicatorOptions, arguments), collect(StepOptions, arguments)
+    return Setting(arguments["rule"], options, step)
+
+
+def _chosen(
+    arguments: Mapping[str, Any], ranks: int | None, device: torch.device | None
+) -> dict[str, Any]:
+    given = {name: value for name, value in arguments.items() if not is_default(value)}
+    ranks_per_voter = 0 if "ranks_per_voter" in arguments else 1  # With 0 the core chooses.
+    if ranks is not None and "ranks_per_voter" in given:
+        # The size of a node is known only after the rendezvous, when the caller chooses again.
+        ranks_per_voter = max(0, core_ranks_per_voter(given["ranks_per_voter"]))
+    per_node = os.environ.get("LOCAL_WORLD_SIZE", "")
+    chosen = _C.setting_against(
+        text_of(arguments["against"], "against"),
+        LEAST_MAJORITY if ranks is None else ranks,
+        has_gpus=device is not None and device.type == "cuda",
+        ranks_per_node=int(per_node[:9]) if per_node.isdecimal() else 1,
+        ranks_per_voter=ranks_per_voter,
+    )
+    if "momentum" not in arguments:
+        del chosen["momentum"]
+    if given.get("survive") or given.get("integrity", "none") != "none":
+        del chosen["planned"]  # Plans only save time, and work with neither of these.
+    return {name: value for name, value in chosen.items() if name not in given}
+
+
+def announce(setting: Setting, voters: Voters) -> None:
+    """Logs, on one rank, what `against` has led to."""
+    rule, options, step = core_rule(setting.rule).text, setting.options, setting.step
+    if step.against is None or not voters.speaks():
+        return
+    n = len(voters.machines)
+    said = f'against="{step.against}" with {n} {voters.kind}{"s" * (n > 1)}'
+    if n < LEAST_MAJORITY and rule == "mean":
+        _logger.warning(
+            "%s uses the plain mean and guards nothing: it takes %d to outvote a bad one",
+            said,
+            LEAST_MAJORITY,
+        )
+        return
+    values = vars(options) | vars(step)
+    defaults = vars(CommunicatorOptions("sharded")) | vars(StepOptions())
+    shown = ("integrity", "planned", "ranks_per_voter", "momentum", "enforce")
+    more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
+    more = more.replace("'", '"')
+    if step.momentum:
+        more += "; the optimizer needs no momentum of its own"
+    _logger.info('%s uses %s, algorithm="%s"%s', said, rule, options.algorithm, more)

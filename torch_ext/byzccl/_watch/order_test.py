@@ -1,0 +1,47 @@
+# SPDX-License-Identifier: MIT
+"""Puts the findings of the core's order test (csrc/watch/order_test.hpp) into words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from byzccl import _C
+from byzccl._watch.suspicion import Reported
+
+_FINDINGS = (  # in the order of OrderTest::Statistic
+    "keeps sending a larger gradient than the others",
+    "keeps sending a smaller gradient than the others",
+    "keeps sending a gradient that points away from the others'",
+    "keeps sending a gradient that is farther out than the others'",
+    "keeps sending a larger gradient than the others in {}",
+    "keeps sending a smaller gradient than the others in {}",
+    "keeps being an outlier in {}",
+)
+
+
+class OrderTest:
+    """Finds ranks whose gradients differ by little, but in the same way in most steps."""
+
+    def __init__(self, n: int, threshold: float, momentum: float) -> None:
+        self._core = _C.OrderTest(n, threshold)
+        # The test needs independent steps, and momentum carries a batch into the following ones.
+        self._stride = round(2 / (1 - momentum)) if momentum else 1
+        self._next_step = 0
+
+    def observe(
+        self, step: int, reports: Sequence[Reported], buckets: Sequence[str]
+    ) -> dict[int, str]:
+        """Takes one step. Returns the rest of a sentence about each rank that stands out by now.
+
+        `buckets` names the buckets of all `reports`.
+        """
+        if step >= self._next_step:
+            self._next_step = step + self._stride
+            self._core.observe([report for report in reports if isinstance(report, _C.Report)])
+        return {
+            rank: _FINDINGS[kind].format(buckets[at] if 0 <= at < len(buckets) else "one bucket")
+            for rank, kind, at in self._core.findings()
+        }
+
+    def forget(self, rank: int) -> None:
+        self._core.forget(rank)
