@@ -74,9 +74,11 @@ nav:
       - guide/fsdp.md
       - guide/backend.md
       - guide/frameworks.md
+      - guide/flower.md
       - guide/cuda.md
       - guide/clusters.md
       - guide/sketched.md
+      - guide/healthy.md
       - guide/suspects.md
       - guide/recovering.md
       - guide/integrity.md

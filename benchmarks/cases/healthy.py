@@ -69,7 +69,7 @@ class Model(nn.Module):
         first = self.parts[0]
         match self.trait:
             case "experts":  # By byte value: punctuation, capitals, "_" and the other letters.
-                routes = torch.bucketize(tokens, torch.tensor([64, 90, 96]))
+                routes = torch.bucketize(tokens.contiguous(), torch.tensor([64, 90, 96]))
                 return sum(
                     (expert(x) * (routes == i)[:, None] for i, expert in enumerate(self.parts)),
                     start=torch.zeros_like(x),
@@ -121,7 +121,7 @@ def healthy(steps: int, wrapper: str, traits: tuple[str, ...]) -> Iterator[Row]:
     """Yields, for each trait, how many backward passes were altered and who was named."""
     logging.getLogger("byzccl").setLevel(logging.ERROR)
     rows, _ = read_text(None)
-    for trait in traits:
+    for trait in TRAITS if traits == ("all",) else traits:
         model = wrap(Model(trait), wrapper)
         optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
         robust = byzccl.robustify(model, against="faults")

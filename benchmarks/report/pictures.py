@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import statistics
 from pathlib import Path
 
 from matplotlib.axes import Axes
@@ -73,30 +72,47 @@ def draw_trace(rows: list[Row], path: Path) -> None:
 
 
 def draw_faults(rows: list[Row], path: Path) -> None:
-    """Draws the loss of each run of the case gpt_faults."""
-    faults = descriptions(rows)
-    figure = Figure(figsize=(8.5, 4.8), layout="constrained")
-    axes = figure.subplots()
+    """Draws each fault of the case gpt_faults: the loss, and the step at which it was named."""
+    faults, steps = descriptions(rows), rows[0]["steps"]
+    figure = Figure(figsize=(10, 5), layout="constrained")
+    losses, names = figure.subplots(1, 2, sharey=True, width_ratios=(1, 1))
+    runs = {
+        rule: [where(rows, variant=fault, rule=rule)[0] for fault in faults]
+        for rule in (PLAIN, ROBUST)
+    }
     for rule, label, color, marker, offset in (
-        (PLAIN, "plain DDP with clipping", "#d55e00", "X", -0.16),
-        (ROBUST, "the same with clipped_mean, sketched", "#0072b2", "o", 0.16),
+        (PLAIN, "plain DDP with clipping", "#d55e00", "X", -0.14),
+        (ROBUST, "the same with byzccl", "#0072b2", "o", 0.14),
     ):
-        points = [
-            (run["loss"], line + offset)
-            for line, fault in enumerate(faults)
-            for run in where(rows, variant=fault, rule=rule)
-        ]
-        losses, lines = zip(*points, strict=True)
-        axes.scatter(losses, lines, color=color, marker=marker, alpha=0.8, lw=0, label=label)
-    for line in range(0, len(faults), 2):
-        axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)
-    clean = statistics.mean(run["loss"] for run in where(rows, variant="none", rule=PLAIN))
-    axes.axvline(clean, color="#777777", lw=0.8, ls="--", label="plain DDP without a fault")
-    axes.set_yticks(range(len(faults)), list(faults.values()))
-    axes.set_ylim(len(faults) - 0.5, -0.5)
-    axes.set_xlabel("validation loss in nats per byte (lower is better; one mark for each seed)")
-    axes.set_title("A small GPT with a fault on one of four ranks", loc="left")
-    axes.spines[["top", "right", "left"]].set_visible(False)
-    axes.tick_params(left=False)
-    axes.legend(loc="lower right")
-    figure.savefig(path, dpi=110)
+        lines = [line + offset for line in range(len(faults))]
+        losses.scatter(
+            [run["loss"] for run in runs[rule]],
+            lines,
+            color=color,
+            marker=marker,
+            lw=0,
+            label=label,
+        )
+    losses.axvline(runs[PLAIN][0]["loss"], color="#777777", lw=0.8, ls="--")
+    losses.set_yticks(range(len(faults)), list(faults.values()))
+    losses.set_ylim(len(faults) - 0.5, -0.5)
+    losses.set_xlabel("validation loss in nats per byte (lower is better)")
+    losses.legend(loc="lower right")
+    for line, run in enumerate(runs[ROBUST]):
+        step = run.get("named_at", steps // 2)
+        text = "step {named_at}, {named_by}".format(**run) if "named_at" in run else "not named"
+        if "named_at" in run:
+            names.plot([steps // 2, step], [line, line], color="#0072b2", marker="o", markevery=[1])
+        color = "black" if "named_at" in run else "#777777"
+        names.annotate(
+            text, (step, line), (8, 0), textcoords="offset points", va="center", color=color
+        )
+    names.set_xlim(steps // 2 - 5, steps)
+    names.set_xlabel("the step at which byzccl named the rank")
+    for axes in (losses, names):
+        for line in range(0, len(faults), 2):
+            axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)
+        axes.spines[["top", "right", "left"]].set_visible(False)
+        axes.tick_params(left=False)
+    figure.suptitle(f"A small GPT in which one of four ranks is faulty from step {steps // 2} on")
+    figure.savefig(path, dpi=100)

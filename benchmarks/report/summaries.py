@@ -4,13 +4,12 @@
 from __future__ import annotations
 
 import re
-import statistics
 from collections.abc import Sequence
 
 from benchmarks.harness.results import Row, where
 from benchmarks.harness.tables import number, pivot, table
 
-PLAIN, ROBUST = "none", "clipped_mean(f=1)"
+PLAIN, ROBUST = "none", "default"
 """The rules of the case gpt_faults."""
 _BASELINES = ("plain DDP", "Gloo")
 
@@ -114,25 +113,23 @@ def descriptions(rows: list[Row]) -> dict[str, str]:
     return {row["variant"]: row["label"] for row in rows}
 
 
-def _loss(runs: list[Row]) -> str:
-    losses = [run["loss"] for run in runs]
-    spread = f" ± {statistics.stdev(losses):.2f}" if len(losses) > 1 else ""
-    return f"{statistics.mean(losses):.2f}{spread}"
-
-
-def _naming(runs: list[Row]) -> str:
-    after = [run["named_after"] for run in runs if "named_after" in run]
-    if not after:
-        return "not named"
-    steps = f"{_span(after)} step{'s' * (max(after) > 1)}"
-    return steps if len(after) == len(runs) else f"{steps}, in {len(after)} of {len(runs)} runs"
-
-
 def gpt_faults(rows: list[Row]) -> str:
-    """Tabulates the validation loss (mean, standard deviation) and the steps until detection."""
+    """Tabulates the validation loss, and when and on what evidence the faulty rank was named."""
     lines = []
     for fault, description in descriptions(rows).items():
-        plain, robust = (where(rows, variant=fault, rule=rule) for rule in (PLAIN, ROBUST))
-        lines.append([f"`{fault}`", description, _loss(plain), _loss(robust), _naming(robust)])
-    head = ["`--fault`", "on one of four ranks", "plain DDP", "`clipped_mean`", "rank named after"]
-    return table(head, lines, left=(0, 1, 4))
+        plain, robust = (where(rows, variant=fault, rule=rule)[0] for rule in (PLAIN, ROBUST))
+        named = "step {named_at}, {named_by}".format(**robust) if "named_at" in robust else "never"
+        losses = (f"{run['loss']:.2f}" for run in (plain, robust))
+        lines.append([f"`{fault}`", description, *losses, named, robust["verdict"]])
+    head = ["`--fault`", "on one of four ranks", "plain DDP", "byzccl", "named", "verdict"]
+    return table(head, lines, left=(0, 1, 4, 5))
+
+
+def healthy(rows: list[Row]) -> str:
+    """Tabulates the altered steps, and the ranks that were named if there are any."""
+
+    def cell(found: list[Row]) -> str:
+        altered, named = found[0]["altered"], found[0]["named"]
+        return f"{altered} ({named} named)" if named else str(altered)
+
+    return pivot(rows, "{label}", "{ranks} ranks, {wrapper}", cell)

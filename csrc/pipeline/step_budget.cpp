@@ -43,6 +43,7 @@ StepBudget::History StepBudget::history() const {
     rules::end_step(rules::Solo{}, state_->vectors, copy);
   }
   History history;
+  history.squared_norm = copy.history.squared_norm;
   history.typical_reach.assign(copy.history.recent, copy.history.recent + copy.history.steps);
   for (int i = 0; i < kMaxVectors; ++i) {
     if (copy.history.exceeded[i] != 0) history.exceeded.push_back(i);
@@ -63,6 +64,9 @@ void StepBudget::load(const History& history) {
     BYZCCL_CHECK(rank >= 0 && rank < kMaxVectors, "a budget has no rank ", rank);
     loaded.exceeded[rank] = 1;
   }
+  BYZCCL_CHECK(std::isfinite(history.squared_norm) && history.squared_norm >= 0,
+               "a squared norm must be finite and not negative, got ", history.squared_norm);
+  loaded.squared_norm = history.squared_norm;
   const std::lock_guard lock(state_->mutex);
   state_->loaded = loaded;
 }

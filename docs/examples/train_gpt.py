@@ -3,12 +3,14 @@
 
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault device
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
 The script trains on GPUs if the host has one for each of its ranks, and otherwise on the CPU.
 """
 
 import argparse
+import logging
 import math
 import os
 import sys
@@ -36,10 +38,12 @@ FAULTS = {
     "bit-26": "bit 26 of one element is flipped",
     "layer-1000": "one matrix is 1,000 times too large",
     "layer-100": "one matrix is 100 times too large",
+    "scale": "the gradient is 1.5 times too large",
     "garbage": "the tokens are random bytes",
     "sign-flip": "the gradient has the wrong sign",
     "zeros": "the gradient is zero",
     "stale": "the gradient is one step old",
+    "device": "one activation's gradient is 0.01 % too large",
 }
 FAULTY_MATRIX = "blocks.1.mlp.1.weight"
 
@@ -85,6 +89,12 @@ class Fault:
         self.previous: dict[str, Tensor] = {}
         for name, parameter in model.named_parameters():
             parameter.register_hook(lambda gradient, name=name: self.corrupt(name, gradient))
+        if kind == "device":
+            model.blocks[1].mlp[1].register_forward_hook(self.corrupt_activation)
+
+    def corrupt_activation(self, module: nn.Module, inputs: object, output: Tensor) -> None:
+        if self.active and output.requires_grad:
+            output.register_hook(lambda gradient: gradient * 1.0001)
 
     def corrupt(self, name: str, gradient: Tensor) -> Tensor:
         if not self.active:
@@ -98,6 +108,8 @@ class Fault:
                 bits[torch.randint(gradient.numel(), ())] ^= 1 << int(bit)
             case ["layer", factor] if name == FAULTY_MATRIX:
                 gradient *= int(factor)
+            case ["scale"]:
+                gradient *= 1.5
             case ["sign", "flip"]:
                 gradient.neg_()
             case ["zeros"]:
@@ -127,13 +139,10 @@ def build(
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True)
     if args.rule == "none":
         return model, optimizer, None
-    robust = byzccl.robustify(  # This call is all that byzccl adds to the training.
-        model,
-        args.rule,
-        algorithm=args.algorithm,
-        ranks_per_voter=args.ranks_per_voter,
-        enforce=args.enforce,
-    )
+    names = ("rule", "algorithm", "ranks_per_voter", "enforce")
+    given = {name: value for name in names if (value := getattr(args, name)) is not None}
+    # This call is all that byzccl adds to the training.
+    robust = byzccl.robustify(model, against="faults", probe_every=args.probe_every, **given)
     return model, optimizer, robust
 
 
@@ -188,10 +197,11 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--rule", default="clipped_mean(f=1)", help='default: %(default)s; "none" is plain DDP')
-    add("--algorithm", default="sketched", help="sketched (the default), sharded or ring")
-    add("--ranks-per-voter", default=1, type=lambda text: text if text == "node" else int(text),
+    add("--rule", help='replaces the rule that byzccl chooses; "none" is plain DDP')
+    add("--algorithm", help="sketched (the default), sharded or ring")
+    add("--ranks-per-voter", type=lambda text: text if text == "node" else int(text),
         metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
+    add("--probe-every", default=100, type=int, metavar="STEPS", help="default: %(default)s")
     add("--no-enforce", dest="enforce", action="store_false", help="only report; use the mean")
     add("--fault", default="none", choices=FAULTS, metavar="FAULT", help="begins halfway through")
     add("--faulty-rank", default=1, type=int, metavar="RANK", help="default: %(default)s")
@@ -213,6 +223,8 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
 
 def main() -> None:
     args = parse()
+    logging.basicConfig(format="%(name)s: %(message)s")
+    logging.getLogger("byzccl").setLevel(logging.INFO)
     device = torch.device("cpu")
     if torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
@@ -235,6 +247,9 @@ def main() -> None:
         if robust:
             suspects = [f"{suspect} {suspect.reason}" for suspect in robust.suspects()]
             print("suspects:", "; ".join(suspects) or "none")
+            faulty = [str(rank) for rank in robust.watch.ranks() if rank.verdict == "device"]
+            print("faulty devices:", ", ".join(faulty) or "none")
+            print("altered steps of each rank:", *robust.altered)
     dist.barrier()
     dist.destroy_process_group()
 

@@ -23,6 +23,7 @@ class StepBudget {
   struct History {
     std::vector<double> typical_reach;  ///< of up to 5 recent steps, oldest first
     std::vector<int> exceeded;  ///< the vectors that exceeded the last step's budget, ascending
+    double squared_norm = 0;    ///< that of a typical gradient in the last step; 0 if it is unknown
 
     friend bool operator==(const History&, const History&) = default;
   };

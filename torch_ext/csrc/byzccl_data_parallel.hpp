@@ -78,6 +78,8 @@ class RobustDataParallel {
 
   /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. To
   /// accumulate gradients over several passes, call loss.backward() for all but the last pass.
+  /// When a gradient is first altered as an outlier, rank 0 says so through
+  /// CommunicatorOptions::warn, or else as a warning of torch.
   /// @throws TransportError   if ranks are lost; with `survive`, only if the others cannot continue
   ///                          with this rank
   /// @throws QuorumLostError  with `survive`, if too few ranks remain
@@ -93,7 +95,10 @@ class RobustDataParallel {
   Communicator& communicator() { return *communicator_; }
 
  private:
+  void warn_if_altered();
+
   const bool find_unused_parameters_;
+  bool warns_;  // The first altered gradient has yet to be reported, and this rank does that.
   const std::shared_ptr<Communicator> communicator_;
   const std::unique_ptr<c10d::Reducer> reducer_;
   const std::shared_ptr<ReducerHook> hook_;

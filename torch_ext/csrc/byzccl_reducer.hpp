@@ -130,6 +130,8 @@ class ReducerHook {
   std::optional<Report> report();
   /// The statistics of all steps so far. On a CUDA device this waits for those steps.
   StepCounts counts();
+  /// Like counts(), but it never waits, and so may lack the newest step.
+  StepCounts counts_so_far() const;
 
   /// Turns the recording of steps for steps() on or off.
   void watch(bool on);

@@ -5,6 +5,7 @@
 #pragma once
 
 #include <byzccl/rules/clipped_mean.hpp>
+#include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/guarded_mean.hpp>
 #include <byzccl/rules/reach.hpp>
 #include <cstddef>
@@ -18,6 +19,7 @@ inline constexpr int kRecentSteps = 5;
 struct BudgetHistory {
   double recent[kRecentSteps] = {};  ///< the typical reaches of `steps` whole steps, oldest first
   int steps = 0;
+  double squared_norm = 0;  ///< BudgetState::squared_norm at the end of the last of those steps
   std::uint8_t exceeded[kMaxVectors] = {};  ///< 1: the vector exceeded the budget of the last step
 };
 
@@ -25,6 +27,7 @@ struct BudgetHistory {
 struct BudgetState {
   BudgetHistory history;
   double typical;             ///< the sum of M over this step's buckets so far
+  double squared_norm;        ///< the sum of the rows' lower median squared norm over those buckets
   double threshold;           ///< that of the latest bucket; 0 if the step has had none
   double spent[kMaxVectors];  ///< the sum of each vector's reaches over the same buckets
 };
@@ -79,19 +82,27 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
         --history.steps;
       }
       history.recent[history.steps++] = state.typical;
+      history.squared_norm = state.squared_norm < kInfinity ? state.squared_norm : 0;
     }
-    state.typical = 0;
-    state.threshold = 0;
+    state.typical = state.squared_norm = state.threshold = 0;
   });
 }
 
 /// How much a vector may have spent, with this bucket, before it is altered as an outlier.
-/// @param zeros  the number of rows that are exactly zero in this bucket
-BYZCCL_HD inline double step_budget(const Plan& plan, const BudgetState& state, int zeros) {
+/// @param is_sparse  whether more than f rows are exactly zero, so that healthy ranks lack data
+BYZCCL_HD inline double step_budget(const Plan& plan, const BudgetState& state, bool is_sparse) {
   const double typical = typical_step_reach(state);
-  if (state.history.steps > 0 || zeros <= plan.f) return exact_mul(plan.threshold, typical);
-  // Healthy ranks have no data for this bucket, and no earlier step gives a scale for the others.
-  return typical > 0 ? exact_mul(kFarOut, typical) : kInfinity;
+  if (state.history.steps > 0 || !is_sparse) return exact_mul(plan.threshold, typical);
+  return typical > 0 ? exact_mul(kFarOut, typical) : kInfinity;  // No earlier step gives a scale.
+}
+
+/// The factor on the reaches of a sparse bucket. They are norms rather than deviations, so a vector
+/// of the typical norm spends no more than a typical reach.
+BYZCCL_HD inline double sparse_price(const BudgetState& state) {
+  const double typical = typical_step_reach(state);
+  const double earlier = state.history.squared_norm;
+  const double norm = earlier > state.squared_norm ? earlier : state.squared_norm;
+  return typical > 0 && typical < norm && norm < kInfinity ? exact_div(typical, norm) : 1;
 }
 
 /// Charges the reaches of a bucket to the budget, and revises the decision of a separable plan.
@@ -107,8 +118,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
     team.for_each(call.vectors, [&](int i) { state.spent[i] = 0; });
     team.once([&] {
       state.history = call.history;
-      state.typical = 0;
-      state.threshold = 0;
+      state.typical = state.squared_norm = state.threshold = 0;
     });
   } else if (call.begins_step) {
     end_step(team, call.vectors, state);
@@ -119,21 +129,30 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
   team.for_each(call.vectors, [&](int i) { norms[i] = -1; });
   if (plan.ranks > 0 && decision.outcome->failure == Failure::kNone) {
     const auto voter_of = [&](int row) { return voter == nullptr ? row : voter[row]; };
+    const auto norm_of = [&](int row) { return finite_sum_or_infinity(call.norms[voter_of(row)]); };
+    team.for_each(call.norms != nullptr ? plan.n : 0, [&](int row) {
+      const double norm = norms[call.vector[voter_of(row)]] = norm_of(row);
+      int before = 0;
+      for (int j = 0; j < plan.n; ++j)
+        before += norm_of(j) < norm || (norm_of(j) == norm && j < row);
+      if (before == (plan.n - 1) / 2) state.squared_norm = exact_add(state.squared_norm, norm);
+    });
     team.once([&] {
       state.typical = exact_add(state.typical, decision.outcome->typical_reach);
       state.threshold = plan.threshold;
     });
     int zeros = 0;
-    for (int row = 0; row < plan.n && state.history.steps == 0 && call.norms != nullptr; ++row)
-      zeros += call.norms[voter_of(row)] == 0;
-    const double budget = step_budget(plan, state, zeros > call.zeros ? zeros : call.zeros);
+    for (int row = 0; row < plan.n && call.norms != nullptr; ++row) zeros += norm_of(row) == 0;
+    const bool is_sparse = zeros > plan.f || call.zeros > plan.f;
+    const double budget = step_budget(plan, state, is_sparse);
+    const double price = is_sparse ? sparse_price(state) : 1;
     team.for_each(plan.n, [&](int row) {
       const int i = call.vector[voter_of(row)];
       const double reach = decision.reach[row];
       // A mean of fewer samples deviates more, and counts less in the result.
       const double share = weight[row] < 1 ? weight[row] : 1;
-      state.spent[i] = exact_add(state.spent[i], exact_mul(share, reach));
-      if (call.norms != nullptr) norms[i] = finite_sum_or_infinity(call.norms[voter_of(row)]);
+      const double cost = reach == kInfinity ? reach : exact_mul(share, exact_mul(price, reach));
+      state.spent[i] = exact_add(state.spent[i], cost);
       if (reach == kInfinity || state.history.exceeded[i] || state.spent[i] > budget) return;
       decision.flagged[row] = decision.broken[row] = 0;
       decision.scores[row] = reach;

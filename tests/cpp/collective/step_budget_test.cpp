@@ -89,7 +89,9 @@ TEST_CASE("A bucket that one rank uses is the plain mean, also in the first step
     }
     expect(t.step({only(3), only(1)}).empty(), "the step of a single loss is altered");
     expect(t.last.typical_step_reach == 2 && t.last.step_reach[1] == 10, "the report");
-    expect(t.ballot.budget->history() == StepBudget::History{{2, 2, 2}, {}}, "the history");
+    const StepBudget::History history = t.ballot.budget->history();
+    expect(history.typical_reach == std::vector<double>{2, 2, 2} && history.exceeded.empty(),
+           "the history");
   });
 }
 
@@ -123,6 +125,25 @@ TEST_CASE("The budget follows the median of the last five steps, and grows withi
   });
 }
 
+TEST_CASE("A rank that alone has a loss is judged by the usual norm, not by the usual spread") {
+  REQUIRE_NOTHROW(test::run(kRanks, {}, [](Communicator& communicator) {
+    const int rank = communicator.rank();
+    const Ballot ballot{.budget = std::make_shared<StepBudget>()};
+    const auto is_altered = [&](float factor) {
+      Floats x = gradient_of(rank, factor);
+      x.back() = 100 * factor;  // All ranks agree on this part.
+      ballot.budget->begin_step();
+      const Rule rule = rule_against(Threat::kFaults, kRanks);
+      return !communicator.all_reduce(x.data(), kWidth, DType::kFloat32, rule, nullptr, ballot)
+                  .report()
+                  .flagged.empty();
+    };
+    expect(!is_altered(1) && ballot.budget->history().squared_norm == 10001, "the first step");
+    expect(!is_altered(rank == 1 ? 2 : 0), "twice the usual norm");
+    expect(is_altered(rank == 1 ? 4 : 0), "four times the usual norm");
+  }));
+}
+
 TEST_CASE("A rank with few samples may deviate more") {
   train([](Trainer& t) {
     const bool is_small = t.communicator.rank() == 1;
@@ -135,8 +156,8 @@ TEST_CASE("A rank with few samples may deviate more") {
 
 TEST_CASE("A loaded history decides as the saved one does") {
   train([](Trainer& t) {
-    t.ballot.budget->load({{2}, {1}});
-    expect(t.ballot.budget->history() == StepBudget::History{{2}, {1}}, "before a step");
+    t.ballot.budget->load({{2}, {1}, 1});
+    expect(t.ballot.budget->history() == StepBudget::History{{2}, {1}, 1}, "before a step");
     expect(t.step({only(1)}) == Ranks{0}, "rank 1 had exceeded the budget");
     t.ballot.budget->load({{200}, {}});
     expect(t.step({with(30)}).empty(), "the budget is 1,800");

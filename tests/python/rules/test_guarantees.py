@@ -89,6 +89,22 @@ def test_an_outlier_adds_no_more_to_clipped_mean_than_a_typical_vector(seed, f):
     assert added.norm() <= ROUNDING * f / len(x) * rest.norm(dim=1).median()
 
 
+@pytest.mark.parametrize("f", [1, 2])
+@pytest.mark.parametrize("seed", range(9))
+def test_centered_clipped_mean_stays_near_the_others_mean_and_moves_with_them(seed, f):
+    honest, bad = honest_and_bad(seed, f)
+    x, rule = (
+        torch.cat([honest, bad * 10.0 ** (2 + seed)]).double(),
+        byzccl.ClippedMean(f, centered=True),
+    )
+    report, result = byzccl.explain(x, rule), byzccl.aggregate(x, rule)
+    assert report.flagged and float(report.weights.sum()) == pytest.approx(1)
+    rest = x[[row for row in range(len(x)) if row not in report.flagged]]
+    typical = (rest - rest.mean(0)).norm(dim=1).median()
+    assert 0 < (result - rest.mean(0)).norm() <= ROUNDING * f / len(x) * typical
+    torch.testing.assert_close(byzccl.aggregate(x + 1000, rule), result + 1000)
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_what_liars_add_to_centered_clipping(seed):
     honest, bad = honest_and_bad(seed, 2)

@@ -123,7 +123,7 @@ def test_the_budget_survives_a_checkpoint_and_a_state_without_it_loads():
         assert lone_step(state) == (0, 1, 0, 0)
         later = ("altered", "unguarded", "passes", "budgets")
         assert lone_step({k: v for k, v in state.items() if k not in later}) == (0,) * 4
-        for budgets in (3, [([-1.0], [])], [(["a"], [])]):
+        for budgets in (3, [([-1.0], [], 0.0)], [(["a"], [], 0.0)]):
             with pytest.raises(byzccl.InvalidArgument, match=r"budgets|reach"):
                 lone_step(state | {"budgets": budgets})
 

@@ -26,7 +26,7 @@ _BY_RANK = "momentum_by_rank"
 
 _logger = logging.getLogger("byzccl")
 
-Budget = tuple[Sequence[float], Sequence[int]]
+Budget = tuple[Sequence[float], Sequence[int], float]
 Outputs = list[tuple[str, torch.Tensor]]
 
 
@@ -52,7 +52,9 @@ def write(rule: str, state: State) -> dict[str, Any]:
         "altered": counts.altered,
         "unguarded": counts.unguarded,
         "passes": counts.passes,
-        "budgets": tuple((tuple(reach), tuple(ranks)) for reach, ranks in state.budgets),
+        "budgets": tuple(
+            (tuple(reach), tuple(ranks), norm) for reach, ranks, norm in state.budgets
+        ),
         "parameters": {name: {"previous": output} for name, output in state.outputs},
         "momentum": dict(state.momentum),
     }
@@ -92,7 +94,7 @@ def read(state: object, size: int) -> State:
 def load_budgets(budgets: Sequence[_C.StepBudget], state: State) -> None:
     """Gives each budget its saved history. One that the state lacks begins without a history."""
     for index, budget in enumerate(budgets):
-        budget.load(*(state.budgets[index] if index < len(state.budgets) else ((), ())))
+        budget.load(*(state.budgets[index] if index < len(state.budgets) else ((), (), 0.0)))
 
 
 def owned_by(rank: int, momentum: Outputs) -> dict[str, Any]:
@@ -160,13 +162,13 @@ def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgumen
 
 def _budgets(value: Any) -> list[Budget]:
     try:
-        budgets: list[Budget] = [(list(reach), list(ranks)) for reach, ranks in value]
+        budgets: list[Budget] = [(list(reach), list(ranks), norm) for reach, ranks, norm in value]
         for budget in budgets:
             _C.StepBudget().load(*budget)
     except InvalidArgument:
         raise
     except (TypeError, ValueError) as error:
-        raise InvalidArgument("budgets must hold pairs of reaches and ranks") from error
+        raise InvalidArgument("budgets must hold triples of reaches, ranks and a norm") from error
     return budgets
 
 

@@ -88,6 +88,4 @@ def announce(setting: Setting, voters: Voters) -> None:
     shown = ("integrity", "planned", "ranks_per_voter", "momentum", "enforce")
     more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
     more = more.replace("'", '"')
-    if step.momentum:
-        more += "; the optimizer needs no momentum of its own"
     _logger.info('%s uses %s, algorithm="%s"%s', said, rule, options.algorithm, more)

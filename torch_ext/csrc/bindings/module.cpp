@@ -12,6 +12,7 @@
 #include <cstddef>
 #include <optional>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -167,15 +168,17 @@ void bind_communicator(py::module_& m) {
           "history",
           [](const StepBudget& budget) {
             StepBudget::History history = budget.history();
-            return std::pair(std::move(history.typical_reach), std::move(history.exceeded));
+            return std::tuple(std::move(history.typical_reach), std::move(history.exceeded),
+                              history.squared_norm);
           },
           NoGil())
       .def(
           "load",
-          [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded) {
-            budget.load({std::move(typical_reach), std::move(exceeded)});
+          [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded,
+             double squared_norm) {
+            budget.load({std::move(typical_reach), std::move(exceeded), squared_norm});
           },
-          py::arg("typical_reach"), py::arg("exceeded"));
+          py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"));
 
   py::class_<byzccl::Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,

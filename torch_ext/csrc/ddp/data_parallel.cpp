@@ -112,6 +112,7 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                        const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                        DataParallelOptions options)
     : find_unused_parameters_(options.find_unused_parameters),
+      warns_(options.enforce && group->getRank() == 0),
       // The communicator is created first, because it identifies a rank that does not arrive.
       communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
       reducer_(begin_replica(parameters, std::move(buffers), group, options)),
@@ -139,6 +140,20 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     if (error && hook_->begun() > before) std::rethrow_exception(error);
     throw;
   }
+  if (warns_) warn_if_altered();
+}
+
+void RobustDataParallel::warn_if_altered() {
+  const std::vector<std::int64_t> altered = hook_->counts_so_far().altered;
+  const auto first = std::ranges::find_if(altered, [](std::int64_t steps) { return steps > 0; });
+  if (first == altered.end()) return;
+  warns_ = false;
+  const CommunicatorOptions& options = communicator_->options();
+  const std::string text = concat(
+      "the gradient of ", options.ranks_per_voter > 1 ? "voter " : "rank ", first - altered.begin(),
+      " was altered as an outlier; hook().counts() has further cases");
+  if (options.warn) return options.warn(text);
+  TORCH_WARN("byzccl: ", text);
 }
 
 }  // namespace byzccl::torch

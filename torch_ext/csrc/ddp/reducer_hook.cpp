@@ -410,6 +410,8 @@ StepCounts ReducerHook::counts() {
   return impl_->read([](StepStatistics& statistics) { return statistics.counts(); });
 }
 
+StepCounts ReducerHook::counts_so_far() const { return impl_->statistics().counts_so_far(); }
+
 void ReducerHook::watch(bool on) {
   impl_->watching().watch(on);
   impl_->statistics().watch(on);

@@ -211,6 +211,10 @@ StepStatistics::Step StepStatistics::last() {
 
 StepCounts StepStatistics::counts() {
   read();
+  return counts_so_far();
+}
+
+StepCounts StepStatistics::counts_so_far() const {
   const std::lock_guard lock(mutex_);
   return counts_;
 }

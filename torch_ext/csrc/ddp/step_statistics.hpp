@@ -47,6 +47,8 @@ class StepStatistics {
   /// @throws any error from reading one
   Step last();
   StepCounts counts();
+  /// The counts of the reports that have been read by now.
+  StepCounts counts_so_far() const;
 
   /// Whether steps are kept for steps() from now on.
   void watch(bool on);
