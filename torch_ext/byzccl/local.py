@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias, overload
@@ -11,9 +12,18 @@ from typing import Any, NamedTuple, TypeAlias, overload
 import torch
 
 from byzccl import _C, report
-from byzccl._inputs import votes
-from byzccl._inputs.arguments import integer_of
-from byzccl._inputs.vectors import Entries, Layers, Vector, Vectors, client_names, stacked
+from byzccl._inputs import scales, votes
+from byzccl._inputs.arguments import integer_of, shortened
+from byzccl._inputs.vectors import (
+    Entries,
+    Layers,
+    Vector,
+    Vectors,
+    client_names,
+    is_traced,
+    scaled,
+    stacked,
+)
 from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
 from byzccl.errors import InvalidArgument, called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
@@ -24,6 +34,8 @@ _Lists: TypeAlias = Sequence[Layers | None] | Mapping[Any, Layers | None]
 
 _MOST_REPORTED = 4096
 """The most vectors of explain(), whose report has n * n distances."""
+_MOST_SAMPLED = 9
+"""The most vectors that are measured only to warn of entries on different scales."""
 
 
 class _Call(NamedTuple):
@@ -70,6 +82,57 @@ def _call(
     return _Call(vectors.only(present), index, counted, range(len(present)), (present, n))
 
 
+def _factors(floats: Vectors, present: Sequence[int], rule: str, rescale: object) -> list[float]:
+    """Returns the factor for each part, or warns of different scales if `rescale` is None."""
+    ones, entries = [1.0] * len(floats.parts), floats.entries or ()
+    if (rescale is not None and not votes.flag_of(rescale, "rescale")) or len(entries) < 2:
+        return ones
+    if is_traced():
+        if rescale:
+            raise InvalidArgument(
+                "rescale=True reads the values, so it cannot be traced or compiled"
+            )
+        return ones
+    rows = present or range(len(floats.parts[0]))
+    if not rescale:
+        rows = rows[:: math.ceil(len(rows) / _MOST_SAMPLED)]
+
+    def measure(k: int, meter: _C.Rule) -> _C.Report:
+        part = [floats.parts[k][i].detach() for i in rows]
+        if floats.are_plain():
+            return _C.explain_entries(part, len(part), meter, -1, 0, [], [], None, WEIGHT_CAP)
+        return _C.explain(torch.stack(part), meter).read()
+
+    core, sizes = core_rule(rule), [entry.shape.numel() for entry in entries]
+    if rescale:
+        return scales.factors(core, len(rows), sizes, measure)
+    if floats.are_plain():
+        found = scales.factors(core, len(rows), sizes, measure)
+        hidden = entries[found.index(max(found))].key if found != ones else None
+    else:  # Measuring would wait for the device, so only the best-known case is recognized.
+        has_statistics = any(str(entry.key).endswith("running_var") for entry in entries)
+        hidden = entries[0].key if has_statistics and scales.matter_to(core) else None
+    if hidden is not None:
+        warnings.warn(
+            f"{core.text} can miss a client that is wrong in entries such as "
+            f"{shortened(repr(hidden))}, because others dominate the distances. Pass rescale=True "
+            "to bring the entries to one scale, or rescale=False to keep them as they are",
+            UserWarning,
+            stacklevel=3,
+        )
+    return ones
+
+
+def _unscaled(
+    made: Mapping[Any, torch.Tensor], floats: Vectors, factors: Sequence[float]
+) -> dict[Any, torch.Tensor]:
+    """Gives the results for floats.scaled(factors) the units and dtypes of `floats`."""
+    return {
+        entry.key: scaled(made[entry.key], 1 / factor).to(entry.dtype)
+        for entry, factor in zip(floats.entries or (), factors, strict=True)
+    }
+
+
 @overload
 def aggregate(
     stack: _Tensors,
@@ -81,6 +144,7 @@ def aggregate(
     weights: Weights = None,
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
+    rescale: bool | None = None,
 ) -> torch.Tensor: ...
 @overload
 def aggregate(  # type: ignore[overload-overlap]  # only in a list of nothing but None
@@ -93,6 +157,7 @@ def aggregate(  # type: ignore[overload-overlap]  # only in a list of nothing bu
     weights: Weights = None,
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
+    rescale: bool | None = None,
 ) -> dict[str, torch.Tensor]: ...
 @overload
 def aggregate(
@@ -105,6 +170,7 @@ def aggregate(
     weights: Weights = None,
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
+    rescale: bool | None = None,
 ) -> list[torch.Tensor]: ...
 def aggregate(
     stack: _Tensors | _Dicts | _Lists,
@@ -116,6 +182,7 @@ def aggregate(
     weights: Weights = None,
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
+    rescale: bool | None = None,
 ) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Combines n vectors into one by `rule`.
 
@@ -170,33 +237,52 @@ def aggregate(
             participating vectors. With clients by name, it may be a dict by name.
         weight_cap: caps each weight at this many times the lower median of all weights, so that a
             false weight gains little. With None, mean gives the weighted mean of FedAvg.
+        rescale: for entries on different scales, such as BatchNorm's statistics and the weights.
+            With True, each group of entries gets an equal share of the distances, so that a client
+            cannot hide in one behind the spread of another (docs/guide/python.md). That takes one
+            more pass, copies the rescaled entries, waits for a CUDA device and cannot be compiled.
+            With False or None the entries stay as they are. None warns if their scales differ,
+            which on the CPU takes a pass over at most nine vectors.
     """
     vectors, index, counted, present, _ = _call(stack, own, weights, participating, weight_cap)
     text, number, floats = rule_text(rule), integer_of(step, "step"), vectors.floats(present)
-    parts = vectors.previous(previous, floats)
+    parts, given, factors = vectors.previous(previous, floats), floats, []
+    if floats.entries is not None or rescale is not None:
+        factors = _factors(floats, present, text, rescale)
+        floats, parts = floats.scaled(factors), list(map(scaled, parts, factors))
     if floats.are_separate():
         operator = torch.ops.byzccl._aggregate_entries
         made = called(operator, *floats.separate(), text, index, number, parts, *counted)
         if floats.entries is None:
             return made[0]
-        return vectors.result(
-            {entry.key: made[k] for k, entry in enumerate(floats.entries)}, present
-        )
-    before = floats.joined(parts)
-    out = called(torch.ops.byzccl.aggregate, floats.stack, text, index, number, before, *counted)
-    return out if floats.entries is None else vectors.result(floats.split(out), present)
+        by_key = {entry.key: made[k] for k, entry in enumerate(floats.entries)}
+    else:
+        operator, before = torch.ops.byzccl.aggregate, floats.joined(parts)
+        out = called(operator, floats.stack, text, index, number, before, *counted)
+        if floats.entries is None:
+            return out
+        by_key = floats.split(out)
+    return vectors.result(_unscaled(by_key, given, factors), present)
 
 
 @overload
-def pre_aggregate(stack: _Tensors, steps: StepsLike, *, step: int = 0) -> torch.Tensor: ...
+def pre_aggregate(
+    stack: _Tensors, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
+) -> torch.Tensor: ...
 @overload
 def pre_aggregate(  # type: ignore[overload-overlap]
-    stack: _Dicts, steps: StepsLike, *, step: int = 0
+    stack: _Dicts, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
 ) -> dict[str, torch.Tensor]: ...
 @overload
-def pre_aggregate(stack: _Lists, steps: StepsLike, *, step: int = 0) -> list[torch.Tensor]: ...
 def pre_aggregate(
-    stack: _Tensors | _Dicts | _Lists, steps: StepsLike, *, step: int = 0
+    stack: _Lists, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
+) -> list[torch.Tensor]: ...
+def pre_aggregate(
+    stack: _Tensors | _Dicts | _Lists,
+    steps: StepsLike,
+    *,
+    step: int = 0,
+    rescale: bool | None = None,
 ) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Applies pre-aggregations alone, such as "arc+nnm(f=2)", and returns their rows [m, ...].
 
@@ -207,6 +293,7 @@ def pre_aggregate(
     `steps` is text, a pre-aggregation such as Nnm(f=2), or several, such as Arc() + Nnm(f=2):
     bucketing, clip or arc, nnm, in this order, each at most once. If f is not given, it is floor((n
     - 1) / 2) of the n input rows. `step` is for bucketing: each step draws different buckets.
+    `rescale` is as in aggregate().
 
     `aggregate(pre_aggregate(stack, steps), rule)` equals `aggregate(stack, f"{steps}+{rule}")` bit
     for bit for coordinate-wise rules in float32 and float64, and up to rounding otherwise. A row
@@ -222,8 +309,12 @@ def pre_aggregate(
     """
     vectors, _, _, present, _ = _call(stack, None, None, None, WEIGHT_CAP)
     text, number, floats = steps_text(steps), integer_of(step, "step"), vectors.floats(present)
-    out = called(torch.ops.byzccl.pre_aggregate, floats.stack, text, number)
-    return out if floats.entries is None else vectors.result(floats.split(out), present, len(out))
+    factors = _factors(floats, present, f"{text}+mean", rescale)
+    seen = floats.scaled(factors)
+    out = called(torch.ops.byzccl.pre_aggregate, seen.stack, text, number)
+    if floats.entries is None:
+        return out
+    return vectors.result(_unscaled(seen.split(out), floats, factors), present, len(out))
 
 
 def explain(
@@ -236,18 +327,22 @@ def explain(
     weights: Weights = None,
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
+    rescale: bool | None = None,
 ) -> report.Report:
     """Reports what the rule decides about the n vectors of `stack`, without combining them.
 
     Arguments and errors are those of aggregate(), but with CudaError instead of RuntimeError. On a
     CUDA device the report stays there until you read one of its fields, which waits for the stream.
-    n is at most 4,096, including the vectors that do not participate.
+    n is at most 4,096, including the vectors that do not participate. With `rescale=True`,
+    distances and norms are those of the rescaled entries.
     """
     vectors, index, counted, present, taken = _call(stack, own, weights, participating, weight_cap)
     if taken is not None and taken[1] > _MOST_REPORTED:
         raise InvalidArgument(f"explain takes at most {_MOST_REPORTED} vectors, got {taken[1]}")
     core, number, floats = core_rule(rule), integer_of(step, "step"), vectors.floats(present)
     parts = [part.detach() for part in vectors.previous(previous, floats)]
+    factors = _factors(floats, present, core.text, rescale)
+    floats, parts = floats.scaled(factors), list(map(scaled, parts, factors))
     some, there, cap = counted or (None, None, WEIGHT_CAP)
     some = some or []
     if floats.are_separate():

@@ -401,3 +401,79 @@ def test_previous_has_the_form_of_the_vectors():
     for given in (ROW, [1.0] * 50_000, "text", 1.0):
         with pytest.raises(byzccl.InvalidArgument, match="previous must be a tensor or an array"):
             byzccl.aggregate([ONES] * 3, rule, previous=given)
+
+
+def on_two_scales(dtype=torch.float32):
+    """Client 2 is far off in the weights, and ordinary in the much coarser variances."""
+    generator = torch.Generator().manual_seed(0)
+    states = [
+        {
+            "weight": (1 + 0.01 * torch.randn(300, generator=generator)).to(dtype),
+            "frozen": torch.ones(50, dtype=dtype),
+            "running_var": (1000 + 100 * torch.randn(40, generator=generator)).to(dtype),
+            "count": torch.tensor(3),
+        }
+        for _ in range(7)
+    ]
+    states[2]["weight"] -= 0.2
+    return states
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.float64], ids=str)
+@pytest.mark.filterwarnings("error")
+def test_rescale_finds_a_client_that_hides_behind_a_coarser_entry(dtype):
+    states, rule = on_two_scales(dtype), "guarded_mean(f=1)"
+    assert byzccl.explain(states, rule, rescale=False).excluded == ()
+    assert byzccl.explain(states, rule, rescale=True).excluded == (2,)
+    wanted = byzccl.aggregate(states[:2] + states[3:], "mean")
+    stacks = {key: torch.stack([state[key] for state in states]) for key in wanted}
+    for given in (states, stacks):
+        got = byzccl.aggregate(given, rule, rescale=True)
+        torch.testing.assert_close(got, wanted, rtol=0, atol=0)
+    mixed = byzccl.pre_aggregate(states, "nnm(f=1)", rescale=True)
+    for key in ("weight", "running_var"):
+        torch.testing.assert_close(mixed[key][0], wanted[key])
+    again = byzccl.aggregate(states, "centered_clipping(tau=1e-9)", previous=got, rescale=True)
+    torch.testing.assert_close(again, got)
+
+
+@pytest.mark.parametrize("key", ["frozen", "running_var"])
+def test_rescale_hides_no_fault_in_other_entries(key):
+    states = on_two_scales()
+    states[2]["weight"] += 0.2
+    states[4][key] *= 2
+    assert byzccl.explain(states, "guarded_mean(f=1)", rescale=True).excluded == (4,)
+
+
+@pytest.mark.parametrize("has_decoy", [False, True])
+def test_rescale_finds_a_client_that_hides_in_a_small_entry(has_decoy):
+    """Client 6 is far off in everything, which must not distract from client 1."""
+    x = torch.randn(7, 20_100, generator=torch.Generator().manual_seed(0))
+    x[1, :100] += 20
+    x[6] *= 1000 if has_decoy else 1
+    stacks = {"head": x[:, :100], "body": x[:, 100:]}
+    excluded = byzccl.explain(stacks, "guarded_mean(f=2)", rescale=True).excluded
+    assert excluded == ((1, 6) if has_decoy else (1,))
+
+
+def test_rescale_does_not_magnify_a_scalar_in_which_most_clients_happen_to_agree():
+    """Adam moves a learnt scalar by almost exactly the learning rate, up or down."""
+    body = torch.randn(5, 1000, generator=torch.Generator().manual_seed(0))
+    stacks = {"body": body, "scalar": torch.tensor([1, 1.0001, 0.9999, 1, -1])}
+    assert byzccl.explain(stacks, "guarded_mean(f=1)", rescale=True).excluded == ()
+
+
+def test_entries_on_different_scales_cause_a_warning_unless_the_user_has_chosen(recwarn):
+    states = on_two_scales()
+    for rule in ("median", "bucketing(s=2)+mean"):
+        byzccl.aggregate(states, rule)
+    byzccl.aggregate([{"a": x[0], "b": 2 * x[1:]} for x in STACK], "krum(f=1)")
+    kept = byzccl.aggregate(states, "krum(f=1)", rescale=False)
+    assert not recwarn
+    with pytest.warns(UserWarning, match="such as 'weight', .* rescale=True") as warned:
+        torch.testing.assert_close(byzccl.aggregate(states, "krum(f=1)"), kept, rtol=0, atol=0)
+    assert warned[0].filename == __file__
+    with pytest.raises(byzccl.InvalidArgument, match="rescale must be True or False"):
+        byzccl.aggregate(states, "median", rescale="yes")
+    with pytest.raises(byzccl.InvalidArgument, match="cannot be traced"):
+        make_fx(lambda x: byzccl.aggregate({"a": x, "b": x}, "mda(f=1)", rescale=True))(STACK)

@@ -78,10 +78,7 @@ class Vectors(NamedTuple):
 
     def are_plain(self) -> bool:
         """Returns whether the elements are in host memory, and no graph is being traced."""
-        if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
-            return False
-        fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
-        if torch._C._is_tracing() or (fx is not None and fx.get_proxy_mode() is not None):
+        if is_traced():
             return False
         first = self.parts[0] if isinstance(self.parts[0], torch.Tensor) else self.parts[0][0]
         return type(first) in (torch.Tensor, torch.nn.Parameter) and first.is_cpu
@@ -98,6 +95,20 @@ class Vectors(NamedTuple):
         """Returns the vectors with these indices."""
         parts: list[Rows] = [[rows[i] for i in indices] for rows in self.parts]
         return Vectors(parts, self.entries, self.is_list)
+
+    def scaled(self, factors: Sequence[float]) -> Vectors:
+        """Multiplies each entry by its factor. An entry whose factor is 1 is not copied."""
+        if all(factor == 1 for factor in factors):
+            return self
+        parts: list[Rows] = [
+            scaled(rows, by) if isinstance(rows, torch.Tensor) else [scaled(x, by) for x in rows]
+            for rows, by in zip(self.parts, factors, strict=True)
+        ]
+        entries = tuple(
+            entry._replace(dtype=rows[0].dtype)
+            for entry, rows in zip(self.entries or (), parts, strict=True)
+        )
+        return Vectors(parts, entries, self.is_list)
 
     def floats(self, present: Sequence[int] = ()) -> Vectors:
         """Returns the entries that a rule sees: those that are neither integers nor constants.
@@ -152,6 +163,21 @@ class Vectors(NamedTuple):
                 value = value if m is None else torch.stack([value] * m)
             values[entry.key] = value
         return list(values.values()) if self.is_list else values
+
+
+def is_traced() -> bool:
+    """Returns whether a graph is being traced, in which nothing may depend on the values."""
+    if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
+        return True
+    fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
+    return torch._C._is_tracing() or (fx is not None and fx.get_proxy_mode() is not None)
+
+
+def scaled(tensor: torch.Tensor, factor: float) -> torch.Tensor:
+    """Returns the product in float32 or wider, because float16 could overflow or underflow."""
+    if factor == 1:
+        return tensor
+    return tensor.to(torch.promote_types(tensor.dtype, torch.float32)) * factor
 
 
 def lower_median(rows: Sequence[torch.Tensor]) -> torch.Tensor:
