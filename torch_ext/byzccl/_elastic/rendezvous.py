@@ -21,8 +21,9 @@ from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.gloo_failures import disconnect
 from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic.replica_parts import Part, parts_of
+from byzccl._elastic.rechecks import Rechecks
 from byzccl._elastic.training_loop import Loop, Progress
+from byzccl._elastic.transfer import Replica, State
 from byzccl._inputs.arguments import group_of, integer_of, type_name
 from byzccl._inputs.timeouts import in_milliseconds
 from byzccl.collectives import forget
@@ -33,52 +34,6 @@ from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 _logger = logging.getLogger("byzccl")
-
-
-def _match_state(
-    optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], wanted: list[bool]
-) -> None:
-    """Gives the optimizer a state for exactly the `wanted` parameters.
-
-    A state is created by a step, so the caller must overwrite it and its parameter afterwards.
-    """
-    missing = set()
-    for parameter, is_wanted in zip(parameters, wanted, strict=True):
-        if not is_wanted:
-            optimizer.state.pop(parameter, None)
-        elif not optimizer.state.get(parameter):
-            missing.add(parameter)
-    if not missing:
-        return
-    for parameter in parameters:
-        parameter.grad = torch.zeros_like(parameter) if parameter in missing else None
-    optimizer.step()
-    optimizer.zero_grad()
-
-
-def catch_up(
-    communicator: Communicator,
-    module: torch.nn.Module,
-    optimizer: torch.optim.Optimizer | None,
-    step: int,
-    votes: bool,
-) -> int:
-    """Gives every rank the replica that most of the voting ranks hold, and returns their step.
-
-    Raises DriftError on all ranks if no majority of the voting ones agrees.
-    """
-    parameters, has_state = [], []
-    if optimizer is not None:
-        parameters = [each for group in optimizer.param_groups for each in group["params"]]
-        has_state = [bool(optimizer.state.get(each)) for each in parameters]
-
-    def match(wanted: list[bool]) -> list[Part]:
-        if optimizer is not None:
-            _match_state(optimizer, parameters, wanted)
-        return parts_of(module, optimizer)
-
-    with torch.no_grad():
-        return _C.catch_up(ReductionSequence(communicator, votes), step, has_state, match)
 
 
 def _keeps_statistics(module: torch.nn.Module) -> bool:
@@ -150,6 +105,7 @@ class Rendezvous:
         *,
         step: int = 0,
         scheduler: LRScheduler | None = None,
+        state: State | None = None,
         on_join: Callable[[Robust, int], object] | None = None,
         ddp_options: Mapping[str, Any] | None = None,
         **options: Any,
@@ -162,10 +118,14 @@ class Rendezvous:
         step, it is called again for the same step. Otherwise the step counts, and the rest of
         `take_step` is skipped.
 
+        After a rejoin, the replicas are compared again after 1, 2, 4, ... steps and after the last
+        one. If they differ, they are healed, and a warning says that state is missing.
+
         Args:
             step: how many steps `module` has taken, if it comes from a checkpoint.
             scheduler: a new learning rate scheduler. It is advanced to the job's step, and then
                 after each step of the optimizer. Do not step it or load its state yourself.
+            state: everything else that a step changes, as in join(), such as `{"scaler": scaler}`.
             on_join: called as `on_join(robust, step)` in each new group, before its first step.
                 Build samplers and call byzccl.watch() there.
             ddp_options: keywords for DistributedDataParallel. `init_sync` and `broadcast_buffers`
@@ -175,6 +135,8 @@ class Rendezvous:
         Raises
 
         - InvalidArgument for `survive`, a scheduler that has been stepped, and ReduceLROnPlateau
+        - InvalidArgument at the start or after the first step, for state that cannot be transferred
+        - DriftError if replicas differ after a rejoin, and no majority agrees
         - any exception of the callbacks that is not a communication failure, unchanged
         - the last communication failure, if ten groups in a row fail without completing a step
         - the errors of join() and robustify
@@ -197,16 +159,25 @@ class Rendezvous:
             return ddp, robustify(ddp, rule, **options)
 
         def join(step: int, expected: Sequence[int]) -> int:
-            return self._join(module, optimizer, step, (), expected)
+            agreed = self._join(replica, step, (), expected, rechecks)
+            replica.discard_step()
+            return agreed
 
-        loop = Loop(self, optimizer, Progress(optimizer, scheduler), take_step, on_join, wrap)
-        loop.run(join, step, steps)
+        progress, replica = Progress(optimizer, scheduler), Replica(module, optimizer, state)
+        rechecks = Rechecks(replica, steps)
+        loop = Loop(self, optimizer, progress, take_step, on_join, wrap, rechecks.after_step)
+        try:
+            loop.run(join, step, steps)
+        finally:
+            rechecks.close()
 
     def join(
         self,
         module: torch.nn.Module,
         optimizer: torch.optim.Optimizer | None = None,
         step: int = 0,
+        *,
+        state: State | None = None,
     ) -> int:
         """Forms a group with the other processes, and takes over the state of the survivors.
 
@@ -215,9 +186,13 @@ class Rendezvous:
         communicators of the old one, so build the model's DDP again. `step` counts the optimizer's
         steps so far.
 
-        The survivors at the latest step vote on the parameters, the buffers and the optimizer's
-        state, bit for bit, and every process gets the majority's values, as in check_replicas.
-        Restarted processes vote only if no process has survived.
+        The survivors at the latest step vote on the parameters, the buffers, the optimizer's state
+        and `state`, bit for bit, and every process gets the majority's values, as in
+        check_replicas. Restarted processes vote only if no process has survived.
+
+        `state` is an object with state_dict() and load_state_dict(), or a list or dict of them: a
+        GradScaler, more optimizers or modules, or your own. It must be equal on all ranks. It may
+        nest tensors, arrays, numbers, strings and None in the containers of torch's pytree.
 
         The first group has all processes. Later ones may lack some, but have more than half.
 
@@ -225,6 +200,7 @@ class Rendezvous:
 
         Raises
 
+        - InvalidArgument for state that holds anything else
         - TransportError if no such group can be formed: no process arrived for six timeouts, or
           for two before the first group
         - DriftError if no majority holds the same state or too few processes hold the latest step,
@@ -232,15 +208,15 @@ class Rendezvous:
         """
         step = integer_of(step, "step")
         left = [rank for each in self._communicators for rank in each.left]
-        return self._join(module, optimizer, step, left, self.waiting)
+        return self._join(Replica(module, optimizer, state), step, left, self.waiting)
 
     def _join(
         self,
-        module: torch.nn.Module,
-        optimizer: torch.optim.Optimizer | None,
+        replica: Replica,
         step: int,
         left: Sequence[int],
         expected: Sequence[int],
+        rechecks: Rechecks | None = None,
     ) -> int:
         """Waits for the surviving ranks `left` and the processes `expected`.
 
@@ -259,12 +235,21 @@ class Rendezvous:
             communicator = Communicator(
                 algorithm="ring", timeout=self._timeout, integrity="checked"
             )
+            is_kept = False
             try:
-                return catch_up(communicator, module, optimizer, step, votes)
+                agreed = replica.catch_up(ReductionSequence(communicator, votes), step)
+                is_kept = rechecks is not None and rechecks.begin(communicator, agreed, votes)
+                return agreed
             finally:
-                communicator.close()
+                if not is_kept:
+                    communicator.close()
 
-        agreed = self._assembly.join(left, expected, step, self._leave, enter)
+        def leave() -> None:
+            if rechecks is not None:
+                rechecks.close()
+            self._leave()
+
+        agreed = self._assembly.join(left, expected, step, leave, enter)
         if agreed < step - 1:  # One step is lost whenever only a few ranks have completed it.
             _logger.warning(
                 "process %d was at step %d, but most of the job is at step %d, where it continues. "

@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, MutableMapping
+from collections.abc import Callable, Collection, Iterator, MutableMapping, Set
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils import _pytree as pytree
 
 from byzccl._inputs.arguments import dense_of, type_name
 from byzccl.errors import InvalidArgument
@@ -61,41 +62,46 @@ def _joined(old: float, rounded: float, rest: float) -> float:
 
 
 def _numbers(name: str, holder: MutableMapping[Any, Any], key: object) -> Part | None:
-    """Returns a part for a number, or a tuple or list of numbers; None for any other value."""
-    value = holder[key]
-    numbers = value if isinstance(value, (tuple, list)) else (value,)
-    if not numbers or not all(isinstance(number, (int, float)) for number in numbers):
+    """Returns one part for all numbers in a nested value, or None if it has none."""
+    leaves, structure = pytree.tree_flatten(holder[key])
+    places = [k for k, leaf in enumerate(leaves) if isinstance(leaf, (int, float))]
+    if not places:
         return None
 
     def put(tensor: torch.Tensor) -> None:
-        pairs = tensor.view(-1, 2).tolist()
-        new = [_joined(old, *pair) for old, pair in zip(numbers, pairs, strict=True)]
-        if isinstance(value, tuple):
-            holder[key] = tuple(new)
-        else:
-            holder[key] = new if isinstance(value, list) else new[0]
+        for k, pair in zip(places, tensor.view(-1, 2).tolist(), strict=True):
+            leaves[k] = _joined(leaves[k], *pair)
+        holder[key] = pytree.tree_unflatten(leaves, structure)
 
-    halves = [half for number in numbers for half in _split(number)]
+    halves = [half for k in places for half in _split(leaves[k])]
     return Part(name, torch.tensor(halves, dtype=torch.float64, device="cpu"), put)
 
 
-def _of_mapping(holder: MutableMapping[Any, Any], whose: str) -> Iterator[Part]:
-    """Yields the tensors and numbers in `holder`, sorted by key."""
-    for key in sorted(holder, key=str):
-        name = f"{key} of {whose}"
-        if isinstance(holder[key], torch.Tensor):
-            yield Part(name, dense_of(_local(holder[key].detach()), name))
-        elif numbers := _numbers(name, holder, key):
+def _of_mapping(
+    holder: MutableMapping[Any, Any], whose: str, but: Set[str] = frozenset()
+) -> Iterator[Part]:
+    """Yields the tensors and numbers in `holder`, at any depth, sorted by key."""
+    for key in sorted(holder.keys() - but, key=str):
+        for path, leaf in pytree.tree_leaves_with_path(holder[key]):
+            if isinstance(leaf, torch.Tensor):
+                name = f"{key}{pytree.keystr(path)} of {whose}"
+                yield Part(name, dense_of(_local(leaf.detach()), name))
+        if numbers := _numbers(f"{key} of {whose}", holder, key):
             yield numbers
 
 
 def _of_optimizer(optimizer: torch.optim.Optimizer, names: dict[int, str]) -> Iterator[Part]:
     for number, group in enumerate(optimizer.param_groups):
-        yield from _of_mapping(group, f"parameter group {number}")
+        yield from _of_mapping(group, f"parameter group {number}", {"params"})
         for at, parameter in enumerate(group["params"]):
             whose = names.get(id(parameter), f"parameter {at} of group {number}")
             # Use get(), because indexing this defaultdict would create an entry.
             yield from _of_mapping(optimizer.state.get(parameter, {}), whose)
+
+
+def is_optimizer(value: object) -> bool:
+    """Returns whether `value` is an optimizer of torch, or wraps one."""
+    return hasattr(value, "param_groups") and hasattr(value, "state")
 
 
 def parts_of(
@@ -108,7 +114,7 @@ def parts_of(
     parts = list(_of_module(module, ignored))
     if optimizer is None:
         return parts
-    if not hasattr(optimizer, "param_groups") or not hasattr(optimizer, "state"):
+    if not is_optimizer(optimizer):
         raise InvalidArgument(f"optimizer must be one of torch's, got {type_name(optimizer)}")
     names = {id(parameter): name for name, parameter in module.named_parameters()}
     return [*parts, *_of_optimizer(optimizer, names)]  # type: ignore[arg-type]

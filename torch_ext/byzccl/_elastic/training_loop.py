@@ -39,7 +39,8 @@ class Progress:
         if isinstance(scheduler, ReduceLROnPlateau) or self._initial.get("last_epoch", 0) != 0:
             raise InvalidArgument(
                 "train() advances the scheduler to the job's step, so it needs one that depends "
-                "only on the step and has not been stepped or loaded from a checkpoint"
+                "only on the step and has not been stepped or loaded from a checkpoint. "
+                "Step any other scheduler yourself, and pass it as `state`"
             )
 
     def complete(self, step: int) -> None:
@@ -93,6 +94,8 @@ class Loop:
     take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object]
     on_join: Callable[[Robust, int], object] | None
     wrap: Callable[[], tuple[DistributedDataParallel, Robust]]
+    after_step: Callable[[int], None] = lambda _: None
+    """Gets the number of completed steps. It may communicate."""
 
     def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
         """`join(step, expected)` forms a group, and returns its step."""
@@ -125,11 +128,11 @@ class Loop:
         ddp = robust = None
         try:
             ddp, robust = self.wrap()
-            self.optimizer.zero_grad()  # an interrupted step may have left gradients
             if self.on_join is not None:
                 self.on_join(robust, self.progress.step)
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
+                self.after_step(self.progress.step)
                 if returned := self.rendezvous._returned():
                     return returned
             dist.barrier()  # a rank whose last step has failed still needs the others
