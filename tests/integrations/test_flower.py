@@ -13,7 +13,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+import timm
+import torch
+from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.serverapp import strategy as strategies
 from flwr.serverapp.strategy import FedAvg
 from flwr.supercore.task_identity import TaskIdentity
 
@@ -61,22 +64,25 @@ def reply(node, model):
 
 
 class LocalGrid:
-    def __init__(self, answer):
-        self.answer = answer
+    """A node whose answer is None stays silent."""
+
+    def __init__(self, answer, nodes=NODES):
+        self.answer, self.nodes = answer, nodes
 
     def get_node_ids(self):
-        return NODES
+        return self.nodes
 
     def send_and_receive(self, messages, timeout):
-        return [
-            Message(self.answer(m.metadata.dst_node_id, arrays_of(m.content["arrays"])), reply_to=m)
+        answers = [
+            (self.answer(m.metadata.dst_node_id, arrays_of(m.content["arrays"])), m)
             for m in messages
         ]
+        return [Message(answer, reply_to=m) for answer, m in answers if answer is not None]
 
 
-def rounds(strategy, count=1, answer=reply, start=START):
+def rounds(strategy, count=1, answer=reply, start=START, nodes=NODES):
     """Returns the final model, and the last round's training metrics."""
-    result = strategy.start(LocalGrid(answer), record(start), count)
+    result = strategy.start(LocalGrid(answer, nodes), record(start), count)
     return arrays_of(result.arrays), result.train_metrics_clientapp[count]
 
 
@@ -206,7 +212,6 @@ def test_metrics_of_an_unusual_form_are_left_out():
 @pytest.mark.parametrize(
     ("rule", "reason"),
     [
-        ("krum(f=3)", "krum needs n >= 2 f + 3"),
         ("mda(f=1)", "too many"),
         ("trimmed_mean(f=1)", "too many"),
         ("mean", 'the result of mean for "half" is not finite'),
@@ -229,7 +234,207 @@ def test_more_than_256_clients(monkeypatch):
         rounds(RobustStrategy("medoid"))
 
 
+def sent(arrays, examples=1):
+    metrics = MetricRecord({"num-examples": examples})
+    return RecordDict({"arrays": record(arrays), "metrics": metrics})
+
+
+def test_a_client_cannot_hide_behind_the_statistics_of_a_pretrained_resnet():
+    torch.manual_seed(0)
+    net = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
+    start = {key: value.numpy().copy() for key, value in net.state_dict().items()}
+    patterns, honest = torch.randn(10, 3, 32, 32), {}
+    for node in NODES:
+        net.load_state_dict({key: torch.tensor(value) for key, value in start.items()})
+        optimizer = torch.optim.SGD(net.parameters(), 0.01)
+        for labels in torch.randint(10, (2, 8)):
+            optimizer.zero_grad()
+            images = patterns[labels] + torch.randn(8, 3, 32, 32)
+            torch.nn.functional.cross_entropy(net(images), labels).backward()
+            optimizer.step()
+        honest[node] = {key: value.numpy().copy() for key, value in net.state_dict().items()}
+
+    def one_round(attacked, rule="guarded_mean(f=1)", **options):
+        wrong = {key: start[key] - 20 * (honest[BAD][key] - start[key]) for key in attacked}
+
+        def answer(node, _):  # The keys are those of a list, so no name can give BatchNorm away.
+            return sent(numbered(honest[node] | (wrong if node == BAD else {})))
+
+        strategy = RobustStrategy(rule, fraction_evaluate=0, **options)
+        got, metrics = rounds(strategy, 1, answer, numbered(start))
+        return dict(zip(start, got.values(), strict=True)), metrics["excluded-node-ids"]
+
+    def numbered(arrays):
+        return {str(k): value for k, value in enumerate(arrays.values())}
+
+    weights = [key for key, _ in net.named_parameters()]
+    assert one_round([])[1] == one_round(weights, rescale=False)[1] == []
+    assert one_round(weights, "mda(f=1)")[1] == [BAD]
+    wanted = byzccl.aggregate([honest[node] for node in NODES if node != BAD], "mean")
+    for attacked in (weights, ["fc.weight"], ["layer1.0.bn2.running_var"]):
+        got, excluded = one_round(attacked)
+        assert excluded == [BAD]
+        for key, value in got.items():
+            np.testing.assert_allclose(value, wanted[key], rtol=1e-5, atol=1e-6, err_msg=key)
+
+
+def test_arrays_that_start_infinite_are_updated():
+    start = {"least": np.float32([np.inf] * 2), "bias": np.float32([-np.inf, 1]), "w": START["w"]}
+
+    def answer(node, model):
+        least = np.inf if node == 10 else -1e6 if node == BAD else -3  # Node 10 has seen no data.
+        arrays = {"least": np.float32([least, np.inf]), "bias": model["bias"] + 1}
+        return sent(arrays | trained(node, {"w": model["w"]}))
+
+    got, metrics = rounds(RobustStrategy(), 1, answer, start)
+    assert got["least"].tolist() == [-3, np.inf] and got["bias"].tolist() == [-np.inf, 2]
+    assert metrics["excluded-node-ids"] == [BAD]
+
+
+FAULTS = {
+    "wrong shape": lambda: sent({"w": np.zeros(3)}),
+    "no examples": lambda: sent({"w": START["w"]}, 0),
+    "failed": lambda: Error(2, "out of memory"),
+    "silent": lambda: None,
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    ("rule", "n"),
+    [
+        ("guarded_mean(f=1)", 3),
+        ("trimmed_mean(f=1)", 3),
+        ("nnm(f=1)+median", 3),
+        ("krum(f=1)", 5),
+        ("bucketing(s=2)+mda(f=1)", 5),
+        ("bulyan(f=1)", 7),
+    ],
+)
+def test_a_missing_client_counts_against_f(rule, n, fault, caplog):
+    def answer(node, model):
+        return FAULTS[fault]() if node == BAD else sent({"w": model["w"] + 1})
+
+    got, metrics = rounds(RobustStrategy(rule), 2, answer, {"w": START["w"]}, NODES[:n])
+    np.testing.assert_array_equal(got["w"], START["w"] + 2)
+    assert BAD in metrics["excluded-node-ids"] and f"round 2: node {BAD}: " in caplog.text
+
+
+def test_f_is_lowered_only_as_far_as_needed_and_never_below_zero(caplog):
+    def answer(node, model):
+        return None if node in silent else reply(node, model)
+
+    for rule, silent in [("guarded_mean(f=1)", [10, 11]), ("guarded_mean(f=3)", [10])]:
+        _, metrics = rounds(RobustStrategy(rule), 1, answer)
+        assert metrics["excluded-node-ids"] == [*silent, BAD]
+    assert "the 6 others are combined by guarded_mean(f=2)" in caplog.text
+    silent = [10, 11]
+    assert rounds(RobustStrategy(), 1, answer, nodes=NODES[:3])[0] == {}
+    assert "needs 3 clients, and only 1 are left" in caplog.text
+
+
+def test_enough_clients_are_sampled_but_none_that_has_left_is_awaited():
+    nodes, asked = NODES[1:], []
+
+    def answer(node, model):
+        asked.append(node)
+        del nodes[4:]
+        return reply(node, model)
+
+    strategy = RobustStrategy("krum(f=1)", fraction_train=0.1, fraction_evaluate=0)
+    assert rounds(strategy, 2, answer, nodes=nodes)[0] and len(asked) == 5 + 4
+
+
+def test_a_run_that_cannot_produce_a_model_fails_in_its_first_round(monkeypatch):
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    for rule, answer, cause in [
+        ("krum(f=3)", reply, "needs 9 clients, but only 7 are connected"),
+        ("median", lambda *_: Error(2, "no module named torch"), "7 of its 7 .* named torch"),
+        ("median", lambda *_: RecordDict({"arrays": record(START)}), '"num-examples"'),
+        ("median", lambda node, model: sent({str(node): model["w"]}), "the array"),
+    ]:
+        with pytest.raises(byzccl.InvalidArgument, match=cause):
+            rounds(RobustStrategy(rule), 1, answer)
+
+
+def test_the_first_round_waits_while_nodes_keep_connecting(monkeypatch):
+    nodes, seconds = [], []
+
+    def sleep(_):
+        seconds.append(1)
+        nodes[:] = NODES[: max(0, len(seconds) - 30) // 8]
+
+    monkeypatch.setattr(time, "sleep", sleep)
+    assert rounds(RobustStrategy("krum(f=1)"), nodes=nodes)[0] and len(nodes) == 5
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        {"0": np.zeros(4, "f4"), "1": np.zeros(2, "f4"), "head": np.ones(3, "f4")},
+        {"0": np.zeros(4, "f4")},
+        {"0": np.zeros(4, int), "1": np.zeros(2, int)},
+        {"body": np.zeros(4, "f4"), "bias": np.zeros(2, "f4")},
+        {},
+    ],
+    ids=["shared layers", "one more array", "integer start", "keys of a list", "empty start"],
+)
+def test_clients_may_agree_on_other_arrays_as_under_fedavg(start):
+    def answer(node, _):
+        arrays = trained(node, {"0": np.ones(4, "f4"), "1": np.ones(2, "f4")})
+        return sent(dict(reversed(arrays.items())) if node == BAD else arrays)
+
+    got, metrics = rounds(RobustStrategy(), 1, answer, start)
+    wanted, _ = rounds(FedAvg(), 1, answer, start, NODES[1:])
+    assert list(got) == list(wanted) and metrics["excluded-node-ids"] == [BAD]
+    for key, value in wanted.items():
+        np.testing.assert_allclose(got[key], value, rtol=1e-6, strict=True)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    ["clipped_mean(f=1)", "centered_clipping(tau=2)", "clip(tau=2)+median", "arc+meamed(f=1)"],
+)
+def test_a_clipped_client_is_named(rule):
+    assert rounds(RobustStrategy(rule))[1]["clipped-node-ids"] == [BAD]
+    if not rule.startswith("arc"):  # It always clips the longest.
+        assert rounds(RobustStrategy(rule), nodes=NODES[1:])[1]["clipped-node-ids"] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("FedAdam", {"eta": 0.01}),
+        ("FedYogi", {}),
+        ("FedAdagrad", {}),
+        ("FedAvgM", {"server_momentum": 0.9}),
+        ("FedProx", {"proximal_mu": 0.1}),
+    ],
+)
+def test_a_server_optimizer_steps_with_the_aggregate(name, options):
+    base, start = getattr(strategies, name), {"w": START["w"] - 100}
+
+    class Robust(RobustStrategy, base):
+        pass
+
+    got, metrics = rounds(Robust("mda(f=1)", weight_cap=None, **options), 3, start=start)
+    wanted, _ = rounds(base(**options), 3, start=start, nodes=NODES[1:])
+    np.testing.assert_allclose(got["w"], wanted["w"], atol=1e-4)
+    assert dict(metrics) == {"loss": pytest.approx(1), "excluded-node-ids": [BAD]}
+
+
+def test_a_rule_under_central_differential_privacy_causes_a_warning(caplog):
+    for rule in ("mean", "krum(f=1)"):
+        wrapper = strategies.DifferentialPrivacyServerSideFixedClipping
+        rounds(wrapper(RobustStrategy(rule), 0.1, 1.0, len(NODES)), 2, start={"w": START["w"]})
+        assert caplog.text.count("the privacy guarantee does not hold") == (rule != "mean")
+
+
 def test_mistakes():
+    with pytest.raises(byzccl.InvalidArgument, match="needs Flower's Message API"):
+        RobustStrategy().initialize_parameters(None)
+    with pytest.raises(byzccl.InvalidArgument, match="QFedAvg"):
+        type("Both", (RobustStrategy, strategies.QFedAvg), {})(client_learning_rate=0.1)
     for options, message in [
         ({"rule": "monna(f=1)"}, "a server has none"),
         ({"rule": "kurm"}, "did you mean krum"),

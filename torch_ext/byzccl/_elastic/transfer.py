@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import torch
+from torch.amp.grad_scaler import GradScaler
 
 from byzccl import _C
 from byzccl._distributed.reduction_sequence import ReductionSequence
@@ -119,7 +120,7 @@ class Replica:
             raise InvalidArgument(f"optimizer must be one of torch's, got {type_name(optimizer)}")
         self._modules = {"": module}
         self._optimizers: dict[str, Any] = {}
-        self._scalers: list[torch.amp.GradScaler] = []
+        self._scalers: list[GradScaler] = []
         self._holders = list(_of_extra_state(module, "module"))
         given = ({} if optimizer is None else {"optimizer": optimizer}) | _named(state)
         for name, value in given.items():
@@ -131,7 +132,7 @@ class Replica:
                 self._holders += _of_optimizer(value, name)
             elif hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
                 self._holders.append(_Holder(name, value.state_dict, value.load_state_dict))
-                self._scalers += [value] if isinstance(value, torch.amp.GradScaler) else []
+                self._scalers += [value] if isinstance(value, GradScaler) else []
             else:
                 raise InvalidArgument(
                     f"{name} must have state_dict() and load_state_dict(), got {type_name(value)}"

@@ -3,45 +3,47 @@
 
 from __future__ import annotations
 
-import io
+import copy
 import logging
-import math
+import time
+import traceback
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
 from byzccl import _C
 from byzccl._inputs import votes
 from byzccl._inputs.user_input import error_line
-from byzccl._inputs.vectors import lower_median
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs
 from byzccl.local import explain
 from byzccl.rule import RuleLike, core_rule
 
 with needs("flwr"):
-    import numpy as np
-    from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord
+    from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
     from flwr.serverapp import Grid
-    from flwr.serverapp.strategy import FedAvg
-    from numpy.typing import NDArray
+    from flwr.serverapp.strategy import FedAvg, QFedAvg
+
+    from byzccl.integrations import _flower_arrays as arrays_of
 
 _logger = logging.getLogger("byzccl")
 
+_PATIENCE = 10
+"""The seconds that the first round waits for the next node, while too few are connected."""
+_CLIPPING = {"clipped_mean", "centered_clipping", "clip", "arc"}
 
-class _Layout(NamedTuple):
-    """How numpy.save writes a C-ordered array. Models stay in this form, so they need no copy."""
 
-    dtype: np.dtype[Any]
-    shape: tuple[int, ...]
-    header: bytes
-    size: int
+class _Replies(NamedTuple):
+    """The replies of one round. The lists describe the valid ones, by ascending node ID."""
 
-    def view(self, data: bytes) -> NDArray[Any]:
-        return np.ndarray(self.shape, self.dtype, data, len(self.header))
+    layouts: dict[str, arrays_of.Layout]
+    valid: list[Message]
+    clients: list[dict[str, bytes]]
+    weights: list[float]
+    malformed: dict[int, str]
+    """What is wrong with the reply of each of these nodes."""
 
 
 class RobustStrategy(FedAvg):
@@ -50,92 +52,133 @@ class RobustStrategy(FedAvg):
         result = RobustStrategy("multi_krum(f=1)").start(grid, initial_arrays, num_rounds=10)
 
     The rule combines the clients' differences from the global model, in float32 or wider, and the
-    result is added to that model. Clients vote in the order of their node IDs. The strategy keeps
-    nothing between rounds, so centered_clipping starts from the global model each time. Integer
-    and boolean arrays get the clients' lower median. An array that is not finite in the global
-    model, such as an attention mask, stays unchanged.
+    result is added to that model. Clients vote in the order of their node IDs. The result depends
+    on no earlier round, so centered_clipping starts from the global model each time. Integer and
+    boolean arrays get the clients' lower median. An element that is not finite in the global model
+    and in most replies, as in an attention mask, stays so. The new model has the arrays that most
+    clients return, which may be only the shared layers.
 
-    A reply is dropped with a warning if its arrays do not match the global model, or its weight is
-    not a positive number. Each round's training metrics list the dropped clients and those that
-    the rule gave no weight, as "excluded-node-ids". The other metrics cover the remaining clients;
-    no rule protects them. If too few clients remain for the rule, or its result is not finite, the
-    round logs a warning and leaves the model unchanged.
+    Each round samples at least as many clients as the rule needs. A client that fails, stays silent
+    or sends a malformed reply is left out with a warning, and counts against f if too few remain.
+    The training metric "excluded-node-ids" lists these clients and those that the rule gave no
+    weight. Rules that clip add "clipped-node-ids". The other metrics cover the clients that are not
+    excluded; no rule protects them. If more than f of the needed clients are missing, or the result
+    is not finite, the round logs a warning and leaves the model unchanged.
+
+    For a server optimizer, derive from both classes, in this order:
+
+        class RobustFedAdam(RobustStrategy, FedAdam): ...
 
     Args:
         rule: any rule but monna, which needs a vector of the server's own.
         weight_cap: as in byzccl.aggregate; with None, "mean" equals FedAvg up to rounding. If the
             rule takes no weights (docs/rules.md, section 6), all clients count equally.
-        options: keywords for FedAvg, such as `min_train_nodes` and `weighted_by_key`.
+        rescale: as in byzccl.aggregate: arrays on different scales, such as BatchNorm's statistics
+            and the weights, get equal shares of the distances.
+        options: keywords for FedAvg or the second base class, such as `min_train_nodes`.
 
-    Raises InvalidArgument for an unknown rule, monna or an invalid `weight_cap`, and in a round
-    with more valid replies than the rule takes: 4,096 or 256, as in byzccl.aggregate.
+    Raises InvalidArgument
+
+    - for an unknown rule, monna, an invalid `weight_cap`, and QFedAvg as a base class
+    - before there is a first model, if fewer nodes connect than the rule needs, if no sampled
+      client can train, or if most replies are malformed
+    - in a round with more valid replies than the rule takes: 4,096 or 256, as in byzccl.aggregate
     """
+
+    min_train_nodes: int
 
     def __init__(
         self,
         rule: RuleLike = "guarded_mean(f=1)",
         *,
         weight_cap: float | None = votes.WEIGHT_CAP,
+        rescale: bool = True,
         **options: Any,
     ) -> None:
         core = core_rule(rule)
         if core.terms[-1][0] == "monna":
             raise InvalidArgument("monna needs the caller's own vector, and a server has none")
+        if isinstance(self, QFedAvg):
+            raise InvalidArgument("QFedAvg weights each client by its loss, so it takes no rule")
         explain(torch.empty(1, 0, device="cpu"), "mean", weights=[1], weight_cap=weight_cap)
         super().__init__(**options)
-        self._rule = core.text
+        self._rule, self._least = core.text, _least_clients(core)
         _, _, self._weight_cap = votes.of_vectors(0, None, None, weight_cap)
+        self._rescale = votes.flag_of(rescale, "rescale")
         self._global: ArrayRecord | None = None
+        self._sampled: set[int] = set()
+        self._has_model = False
 
     def summary(self) -> None:
         """Logs the rule and FedAvg's settings."""
         logging.getLogger("flwr").info("\t├──> Rule: %s", self._rule)
         super().summary()
 
+    def initialize_parameters(self, client_manager: object) -> NoReturn:
+        """Raises InvalidArgument. Only Flower's legacy Server calls this."""
+        raise InvalidArgument(
+            "RobustStrategy needs Flower's Message API: call strategy.start(grid, arrays) in a "
+            "ServerApp. In a legacy strategy, call byzccl.aggregate from aggregate_fit"
+        )
+
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Remembers the global model, and samples clients as FedAvg does."""
+        """Remembers the global model, and samples as FedAvg does, but enough for the rule."""
+        wanted = self.min_train_nodes
+        if self._global is None and self.fraction_train:
+            self._warn_under_privacy()
+            self._await_nodes(grid)
         self._global = arrays
-        messages: Iterable[Message] = super().configure_train(server_round, arrays, config, grid)
+        # Flower would wait for ever for a node that has left. Such a node counts against f.
+        available = max(len(list(grid.get_node_ids())), self.min_available_nodes)
+        self.min_train_nodes = max(wanted, min(self._least, available))
+        try:
+            messages = list(super().configure_train(server_round, arrays, config, grid))
+        finally:
+            self.min_train_nodes = wanted
+        self._sampled = {message.metadata.dst_node_id for message in messages}
         return messages
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Returns the new global model, or None if it stays unchanged, and the round's metrics."""
-        answered, _ = self._check_and_log_replies(replies, is_train=True, validate=False)
-        if not answered:
+        answered, failed = self._check_and_log_replies(replies, is_train=True, validate=False)
+        if not answered and not self._sampled:
             return None, None
         if self._global is None:
             raise InvalidArgument("configure_train must come first: it provides the global model")
-        layouts = {key: _layout(a.dtype, tuple(a.shape)) for key, a in self._global.items()}
-        clients, weights, valid, excluded = [], [], [], []
-        for reply in sorted(answered, key=lambda reply: reply.metadata.src_node_id):
-            try:
-                weight, client = self._weight(reply), _client(reply, layouts)
-            except Exception as error:  # numpy raises many kinds for a damaged array
-                node = reply.metadata.src_node_id
-                _logger.warning("round %d: node %d: %s", server_round, node, error_line(error))
-                excluded.append(node)
-                continue
-            clients.append(client)
-            weights.append(weight)
-            valid.append(reply)
-        most = core_rule(self._rule).max_cpu_vectors
-        if len(valid) > most:
-            raise InvalidArgument(
-                f"{self._rule} takes at most {most} clients, got {len(valid)}: lower fraction_train"
-            )
+        read = self._read(self._global, answered)
+        silent = self._sampled - {reply.metadata.src_node_id for reply in answered + failed}
+        faults = read.malformed | dict.fromkeys(silent, "it did not reply")
+        for reply in failed:
+            error = RuntimeError(f"it failed: {reply.error.reason}")
+            faults[reply.metadata.src_node_id] = error_line(error)
+        for node, fault in sorted(faults.items()):
+            _logger.warning("round %d: node %d: %s", server_round, node, fault)
         try:
-            arrays, shares = self._combine(server_round, self._global, layouts, clients, weights)
-        except _Skipped as reason:
+            arrays, excluded, clipped = self._combine(server_round, self._global, read)
+        except arrays_of.NoResult as reason:
+            is_hopeless = 2 * len(read.malformed) > len(self._sampled) or not (read.valid or silent)
+            if is_hopeless and not self._has_model:
+                ((fault, count),) = Counter(faults.values()).most_common(1)
+                raise InvalidArgument(
+                    f"round {server_round} has no model, because of {count} of its "
+                    f"{len(faults) + len(read.valid)} clients: {fault}"
+                ) from None
             _logger.warning("round %d leaves the model unchanged: %s", server_round, reason)
-            arrays, shares = None, []
-        counted = [reply for k, reply in enumerate(valid) if not shares or shares[k] != 0]
-        excluded += [valid[k].metadata.src_node_id for k, share in enumerate(shares) if share == 0]
-        metrics = self._metrics(counted, self.train_metrics_aggr_fn) or MetricRecord()
-        metrics["excluded-node-ids"] = sorted(excluded)
+            arrays, excluded, clipped = None, [], []
+        nodes = [reply.metadata.src_node_id for reply in read.valid]
+        counted = [reply for k, reply in enumerate(read.valid) if k not in excluded]
+        metrics = MetricRecord()
+        if arrays is not None:
+            self._has_model = True
+            arrays, metrics = self._optimized(server_round, arrays, (counted or read.valid)[0])
+        metrics.update(self._metrics(counted, self.train_metrics_aggr_fn) or {})
+        metrics["excluded-node-ids"] = sorted([*faults, *(nodes[k] for k in excluded)])
+        if _CLIPPING & dict(core_rule(self._rule).terms).keys():
+            metrics["clipped-node-ids"] = [nodes[k] for k in clipped]
         return arrays, metrics
 
     def aggregate_evaluate(
@@ -153,6 +196,53 @@ class RobustStrategy(FedAvg):
                     "round %d: node %d: %s", server_round, reply.metadata.src_node_id, error
                 )
         return self._metrics(valid, self.evaluate_metrics_aggr_fn)
+
+    def _warn_under_privacy(self) -> None:
+        """Flower's wrappers leave no mark on the strategy, so they are looked for as callers."""
+        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+        if self._rule != "mean" and any(hasattr(one, "noise_multiplier") for one in callers):
+            _logger.warning(
+                "Flower sizes the noise of differential privacy for the mean of all sampled "
+                "clients. One client can move the result of %s further, so the privacy guarantee "
+                "does not hold (docs/guide/flower.md)",
+                self._rule,
+            )
+
+    def _await_nodes(self, grid: Grid) -> None:
+        """Waits for the nodes that the rule needs, for as long as more keep connecting."""
+        asked, most, waited = max(self.min_available_nodes, self.min_train_nodes), 0, 0
+        # Flower itself waits for the nodes that the user has asked for, without a limit.
+        while asked < self._least and (connected := len(list(grid.get_node_ids()))) < self._least:
+            waited = waited + 1 if asked <= connected <= most else 0
+            most = max(most, connected)
+            if waited == _PATIENCE:
+                raise InvalidArgument(
+                    f"{self._rule} needs {self._least} clients, but only {connected} are "
+                    f"connected. Lower f, or pass min_train_nodes={self._least} to wait for more"
+                )
+            time.sleep(1)
+
+    def _read(self, model: ArrayRecord, answered: Sequence[Message]) -> _Replies:
+        """Checks each reply, first by itself and then against the arrays that most clients send."""
+        malformed, candidates, claims = {}, [], []
+        for reply in sorted(answered, key=lambda reply: reply.metadata.src_node_id):
+            try:
+                weight, records = self._weight(reply), list(reply.content.array_records.values())
+                if len(records) != 1 or not records[0]:
+                    raise ValueError("it needs one ArrayRecord, with at least one array")
+                claims.append(arrays_of.declared(records[0]))
+                candidates.append((reply, records[0], weight))
+            except Exception as error:  # numpy raises many kinds for a damaged array
+                malformed[reply.metadata.src_node_id] = error_line(error)
+        read = _Replies(arrays_of.expected(model, claims), [], [], [], malformed)
+        for reply, record, weight in candidates:
+            try:
+                read.clients.append(arrays_of.serialized(record, read.layouts))
+                read.valid.append(reply)
+                read.weights.append(weight)
+            except Exception as error:
+                malformed[reply.metadata.src_node_id] = error_line(error)
+        return read
 
     def _weight(self, reply: Message) -> float:
         records = list(reply.content.metric_records.values())
@@ -174,81 +264,69 @@ class RobustStrategy(FedAvg):
         contents = [r.content for r, form in zip(replies, forms, strict=True) if form == usual]
         return average(contents, self.weighted_by_key)
 
-    def _combine(
-        self,
-        server_round: int,
-        old: ArrayRecord,
-        layouts: dict[str, _Layout],
-        clients: list[dict[str, bytes]],
-        weights: list[float],
-    ) -> tuple[ArrayRecord, list[float]]:
-        """Returns the new model and each client's share, which coordinate-wise rules lack."""
-        rule = core_rule(self._rule)
-        try:
-            weights = weights if rule.takes_weights(len(clients)) else []
-        except InvalidArgument as error:
-            raise _Skipped(error) from None
-        model, floats, shares = _serialized(old, layouts), {}, list[float]()
-        for key, layout in layouts.items():
-            sent = [client[key] for client in clients]
-            if layout.dtype.kind != "f":
-                median = lower_median([torch.from_numpy(layout.view(one).copy()) for one in sent])
-                model[key] = layout.header + median.numpy().tobytes()
-            elif np.isfinite(layout.view(model[key])).all():
-                floats[key] = model[key], sent, len(layout.header), layout.dtype.itemsize
-        if floats:
-            made, report = _C.aggregate_serialized(
-                list(floats.values()), rule, server_round, weights, self._weight_cap
+    def _combine(self, server_round: int, old: ArrayRecord, read: _Replies) -> arrays_of.Combined:
+        rule, n = core_rule(self._rule), len(read.valid)
+        if n > rule.max_cpu_vectors:
+            raise InvalidArgument(
+                f"{self._rule} takes at most {rule.max_cpu_vectors} clients, got {n}: lower "
+                "fraction_train"
             )
-            if report.failed or report.nan_columns:
-                raise _Skipped(f"too many clients are not finite for {self._rule}")
-            shares = report.weights
-            for key, data in zip(floats, made, strict=True):
-                # Later rounds would treat an array that is not finite as a constant mask.
-                if not np.isfinite(layouts[key].view(data)).all():
-                    raise _Skipped(f'the result of {self._rule} for "{key}" is not finite')
-                model[key] = data
-        arrays = ArrayRecord()
-        for key, array in old.items():
-            arrays[key] = Array(array.dtype, layouts[key].shape, "numpy.ndarray", model[key])
-        return arrays, shares
+        if n < self._least:
+            rule = _without_missing(rule, n, self._least - n)
+            _logger.warning(
+                "round %d: missing clients count against f, so the %d others are combined by %s",
+                server_round,
+                n,
+                rule.text,
+            )
+        try:
+            weights = read.weights if rule.takes_weights(n) else []
+        except InvalidArgument as error:
+            raise arrays_of.NoResult(error) from None
+        return arrays_of.combine(
+            old, read.layouts, read.clients, rule,
+            step=server_round, weights=weights, cap=self._weight_cap, rescale=self._rescale,
+        )  # fmt: skip
+
+    def _optimized(
+        self, server_round: int, arrays: ArrayRecord, example: Message
+    ) -> tuple[ArrayRecord | None, MetricRecord]:
+        """Lets a later base class, such as FedAdam, take the aggregate for the only reply."""
+        if super().aggregate_train.__func__ is FedAvg.aggregate_train:
+            return arrays, MetricRecord()
+        reply = copy.copy(example)
+        reply.content = RecordDict({self.arrayrecord_key: arrays, **example.content.metric_records})
+        stepped, metrics = super().aggregate_train(server_round, [reply])
+        (own,) = example.content.metric_records.values()
+        return stepped, MetricRecord({k: v for k, v in (metrics or {}).items() if k not in own})
 
 
-class _Skipped(Exception):
-    """The rule has no result in this round."""
+def _least_clients(rule: _C.Rule) -> int:
+    """Returns the smallest n within the rule's bound. Raises InvalidArgument if there is none."""
+    for n in range(1, rule.max_cpu_vectors):
+        if _takes(rule, n):
+            return n
+    rule.takes_weights(rule.max_cpu_vectors)
+    return rule.max_cpu_vectors
 
 
-def _client(reply: Message, layouts: dict[str, _Layout]) -> dict[str, bytes]:
-    """Returns a client's arrays. Raises ValueError unless they match the global model."""
-    records = list(reply.content.array_records.values())
-    if len(records) != 1 or records[0].keys() != layouts.keys():
-        raise ValueError("it needs one ArrayRecord with the keys of the global model")
-    return _serialized(records[0], layouts)
+def _takes(rule: _C.Rule, n: int) -> bool:
+    try:
+        rule.takes_weights(n)
+    except InvalidArgument:
+        return False
+    return True
 
 
-def _serialized(record: ArrayRecord, layouts: dict[str, _Layout]) -> dict[str, bytes]:
-    """Returns the bytes of each array in its layout. Raises ValueError if one cannot have it."""
-    model = {}
-    for key, array in record.items():
-        data, like = array.data, layouts[key]
-        if type(data) is not bytes or len(data) != like.size or not data.startswith(like.header):
-            values = array.numpy()
-            if values.shape != like.shape or not np.can_cast(values.dtype, like.dtype, "same_kind"):
-                raise ValueError(
-                    f'"{key}" must be {like.dtype} {like.shape}, got {values.dtype} {values.shape}'
-                )
-            with np.errstate(all="ignore"):
-                data = like.header + values.astype(like.dtype, copy=False).tobytes()
-        model[key] = data
-    return model
-
-
-@lru_cache(maxsize=4096)
-def _layout(name: str, shape: tuple[int, ...]) -> _Layout:
-    """Raises InvalidArgument unless the dtype of that name holds real numbers."""
-    dtype, file = np.dtype(name), io.BytesIO()
-    if dtype.kind not in "fiub" or dtype.itemsize > 8 or not dtype.isnative:
-        raise InvalidArgument(f"arrays must hold floats, integers or booleans, got {dtype}")
-    fields = {"descr": dtype.str, "fortran_order": False, "shape": shape}
-    np.lib.format.write_array_header_1_0(file, fields)
-    return _Layout(dtype, shape, file.getvalue(), file.tell() + math.prod(shape) * dtype.itemsize)
+def _without_missing(rule: _C.Rule, n: int, missing: int) -> _C.Rule:
+    """Lowers f just enough for n clients. Raises NoResult if more than f clients are missing."""
+    f = max(given.get("f", 0) for _, given in rule.terms)
+    for lost in range(1, missing + 1) if missing <= f else ():
+        terms = [
+            (name, (f"{key}={max(v - lost, 0) if key == 'f' else v}" for key, v in given.items()))
+            for name, given in rule.terms
+        ]
+        lowered = core_rule("+".join(f"{name}({','.join(given)})" for name, given in terms))
+        if _takes(lowered, n):
+            return lowered
+    raise arrays_of.NoResult(f"{rule.text} needs {n + missing} clients, and only {n} are left")
