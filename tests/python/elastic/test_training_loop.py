@@ -2,6 +2,7 @@
 """Rendezvous.train: each step counts once, and only communication failures are retried."""
 
 import os
+import re
 import signal
 from types import SimpleNamespace
 
@@ -217,3 +218,24 @@ def test_mistakes():
     for scheduler in (stepped, lr_scheduler.ReduceLROnPlateau(optimizer)):
         with pytest.raises(byzccl.InvalidArgument, match="depends only on the step"):
             alone(print, scheduler=scheduler)
+
+
+def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog):
+    """Process 0 dies in step 3, so the faulty process 3 becomes rank 2 of the group."""
+
+    def body(rank):
+        def take_step(ddp, optimizer, step):
+            dist.barrier()
+            if (rank, step) == (0, 3):
+                os.kill(os.getpid(), signal.SIGKILL)
+            (ddp(torch.ones(3)) * (torch.nan if rank == 3 and step >= 4 else 1)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+        rendezvous_at(port, rank).train(*replica(), take_step, 9, against="faults")
+        return [line for line in caplog.messages if "rejoining" not in line]
+
+    with hosted_store() as port:
+        said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
+    assert re.match(r"step 4: rank 3 .* not finite", said[0])
+    assert re.match(r"step 5: rank 1 .*, rank 2 .* the same gradient 3 times", said[1])

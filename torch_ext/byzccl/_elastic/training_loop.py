@@ -130,6 +130,7 @@ class Loop:
             ddp, robust = self.wrap()
             if self.on_join is not None:
                 self.on_join(robust, self.progress.step)
+            robust._continue_at(self.progress.step)  # on_join may have loaded its counts
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
