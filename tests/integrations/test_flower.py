@@ -430,6 +430,34 @@ def test_a_rule_under_central_differential_privacy_causes_a_warning(caplog):
         assert caplog.text.count("the privacy guarantee does not hold") == (rule != "mean")
 
 
+@pytest.mark.parametrize("against", ["faults", "attackers"])
+@pytest.mark.parametrize("n", [3, 12])
+def test_against_uses_the_rule_of_the_core_for_the_sampled_clients(against, n, caplog):
+    caplog.set_level("INFO", "byzccl")
+    nodes, rule = [BAD, *range(10, 9 + n)], byzccl._C.rule_against(against, n)
+    got, metrics = rounds(RobustStrategy(against=against), 2, nodes=nodes)
+    np.testing.assert_equal(got, rounds(RobustStrategy(rule), 2, nodes=nodes)[0])
+    assert np.abs(got["w"] - START["w"]).max() < 1
+    assert BAD in metrics["clipped-node-ids"] + metrics["excluded-node-ids"]
+    assert caplog.text.count(f"with {n} sampled clients uses {rule}") == 1
+    given, _ = rounds(RobustStrategy("guarded_mean(f=1)", against=against), nodes=nodes)
+    np.testing.assert_equal(given, rounds(RobustStrategy(), nodes=nodes)[0])
+
+
+def test_against_faults_too_few_clients_give_their_mean(caplog, monkeypatch):
+    def answer(node, model):
+        return reply(node, model) if node in (10, 11) else None
+
+    wanted, _ = rounds(RobustStrategy("mean"), 2, nodes=[10, 11])
+    for nodes in ([10, 11], range(10, 22)):
+        got, _ = rounds(RobustStrategy(against="faults"), 2, answer, nodes=nodes)
+        np.testing.assert_equal(got, wanted)
+    assert caplog.text.count("guards nothing") == 1
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    with pytest.raises(byzccl.InvalidArgument, match="needs 3 clients, but only 2"):
+        rounds(RobustStrategy(against="attackers"), nodes=[10, 11])
+
+
 def test_mistakes():
     with pytest.raises(byzccl.InvalidArgument, match="needs Flower's Message API"):
         RobustStrategy().initialize_parameters(None)
@@ -438,6 +466,7 @@ def test_mistakes():
     for options, message in [
         ({"rule": "monna(f=1)"}, "a server has none"),
         ({"rule": "kurm"}, "did you mean krum"),
+        ({"against": "bugs"}, "faults"),
         ({"weight_cap": 0.5}, "at least 1"),
     ]:
         with pytest.raises(byzccl.InvalidArgument, match=message):

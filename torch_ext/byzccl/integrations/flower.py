@@ -19,6 +19,7 @@ from byzccl._inputs.user_input import error_line
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs
 from byzccl.local import explain
+from byzccl.options import DEFAULT_RULE, LEAST_MAJORITY, StepOptions, is_default
 from byzccl.rule import RuleLike, core_rule
 
 with needs("flwr"):
@@ -71,6 +72,9 @@ class RobustStrategy(FedAvg):
 
     Args:
         rule: any rule but monna, which needs a vector of the server's own.
+        against: "faults" or "attackers". Unless `rule` is given, each round uses the rule that
+            byzccl.robustify chooses for as many ranks as it has sampled clients. Against faults,
+            too few clients give their plain mean. No momentum is applied (docs/guide/flower.md).
         weight_cap: as in byzccl.aggregate; with None, "mean" equals FedAvg up to rounding. If the
             rule takes no weights (docs/rules.md, section 6), all clients count equally.
         rescale: as in byzccl.aggregate: arrays on different scales, such as BatchNorm's statistics
@@ -79,7 +83,7 @@ class RobustStrategy(FedAvg):
 
     Raises InvalidArgument
 
-    - for an unknown rule, monna, an invalid `weight_cap`, and QFedAvg as a base class
+    - for an unknown rule or threat, monna, an invalid `weight_cap`, and QFedAvg as a base class
     - before there is a first model, if fewer nodes connect than the rule needs, if no sampled
       client can train, or if most replies are malformed
     - in a round with more valid replies than the rule takes: 4,096 or 256, as in byzccl.aggregate
@@ -89,8 +93,9 @@ class RobustStrategy(FedAvg):
 
     def __init__(
         self,
-        rule: RuleLike = "guarded_mean(f=1)",
+        rule: RuleLike = DEFAULT_RULE,
         *,
+        against: str | None = None,
         weight_cap: float | None = votes.WEIGHT_CAP,
         rescale: bool = True,
         **options: Any,
@@ -102,7 +107,10 @@ class RobustStrategy(FedAvg):
             raise InvalidArgument("QFedAvg weights each client by its loss, so it takes no rule")
         explain(torch.empty(1, 0, device="cpu"), "mean", weights=[1], weight_cap=weight_cap)
         super().__init__(**options)
-        self._rule, self._least = core.text, _least_clients(core)
+        self._lowers_f = StepOptions(against=against)._lowers_f
+        self._against = against if is_default(rule) else None
+        self._rule = _C.rule_against(self._against, LEAST_MAJORITY) if self._against else core.text
+        self._least = _least_clients(core_rule(self._rule))
         _, _, self._weight_cap = votes.of_vectors(0, None, None, weight_cap)
         self._rescale = votes.flag_of(rescale, "rescale")
         self._global: ArrayRecord | None = None
@@ -111,7 +119,8 @@ class RobustStrategy(FedAvg):
 
     def summary(self) -> None:
         """Logs the rule and FedAvg's settings."""
-        logging.getLogger("flwr").info("\t├──> Rule: %s", self._rule)
+        rule = f"against {self._against}" if self._against else self._rule
+        logging.getLogger("flwr").info("\t├──> Rule: %s", rule)
         super().summary()
 
     def initialize_parameters(self, client_manager: object) -> NoReturn:
@@ -126,9 +135,11 @@ class RobustStrategy(FedAvg):
     ) -> Iterable[Message]:
         """Remembers the global model, and samples as FedAvg does, but enough for the rule."""
         wanted = self.min_train_nodes
-        if self._global is None and self.fraction_train:
+        is_first = self._global is None
+        if is_first and self.fraction_train:
             self._warn_under_privacy()
-            self._await_nodes(grid)
+            if not self._lowers_f:
+                self._await_nodes(grid)
         self._global = arrays
         # Flower would wait for ever for a node that has left. Such a node counts against f.
         available = max(len(list(grid.get_node_ids())), self.min_available_nodes)
@@ -138,6 +149,8 @@ class RobustStrategy(FedAvg):
         finally:
             self.min_train_nodes = wanted
         self._sampled = {message.metadata.dst_node_id for message in messages}
+        if self._against and messages:
+            self._choose_rule(self._against, len(messages), is_first)
         return messages
 
     def aggregate_train(
@@ -196,6 +209,20 @@ class RobustStrategy(FedAvg):
                     "round %d: node %d: %s", server_round, reply.metadata.src_node_id, error
                 )
         return self._metrics(valid, self.evaluate_metrics_aggr_fn)
+
+    def _choose_rule(self, against: str, n: int, is_first: bool) -> None:
+        rule = _C.rule_against(against, n if self._lowers_f else max(n, LEAST_MAJORITY))
+        if is_first or rule != self._rule:
+            said = f'against="{against}" with {n} sampled client{"s" * (n > 1)} uses'
+            if rule == "mean":
+                _logger.warning(
+                    "%s the plain mean and guards nothing: it takes %d to outvote a bad one",
+                    said,
+                    LEAST_MAJORITY,
+                )
+            else:
+                _logger.info("%s %s", said, rule)
+        self._rule = rule
 
     def _warn_under_privacy(self) -> None:
         """Flower's wrappers leave no mark on the strategy, so they are looked for as callers."""
@@ -271,8 +298,8 @@ class RobustStrategy(FedAvg):
                 f"{self._rule} takes at most {rule.max_cpu_vectors} clients, got {n}: lower "
                 "fraction_train"
             )
-        if n < self._least:
-            rule = _without_missing(rule, n, self._least - n)
+        if (missing := _least_clients(rule) - n) > 0:
+            rule = _without_missing(rule, n, missing, self._lowers_f)
             _logger.warning(
                 "round %d: missing clients count against f, so the %d others are combined by %s",
                 server_round,
@@ -318,10 +345,13 @@ def _takes(rule: _C.Rule, n: int) -> bool:
     return True
 
 
-def _without_missing(rule: _C.Rule, n: int, missing: int) -> _C.Rule:
-    """Lowers f just enough for n clients. Raises NoResult if more than f clients are missing."""
+def _without_missing(rule: _C.Rule, n: int, missing: int, lowers_f: bool) -> _C.Rule:
+    """Lowers f just enough for n clients.
+
+    If more than f clients are missing, it raises NoResult, unless `lowers_f` allows the mean.
+    """
     f = max(given.get("f", 0) for _, given in rule.terms)
-    for lost in range(1, missing + 1) if missing <= f else ():
+    for lost in range(1, missing + 1) if missing <= f or lowers_f else ():
         terms = [
             (name, (f"{key}={max(v - lost, 0) if key == 'f' else v}" for key, v in given.items()))
             for name, given in rule.terms
@@ -329,4 +359,6 @@ def _without_missing(rule: _C.Rule, n: int, missing: int) -> _C.Rule:
         lowered = core_rule("+".join(f"{name}({','.join(given)})" for name, given in terms))
         if _takes(lowered, n):
             return lowered
+    if lowers_f and n:
+        return core_rule("mean")
     raise arrays_of.NoResult(f"{rule.text} needs {n + missing} clients, and only {n} are left")
