@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import torch
@@ -15,12 +16,14 @@ from byzccl import attack as adversaries
 LABEL_FLIP = "label_flip"
 
 
+@cache
 def on_messages(attack: str) -> bool:
     """Whether the attack alters a rank's messages and leaves its gradient correct."""
     name = attack.partition("(")[0].strip()
     return any(info.on_messages for info in adversaries.attacks() if info.name == name)
 
 
+@cache
 def asks_rule(attack: str) -> bool:
     """Whether the attack tests its vectors against the rule that will aggregate them."""
     name = attack.partition("(")[0].strip()
