@@ -8,10 +8,11 @@ from dataclasses import asdict
 
 import pytest
 
+from byzccl import _C
 from byzccl.lab.checks import checked
 from byzccl.lab.engines import processes
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.recipes import RECIPES, contraction
+from byzccl.lab.recipes import RECIPES, against, contraction
 from byzccl.lab.recipes.recipe import SEEDS, pivot, rule_of
 from byzccl.lab.results import Result
 from forked_launcher import FORKING
@@ -71,6 +72,30 @@ def test_overheads_are_reported_against_plain_sgd() -> None:
     convergence, throughput = contraction.tables(made_up("contraction"))
     assert [cell.text for cell in convergence.rows[0]][2:4] == ["20", "+0 %"]
     assert throughput.rows[0][2].text == "+0 %"
+
+
+def test_contraction_has_a_row_for_each_variant_with_the_attackers_setting() -> None:
+    convergence, _ = contraction.tables(made_up("contraction"))
+    assert sum(row[0].text.endswith('against="attackers"') for row in convergence.rows) == 4
+    defended = {e.rule for e in contraction.RECIPE.runs if e.momentum}
+    assert len(defended) == 1 and defended.pop().endswith("(f=3)")
+
+
+@pytest.mark.parametrize("threat", ["faults", "attackers"])
+def test_against_runs_the_setting_of_the_core(threat: str) -> None:
+    e = against.SETTINGS[f'against="{threat}"']
+    setting = _C.setting_against(threat, e.workers)
+    assert (e.rule_text, e.momentum) == (setting["rule"], setting["momentum"])
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_against_fills_every_cell_although_its_tables_share_runs(quick: bool) -> None:
+    outcome = {"accuracy": 0.5, "failed": None}
+    results = [Result(asdict(e), outcome) for e in against.RECIPE.experiments(quick)]
+    iid, skewed, rivals = against.tables(results)
+    assert [len(table.rows) for table in (iid, skewed, rivals)] == [3, 3, 12]
+    cells = [cell for table in (iid, skewed, rivals) for row in table.rows for cell in row[1:]]
+    assert all(cell.text.startswith("50.0") for cell in cells)
 
 
 @pytest.mark.nightly

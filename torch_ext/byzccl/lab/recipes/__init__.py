@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from byzccl.lab.recipes import (
+    against,
     contraction,
     dumbbell,
     heterogeneity,
@@ -15,5 +16,5 @@ from byzccl.lab.recipes.recipe import Recipe
 
 RECIPES: dict[str, Recipe] = {
     module.RECIPE.name: module.RECIPE
-    for module in (resist, topologies, contraction, momentum, heterogeneity, dumbbell)
+    for module in (against, resist, topologies, contraction, momentum, heterogeneity, dumbbell)
 }

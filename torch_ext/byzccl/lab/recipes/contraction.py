@@ -7,6 +7,7 @@ import statistics
 from dataclasses import replace
 
 from byzccl.lab.experiment import Experiment
+from byzccl.lab.recipes.against import with_setting
 from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import Result, grouped, mean_of
 from byzccl.lab.tables import Cell, Table
@@ -43,7 +44,8 @@ def name_of(result: Result) -> str:
     kind += ", filters" if s["filters"] else ""
     contracts = f"contraction every {s['gather_every']}" if s["gather_every"] else "no contraction"
     attacked = ", under attack" if s["byzantine"] else ""
-    return f"ByzSGD, {kind}, {contracts}{attacked}"
+    rule = "" if s["rule"] == BYZSGD.rule else ', against="attackers"'
+    return f"ByzSGD, {kind}, {contracts}{attacked}{rule}"
 
 
 def steps_to_goal(result: Result) -> float | None:
@@ -110,7 +112,8 @@ def _rate(results: list[Result]) -> float:
 def _runs() -> list[Experiment]:
     simulated = variants("simulated", 150, 0.1)
     attacked = [replace(e, **ATTACKED) for e in simulated[1:]]  # type: ignore[arg-type]
-    return [*simulated, *attacked, *variants("processes", 60, 0.0)]
+    defended = [with_setting(e, "attackers") for e in attacked]
+    return [*simulated, *attacked, *defended, *variants("processes", 60, 0.0)]
 
 
 RECIPE = Recipe(

@@ -34,7 +34,7 @@ COMBINED = (
     "nnm+trimmed_mean", "nnm+krum", "nnm+geometric_median", "arc+mda", "clip(tau=2)+median",
     "bucketing(s=2)+trimmed_mean",
 )  # fmt: skip
-"""The combinations in docs/guide/choosing.md, and the geometric median after nnm."""
+"""Each pre-aggregation before at least one rule."""
 
 
 def rules() -> tuple[str, ...]:
