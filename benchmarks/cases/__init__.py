@@ -133,7 +133,7 @@ CASES = {
     ),
     "healthy": Case(
         "healthy", "the altered steps of healthy models whose ranks differ in some part",
-        {"ranks": [4, 8], "wrapper": ["ddp", "fsdp2"], "steps": 1000, "traits": ("all",)},
+        {"ranks": [4, 8], "wrapper": ["ddp", "fsdp2"], "steps": 200, "traits": ("all",)},
         {"ranks": 4, "steps": 4},
     ),
     "clean_exclusions": Case(

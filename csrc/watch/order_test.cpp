@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/watch/order_test.hpp"
+#include <byzccl/order_test.hpp>
 
 #include <algorithm>
 #include <cmath>

@@ -89,8 +89,10 @@ const std::map<std::string, std::string> kPublicModules{
     {"meeting_failure.hpp", "faults"},
     {"nccl.hpp", "transport/nccl"},
     {"node.hpp", "node"},
+    {"order_test.hpp", "watch"},
     {"rule.hpp", "rule"},
     {"segments.hpp", "pipeline"},
+    {"threat.hpp", "rule"},
     {"transport.hpp", "transport"},
 };
 

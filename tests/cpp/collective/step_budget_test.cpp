@@ -121,7 +121,7 @@ TEST_CASE("The budget follows the median of the last five steps, and grows withi
     expect(t.ballot.budget->history().typical_reach == std::vector<double>{2, 2, 2e4, 2, 2},
            "five");
     expect(t.step({Bucket(kRanks, 10), only(20)}).empty(), "a step of larger gradients");
-    expect(t.step({only(20)}) == Ranks{0}, "two large steps have raised the budget");
+    expect(t.step({with(20)}) == Ranks{0}, "two large steps have raised the budget");
   });
 }
 

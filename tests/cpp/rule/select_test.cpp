@@ -69,7 +69,7 @@ TEST_CASE("worked case 6: n - f equal rows break all others") {
     CHECK(decided.outcome().typical_reach == 0);
     CHECK(decided.broken() == Indices{0, 3});
     const bool keeps_one = decided.plan().kind == kind_of<rules::Medoid>;
-    if (decided.plan().kind == kind_of<rules::ClippedMean>) {  // It scales broken rows down.
+    if (decided.plan().scales_outliers) {  // clipped_mean scales broken rows down.
       CHECK(decided.selected() == all_rows(5));
       continue;
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The order test, on the reports of normal gradients in three buckets.
 
-#include "csrc/watch/order_test.hpp"
+#include <byzccl/order_test.hpp>
 
 #include <byzccl/byzccl.hpp>
 #include <functional>

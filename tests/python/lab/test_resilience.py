@@ -40,6 +40,11 @@ def test_the_plain_mean_in_place_of_a_rule_is_noticed(rule):
     assert {"NaN, Inf", "noise", "sign flip, IPM", "tailored"} <= beyond
 
 
+def test_the_bound_of_centered_clipped_mean_holds():
+    cells = matrix.cells(["clipped_mean(f=2,centered=1)"], [(5, 2), (11, 2)])
+    assert cells and all(cell.holds and math.isfinite(cell.bound) for cell in cells)
+
+
 def test_caf_stays_far_within_its_bound():
     """The docs state this tighter limit. The proven bound is too loose to catch a regression."""
     cells = matrix.cells(["caf"])

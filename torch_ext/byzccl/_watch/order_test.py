@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Puts the findings of the core's order test (csrc/watch/order_test.hpp) into words."""
+"""Puts the findings of the core's order test (byzccl/order_test.hpp) into words."""
 
 from __future__ import annotations
 

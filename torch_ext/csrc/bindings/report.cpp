@@ -12,7 +12,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/watch/order_test.hpp"
+#include <byzccl/order_test.hpp>
 #include "torch_ext/csrc/tensor/local_call.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"

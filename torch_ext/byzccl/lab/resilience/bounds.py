@@ -69,10 +69,12 @@ def within_reach(threshold: float, n: int, f: int) -> float:
     return f * math.sqrt(2 * threshold / (n - f)) + trimmed_mean(n, f)
 
 
-def clipped_mean(threshold: float, n: int, f: int) -> float:
+def clipped_mean(threshold: float, n: int, f: int, centered: bool = False) -> float:
     """The result is guarded_mean's, mixed with at most f vectors that are scaled down."""
     # Bound for an unflagged vector.
     farthest = math.sqrt(2 * threshold * (n - f)) + trimmed_mean(n, f)
+    if centered:
+        return (n + f) / n * within_reach(threshold, n, f) + f / n * farthest
     return (n - f) / n * within_reach(threshold, n, f) + f / n * (farthest + 2 * ZERO)
 
 
@@ -126,7 +128,7 @@ PROVEN: dict[str, Callable[[int, int], float]] = {
 
 FROM_ZERO = ("cge", "clip", "centered_clipping", "clipped_mean")
 """These measure from the zero vector, whose distance is known only before any pre-aggregation."""
-COVERED = {"f", "m", "s", "seed", "tau", "threshold"}
+COVERED = {"f", "m", "s", "seed", "tau", "threshold", "centered"}
 """Parameters for which the proofs hold, whatever their value."""
 
 
@@ -159,7 +161,7 @@ def _bound(terms: list[tuple[str, dict[str, float]]], n: int, f: int) -> float:
     if name == "guarded_mean":
         return within_reach(given.get("threshold", 9), n, f)
     if name == "clipped_mean":
-        return clipped_mean(given.get("threshold", 9), n, f)
+        return clipped_mean(given.get("threshold", 9), n, f, bool(given.get("centered")))
     if name == "centered_clipping":
         return centered_clipping(given["tau"], n, f)
     if name in PROVEN:

@@ -41,7 +41,7 @@ class OrderTest {
   /// @param threshold  a rank is an outlier if its reach exceeds this many times the typical reach
   OrderTest(int ranks, double threshold);
 
-  /// Takes the reports of one step's reductions. Reports without the reaches of all ranks are
+  /// Takes the reports of one step's reductions. A step that failed or measured no reaches is
   /// skipped, and so are buckets in which a rank has no data.
   void observe(std::span<const Report* const> reports);
   /// One finding for each rank whose sum has reached the limit and has not returned to 0 since.
