@@ -3,7 +3,6 @@
 
 import os
 import signal
-import warnings
 
 import pytest
 import torch
@@ -139,19 +138,20 @@ def test_ddp_trains_as_under_sharded_and_names_the_suspect():
     assert_same_bits(run(N, body, limit=60))
 
 
-def test_unused_parameters_get_a_warning_where_the_rule_decides_for_each_bucket():
+def test_a_parameter_that_one_rank_uses_gets_its_gradient_from_the_first_step_on():
     def body(rank):
-        def warns(rule, unused):
-            ddp = DistributedDataParallel(torch.nn.Linear(2, 2), find_unused_parameters=unused)
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                byzccl.robustify(ddp, rule, algorithm="sketched")
-            return any("gets a zero gradient" in str(warning.message) for warning in caught)
+        plain, guarded = (replicas.model(find_unused_parameters=True) for _ in range(2))
+        robust = byzccl.robustify(guarded, "clipped_mean(f=1)", algorithm="sketched")
 
-        cases = [("clipped_mean(f=1)", True), ("clipped_mean(f=1)", False), ("mda(f=1)", True)]
-        return [warns(*case) for case in cases]
+        def backward(ddp, rank, step):
+            ddp(replicas.batch(rank, step), skip=rank != 1).square().mean().backward()
 
-    assert run(3, body) == [[True, False, False]] * 3
+        torch.testing.assert_close(
+            *(replicas.train(m, rank, 3, backward) for m in (plain, guarded)), atol=1e-6, rtol=1e-5
+        )
+        assert guarded.module.unused.weight.grad.any() and len(robust.report().buckets) > 1
+
+    run(3, body)
 
 
 def test_fsdp_leaves_out_a_rank_that_is_not_finite():
