@@ -78,6 +78,7 @@ nav:
       - guide/clusters.md
       - guide/sketched.md
       - guide/suspects.md
+      - guide/probe.md
       - guide/recovering.md
       - guide/integrity.md
       - guide/drift.md

@@ -104,6 +104,16 @@ CASES = {
         {"ranks": 4, "megabytes": [1, 25], "rule": "guarded_mean(f=1)", "turns": 40},
         {"megabytes": 1},
     ),
+    "probe": Case(
+        "probe", "the faults that probes find in a small GPT, and their verdicts on healthy ranks",
+        {"ranks": 4, "runs": 20, "probes": 1000},
+        {"runs": 1, "probes": 2},
+    ),
+    "probe_cost": Case(
+        "probe", "100 steps of a small GPT with probe_every=100 against 100 without",
+        {"ranks": 4, "batch": [16, 64], "turns": 7},
+        {"batch": 1, "turns": 1},
+    ),
     "frameworks": Case(
         "frameworks", "a sketched step against each framework's own; needs the frameworks",
         {"framework": _FRAMEWORKS, "cpu": "busy", "megabytes": 25, "turns": 40, "seconds": 10},
@@ -167,6 +177,9 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "dtype": {"help": "the type of the vectors", "choices": ["float32", "bfloat16"]},
     "step": {"help": "the step whose kernels are counted", "choices": _KERNEL_STEPS},
     "steps": {"help": "the training steps"},
+    "runs": {"help": "the runs with each fault"},
+    "probes": {"help": "the probes of healthy ranks"},
+    "batch": {"help": "the sequences of each rank in a step"},
     "sketches": {"help": "the sketches of each size at each step"},
     "seed": {"help": "the seed of a training"},
     "partition": {"help": "how the data is split among the ranks", "type": str},

@@ -36,8 +36,9 @@ from byzccl import (
 from byzccl._C import version as __version__
 from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
+from byzccl._probe.replay import Replay
+from byzccl._probe.verdict import Verdict
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.replay import Replay, Verdict
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
 from byzccl.backend import Options

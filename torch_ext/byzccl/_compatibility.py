@@ -53,6 +53,7 @@ def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
 
 
 MOVED_MODULES = {
+    "_watch.replay": "_probe.replay",
     "arguments": "_inputs.arguments",
     "before": "pre_aggregations",
     "buffer_values": "ddp._buffers",

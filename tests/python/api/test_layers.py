@@ -15,6 +15,7 @@ LAYERS = [  # from the bottom up
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
     "_watch",
+    "_probe",
     "ddp fsdp _elastic",
     "models integrations",
     "lab",

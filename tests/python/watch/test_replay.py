@@ -5,6 +5,7 @@
 
 import collections
 import contextlib
+import functools
 import json
 import math
 import random
@@ -18,7 +19,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._watch.run_view import follow
-from byzccl._watch.tensor_tree import TensorTree
 from ranks import run
 
 N, BAD = 4, 2
@@ -110,7 +110,7 @@ def test_a_faulty_device_is_confirmed_logged_and_excluded(tmp_path):
         (8, BAD, "device"),
     ]
     assert verdicts == ["", "", "device", ""]
-    assert reason == "its result differs by 1 from that of ranks 0 and 3 each time"
+    assert reason.endswith("differs from the other ranks', first in 3.bias (by 1e+02)")
     assert hosts.read_text() == f"other\n{socket.gethostname()}\n"
     entries = [json.loads(line) for line in log.read_text().splitlines()]
     logged = [(e["step"], e["rank"], e["outcome"]) for e in entries if e["event"] == "verdict"]
@@ -151,36 +151,39 @@ def test_scheduled_replays_find_an_error_of_a_thousandth(noise):
         job.fault.change = change
         job.train(N)
         assert job.outcomes() == [(step, step, "healthy") for step in range(N)]
-        assert ("bit for bit" in job.verdicts[-1].reason) == (noise == 0)
+        assert ("matches that of the other ranks" in job.verdicts[-1].reason) == (noise == 0)
         factor = 1.001 if rank == BAD else 1.0
         job.train(3)
         assert job.robust.suspects() == ()
         return job.outcomes()[N:], job.verdicts[-1].reason
 
     outcomes, reason = on_all(body)
-    # The fault is found when the rank replays for rank 0, so it is not used to replay for rank 1.
+    # The fault is found when all ranks replay the batch of rank 0.
     assert outcomes == [
         (4, 0, "healthy"),
         (4, BAD, "device"),
         (5, 1, "healthy"),
         (6, BAD, "device"),
     ]
-    assert "differs by 0.001 from" in reason
+    assert "(by 1e-03)" in reason
 
 
-def test_one_wrong_bit_is_found():
-    def flip(gradient):
+def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not():
+    def flip(bit, gradient):
         gradient = gradient.clone()
-        gradient.view(torch.int32)[0, 0] ^= 1
+        gradient.view(torch.int32)[0, 0] ^= 1 << bit
         return gradient
 
     def body(rank):
-        job = Job(rank, every=1)
-        if rank == 0:
-            job.ddp.module[3].weight.register_hook(flip)
-        return job.train(1).outcomes()
+        found = []
+        for bit in (0, 20):
+            job = Job(rank, every=1)
+            if rank == 0:
+                job.ddp.module[3].weight.register_hook(functools.partial(flip, bit))
+            found += job.train(1).outcomes()
+        return found
 
-    assert on_all(body, 3) == [(0, 0, "device")]
+    assert on_all(body, 3) == [(0, 0, "healthy"), (0, 0, "device")]
 
 
 @pytest.mark.parametrize(
@@ -266,9 +269,9 @@ def test_the_rank_inside_a_voter_is_replayed():
 def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
     def body(rank):
         def reason(job):
-            (verdict,) = job.train(1).verdicts
-            assert verdict.outcome == "inconclusive"
-            return verdict.reason
+            verdicts = job.train(1).verdicts
+            assert verdicts[0].rank == 0 and {v.outcome for v in verdicts} == {"inconclusive"}
+            return verdicts[0].reason
 
         def with_loss(change):
             job = Job(rank, every=1)
@@ -290,15 +293,42 @@ def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
         torch.__version__ += "+other" * (rank == 0)
         return [*reasons, reason(Job(rank, every=1))]
 
-    large, *others = on_all(body, 3)
+    large, moving, *others = on_all(body, 3)
+    assert moving.startswith("the forward pass does not repeat its result")
     assert large.startswith("its batch cannot be sent") and large.endswith("max_bytes is 1,000")
     assert others == [
-        "the loss function does not repeat its result",
-        "it and ranks 1 and 2 all get different results",
-        "the replay failed on rank 1; see its log",
+        "no majority of the ranks gets the same result",
+        "the pass failed on rank 1: IndexError: pop from empty list",
         "its batch cannot be sent: it was changed in place",
         "no two other ranks have its kind of device",
     ]
+
+
+def test_a_suspect_is_replayed_again_when_its_device_breaks_later():
+    def body(rank):
+        job = Job(rank)
+        loss = job.loss
+        job.loss = lambda batch: loss(batch | {"x": batch["x"].requires_grad_()})
+        job.scale = math.nan if rank == BAD else 1
+        job.train(1).scale = 1
+        job.train(8).fault.change = (lambda gradient: 100 * gradient) if rank == BAD else None
+        return job.train(2).outcomes()
+
+    assert on_all(body) == [(0, BAD, "data"), (9, BAD, "device")]
+
+
+def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data():
+    def body(rank):
+        job = Job(rank, robust={"momentum": 0.9}).train(1)
+        job.fault.change = once(lambda gradient: 1e4 * gradient) if rank == BAD else None
+        found = job.train(4).outcomes()
+        job = Job(rank, ddp={"broadcast_buffers": False})
+        norm, poison = job.ddp.module[1], once(lambda x: math.nan * x if rank == BAD else x)
+        norm.register_forward_pre_hook(lambda _, args: poison(args[0]))
+        norm.register_forward_hook(lambda _, args, output: output + norm.running_mean.clone())
+        return found + job.train(1).outcomes()
+
+    assert on_all(body) == [(3, BAD, "inconclusive"), (0, BAD, "inconclusive")]
 
 
 def test_the_loss_gets_a_dict_whether_or_not_the_step_is_recorded():
@@ -343,13 +373,3 @@ def test_mistakes():
         torch.distributed.barrier()
 
     run(3, body)
-
-
-def test_a_batch_keeps_its_types_values_and_memory_format():
-    image = torch.randn(2, 3, 4, 5).to(torch.bfloat16, memory_format=torch.channels_last)
-    tensors = [torch.tensor([True]), image, torch.tensor(7), torch.empty(0, 2), torch.eye(3)[:, 1]]
-    rest = {3: (None, "tensor", ["tensor", 0], 1.5, True)}
-    message = TensorTree.of([tensors, rest]).to_bytes(torch.device("cpu"), 1000)
-    got, got_rest = TensorTree.from_bytes(message).copy()
-    torch.testing.assert_close(got, tensors, rtol=0, atol=0)
-    assert got_rest == rest and got[1].stride() == image.stride()

@@ -24,7 +24,7 @@ from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.order_test import OrderTest
-from byzccl._watch.rule_traits import blindness, protects, tolerated
+from byzccl._watch.rule_traits import blindness, can_ignore, protects, tolerated
 from byzccl._watch.run_log import RunLog
 from byzccl._watch.self_report import SelfReport, SelfReports
 from byzccl._watch.suspicion import (
@@ -216,6 +216,8 @@ class Watch:
         self._raised: set[int] = set()
         self._ignored: set[int] = set()
         self._verdicts: dict[int, str] = {}
+        self._released: set[int] = set()
+        """The rows that were released since the last probe, which forgets their errors."""
         self._closed = False
         self._measure_every = 0
         self._follows_replays = False
@@ -223,6 +225,7 @@ class Watch:
         self._lock: AbstractContextManager[object] = nullcontext()
         """It becomes a real lock when a second thread starts to follow replays."""
         self._maker = os.getpid()
+        self._owner: Callable[[], Any] = weakref.ref(owner)
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
 
@@ -276,6 +279,7 @@ class Watch:
             self._order_test.forget(rank)
             self._reported.pop(rank, None)
             self._verdicts.pop(rank, None)
+            self._released.add(rank)
             self._raised.discard(rank)
             self._ignored.discard(rank)
             if self._excess and rank in self._excess[1]:
@@ -334,26 +338,29 @@ class Watch:
         """Returns whether one more finite gradient can make this process's voter a suspect."""
         return not self._closed and self._suspicion.is_near(self.voters.own)
 
-    def _suspect_ranks(self, since: int | None = None) -> list[int]:
-        """Returns the group ranks of all suspects, or of those that became one in step `since`."""
+    def _unconfirmed_suspects(self) -> list[RankRecord]:
+        """Returns the suspects without the verdict "device". Their records have no self-reports."""
         suspicion, machines = self._suspicion, self.voters.machines
-        records = [suspicion.record(row, machines[row], False) for row in suspicion.suspects()]
-        chosen = [record for record in records if since in (None, record.suspect_since)]
-        ranks = [record.member if self.voters.members else record.rank for record in chosen]
-        return [rank for rank in ranks if rank is not None]
+        rows = [] if self._closed else suspicion.suspects()
+        unconfirmed = (row for row in rows if self._verdicts.get(row) != "device")
+        return [suspicion.record(row, machines[row], False) for row in unconfirmed]
 
-    def _new_suspects(self) -> list[int]:
-        """Returns the group ranks that the newest step made suspects. Waits for a CUDA device."""
-        self._take_in(all=True)
-        return [] if self._closed else self._suspect_ranks(self._suspicion.next_step - 1)
-
-    def _note_verdict(self, said: str, verdict: Mapping[str, Any]) -> None:
+    def _note_verdict(self, row: int, said: str, verdict: Mapping[str, Any]) -> None:
         """Keeps the fields of a Verdict. A faulty device stays on record until it is released."""
-        row = verdict["rank"] // max(1, len(self.voters.members) // len(self.voters.machines))
         if verdict["outcome"] != "healthy" and self._verdicts.get(row) != "device":
             self._verdicts[row] = verdict["outcome"]
         if self._log and not self._closed:
             self._log.write("verdict", said=said, **verdict)
+
+    def _ignore(self, row: int) -> bool:
+        """Leaves out a row's gradient until it is released. Returns False if the rule cannot."""
+        ignored, rule = self._ignored | {row}, self._owner().rule
+        is_allowed = can_ignore(rule) and not self._follows_replays
+        if not is_allowed or len(ignored) > tolerated(rule, len(self.voters.machines)):
+            return False
+        self.source.ignore(sorted(ignored))
+        self._ignored = ignored
+        return True
 
     def _no_suspicion(self) -> Suspicion:
         return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)

@@ -117,6 +117,7 @@ def watch(
     )  # fmt: skip
     new._ignored |= old._ignored
     new._verdicts |= old._verdicts
+    new._released |= old._released
     new._first_step, new._alterations = old._first_step, old._alterations
     finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
     measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -18,12 +18,14 @@ from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas, among_ranks
 from byzccl._inputs import votes
 from byzccl._inputs.timeouts import Timeout
+from byzccl._probe import prober
+from byzccl._probe.verdict import Verdict
 from byzccl._training import capture, checkpoints, coverage, robust_state, setting
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers, _peer_buckets, _tensor_parallel
+from byzccl.ddp import _buffers, _peer_buckets, _probes, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect, release
 from byzccl.ddp._managed import managed_device, managed_parameters
 from byzccl.ddp._survival import check_start, check_survival
@@ -71,9 +73,9 @@ class Robust:
     `state_dict()` raises Error.
 
     With `planned`, a CUDA graph can capture a step, except with `tamper`, `robust_buffers`,
-    `check_replicas(every=...)`, byzccl.Replay, or a watch that measures, ignores or raises. After a
-    capture, report(), `excluded` and state_dict() wait for the whole device, and momentum that a
-    loaded state lacks restarts from zero.
+    `check_replicas(every=...)`, `probe_every`, byzccl.Replay, or a watch that measures, ignores or
+    raises. After a capture, report(), `excluded` and state_dict() wait for the whole device, and
+    momentum that a loaded state lacks restarts from zero.
     """
 
     def __init__(
@@ -143,6 +145,7 @@ class Robust:
         voters = ranks(communicator, self._replicas.model)._replace(momentum=step.momentum)
         self.watch = Watch(self, self._hook, voters, on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
+        self._probe_with(model, [], prober.Settings())
         connect(model, self._before_forward)
 
     @property
@@ -283,6 +286,30 @@ class Robust:
             raise capture.unchangeable("check_replicas(every=...)")
         return self._replicas.check(optimizer, every, heal)
 
+    def probe(
+        self, loss: Callable[[Any], object] | None = None, batch: object = None
+    ) -> tuple[Verdict, ...]:
+        """Tests all devices now, and returns a Verdict for each rank, in rank order.
+
+        All ranks compute the gradient of one rank's batch, and compare the results
+        (docs/guide/probe.md). That leaves the training unchanged. Call it on every rank, between
+        steps. Without arguments it repeats the first forward pass of the last step. Otherwise it
+        runs `loss(batch)`, where each rank gives a batch of its own.
+
+        Raises InvalidArgument before the first step unless `loss` is given, with `survive=True`,
+        and once a warning has said that no more probes run.
+        """
+        return self._prober.probe(self.watch, loss, batch)
+
+    def _probe_with(
+        self,
+        model: DistributedDataParallel,
+        holders: list[torch.nn.Module],
+        settings: prober.Settings,
+    ) -> None:
+        self._prober = _probes.prober_of(model, holders, self.communicator, self._hook, settings)
+        self._root = weakref.ref(self._prober.model().root)
+
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the ranks that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
@@ -291,7 +318,7 @@ class Robust:
         """Gives the first backward pass this number in messages and in the run log."""
         self.watch._first_step = step - self._hook.counts().passes
 
-    def _before_forward(self) -> None:
+    def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()
         assert model is not None  # the model is the caller, so it is alive
         if model.reducer is not self._reducer():
@@ -310,6 +337,8 @@ class Robust:
                 self._peer_buckets.before_forward(model)
         elif torch.is_grad_enabled():
             self._before_capture(model)
+        if (root := self._root()) is not None:
+            self._prober.before_forward(self.watch, root, args, kwargs)
         if self._split is not None:
             self._split.before_forward(model)
 
@@ -438,11 +467,20 @@ def robustify(
     - `survive` is set and the rule has no f, or DDP needs all ranks in every step: it broadcasts
       buffers, or looks for unused parameters
     - the rule is unknown, needs more voters, or cannot run with the algorithm
+    - `survive` is combined with `probe_every`
     - an option cannot apply, such as `mesh`
+
+    Args:
+        probe_every: tests all devices with a probe once in this many steps, and whenever a rank
+            becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
+            confirmed devices no longer count. It takes three ranks, or else has no effect.
+        exclude_file: a file to which rank 0 adds the host of each device that a probe confirms,
+            one per line, unless `enforce` is False.
     """
     arguments = dict(locals())
     setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, _UNSUPPORTED)
+    probes = prober.settings_of(arguments)
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group
     rule, options, step = setting.choose(arguments, group.size(), device)
@@ -491,6 +529,7 @@ def robustify(
         robust._split = split
         split.attach(ddp)
     holders = modules_of(model)
+    robust._probe_with(ddp, holders, probes)
     robust._coverage = coverage.Coverage([ddp.module, *holders])
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers

@@ -20,6 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 from byzccl._compiler import outside_compiler
 from byzccl.errors import Error
 
+_Before = Callable[[tuple[object, ...], dict[str, object]], None]
+
 _NOT_CONNECTED = (
     "this DistributedDataParallel is a copy of one that was robustified, and is not connected to "
     "the other ranks: call byzccl.ddp.robustify on it, on every rank, before it is trained"
@@ -61,7 +63,7 @@ class _PreForward:
     A forward pre-hook is not enough: replicate() and a direct call of forward() skip those hooks.
     """
 
-    def __init__(self, model: DistributedDataParallel, before: Callable[[], None]) -> None:
+    def __init__(self, model: DistributedDataParallel, before: _Before) -> None:
         self._model = weakref.ref(model)
         self._method = type(model)._pre_forward
         self._before = before
@@ -71,7 +73,7 @@ class _PreForward:
 
     @outside_compiler
     def __call__(self, /, *inputs: object, **keywords: object) -> object:
-        self._before()
+        self._before(inputs, keywords)
         return self._method(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
 
 
@@ -109,10 +111,11 @@ def _reset_copy(model: DistributedDataParallel) -> None:
     model._static_graph_delay_allreduce_enqueued = False
 
 
-def connect(model: DistributedDataParallel, before_forward: Callable[[], None]) -> None:
+def connect(model: DistributedDataParallel, before_forward: _Before) -> None:
     """Remembers that `model` is the one that was robustified.
 
-    `before_forward` is called before each of its forward passes, and lives as long as the model.
+    `before_forward` is called with the arguments of each of its forward passes, before that begins.
+    It lives as long as the model.
     """
     vars(model)["_pre_forward"] = _PreForward(model, before_forward)
     model.register_forward_pre_hook(Connection(model))

@@ -20,6 +20,8 @@ from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
+from byzccl._probe import prober, trial
+from byzccl._probe.verdict import Verdict
 from byzccl._training import capture, checkpoints, coverage, robust_state, setting
 from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
@@ -27,6 +29,7 @@ from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp import _probes
 from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._selections import Selections
@@ -165,6 +168,7 @@ class Robust:
         self.communicators = tuple(communicators)
         """One communicator for each mesh whose ranks share parameters."""
         self._selections = selections
+        self._prober: prober.Prober | None = None
         self._watch = (
             None if voters is None else Watch(self, selections.watched, voters, on_exceed="warn")
         )
@@ -275,6 +279,18 @@ class Robust:
     def watch(self, watch: Watch) -> None:
         self._watch = watch
 
+    def probe(
+        self, loss: Callable[[Any], object] | None = None, batch: object = None
+    ) -> tuple[Verdict, ...]:
+        """Tests all devices now, and returns a Verdict for each rank, like ddp.Robust.probe().
+
+        Raises InvalidArgument as that does, under DeepSpeed, Megatron and torchft, and if
+        parameters are sharded over different groups of ranks.
+        """
+        if self._prober is None:
+            raise InvalidArgument(f"a probe {_probes.NEEDS}")
+        return self._prober.probe(self.watch, loss, batch)
+
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the ranks or replicas that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
@@ -327,7 +343,7 @@ class _Steps:
         for module in {model, *outermost(model)}:
             # Prepend the hook, so that an error from it cannot interrupt FSDP's own hook.
             hook: Callable[..., None] = torch.compiler.disable(self._before_forward)
-            module.register_forward_pre_hook(hook, prepend=True)
+            module.register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
 
     def _reduction(self, group: ParameterGroup) -> object:
         return group.reduce_scatter if self._replicas is None else group.all_reduce_hook
@@ -355,14 +371,19 @@ class _Steps:
                 group.name,
             )
 
-    def _before_forward(self, *_: object) -> None:
+    def _before_forward(
+        self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
         """Lets the watch raise its error before any work of the step is done."""
-        if not is_in_backward():  # activation checkpointing calls forward during backward
+        # Activation checkpointing calls forward during backward.
+        if not is_in_backward() and not trial.is_running():
             self._selections.abandon_step()
             self._robust._look()
             device = self._robust.communicators[0].device
             if torch.is_grad_enabled() and capture.is_capturing(device):
                 self._before_capture()
+            if self._robust._prober is not None:
+                self._robust._prober.before_forward(self._robust.watch, module, args, kwargs)
 
     def _before_capture(self) -> None:
         self._selections.follow_replays(self._robust.communicators, self._robust._watch)
@@ -371,6 +392,8 @@ class _Steps:
         if self._replicas is not None:
             self._replicas.forget()
         self._coverage.check()
+        if self._robust._prober is not None:
+            self._robust._prober.expect_forward()
         self._robust._look()
 
 
@@ -481,7 +504,8 @@ def robustify(
     one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
     parameters that are not sharded among them count as copies.
 
-    byzccl.options describes the keywords.
+    byzccl.options describes the keywords, and byzccl.ddp.robustify `probe_every` and
+    `exclude_file`.
 
     Raises InvalidArgument if
 
@@ -494,6 +518,7 @@ def robustify(
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
     - `weights` or `participating` is given under HSDP or tensor parallelism
+    - `probe_every` is given, and parameters are sharded over different groups of ranks
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
@@ -502,6 +527,7 @@ def robustify(
     arguments = dict(locals())
     setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, _UNSUPPORTED)
+    probes = prober.settings_of(arguments)
     if mesh is not None and not isinstance(mesh, DeviceMesh):
         raise WrongType(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
     groups = groups_of(model)
@@ -516,6 +542,8 @@ def robustify(
     replicated = {group.replicate_group is not None for group in groups}
     if len(replicated) != 1:
         raise InvalidArgument("some parameters have replicas and some have none")
+    if probes.every:
+        _probes.check(groups)
     split = None
     if any(group.is_split_further for group in groups):
         if mesh is not None:
@@ -531,5 +559,9 @@ def robustify(
         robust = _over_split_shards(groups, arguments, split)
     else:
         robust = _over_shards(groups, arguments)
+    if robust._watch is not None:
+        robust._prober = _probes.prober_of(
+            model, robust.communicators[0], robust._selections, split, reduction is not None, probes
+        )
     _Steps(model, groups, robust, reduction, split)
     return robust

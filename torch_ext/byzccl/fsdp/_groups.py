@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
+from byzccl._probe.sharded import parameter_groups
 from byzccl.errors import InvalidArgument
 
 
@@ -124,17 +125,14 @@ def groups_of(model: object) -> list[ParameterGroup]:
     for name, module in model.named_modules():
         if not isinstance(module, FSDPModule):
             continue
-        state: Any = module._get_fsdp_state()
-        has_list = torch.__version__ >= "2.15" or hasattr(state, "_fsdp_param_groups")
-        found = state._fsdp_param_groups if has_list else [state._fsdp_param_group]
+        found = parameter_groups(module)
         if len(found) > 1:
             raise InvalidArgument(
                 f"{name or 'the model'} has parameters on several meshes; torch takes a reduction "
                 "of ours only for modules whose parameters are all on one"
             )
         for inner in found:
-            if inner is not None:
-                groups.setdefault(id(inner), ParameterGroup(name, module, inner))
+            groups.setdefault(id(inner), ParameterGroup(name, module, inner))
     return list(groups.values())
 
 

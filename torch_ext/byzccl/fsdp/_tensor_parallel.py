@@ -118,6 +118,7 @@ class TensorParallel:
         self.ranks: torch.Tensor = mesh.mesh.flatten(1)
         """The global ranks [voters, parts]. The ranks of a column hold the same part."""
         *self._data_parallel, self._peers = mesh.get_all_groups()
+        self.size = self._peers.size()
         own = [
             [(n, _is_replicated(p, g)) for n, p in zip(g.shard_sizes, g.parameters, strict=True)]
             for g in groups

@@ -57,6 +57,13 @@ class WatchedSelections:
         """The voters that all ranks leave out."""
         self.is_captured = False
 
+    @property
+    def begun(self) -> int:
+        return self._steps + self._is_in_step
+
+    def counts(self) -> _C.StepCounts:
+        return self._tally.counts()
+
     def end_step(self) -> None:
         self._steps += self._is_in_step
         self._is_in_step = False
@@ -78,7 +85,7 @@ class WatchedSelections:
         return self._tally.steps(first, all)
 
     def measure(self, every: int, rule: _C.Rule) -> None:
-        self._schedule = _C.WatchSchedule(every, self._steps + self._is_in_step)
+        self._schedule = _C.WatchSchedule(every, self.begun)
         self._measuring = rule.text
 
     def ignore(self, ranks: Sequence[int]) -> None:

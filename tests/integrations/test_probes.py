@@ -1,0 +1,139 @@
+# SPDX-License-Identifier: MIT
+"""probe_every through the adapters for Lightning, Accelerate and Hugging Face's Trainer."""
+
+from itertools import product
+
+import lightning
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from accelerate.state import AcceleratorState
+from probed import BAD, bits, corrupt, logged, mlp, seed_all, slightly
+from test_trainers import let_accelerate_shard
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+from byzccl.integrations import accelerate as robust_accelerate
+from byzccl.integrations.lightning import RobustDDPStrategy, RobustModelParallelStrategy
+from byzccl.integrations.transformers import RobustCallback
+from torchrun import N, torchrun
+
+RULE, STEPS = "clipped_mean(f=1)", 3
+
+
+class Regression(lightning.LightningModule):
+    def __init__(self, is_sharded):
+        super().__init__()
+        self.net, self.is_sharded = mlp(), is_sharded
+
+    def configure_model(self):
+        if self.is_sharded:
+            fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+
+    def training_step(self, x, index):
+        loss = self.net(x).square().mean()
+        self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+
+def with_lightning(mode, folder, prepare, **options):
+    model = Regression(mode == "FSDP2")
+    prepare(model.net[2])
+    if mode == "DDP":
+        strategy = RobustDDPStrategy(RULE, options)
+    else:
+        sizes = {"data_parallel_size": N, "tensor_parallel_size": 1}
+        strategy = RobustModelParallelStrategy(RULE, options, **sizes)
+    trainer = lightning.Trainer(
+        strategy=strategy,
+        accelerator="cpu",
+        devices=N,
+        max_steps=STEPS,
+        accumulate_grad_batches=2,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(model, DataLoader(torch.randn(16 * N * STEPS, 16), 8))
+    return (bits(model), trainer.callback_metrics["loss"].item()), strategy.robust
+
+
+def gpt():
+    torch.manual_seed(0)
+    return GPT2LMHeadModel(
+        GPT2Config(vocab_size=64, n_positions=16, n_embd=32, n_layer=2, n_head=2)
+    )
+
+
+def with_accelerate(mode, folder, prepare, **options):
+    """The model gets no labels, so it returns logits and a cache."""
+    AcceleratorState._reset_state(reset_partial_state=True)
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    if mode == "FSDP2":
+        let_accelerate_shard(accelerator, False)
+    net = gpt()
+    prepare(net.transformer.h[1].mlp.c_fc)
+    model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
+    robust = robust_accelerate.robustify(accelerator, model, RULE, **options)
+    seed_all(dist.get_rank())
+    for _ in range(2 * STEPS):
+        tokens = torch.randint(64, (4, 8 + dist.get_rank()))
+        with accelerator.accumulate(model):
+            accelerator.backward(model(input_ids=tokens).logits.square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+    robust.model = model  # A probe after the training needs the wrapper alive.
+    return bits(net), robust
+
+
+def with_trainer(mode, folder, prepare, **options):
+    AcceleratorState._reset_state(reset_partial_state=True)
+    net = gpt()
+    prepare(net.transformer.h[1].mlp.c_fc)
+    args = TrainingArguments(
+        folder,
+        use_cpu=True,
+        max_steps=STEPS,
+        per_device_train_batch_size=4,
+        gradient_checkpointing=True,
+        gradient_checkpointing_kwargs={"use_reentrant": True},
+        ddp_find_unused_parameters=False,
+        optim="adamw_torch",
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
+    data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))]
+    trainer = Trainer(net, args, train_dataset=data)
+    if mode == "FSDP2":
+        let_accelerate_shard(trainer.accelerator, False)
+        trainer.is_fsdp_enabled = True
+    trainer.add_callback(callback := RobustCallback(trainer, RULE, **options))
+    loss = trainer.train().training_loss
+    return (bits(net), loss), callback.robust
+
+
+@pytest.mark.parametrize(
+    ("train", "mode"), [*product([with_lightning, with_accelerate, with_trainer], ["DDP", "FSDP2"])]
+)
+def test_probes_keep_the_bits_and_name_a_faulty_device(train, mode, tmp_path):
+    def body(rank):
+        def run(prepare=lambda layer: None, **options):
+            seed_all(0)
+            return train(mode, tmp_path, prepare, **options)
+
+        plain, _ = run()
+        with logged() as said:
+            probed, robust = run(probe_every=1)
+        assert probed == plain and said == []
+        assert [verdict.outcome for verdict in robust.probe()] == ["healthy"] * N
+        _, robust = run(lambda layer: corrupt(layer, slightly), probe_every=2)
+        return [record.rank for record in robust.watch.ranks() if record.verdict == "device"]
+
+    assert torchrun(body, limit=240) == [[BAD]] * N

@@ -1,0 +1,426 @@
+# SPDX-License-Identifier: MIT
+"""The probes of one robustified model: when they run, and what follows from their verdicts."""
+
+from __future__ import annotations
+
+import logging
+import os
+import weakref
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from byzccl import _C
+from byzccl._compiler import outside_compiler
+from byzccl._distributed import jobs
+from byzccl._inputs.arguments import integer_of, type_name
+from byzccl._inputs.input_limits import MIB
+from byzccl._inputs.user_input import error_line, user_path
+from byzccl._probe.evidence import Evidence
+from byzccl._probe.examination import EMPTY, Examination, Result, Site
+from byzccl._probe.peers import Impossible, Peers
+from byzccl._probe.survey import Layout
+from byzccl._probe.suspects import Suspects, without_replay
+from byzccl._probe.trial import Model, Pass, Work, autocast_of, is_running
+from byzccl._probe.verdict import Finding, Verdict
+from byzccl._training import capture
+from byzccl._training.backward_pass import is_in_backward
+from byzccl._watch.rank_watch import Watch
+from byzccl._watch.suspicion import RankRecord
+from byzccl.communicator import Communicator
+from byzccl.errors import InvalidArgument
+from byzccl.options import LEAST_MAJORITY
+
+_logger = logging.getLogger("byzccl")
+
+MAX_BYTES = 256 * MIB
+"""The limit for the inputs and buffers that one rank sends."""
+_SOME_BATCHES = 3
+"""A probe runs this many batches for suspects, and at most as many that have no gradient."""
+_MOST_BATCHES = 16
+_MOST_MISSES = 10
+_TOLERANCE_LIFE = 10
+"""The noise of nondeterministic kernels is measured again after this many probes."""
+
+
+class Settings(NamedTuple):
+    """The same on all ranks."""
+
+    every: int = 0
+    exclude_file: Path | None = None
+    ignores: bool = False
+    """Whether the gradient of a confirmed device is left out."""
+
+
+def settings_of(arguments: Mapping[str, Any]) -> Settings:
+    """Returns the settings among the `arguments` of robustify. Raises InvalidArgument."""
+    every, file = arguments["probe_every"], arguments["exclude_file"]
+    if isinstance(every, bool):
+        raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
+    if (every := integer_of(every, "probe_every")) < 0:
+        raise InvalidArgument(f"probe_every must not be negative, got {every}")
+    if every and arguments.get("survive"):
+        raise InvalidArgument("probe_every needs all ranks, so it cannot be used with survive=True")
+    if file is not None and not isinstance(file, (str, os.PathLike)):
+        raise InvalidArgument(f"exclude_file must be a path, got {type_name(file)}")
+    enforce = arguments["enforce"]
+    path = user_path(file).absolute() if file is not None and enforce else None
+    return Settings(every, path, enforce and arguments["against"] == "faults")
+
+
+class Steps(Protocol):
+    """Counts a model's gradient reductions. The counts are equal on all ranks between steps."""
+
+    @property
+    def begun(self) -> int:
+        """Those of this process. It never waits for a device."""
+
+    def counts(self) -> _C.StepCounts:
+        """They include those of a loaded checkpoint."""
+
+
+class _Call(NamedTuple):
+    """A forward pass of the training. It must not keep the model alive."""
+
+    step: int
+    module: weakref.ref[torch.nn.Module]
+    forward: object
+    """What a framework has put in the place of the module's forward() for this call, or None."""
+    inputs: Pass
+    autocast: torch.dtype | None
+
+
+class Prober:
+    """All ranks see the same findings, so they keep the same state and act alike."""
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        layout: Layout,
+        model: Callable[[], Model],
+        steps: Steps,
+        settings: Settings,
+    ) -> None:
+        self._communicator, self.model, self.settings = communicator, model, settings
+        self._steps = steps
+        ranks = getattr(communicator, "global_ranks", communicator._group_ranks)
+        names = jobs.ranks_in_job(ranks)
+        self.site = Site(Peers(communicator), layout, communicator.device, ranks, names)
+        self._evidence = Evidence(communicator.size // layout.computing)
+        self._suspects = Suspects()
+        self._tolerances: dict[int, torch.Tensor] = {}
+        self._call: _Call | None = None
+        self._probes = self._batches = self._misses = 0
+        self._period = 0
+        """The last period of `every` steps that has had its probe, or needs none."""
+        self._tried = -1
+        self._said: dict[int, str] = {}
+        """The outcome in the last warning about each rank."""
+        self._obstacle = ""
+        """Why probing has stopped."""
+        if settings.every and communicator.size // layout.computing < LEAST_MAJORITY:
+            self.settings = settings._replace(every=0)
+            if communicator.rank == 0 and not settings.ignores:  # against="faults" has warned.
+                _logger.warning("probe_every has no effect with fewer than three replicas")
+
+    def before_forward(
+        self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        """Keeps the inputs of a step's first forward pass, and runs a probe if one is due."""
+        if not torch.is_grad_enabled() or is_in_backward() or is_running() or self._obstacle:
+            return
+        device, every, step = self.site.device, self.settings.every, self._steps.begun
+        if capture.is_capturing(device):
+            if every:
+                raise capture.needs_host("probe_every")
+            return
+        is_first = self._call is None or self._call.step != step
+        may_probe = every and self._tried != step
+        if not (is_first or may_probe):
+            return
+        call = _Call(
+            step, weakref.ref(module), vars(module).get("forward"),
+            Pass(_detached(args), _detached(kwargs)), autocast_of(device),
+        )  # fmt: skip
+        if is_first:
+            self._call = call
+        if may_probe:
+            self._probe_if_due(watch, call, step)
+
+    def expect_forward(self) -> None:
+        """Called in each backward pass of a model whose forward passes may bypass its hooks."""
+        is_due = 0 < self.settings.every <= self._steps.begun
+        if is_due and self._call is None and not self._obstacle:
+            self._unschedule("the training does not call the model's forward()")
+
+    def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
+        period = step // self.settings.every
+        suspects = self._suspects.due(watch) if self._is_watched_alike(watch) else []
+        if period == self._period and not suspects:
+            return
+        model = self.model()
+        if not any(parameter.requires_grad for parameter in model.parameters.values()):
+            return  # A discriminator is frozen while the generator trains.
+        self._tried = step
+        if model.ddp is not None and model.ddp._join_config.enable:
+            self._unschedule("the model is in a Join context, in which ranks run out of batches")
+        elif self._meet(f"{step} {[record.rank for record in suspects]}"):
+            self._period = period
+            self._run(watch, self._work_of(call), suspects)
+
+    def _unschedule(self, reason: str) -> None:
+        self.settings = self.settings._replace(every=0)
+        if self.site.peers.rank == 0:
+            _logger.warning(
+                "probe_every has no effect from now on, because %s. Call robust.probe(loss, batch) "
+                "on all ranks between two steps instead",
+                reason,
+            )
+
+    def _meet(self, key: str) -> bool:
+        has_met = False
+        with self._stopping_on_error():
+            has_met = self.site.peers.meet(key)
+        self._misses = 0 if has_met else self._misses + 1
+        if self._misses == _MOST_MISSES:
+            self._unschedule(f"the ranks began none of {_MOST_MISSES} steps at about the same time")
+        return has_met
+
+    @outside_compiler
+    def probe(
+        self, watch: Watch, loss: Callable[[Any], object] | None, batch: object
+    ) -> tuple[Verdict, ...]:
+        """Implements Robust.probe."""
+        if loss is not None and not callable(loss):
+            raise InvalidArgument(f"loss must be callable, got {type_name(loss)}")
+        if loss is None and batch is not None:
+            raise InvalidArgument("a batch needs a function: call probe(loss, batch)")
+        if is_in_backward() or capture.is_capturing(self.site.device):
+            raise InvalidArgument("probe() cannot run in a backward pass or a CUDA graph's capture")
+        if self._communicator.survives:
+            raise InvalidArgument("a probe needs all ranks, so it cannot be used with survive=True")
+        if self._obstacle:
+            raise InvalidArgument(f"no more probes run, because {self._obstacle}")
+        if loss is not None:
+            work = Work(loss, [Pass((batch,), {})], autocast_of(self.site.device))
+        elif self._call is not None:
+            work = self._work_of(self._call)
+        else:
+            raise InvalidArgument(
+                "probe() repeats a forward pass of the training, and has not seen one: call it "
+                "after the first step, or call probe(loss, batch)"
+            )
+        return self._run(watch, work, [])
+
+    def _work_of(self, call: _Call) -> Work:
+        return Work(partial(_forward, call, self.model()), [call.inputs], call.autocast)
+
+    def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
+        step, subjects = self.next_step(watch), dict[int, RankRecord]()
+        for record in suspects:
+            self._suspects.mark(watch, record)
+            subjects |= dict.fromkeys(self.ranks_of(watch, record), record)
+        sources = [self._probes * self.site.layout.computing]
+        if subjects:
+            sources = (list(subjects) * _SOME_BATCHES)[:_SOME_BATCHES]
+        findings, gradients = self.examine(watch, work, sources, MAX_BYTES)
+        for record in suspects:
+            finding = without_replay(record, watch.limits.k)
+            is_first = subjects[sources[0]] is record and sources[0] in gradients
+            if is_first and not gradients[sources[0]].isfinite().all():
+                finding = Finding("data", "no rank gets a finite gradient from its batch")
+            self.explain(findings, watch, record, finding)
+        self.publish(watch, step, findings, subjects, self.settings.exclude_file)
+        return tuple(self._verdict(step, rank, findings[rank]) for rank in sorted(findings))
+
+    def next_step(self, watch: Watch) -> int:
+        """Returns the job's number of the step that follows. Waits for a CUDA device."""
+        return watch._first_step + self._steps.counts().passes
+
+    def _is_watched_alike(self, watch: Watch) -> bool:
+        """With enforce=False, DDP has one watch for each part of a tensor-parallel model."""
+        return watch.voters.kind != "rank" or self.site.layout.computing == 1
+
+    def ranks_of(self, watch: Watch, record: RankRecord) -> Sequence[int]:
+        """Returns the ranks behind a suspect, which may be a voter or a replica."""
+        size = self.site.peers.size // len(watch.voters.machines)
+        if record.member is not None:
+            return [record.member]
+        return range(record.rank * size, (record.rank + 1) * size)
+
+    def explain(
+        self, findings: dict[int, Finding], watch: Watch, record: RankRecord, finding: Finding
+    ) -> None:
+        """Gives `finding` to a suspect's ranks, unless the probe has found another cause."""
+        ranks = self.ranks_of(watch, record)
+        if all(findings[rank].outcome == "healthy" for rank in ranks):
+            findings.update(dict.fromkeys(ranks, finding))
+
+    @outside_compiler
+    def examine(
+        self, watch: Watch, work: Work, sources: Sequence[int], max_bytes: int
+    ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
+        """Runs the batches of `sources`, and those of the next ranks while a result is wrong.
+
+        Returns a finding for every rank, and the `gradients` of the first batch's Result.
+        """
+        site, evidence, size = self.site, self._evidence, self.site.peers.size
+        for rank in range(size):
+            if self._row(watch, rank) in watch._released:
+                evidence.forget(rank)
+                self._said.pop(rank, None)
+        watch._released.clear()
+        self._probes += 1
+        if self._probes % _TOLERANCE_LIFE == 0:
+            self._tolerances.clear()
+        with self._stopping_on_error(), torch.inference_mode(False), torch.enable_grad():
+            if self._obstacle:
+                raise Impossible(self._obstacle)
+            examination = Examination(site, self.model(), work, evidence.confirmed, max_bytes)
+            return self._run_batches(examination, sources)
+        stopped = Finding("inconclusive", self._obstacle, is_quiet=True)
+        return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
+
+    def _run_batches(
+        self, examination: Examination, sources: Sequence[int]
+    ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
+        results, wrong, source = list[Result](), dict[int, Finding](), 0
+        for turn in range(_MOST_BATCHES):
+            source = sources[turn] if turn < len(sources) else source + self.site.layout.computing
+            self._batches += 1
+            seed = zlib.crc32(f"probe {self._batches}".encode())
+            source %= self.site.peers.size
+            result = examination.run(source, seed, self._tolerances, self._batches == 1)
+            results.append(result)
+            errors = {r: e for r, e in result.errors.items() if r not in self._evidence.confirmed}
+            wrong |= self._evidence.add(result.findings, errors)
+            telling = [each for each in results if EMPTY not in each.findings.values()]
+            is_open = errors.keys() - self._evidence.confirmed.keys()
+            if turn + 1 >= (len(sources) if telling else _SOME_BATCHES) and not is_open:
+                break
+        findings = (telling or results)[0].findings
+        return findings | wrong | self._evidence.confirmed, results[0].gradients
+
+    @contextmanager
+    def _stopping_on_error(self) -> Iterator[None]:
+        """No failure of a probe ends the training. If a rank is lost, the next step names it."""
+        try:
+            yield
+        except Impossible as error:
+            self._stop(str(error), self.site.peers.rank == 0)
+        except BaseException as error:  # Only this rank may know of it.
+            self.site.peers.close("a probe was interrupted")
+            self._stop(f"one ended with {type(error).__name__}: {error_line(error)}", True)
+            if not isinstance(error, Exception):
+                raise
+
+    def _stop(self, obstacle: str, speaks: bool) -> None:
+        if speaks and not self._obstacle:
+            _logger.warning("no more probes run, because %s", obstacle)
+        self._obstacle, self._call = obstacle, None
+
+    def publish(
+        self,
+        watch: Watch,
+        step: int,
+        findings: Mapping[int, Finding],
+        subjects: Collection[int],
+        exclude_file: Path | None,
+    ) -> list[Verdict]:
+        """Records and returns the verdicts on `subjects`, and those on others that are news."""
+        news = defaultdict[Finding, list[int]](list)
+        for rank in [*subjects, *(rank for rank in sorted(findings) if rank not in subjects)]:
+            finding = findings[rank]
+            is_notable = finding.outcome != "healthy" and not finding.is_quiet
+            if rank in subjects or (is_notable and self._said.get(rank) != finding.outcome):
+                news[finding].append(rank)
+        verdicts = []
+        for finding, ranks in news.items():
+            found = [self._verdict(step, rank, finding) for rank in ranks]
+            said = f'the verdict on {self._name(ranks)} is "{finding.outcome}": {finding.reason}'
+            if finding.outcome == "device":
+                said += self._remove(watch, ranks, exclude_file)
+            if finding.outcome != "healthy":
+                self._said.update(dict.fromkeys(ranks, finding.outcome))
+            for rank, verdict in zip(ranks, found, strict=True):
+                is_own = (rank - self.site.peers.rank) % self.site.layout.computing == 0
+                if is_own or self._is_watched_alike(watch):
+                    watch._note_verdict(self._row(watch, rank), said, asdict(verdict))
+            if self.site.peers.rank == 0:
+                is_quiet = finding.outcome == "healthy" or finding.is_quiet
+                _logger.log(
+                    logging.INFO if is_quiet else logging.WARNING, "step %d: %s", step, said
+                )
+            verdicts += found
+        if not news and self.site.peers.rank == 0:
+            healthy = sum(finding.outcome == "healthy" for finding in findings.values())
+            _logger.info(
+                "step %d: a probe finds %d of %d ranks healthy", step, healthy, len(findings)
+            )
+        return verdicts
+
+    def _remove(self, watch: Watch, ranks: Sequence[int], exclude_file: Path | None) -> str:
+        """Acts on confirmed devices. Returns the end of the warning."""
+        if exclude_file is not None and self.site.peers.rank == 0:
+            for rank in ranks:
+                _exclude(self._communicator.machines[rank].host, exclude_file)
+        if not self.settings.ignores:
+            return ""
+        if all([watch._ignore(self._row(watch, rank)) for rank in ranks]):  # noqa: C419
+            return "; its gradient no longer counts"
+        return "; its gradient still counts, because the rule can leave out no more ranks"
+
+    def _row(self, watch: Watch, rank: int) -> int:
+        return rank * len(watch.voters.machines) // self.site.peers.size
+
+    def _verdict(self, step: int, rank: int, finding: Finding) -> Verdict:
+        host, gpu = self._communicator.machines[rank]
+        return Verdict(step, rank, host, gpu, *finding[:3], self.site.names[rank])
+
+    def _name(self, ranks: Sequence[int]) -> str:
+        if len(ranks) == self.site.peers.size > 1:
+            return "all ranks"
+        machines, names = self._communicator.machines, self.site.names
+        shown = ", ".join(f"rank {names[rank]} ({machines[rank]})" for rank in ranks[:4])
+        return shown + (f" and {len(ranks) - 4} more" if len(ranks) > 4 else "")
+
+
+def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
+    module = call.module()
+    assert module is not None
+    if call.forward is not None:  # The saved state undoes this.
+        vars(module)["forward"] = call.forward
+    if model.ddp is not None:  # In a probe it only moves the inputs to the device.
+        args, kwargs = model.ddp._pre_forward(*args, **kwargs)
+    return module(*args, **kwargs)
+
+
+def _detached(value: Any) -> Any:
+    """Copies built-in containers, which the model may change, and keeps no graph alive."""
+    if isinstance(value, torch.Tensor):
+        is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor(value)
+        if value.is_leaf or is_wrapped:
+            return value
+        leaf = value.detach().requires_grad_()
+        return leaf[...] if leaf.layout == torch.strided and not leaf.is_nested else leaf
+    if type(value) is dict:
+        return {key: _detached(item) for key, item in value.items()}
+    return type(value)(map(_detached, value)) if type(value) in (list, tuple) else value
+
+
+def _exclude(host: str, path: Path) -> None:
+    try:
+        with path.open("a+", encoding="utf-8", errors="replace") as file:
+            file.seek(0)
+            text = file.read()
+            if host not in text.split():
+                file.write(f"{host}\n" if text[-1:] in ("", "\n") else f"\n{host}\n")
+    except OSError as error:  # A full disk must not end the training.
+        _logger.warning("%s could not be added to %s: %s", host, path, error)

@@ -1,0 +1,175 @@
+# SPDX-License-Identifier: MIT
+"""Compares the software and the model of the ranks, which must be equal before results count."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from byzccl._probe.peers import Peers
+from byzccl._probe.saved_state import digests, values_of
+from byzccl._probe.trial import Model
+from byzccl._probe.verdict import Finding
+
+
+class Layout(NamedTuple):
+    """How many consecutive ranks of the communicator have something in common."""
+
+    computing: int = 1
+    """These ranks compute one gradient together, under tensor parallelism."""
+    holding: int = 1
+    """These ranks hold one copy of the parameters together."""
+
+    def team(self, rank: int) -> range:
+        """Returns the ranks that compute a gradient together with `rank`, and `rank` itself."""
+        first = rank - rank % self.computing
+        return range(first, first + self.computing)
+
+
+class Survey:
+    """The ranks whose results can be compared, and the findings about the others."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        layout: Layout,
+        model: Model,
+        device: torch.device,
+        autocast: torch.dtype | None,
+        faulty: Collection[int],
+    ) -> None:
+        """This is a collective operation. The ranks in `faulty` are not compared."""
+        self.findings: dict[int, Finding] = {}
+        self.groups: list[list[int]] = []
+        """The ranks of each group should get the same result."""
+        self.buffers: set[str] = set()
+        """The buffers that differ, as running statistics do. One rank must send its own."""
+        own = _facts(model, device, autocast)
+        self._facts = facts = peers.gather_json(own)
+        if any(each["parameters"] != own["parameters"] for each in facts):
+            reason = "the ranks have different numbers of parameters"
+            self.findings = dict.fromkeys(range(peers.size), Finding("inconclusive", reason))
+            return
+        sums = digests([values_of(parameter) for parameter in model.parameters.values()])
+        table = peers.gather(torch.tensor(sums, dtype=torch.int64, device="cpu"))
+        self._copies = table.unflatten(0, (-1, layout.holding)).sum(1).tolist()
+        self._layout, self._names = layout, list(model.parameters)
+        columns = [range(c, peers.size, layout.computing) for c in range(layout.computing)]
+        alike = [self._alike([rank for rank in ranks if rank not in faulty]) for ranks in columns]
+        usable = {rank for ranks in alike for rank in ranks}
+        for column, ranks in zip(columns, alike, strict=True):
+            self._compare_buffers(column)
+            self._group(ranks, usable)
+
+    def _alike(self, ranks: list[int]) -> list[int]:
+        """Returns the ranks that have the settings and the parameters of the majority."""
+        facts, holding = self._facts, self._layout.holding
+        checks: list[tuple[Callable[[int], Any], Callable[[Any, Any], str]]] = [
+            (lambda rank: facts[rank]["evaluating"], _describe_flags),
+            (lambda rank: facts[rank]["settings"], _describe_settings),
+            (lambda rank: self._copies[rank // holding], self._describe_parameters),
+        ]
+        for value_of, describe in checks:
+            values = {rank: tuple(value_of(rank)) for rank in ranks}
+            if len(counts := Counter(values.values()).most_common()) <= 1:
+                continue
+            (usual, count), (other, _) = counts[:2]
+            if 2 * count <= len(ranks):
+                finding = Finding("inconclusive", f"the ranks differ in {describe(other, usual)}")
+                self.findings |= dict.fromkeys(ranks, finding)
+                return []
+            for rank in ranks:
+                if values[rank] != usual:
+                    reason = f"it differs from the other ranks in {describe(values[rank], usual)}"
+                    self.findings[rank] = Finding("software", reason)
+            ranks = [rank for rank in ranks if values[rank] == usual]
+        return ranks
+
+    def _describe_parameters(self, own: Sequence[int], usual: Sequence[int]) -> str:
+        name = next(name for name, a, b in zip(self._names, own, usual, strict=True) if a != b)
+        return (
+            f"the values of the parameter {name}; byzccl.check_replicas() compares and heals them"
+        )
+
+    def _compare_buffers(self, ranks: Sequence[int]) -> None:
+        buffers = {rank: self._facts[rank]["buffers"] for rank in ranks}
+        for name in sorted({name for each in buffers.values() for name in each}):
+            values = {rank: tuple(each.get(name, (None, 0))) for rank, each in buffers.items()}
+            (usual, count), *others = Counter(values.values()).most_common()
+            if others:
+                self.buffers.add(name)
+            # A buffer of another size is a cache that has grown.
+            if count == len(ranks) - 1 > 1 and others[0][0][0] == usual[0]:
+                rank = next(rank for rank in ranks if values[rank] != usual)
+                reason = f"it differs from the other ranks in the values of the buffer {name}"
+                self.findings.setdefault(rank, Finding("software", reason))
+
+    def _group(self, ranks: Sequence[int], usable: Collection[int]) -> None:
+        kinds = defaultdict[tuple[str, ...], list[int]](list)
+        for rank in ranks:
+            team = self._layout.team(rank)
+            if all(other in usable for other in team):
+                kinds[tuple(self._facts[other]["kind"] for other in team)].append(rank)
+            else:
+                reason = "it computes its gradient together with a rank that cannot be compared"
+                self.findings[rank] = Finding("inconclusive", reason, is_quiet=True)
+        for group in kinds.values():
+            if len(group) > 1:
+                self.groups.append(group)
+            else:
+                reason = "no two other ranks have its kind of device"
+                self.findings[group[0]] = Finding("inconclusive", reason)
+
+
+def _describe_flags(own: Sequence[str], usual: Sequence[str]) -> str:
+    name = next(name for name in (*own, *usual) if (name in own) != (name in usual))
+    where = f" of {name}" if name else ""
+    return f"the training flag{where}; look for a model.eval() without a model.train()"
+
+
+def _describe_settings(own: Sequence[str], usual: Sequence[str]) -> str:
+    return next(a for a, b in zip(own, usual, strict=True) if a != b).partition(":")[0]
+
+
+def _facts(model: Model, device: torch.device, autocast: torch.dtype | None) -> dict[str, Any]:
+    modules = dict(model.root.named_modules())
+    buffers = dict(model.root.named_buffers())
+    sums = digests([values_of(buffer) for buffer in buffers.values()])
+    of_torch = [m for m in modules.values() if type(m).__module__.startswith("torch.nn.modules")]
+    cuda, cudnn = torch.backends.cuda, torch.backends.cudnn
+    settings = {
+        "autocast": autocast,
+        "the frozen parameters": [p.requires_grad for p in model.parameters.values()],
+        "the settings of layers, such as dropout": "".join(m.extra_repr() for m in of_torch),
+        "the use of deterministic algorithms": (
+            torch.are_deterministic_algorithms_enabled(),
+            cudnn.deterministic,
+        ),
+        "the precision of float32 operations": (
+            cuda.matmul.fp32_precision,
+            cudnn.conv.fp32_precision,  # type: ignore[attr-defined]
+            torch.backends.mkldnn.matmul.fp32_precision,  # type: ignore[attr-defined]
+        ),
+        "the backends of torch": (
+            cudnn.enabled,
+            torch.backends.mkldnn.enabled,
+            cuda.flash_sdp_enabled(),
+            cuda.mem_efficient_sdp_enabled(),
+            cuda.cudnn_sdp_enabled(),
+        ),
+    }
+    if device.type == "cuda":
+        kind = torch.cuda.get_device_name(device)
+    else:
+        kind = f"{torch.backends.cpu.get_cpu_capability()} {torch.get_num_threads()}"
+    return {
+        "kind": f"{torch.__version__} {kind}",
+        "settings": [f"{name}:{zlib.crc32(ascii(v).encode())}" for name, v in settings.items()],
+        "evaluating": [name for name, module in modules.items() if not module.training],
+        "parameters": len(model.parameters),
+        "buffers": {n: (b.numel(), s) for (n, b), s in zip(buffers.items(), sums, strict=True)},
+    }

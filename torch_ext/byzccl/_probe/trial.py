@@ -1,0 +1,262 @@
+# SPDX-License-Identifier: MIT
+"""Runs a forward and a backward pass on this rank, without any effect on the training."""
+
+from __future__ import annotations
+
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed.utils import _to_kwargs
+from torch.jit._fuser import optimized_execution
+from torch.nn.modules import module as modules
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils import _pytree, checkpoint
+
+from byzccl._probe import random_state, sharded
+from byzccl._probe.peers import Impossible
+from byzccl._probe.saved_state import SavedState
+from byzccl._probe.summary import Summary
+from byzccl._probe.tensor_tree import TensorTree
+from byzccl.errors import InvalidArgument
+
+_running = threading.local()
+
+
+def is_running() -> bool:
+    """Returns whether the current forward pass belongs to a probe."""
+    return getattr(_running, "value", False)
+
+
+class Model(NamedTuple):
+    """What a probe tests."""
+
+    root: torch.nn.Module
+    parameters: Mapping[str, torch.Tensor]
+    """The parameters whose gradients the rule reduces, in the same order on all ranks."""
+    ddp: DistributedDataParallel | None = None
+
+
+class Pass(NamedTuple):
+    """The inputs of one forward pass."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    random_state: Sequence[Any] = ()
+    """The states of the global generators; without them, they are seeded."""
+
+
+class Work(NamedTuple):
+    """What a probe runs. The passes of one rank replace those of the others."""
+
+    function: Callable[..., Any]
+    passes: Sequence[Pass]
+    autocast: torch.dtype | None
+    obstacle: str = ""
+    """Why this rank's passes cannot be repeated."""
+
+
+def autocast_of(device: torch.device) -> torch.dtype | None:
+    return torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else None
+
+
+class Trial:
+    """One run of a Work on this rank."""
+
+    def __init__(self, model: Model, device: torch.device, seed: int) -> None:
+        self._model, self._device, self._seed = model, device, seed
+        self._stack = ExitStack()
+        compared = [*model.parameters.values(), *model.root.buffers()]
+        self.state = SavedState(self._stack, seed, compared)
+        self.summary = Summary(len(model.parameters), device)
+        self.draws = 0
+        """This shows how many random numbers the last forward pass has drawn."""
+        self._thread = threading.get_ident()
+        self._under_fsdp: list[torch.nn.Module] = []
+        self._rows: dict[int, int] = {}
+        owners = dict(model.root.named_modules())
+        places = (name.rpartition(".") for name in model.parameters)
+        self._places = [(owners.get(path, model.root), name) for path, _, name in places]
+        for row, (owner, _) in enumerate(self._places, len(model.parameters)):
+            self._rows.setdefault(id(owner), row)
+
+    def run(
+        self, work: Work, buffers: Mapping[str, torch.Tensor], given: list[object], factor: float
+    ) -> None:
+        """Runs the passes with these buffers, and with the output's gradient times `factor`.
+
+        `given` are the objects in this rank's own arguments, whose generators the passes use.
+        """
+        model, generators = self._model, random_state.global_generators(self._device)
+        with self._stack, _isolated():
+            self._adopt("", model.root)
+            if model.ddp is not None:
+                self._adopt("", model.ddp)
+            others = filter(random_state.is_generator, given)
+            self.state.add("", [*generators, *others, *model.parameters.values()])
+            _replace_buffers(model.root, buffers)
+            for one in work.passes:
+                for generator, state in zip(generators, one.random_state, strict=False):
+                    random_state.set_state(generator, state)
+                with self._forward(work.autocast):
+                    outputs = _differentiable(work.function(*one.args, **one.kwargs))
+                self.draws = random_state.position(self._device)
+                with torch.autocast(self._device.type, enabled=False, cache_enabled=False):
+                    self._backward(outputs, factor)
+
+    def _adopt(self, name: str, root: torch.nn.Module) -> None:
+        """Saves the state of a module, and keeps it from logging and from reducing gradients."""
+        new = [module for module in root.modules() if module not in self.state]
+        under_fsdp = sharded.reshard(new)
+        self._under_fsdp += under_fsdp
+        if self._device.type == "cuda" and any(map(_has_cudnn_dropout, new)):
+            raise Impossible("the random state of an RNN's dropout in cuDNN cannot be restored")
+        self.state.add(name, root)
+        for module in under_fsdp:
+            sharded.silence(self._stack, module)
+        for module in new:  # Restoring the state removes these attributes.
+            if isinstance(module, DistributedDataParallel):
+                vars(module)["_pre_forward"] = partial(_move_inputs, module)
+                vars(module)["_post_forward"] = lambda output: output
+            elif hasattr(type(module), "training_step"):  # Lightning calls that as forward().
+                vars(module)["log"] = lambda *args, **kwargs: None
+
+    @contextmanager
+    def _forward(self, autocast: torch.dtype | None) -> Iterator[None]:
+        # A cached cast would become part of the next graph of the training.
+        casts = torch.autocast(self._device.type, autocast, autocast is not None, False)
+        with (
+            casts,
+            modules.register_module_forward_pre_hook(self._before_module),
+            modules.register_module_forward_hook(self._after_module),
+            _replaced(torch.autograd, "backward", _refuse_backward),
+            warnings.catch_warnings(),
+        ):
+            warnings.filterwarnings("ignore", ".*global hooks on modules")
+            yield
+
+    def _before_module(self, module: torch.nn.Module, args: object) -> None:
+        """A loss may call modules outside of the model, such as a discriminator."""
+        if threading.get_ident() == self._thread and module not in self.state:
+            self._adopt(type(module).__name__, module)
+
+    def _after_module(self, module: torch.nn.Module, args: object, output: object) -> None:
+        if id(module) in self._rows and threading.get_ident() == self._thread:
+            first = output[0] if isinstance(output, tuple) and output else output
+            self.summary.add(self._rows[id(module)], first)
+
+    def _backward(self, outputs: Sequence[torch.Tensor], factor: float) -> None:
+        generator = torch.Generator(self._device).manual_seed(self._seed)
+        gradients = []
+        for output in outputs:
+            self.summary.add(2 * self.summary.parameters, output)
+            gradient = torch.ones(output.shape, dtype=output.dtype, device=self._device)
+            if output.numel() > 1:  # A norm of 1 does not overflow in float16.
+                gradient.normal_(0, output.numel() ** -0.5, generator=generator)
+            gradients.append(gradient.mul_(factor).to(output.device))
+        gathered, leaves = sharded.gathered(self._under_fsdp), []
+        with ExitStack() as hooks:
+            for row, parameter in enumerate(self._model.parameters.values()):
+                leaf = gathered.get(id(parameter), parameter)
+                if leaf is not None and leaf.requires_grad:
+                    hooks.enter_context(leaf.register_hook(partial(self._take, row)))
+                    leaves.append(leaf)
+                # Under DDP a tensor-parallel layer uses a DTensor that was made from the parameter
+                # long ago. Autograd would leave that oldest node for last, and so hide the order.
+                owner, name = self._places[row]
+                if node := getattr(vars(owner).get(name), "grad_fn", None):
+                    hooks.callback(node._set_sequence_nr, node._sequence_nr())
+                    node._set_sequence_nr(2**62)
+            # Unlike backward(), this runs neither DDP's hooks nor anything else that follows the
+            # accumulation of a gradient.
+            torch.autograd.grad(outputs, leaves, gradients, allow_unused=True)
+
+    def _take(self, row: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Returns a placeholder without memory, because under FSDP the gradients would not fit."""
+        if gradient is None or gradient.layout != torch.strided:
+            return None
+        self.summary.add(row, gradient)
+        return torch.empty((), dtype=gradient.dtype, device=gradient.device).expand(gradient.shape)
+
+
+@contextmanager
+def _isolated() -> Iterator[None]:
+    """Makes a pass independent of the contexts in which the training has started it."""
+    with ExitStack() as stack:
+        stack.callback(setattr, _running, "value", False)
+        _running.value = True
+        # Ranks may have compiled different kernels, with different random numbers. A recompilation
+        # for another rank's shapes would also change the kernels of the training.
+        stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(optimized_execution(False))
+        active = DistributedDataParallel._active_ddp_module
+        stack.callback(setattr, DistributedDataParallel, "_active_ddp_module", active)
+        stack.enter_context(_replaced(checkpoint.CheckpointFunction, "apply", _checkpoint))
+        if torch._C._autograd._top_saved_tensors_default_hooks(True) is not None:
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_detach, lambda x: x))
+        yield
+
+
+def _has_cudnn_dropout(module: torch.nn.Module) -> bool:
+    return isinstance(module, torch.nn.RNNBase) and module.training and module.dropout > 0
+
+
+def _detach(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach()
+
+
+def _checkpoint(function: Callable[..., Any], preserves: bool, *args: object) -> Any:
+    """Replaces reentrant activation checkpointing, which autograd.grad() does not support."""
+    return checkpoint.checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserves)
+
+
+def _refuse_backward(*args: object, **kwargs: object) -> None:
+    raise Impossible("the forward pass calls backward(), so it would train the model")
+
+
+@contextmanager
+def _replaced(holder: object, name: str, value: object) -> Iterator[None]:
+    original = vars(holder).get(name)
+    try:
+        setattr(holder, name, value)
+        yield
+    finally:
+        delattr(holder, name) if original is None else setattr(holder, name, original)
+
+
+def _move_inputs(model: DistributedDataParallel, /, *inputs: object, **keywords: object) -> object:
+    """The part of DDP's preparation for a forward pass that does not communicate."""
+    if not model.device_ids:
+        return inputs, keywords
+    device = torch.device(model.device_type, model.device_ids[0])
+    moved, moved_keywords = _to_kwargs(inputs, keywords, device, False)
+    return moved[0], moved_keywords[0]
+
+
+def _replace_buffers(root: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
+    if not buffers:
+        return
+    shared = {id(own): buffers[name] for name, own in root.named_buffers() if name in buffers}
+    for path, module in root.named_modules():
+        for name, own in module._buffers.items():
+            given = buffers.get(f"{path}.{name}".lstrip("."), shared.get(id(own)))
+            if given is not None:
+                module._buffers[name] = given
+
+
+def _differentiable(output: Any) -> list[torch.Tensor]:
+    """Returns the tensors at which the backward pass starts: the loss, or else all outputs."""
+    loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
+    for find in (lambda: [loss], lambda: _pytree.tree_leaves(output), lambda: _inside(output)):
+        found = {id(x): x for x in find() if isinstance(x, torch.Tensor) and x.requires_grad}
+        if found:
+            return [x.to_local() if hasattr(x, "to_local") else x for x in found.values()]
+    raise InvalidArgument("no output of the forward pass requires a gradient")
+
+
+def _inside(output: object) -> list[torch.Tensor]:
+    return TensorTree(output).tensors
