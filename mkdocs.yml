@@ -80,6 +80,7 @@ nav:
       - guide/sketched.md
       - guide/healthy.md
       - guide/suspects.md
+      - guide/probe.md
       - guide/recovering.md
       - guide/integrity.md
       - guide/drift.md
