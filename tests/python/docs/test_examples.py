@@ -50,21 +50,31 @@ def test_tensor_parallel():
     assert loss < 0.01 and excluded == [0, 0, 20]
 
 
-def train_gpt(*arguments: str) -> tuple[float, list[str]]:
-    """Trains with a faulty rank, and returns the validation loss and the lines about suspects."""
+def train_gpt(*arguments: str) -> dict[str, str]:
+    """Trains with a faulty rank, and returns the lines of the summary by their labels."""
     text = EXAMPLES.parents[1] / "tests" / "released" / "old_0_2_0.cpp"  # It never changes.
-    settings = f"--text={text}", "--steps=80", "--batch=4", "--fault=spike", "--faulty-rank=2"
-    progress, results = output_of("train_gpt.py", *settings, *arguments, n=3).split("validation")
-    loss, time, *suspects = results.splitlines()
-    assert "step 80/80" in progress and re.fullmatch(r"time per step: [\d.]+ ms", time)
-    return float(loss.split()[1]), suspects
+    output = output_of(
+        "train_gpt.py", f"--text={text}", "--batch=4", "--faulty-rank=2", *arguments, n=3
+    )
+    progress, summary = output.split("validation ")
+    assert re.search(r"step (\d+)/\1,", progress)
+    return dict(line.split(": ", 1) for line in summary.splitlines())
 
 
 def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it():
-    plain, _ = train_gpt("--rule=none")
-    robust, [suspects] = train_gpt()
-    assert robust < plain - 0.1
-    assert re.search(r"rank 2 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight", suspects)
+    plain = train_gpt("--fault=spike", "--steps=80", "--rule=none")
+    robust = train_gpt("--fault=spike", "--steps=80")
+    assert float(robust["loss"].split()[0]) < float(plain["loss"].split()[0]) - 0.1
+    assert re.fullmatch(r"[\d.]+ ms", plain["time per step"])
+    named = r"rank 2 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight"
+    assert re.search(named, robust["suspects"])
+    assert robust["altered steps of each rank"] == "0 0 40"
+
+
+def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
+    summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
+    assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])
+    assert summary["suspects"] == "none"
 
 
 def test_replay_finds_the_device_that_no_rule_sees(tmp_path, monkeypatch):

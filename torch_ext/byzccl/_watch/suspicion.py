@@ -157,8 +157,8 @@ class RankRecord:
     enforced: bool = True
     """False under `enforce=False`. The two rates then say what the rule would have done."""
     verdict: str = ""
-    """The outcome of its last replay that was not "healthy" (byzccl.Replay); empty if there is
-    none. "device" stays until the rank is released."""
+    """The outcome of its last probe or replay that was not "healthy"; empty if there is none.
+    "device" stays until the rank is released."""
     job_rank: int | None = None
     """The rank in the whole job of this rank or of `member`, as messages show it. Unlike `rank` it
     stays the same after a rejoin. None for a replica, and for a voter without a `member`."""
@@ -384,10 +384,10 @@ class Suspicion:
         return self._books.ranks[rank].since
 
     def is_near(self, rank: int) -> bool:
-        """Returns whether one more bad step with a finite gradient can make the rank a suspect."""
+        """Returns whether one more bad step with a finite gradient can make a rank a firm suspect."""
         state = self._books.ranks[rank]
         counts = (kind.history.bit_count() for kind in (state.frequent, state.rare, state.zeros))
-        return state.since is None and max(counts) + 1 >= self.limits.k
+        return not state.is_firm and max(counts) + 1 >= self.limits.k
 
     def sight(self, rank: int) -> Sight:
         """Returns the observation of the rank in the last step."""
