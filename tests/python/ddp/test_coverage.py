@@ -4,14 +4,19 @@
 import gc
 import re
 import weakref
+from functools import partial
+from itertools import product
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed._composable import replicate
+from torch.distributed.algorithms.join import Join
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -115,10 +120,153 @@ def test_optimizers_that_cause_no_warning(case, caplog):
             step = torch.compile(step, backend=lambda graph, _: graphs.append(graph) or graph)
         for _ in range(2):
             step()
-        assert scale.tolist() == [0, 0, 0] and strays(caplog) == []
+        assert scale.tolist() == [0, 0, 0] and strays(caplog) == [] and not bypasses(caplog)
         assert len(graphs) == (case == "compiled")
 
     run(1 if case == "one rank" else 2, body, limit=90)
+
+
+def bypasses(caplog) -> int:
+    count = caplog.text.count("although no rule has run")
+    caplog.clear()
+    return count
+
+
+def guarded(kind=torch.optim.SGD, **options):
+    model = DistributedDataParallel(torch.nn.Linear(3, 1), **options)
+    byzccl.robustify(model, "mean")
+    return model, kind(model.parameters(), lr=0.1)
+
+
+def loss_of(model):
+    return model(torch.randn(4, 3)).square().mean()
+
+
+def train(model, optimizer, steps=2):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        loss_of(model).backward()
+        optimizer.step()
+
+
+def under_no_sync(model):
+    with model.no_sync():
+        loss_of(model).backward()
+
+
+def by_autograd_grad(model):
+    gradients = torch.autograd.grad(loss_of(model), list(model.parameters()))
+    for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+        parameter.grad = gradient
+
+
+def test_a_step_without_a_reduction_causes_one_warning(caplog):
+    def body(rank):
+        ways = (under_no_sync, by_autograd_grad, lambda model: loss_of(model.module).backward())
+        for bypass, healthy_steps, to_none in product(ways, (0, 2), (True, False)):
+            model, optimizer = guarded(gradient_as_bucket_view=not to_none)
+            train(model, optimizer, healthy_steps)
+            for step in range(2):
+                optimizer.zero_grad(to_none)
+                optimizer.step(partial(bypass, model))
+                assert bypasses(caplog) == (step == 0)
+
+        # The reductions of another model hide nothing.
+        (model, _), (other, _) = guarded(), guarded()
+        (loss_of(model.module) + loss_of(other)).backward()
+        optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
+        optimizer.step()
+        assert bypasses(caplog) == 1
+
+        references = weakref.ref(model), weakref.ref(model.module.weight)
+        del model, optimizer, _
+        gc.collect()
+        assert [reference() for reference in references] == [None, None]
+
+    run(2, body)
+
+
+class Rescaling(torch.optim.SGD):
+    """It changes the gradients before and after the step of its base class."""
+
+    def step(self):
+        gradients = [parameter.grad for parameter in self.param_groups[0]["params"]]
+        torch._foreach_mul_(gradients, 2)
+        super().step()
+        torch._foreach_mul_(gradients, 0.5)
+
+
+def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
+    def several_optimizers(model, _):
+        each = [torch.optim.Adam([parameter]) for parameter in model.parameters()]
+        for _ in range(3):
+            model.zero_grad()
+            under_no_sync(model)
+            loss_of(model).backward()
+            for optimizer in each:
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+
+    def gan(critic, of_critic):
+        generator, of_generator = guarded()
+        for step in range(6):
+            for optimizer in (of_critic, of_generator):
+                optimizer.zero_grad(set_to_none=False)
+            if step % 3:
+                loss_of(critic).backward()
+            else:
+                with critic.no_sync():
+                    critic(generator(torch.randn(4, 3)).expand(4, 3)).mean().backward()
+                critic.zero_grad(set_to_none=False)
+            of_critic.step()
+            of_generator.step()
+
+    def skipped_and_repeated_steps(model, optimizer):
+        optimizer.step()
+        train(model, optimizer)
+        optimizer.step()
+        under_no_sync(model)  # This batch is given up.
+        optimizer.zero_grad(set_to_none=False)
+        optimizer.step()
+        get_optimizer_state_dict(model, torch.optim.Adam(model.parameters()))  # It takes a step.
+
+    def closures(model, _):
+        optimizer = torch.optim.LBFGS(model.parameters(), max_iter=2, tolerance_change=0)
+        for _ in range(2):
+            optimizer.step(lambda: optimizer.zero_grad() or loss_of(model).backward() or 1.0)
+
+    def uneven_inputs(model, _):
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
+        with Join([model, optimizer]):
+            train(model, optimizer, 1 + 2 * dist.get_rank())
+
+    def other_models(model, optimizer):
+        local = torch.nn.Linear(3, 1)
+        train(local, torch.optim.SGD(local.parameters()))
+        again = DistributedDataParallel(model.module)
+        byzccl.robustify(again, "mean")
+        train(again, optimizer)
+
+    def frozen_and_unused(*_):
+        model, optimizer = guarded(find_unused_parameters=True)
+        train(model, optimizer)
+        model.module.forward = lambda x: x @ model.module.weight.T
+        train(model, optimizer)
+        model.module.bias.requires_grad_(False)
+        train(model, optimizer)
+
+    def subclass(*_):
+        train(*guarded(Rescaling))
+
+    def body(rank):
+        for loop in (
+            several_optimizers, gan, skipped_and_repeated_steps, closures, uneven_inputs,
+            other_models, frozen_and_unused, subclass,
+        ):  # fmt: skip
+            loop(*guarded())
+            assert bypasses(caplog) == 0, loop.__name__
+
+    run(2, body)
 
 
 def test_buffers_under_replicate(caplog):

@@ -1,17 +1,23 @@
 # SPDX-License-Identifier: MIT
-"""Finds trainable parameters whose gradients no rule guards, including those that appear later."""
+"""Finds gradients that no rule guards: of parameters outside a reducer, and of bypassed steps."""
 
 from __future__ import annotations
 
 import functools
 import logging
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 from torch.utils.weak import WeakIdKeyDictionary
+
+from byzccl._training import capture
 
 _logger = logging.getLogger("byzccl")
 
@@ -20,23 +26,70 @@ _ADVICE = (
     "reduces only the parameters that were trainable when it was built"
 )
 
+_BYPASS_ADVICE = (
+    "Call the wrapped model and not its `module`, use backward() and not autograd.grad(), and run "
+    "the last backward pass of each step outside no_sync(). If the ranks average their parameters "
+    "instead, use byzccl.integrations.local_sgd.RobustModelAverager, or RobustLocalSGD of "
+    "byzccl.integrations.accelerate"
+)
+_STEPPED_VERSION = "_byzccl_stepped_version"
+"""The attribute of a gradient that holds its version counter after the last optimizer step."""
+
+
+@dataclass(eq=False)
+class _Guarded:
+    """The parameters of one reducer."""
+
+    ids: set[int]
+    counter: weakref.WeakMethod[Callable[[], int | None]] | None
+    has_warned: bool = False
+
+    def reductions(self) -> int | None:
+        count = None if self.counter is None else self.counter()
+        return None if count is None else count()
+
+
+@dataclass
+class _Stepped:
+    """What is known of one optimizer from its last step."""
+
+    ids: list[int] = field(default_factory=list)
+    """Its trainable parameters."""
+    reductions: dict[_Guarded, int | None] = field(default_factory=dict)
+    is_stepping: bool = False
+
+
 # These are shared by all calls of robustify, because each may guard one part of a model. They do
 # not refer to tensors: a weak reference would make torch.utils.swap_tensors fail.
-_ids = WeakIdKeyDictionary()
-"""The ids of the parameters of each guarded Reducer or engine, which keeps them alive."""
+_guarded = WeakIdKeyDictionary()
+"""A _Guarded for each Reducer or engine, which keeps the parameters alive. The newest is last."""
 _names = WeakIdKeyDictionary()
 """The names of the guarded parameters of each module under FSDP, which swaps the tensors."""
 _coverages: weakref.WeakSet[Coverage] = weakref.WeakSet()
 _stepped = WeakIdKeyDictionary()
-"""The ids of each optimizer's trainable parameters at its last step."""
+"""A _Stepped for each optimizer."""
 _strays = WeakIdKeyDictionary()
 """The ids of each optimizer's parameters that a warning has named."""
 _backend_guards = False
 
 
-def guard(reducer: object, parameters: Iterable[torch.Tensor]) -> None:
-    """Records that a rule guards the gradients of these tensors, for as long as `reducer` lives."""
-    _ids[reducer] = set(map(id, parameters))
+def guard(
+    reducer: object,
+    parameters: Iterable[torch.Tensor],
+    reductions: Callable[[], int | None] | None = None,
+) -> None:
+    """Records that a rule guards the gradients of these tensors, for as long as `reducer` lives.
+
+    `reductions` is a method, held weakly, that returns how many reductions have begun, or None if
+    that is unknown. With it, an optimizer that applies new gradients without one causes a warning.
+    """
+    counter = None if reductions is None else weakref.WeakMethod(reductions)
+    _guarded[reducer] = _Guarded(set(map(id, parameters)), counter)
+    _watch_optimizers()
+
+
+def _guarded_ids() -> list[set[int]]:
+    return [each.ids for each in _guarded.values()]
 
 
 def guard_by_name(module: torch.nn.Module, name: str) -> None:
@@ -87,7 +140,7 @@ class Coverage:
         roots = self.roots()
         trainable = _trainable(roots)
         new = trainable - self._checked
-        names = self._unguarded(roots, new.difference(*_ids.values())) if new else []
+        names = self._unguarded(roots, new.difference(*_guarded_ids())) if new else []
         self._checked = trainable
         if names:
             _logger.warning(
@@ -116,24 +169,91 @@ def _listed(names: list[str]) -> str:
 @functools.cache
 def _watch_optimizers() -> None:
     register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _has_peers() -> bool:
+    """Returns whether there are other ranks, whose gradients only a reducer can guard."""
+    return not _backend_guards and dist.is_initialized() and dist.get_world_size() > 1
 
 
 def _before_step(optimizer: torch.optim.Optimizer, args: object, keywords: object) -> None:
     """Checks an optimizer in its first step, and whenever its trainable parameters change."""
     if torch.compiler.is_compiling():  # The check would add guards and graph breaks.
         return
+    stepped = _stepped.setdefault(optimizer, _Stepped())
+    stepped.is_stepping = True
     ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-    if ids != _stepped.get(optimizer):
-        _stepped[optimizer] = ids
-        if not _backend_guards and dist.is_initialized() and dist.get_world_size() > 1:
+    if ids != stepped.ids:
+        stepped.ids = ids
+        if _has_peers():
             warn_of_strays(optimizer, [group["params"] for group in optimizer.param_groups])
+
+
+def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object) -> None:
+    """Looks for a bypass. That must wait until after the step, whose closure may run the rule."""
+    if torch.compiler.is_compiling():
+        return
+    stepped = _stepped.get(optimizer)
+    counts = {each: each.reductions() for each in _guarded.values()}
+    if stepped is None or all(count is None for count in counts.values()):
+        return
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    # The hooks run twice for a step() that calls that of its base class.
+    if stepped.is_stepping:
+        before, stepped.reductions, stepped.is_stepping = stepped.reductions, counts, False
+        idle = [each for each in counts if counts[each] == before.get(each, 0)]
+        if idle := [each for each in idle if counts[each] is not None and not each.has_warned]:
+            _check_idle(optimizer, parameters, idle)
+    for parameter in parameters:
+        if (gradient := parameter.grad) is not None and not gradient.is_inference():
+            setattr(gradient, _STEPPED_VERSION, gradient._version)
+
+
+def _check_idle(optimizer: object, parameters: list[torch.Tensor], idle: list[_Guarded]) -> None:
+    """Warns of new gradients under the reducers that have not run since the optimizer's last step.
+
+    Gradients that were applied before or are zero are what a skipped backward pass leaves behind.
+    """
+    for each in reversed(list(_guarded.values())):  # A model may have been wrapped again.
+        if each in idle:
+            own = (p.grad for p in parameters if id(p) in each.ids and p.grad is not None)
+            new = list(filter(_is_new, own))
+            if new and _has_peers() and _has_values(new):
+                each.has_warned = True
+                warn_of_bypass(f"{type(optimizer).__name__} has applied gradients")
+        parameters = [p for p in parameters if id(p) not in each.ids]
+
+
+def _is_new(gradient: torch.Tensor) -> bool:
+    if gradient.is_inference():  # It has no version counter.
+        return False
+    return getattr(gradient, _STEPPED_VERSION, None) != gradient._version
+
+
+def _has_values(gradients: list[torch.Tensor]) -> bool:
+    """Returns whether any element is not zero. It uses no collective, and waits for the device."""
+    if capture.is_capturing(gradients[0].device):
+        return False
+    local = [g.to_local() if hasattr(g, "to_local") else g for g in gradients]
+    return bool(torch.nn.utils.get_total_norm([g for g in local if not g.is_sparse], 1) != 0)
+
+
+def warn_of_bypass(event: str, advice: str = _BYPASS_ADVICE) -> None:
+    """Reports a step without a reduction. `event` says what has happened, as a clause."""
+    _logger.warning(
+        "%s although no rule has run since the last step, so nothing protects the model from a "
+        "bad rank. %s",
+        event,
+        advice,
+    )
 
 
 def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) -> None:
     """Warns if some of the parameters are in a robustified model, and others are in none."""
     ids = {id(parameter) for group in groups for parameter in group if parameter.requires_grad}
     # A Coverage itself warns of the unguarded parameters in its modules.
-    inside = _trainable(root for each in _coverages for root in each.roots()).union(*_ids.values())
+    inside = _trainable(root for each in _coverages for root in each.roots()).union(*_guarded_ids())
     # An optimizer may wrap another, as ZeroRedundancyOptimizer does.
     strays = ids.difference(inside, *_strays.values())
     if not strays or ids.isdisjoint(inside):
