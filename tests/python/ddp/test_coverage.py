@@ -207,6 +207,14 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
                 optimizer.step()
 
+    def one_parameter_at_a_time(model, optimizer):
+        for _ in range(2):
+            model.zero_grad()
+            loss_of(model).backward()
+            for parameter in model.parameters():
+                optimizer.param_groups[0]["params"] = [parameter]
+                optimizer.step()
+
     def gan(critic, of_critic):
         generator, of_generator = guarded()
         for step in range(6):
@@ -261,7 +269,7 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
     def body(rank):
         for loop in (
             several_optimizers, gan, skipped_and_repeated_steps, closures, uneven_inputs,
-            other_models, frozen_and_unused, subclass,
+            other_models, frozen_and_unused, subclass, one_parameter_at_a_time,
         ):  # fmt: skip
             loop(*guarded())
             assert bypasses(caplog) == 0, loop.__name__

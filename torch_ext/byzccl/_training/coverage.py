@@ -41,6 +41,8 @@ class _Guarded:
     """The parameters of one reducer."""
 
     ids: set[int]
+    stepped_ids: set[int]
+    """These include the copies that an optimizer steps in their place."""
     counter: weakref.WeakMethod[Callable[[], int | None]] | None
     has_warned: bool = False
 
@@ -49,13 +51,19 @@ class _Guarded:
         return None if count is None else count()
 
 
+_Counts = dict[_Guarded, int | None]
+
+
 @dataclass
 class _Stepped:
     """What is known of one optimizer from its last step."""
 
     ids: list[int] = field(default_factory=list)
     """Its trainable parameters."""
-    reductions: dict[_Guarded, int | None] = field(default_factory=dict)
+    counts: _Counts = field(default_factory=dict)
+    """The reductions that had begun."""
+    counts_by_id: dict[int, _Counts] = field(default_factory=dict)
+    """The same for each parameter, as an optimizer may step its parameters in several calls."""
     is_stepping: bool = False
 
 
@@ -77,14 +85,17 @@ def guard(
     reducer: object,
     parameters: Iterable[torch.Tensor],
     reductions: Callable[[], int | None] | None = None,
+    copies: Iterable[torch.Tensor] = (),
 ) -> None:
     """Records that a rule guards the gradients of these tensors, for as long as `reducer` lives.
 
     `reductions` is a method, held weakly, that returns how many reductions have begun, or None if
     that is unknown. With it, an optimizer that applies new gradients without one causes a warning.
+    `copies` are tensors, such as master weights, that an optimizer steps in place of these.
     """
+    ids = set(map(id, parameters))
     counter = None if reductions is None else weakref.WeakMethod(reductions)
-    _guarded[reducer] = _Guarded(set(map(id, parameters)), counter)
+    _guarded[reducer] = _Guarded(ids, ids.union(map(id, copies)), counter)
     _watch_optimizers()
 
 
@@ -201,28 +212,39 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     # The hooks run twice for a step() that calls that of its base class.
     if stepped.is_stepping:
-        before, stepped.reductions, stepped.is_stepping = stepped.reductions, counts, False
-        idle = [each for each in counts if counts[each] == before.get(each, 0)]
-        if idle := [each for each in idle if counts[each] is not None and not each.has_warned]:
-            _check_idle(optimizer, parameters, idle)
+        for each, count in counts.items():
+            if count == stepped.counts.get(each, 0) and not each.has_warned:
+                _check_idle(optimizer, parameters, each, stepped)
+    stepped.counts, stepped.is_stepping = counts, False
     for parameter in parameters:
         if (gradient := parameter.grad) is not None and not gradient.is_inference():
             setattr(gradient, _STEPPED_VERSION, gradient._version)
+            stepped.counts_by_id[id(parameter)] = counts
 
 
-def _check_idle(optimizer: object, parameters: list[torch.Tensor], idle: list[_Guarded]) -> None:
-    """Warns of new gradients under the reducers that have not run since the optimizer's last step.
+def _check_idle(
+    optimizer: object, parameters: list[torch.Tensor], idle: _Guarded, stepped: _Stepped
+) -> None:
+    """Warns of new gradients under a reducer that has not run since the optimizer's last step.
 
     Gradients that were applied before or are zero are what a skipped backward pass leaves behind.
     """
-    for each in reversed(list(_guarded.values())):  # A model may have been wrapped again.
-        if each in idle:
-            own = (p.grad for p in parameters if id(p) in each.ids and p.grad is not None)
-            new = list(filter(_is_new, own))
-            if new and _has_peers() and _has_values(new):
-                each.has_warned = True
-                warn_of_bypass(f"{type(optimizer).__name__} has applied gradients")
-        parameters = [p for p in parameters if id(p) not in each.ids]
+    count, reducers = idle.reductions(), list(_guarded.values())
+    if count is None:
+        return
+    newer = [each.ids for each in reducers[reducers.index(idle) + 1 :]]  # It was wrapped again.
+    new = [
+        p.grad
+        for p in parameters
+        if id(p) in idle.stepped_ids
+        and stepped.counts_by_id.get(id(p), {}).get(idle, 0) == count
+        and not any(id(p) in ids for ids in newer)
+        and p.grad is not None
+        and _is_new(p.grad)
+    ]
+    if new and _has_peers() and _has_values(new):
+        idle.has_warned = True
+        warn_of_bypass(f"{type(optimizer).__name__} has applied gradients")
 
 
 def _is_new(gradient: torch.Tensor) -> bool:
