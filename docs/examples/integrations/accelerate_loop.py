@@ -23,7 +23,7 @@ def main() -> None:
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
 
     model, optimizer, loader = accelerator.prepare(net, optimizer, loader)
-    robust = robustify(accelerator, model, "mda(f=1)")
+    robust = robustify(accelerator, model, against="faults")
     for x, y in loader:
         optimizer.zero_grad()
         loss = (model(x) - y).square().mean()
@@ -31,7 +31,7 @@ def main() -> None:
         optimizer.step()
     if accelerator.is_main_process:
         print(f"weights {net.weight.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {robust.excluded}")
+        print(f"suspects: {[record.rank for record in robust.suspects()]}")
     accelerator.end_training()
 
 

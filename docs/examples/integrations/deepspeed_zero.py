@@ -23,7 +23,7 @@ def main() -> None:
     net = torch.nn.Linear(8, 1)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=CONFIG)
-    robust = robustify(engine, "mda(f=1)")
+    robust = robustify(engine, against="faults")
 
     torch.manual_seed(engine.global_rank)
     for _ in range(32):
@@ -34,7 +34,7 @@ def main() -> None:
     with deepspeed.zero.GatheredParameters(net.weight):
         if engine.global_rank == 0:
             print(f"weights {net.weight.tolist()}")  # all of them should be 1
-            print(f"steps in which a rank had no say: {robust.excluded}")
+            print(f"suspects: {[record.rank for record in robust.suspects()]}")
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ def main() -> None:
         DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=16)
     )
     model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), lr=0.1))
-    robust = robustify(model, "mda(f=1)")
+    robust = robustify(model, against="faults")
     for x, y in loader:
         optimizer.zero_grad()
         loss = (model(x) - y).square().mean()
@@ -31,7 +31,7 @@ def main() -> None:
         optimizer.step()
     if fabric.is_global_zero:
         print(f"weights {net.weight.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {robust.excluded}")
+        print(f"suspects: {[record.rank for record in robust.suspects()]}")
 
 
 if __name__ == "__main__":

@@ -40,7 +40,7 @@ def main() -> None:
     torch.manual_seed(0)
     model = Regression()
     sizes = {"data_parallel_size": 4, "tensor_parallel_size": 1}
-    strategy = RobustModelParallelStrategy("mda(f=1)", **sizes)
+    strategy = RobustModelParallelStrategy(against="faults", **sizes)
     trainer = lightning.Trainer(
         strategy=strategy,
         accelerator="cpu",
@@ -55,7 +55,7 @@ def main() -> None:
     weights = model.layer.weight.full_tensor()
     if trainer.is_global_zero:
         print(f"weights {weights.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {strategy.robust.excluded}")
+        print(f"suspects: {[record.rank for record in strategy.robust.suspects()]}")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ def data() -> TensorDataset:
 def main() -> None:
     lightning.seed_everything(0, verbose=False)
     model = Regression()
-    strategy = RobustDDPStrategy("mda(f=1)")
+    strategy = RobustDDPStrategy(against="faults")
     trainer = lightning.Trainer(
         strategy=strategy,
         accelerator="cpu",
@@ -49,7 +49,7 @@ def main() -> None:
     trainer.fit(model, DataLoader(data(), batch_size=16))
     if trainer.is_global_zero:
         print(f"weights {model.layer.weight.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {strategy.robust.excluded}")
+        print(f"suspects: {[record.rank for record in strategy.robust.suspects()]}")
 
 
 if __name__ == "__main__":

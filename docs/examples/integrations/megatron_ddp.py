@@ -26,7 +26,7 @@ def main() -> None:
     net = torch.nn.Linear(8, 1).to(device)
     config = TransformerConfig(num_layers=1, num_attention_heads=1)
     model = DistributedDataParallel(config, DistributedDataParallelConfig(), net)
-    robust = robustify(model, "mda(f=1)")
+    robust = robustify(model, against="faults")
 
     torch.manual_seed(dist.get_rank())
     for _ in range(32):
@@ -39,7 +39,7 @@ def main() -> None:
             parameter.data -= 0.1 * parameter.main_grad
     if dist.get_rank() == 0:
         print(f"weights {net.weight.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {robust.excluded}")
+        print(f"suspects: {[record.rank for record in robust.suspects()]}")
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from byzccl.integrations.torchtitan import robustify
 class RobustTrainer(Trainer):
     def __init__(self, job_config: JobConfig) -> None:
         super().__init__(job_config)
-        self.robust = robustify(self.model_parts, "mda(f=1)")
+        self.robust = robustify(self.model_parts, against="faults")
 
 
 if __name__ == "__main__":

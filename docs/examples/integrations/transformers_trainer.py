@@ -47,12 +47,12 @@ def main() -> None:
         disable_tqdm=True,
     )
     trainer = Trainer(model, args, train_dataset=data())
-    callback = RobustCallback(trainer, "mda(f=1)")
+    callback = RobustCallback(trainer, against="faults")
     trainer.add_callback(callback)
     trainer.train()
     if trainer.is_world_process_zero():
         print(f"weights {model.layer.weight.tolist()}")  # all of them should be 1
-        print(f"steps in which a rank had no say: {callback.robust.excluded}")
+        print(f"suspects: {[record.rank for record in callback.robust.suspects()]}")
 
 
 if __name__ == "__main__":

@@ -3,20 +3,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from byzccl import fsdp
+from byzccl._training import setting
+from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import ranks
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
 from byzccl.fsdp._selections import Selections
-from byzccl.options import CommunicatorOptions, StepOptions
+from byzccl.integrations._resume import resumable
 from byzccl.pending import Pending
-from byzccl.rule import RuleLike
 
 
 def unsupported_options(framework: str) -> dict[str, str]:
@@ -28,6 +31,37 @@ def unsupported_options(framework: str) -> dict[str, str]:
     )
 
 
+def connect(
+    group: dist.ProcessGroup, device: torch.device, arguments: Mapping[str, Any]
+) -> BucketReducer:
+    """Returns a reducer for the rule and the keywords among a function's `arguments`."""
+    rule, options, step = chosen = setting.choose(arguments, group.size(), device)
+    selections = Selections(rule, group.size(), group.rank(), options, step)
+    communicator = Communicator(group, device=device, **vars(options))
+    voters = ranks(communicator)
+    setting.announce(chosen, voters)
+    return BucketReducer(resumable(fsdp.Robust(selections, [communicator], voters)))
+
+
+def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:
+    """Runs `call` before each forward pass, whichever of the framework's methods a loop omits."""
+
+    def hook(*_: object) -> None:
+        if not is_in_backward():  # Activation checkpointing repeats a forward pass there.
+            call()
+
+    model.register_forward_pre_hook(torch.compiler.disable(hook))
+
+
+@contextmanager
+def joined(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yields a copy of all elements as one vector, and writes it back unless there is an error."""
+    vector = torch.cat([tensor.detach().flatten() for tensor in tensors])
+    yield vector
+    for tensor, part in zip(tensors, vector.split([t.numel() for t in tensors]), strict=True):
+        tensor.detach().copy_(part.view_as(tensor))
+
+
 class BucketReducer:
     """Runs one selection for each bucket, in which each rank of a group is one vote.
 
@@ -36,22 +70,20 @@ class BucketReducer:
     stream. All ranks must call these functions in the same order, once each.
     """
 
-    def __init__(
-        self,
-        group: dist.ProcessGroup,
-        device: torch.device,
-        rule: RuleLike,
-        options: CommunicatorOptions,
-        step: StepOptions,
-    ) -> None:
-        self._selections = Selections(rule, group.size(), group.rank(), options, step)
-        self._communicator = Communicator(group, device=device, **vars(options))
-        self.robust = fsdp.Robust(self._selections, [self._communicator], ranks(self._communicator))
+    def __init__(self, robust: fsdp.Robust) -> None:
+        self.robust = robust
+        self._selections = robust._selections
+        self._communicator = robust.communicators[0]
+        self._reductions = 0
 
-    def all_reduce(self, index: int, bucket: torch.Tensor, factor: float) -> Callable[[], None]:
+    def reductions(self) -> int:
+        """Returns the number of reductions that have begun."""
+        return self._reductions
+
+    def all_reduce(self, name: str, bucket: torch.Tensor, factor: float) -> Callable[[], None]:
         copy = self._begin(bucket)
         return self._start(
-            index,
+            name,
             bucket,
             factor,
             lambda rule: self._communicator._all_reduce(
@@ -61,12 +93,12 @@ class BucketReducer:
         )
 
     def reduce_scatter(
-        self, index: int, shard: torch.Tensor, bucket: torch.Tensor, factor: float
+        self, name: str, shard: torch.Tensor, bucket: torch.Tensor, factor: float
     ) -> Callable[[], None]:
         """`shard` receives this rank's part of the result, and may be that part of `bucket`."""
         copy = self._begin(bucket)
         return self._start(
-            index,
+            name,
             shard,
             factor,
             lambda rule: self._communicator._reduce_scatter(
@@ -77,12 +109,13 @@ class BucketReducer:
 
     def _begin(self, bucket: torch.Tensor) -> torch.Tensor:
         """Returns a copy in the steps that the watch measures: the reduction works in place."""
+        self._reductions += 1
         self._selections.begin(bucket)
         return bucket if self._selections.watched.measuring() is None else bucket.clone()
 
     def _start(
         self,
-        index: int,
+        name: str,
         result: torch.Tensor,
         factor: float,
         start: Callable[[str], Pending],
@@ -95,7 +128,7 @@ class BucketReducer:
             started.set_exception(error)
 
         def wait() -> None:
-            if not self._selections.select(f"bucket {index}", lambda _: started.result(), measure):
+            if not self._selections.select(name, lambda _: started.result(), measure):
                 result.fill_(torch.nan)
             elif factor != 1:
                 result.mul_(factor)

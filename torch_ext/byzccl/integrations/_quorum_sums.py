@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import torch
 from torch._C._distributed_c10d import AllgatherOptions, PrefixStore, ProcessGroup, Work
@@ -16,20 +16,45 @@ from byzccl._distributed import launch_order
 from byzccl._distributed.lifetime import close_at_exit
 from byzccl._inputs.timeouts import in_milliseconds
 from byzccl._training.voters import Voters
-from byzccl._watch.rule_traits import tolerated
 from byzccl.errors import InvalidArgument, TransportError
+from byzccl.integrations._parameters import center_rule, measuring_rule
 from byzccl.local import aggregate
 from byzccl.machine import this_machine, with_index
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
 
-Explain = Callable[[bool], tuple[Any, Any]]
-"""Takes whether the watch measures in this step. Returns the reduction of a selection, and the one
-that measured distances or None."""
+Explain = Callable[[bool], _C.Report]
+"""Takes whether the watch measures distances in this step, and returns a selection's report."""
+
+Content = Literal["gradients", "changes", "parameters"]
+"""What the tensors of a sum are. DiLoCo sends changes, and LocalSGD sends parameters."""
+
+Rules = Callable[[Content, int], str]
+"""Returns the rule for such tensors among so many replica groups."""
+
+
+def _join(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Returns one vector with all elements. That of a single tensor shares its memory if it can."""
+    flat = [tensor.to(device).contiguous().view(-1) for tensor in tensors]
+    return flat[0] if len(flat) == 1 else torch.cat(flat)
+
+
+def _split(result: torch.Tensor, sums: Sequence[tuple[torch.Tensor, int]]) -> None:
+    """Gives each tensor its part of `result`, times its factor."""
+    parts = result.split([tensor.numel() for tensor, _ in sums])
+    for (tensor, factor), part in zip(sums, parts, strict=True):
+        if part.data_ptr() != tensor.data_ptr():
+            tensor.copy_(part.view_as(tensor))
+        if factor != 1:
+            tensor.mul_(factor)
 
 
 class Sums(Protocol):
     """The sums that one replica group has in flight."""
+
+    content: Content
+    """It applies to all sums in flight."""
+    options: CommunicatorOptions
 
     def connect(self, voters: Voters) -> None:
         """Joins a quorum. All its members must call this."""
@@ -40,10 +65,16 @@ class Sums(Protocol):
         `ignored` comes from this group's watch, so it may differ between the groups.
         """
 
+    def send(self) -> None:
+        """Sends the tensors of an outer step, which start() may have held back."""
+
+    def begin_step(self) -> None:
+        """Marks the start of a training step."""
+
     def finish(self) -> Iterator[Explain]:
         """Writes all results, and yields each selection over more than one number.
 
-        A single number is not a gradient but a loss or a count, and is often an outlier.
+        In a single number, healthy groups are often outliers.
         """
 
     def abort(self, reason: str) -> None:
@@ -51,13 +82,6 @@ class Sums(Protocol):
 
     def close(self) -> None:
         """Leaves the quorum, and drops the sums in flight."""
-
-
-class _Explained:
-    """Gives a local selection the interface of a communicator's reduction."""
-
-    def __init__(self, stack: torch.Tensor, rule: str, voters: list[int]) -> None:
-        self.report = _C.explain(stack, core_rule(rule), participating=voters).read
 
 
 class _Ballots(NamedTuple):
@@ -92,9 +116,11 @@ class _Gather(NamedTuple):
 class GatheredSums:
     """Gathers all tensors over torchft's process group, and applies the rule locally."""
 
-    def __init__(self, group: ProcessGroup, rule: str) -> None:
+    def __init__(self, group: ProcessGroup, rules: Rules) -> None:
+        self.content: Content = "gradients"
+        self.options = CommunicatorOptions("ring")  # Each rank gets all vectors there too.
         self._group = group
-        self._rule = rule
+        self._rules = rules
         self._in_flight: list[_Gather] = []
 
     def connect(self, voters: Voters) -> None:
@@ -108,6 +134,12 @@ class GatheredSums:
         work = self._group.allgather([list(rows)], [own], AllgatherOptions())
         self._in_flight.append(_Gather(tensor, rows, work, factor))
 
+    def send(self) -> None:
+        """start() holds nothing back."""
+
+    def begin_step(self) -> None:
+        """Each selection stands alone."""
+
     def finish(self) -> Iterator[Explain]:
         """If one group waited between two sums, all groups select separately for them."""
         gathers, self._in_flight = self._in_flight, []
@@ -118,9 +150,10 @@ class GatheredSums:
                 batches.append((ballots, []))
             batches[-1][1].append(gather)
         for ballots, batch in batches:
-            stack = self._select(batch, ballots)
+            rule = self._rules(self.content, len(ballots.voters))
+            stack = self._select(batch, ballots, rule)
             if stack.size(1) > 1:
-                yield partial(self._explain, stack, ballots.voters)
+                yield partial(_explain, stack, rule, ballots.voters)
 
     def abort(self, reason: str) -> None:
         """torchft aborts the process group."""
@@ -128,86 +161,133 @@ class GatheredSums:
     def close(self) -> None:
         self._in_flight = []
 
-    def _select(self, gathers: list[_Gather], ballots: _Ballots) -> torch.Tensor:
+    def _select(self, gathers: list[_Gather], ballots: _Ballots, rule: str) -> torch.Tensor:
         """Writes the results, and returns the vectors that the rule saw."""
         stack = torch.cat([gather.rows[:, : gather.tensor.numel()] for gather in gathers], dim=1)
         for row in ballots.ignored:
             stack[row] = torch.nan  # The rule leaves out a broken vector.
         participating = [row in ballots.voters for row in range(len(stack))]
-        result = aggregate(stack, self._rule, participating=participating)
-        parts = result.split([gather.tensor.numel() for gather in gathers])
-        for gather, part in zip(gathers, parts, strict=True):
-            gather.tensor.copy_(part.view_as(gather.tensor) * gather.factor)
+        center = None
+        if self.content == "parameters" and (finder := center_rule(rule, len(ballots.voters))):
+            center = aggregate(stack, finder, participating=participating)
+            stack -= center
+        result = aggregate(stack, rule, participating=participating)
+        _split(
+            result if center is None else result + center, [(g.tensor, g.factor) for g in gathers]
+        )
         return stack
 
-    def _explain(
-        self, stack: torch.Tensor, voters: list[int], measures: bool
-    ) -> tuple[_Explained, _Explained | None]:
-        chosen = _Explained(stack, self._rule, voters)
-        if not measures:
-            return chosen, None
-        f = min(tolerated(self._rule, len(voters)), (len(voters) - 1) // 2)
-        return chosen, _Explained(stack, f"guarded_mean(f={f})", voters)
+
+def _explain(stack: torch.Tensor, rule: str, voters: list[int], measures: bool) -> _C.Report:
+    def report(text: str) -> _C.Report:
+        return _C.explain(stack, core_rule(text), participating=voters).read()
+
+    if not measures:
+        return report(rule)
+    return _C.with_distances(report(rule), report(measuring_rule(rule, len(voters))))
+
+
+class _Bucket(NamedTuple):
+    """One vector of an exchange."""
+
+    values: torch.Tensor
+    sums: list[tuple[torch.Tensor, int]]
+    """The tensors that it stands for, each with its factor."""
+    center: torch.Tensor | None
 
 
 class SketchedSums:
-    """Makes a communicator for each quorum. The sums in flight are the buckets of one exchange."""
+    """Makes a communicator for each quorum. The sums in flight are the buckets of one exchange.
 
-    def __init__(self, rule: str, options: CommunicatorOptions, device: torch.device) -> None:
-        self._rule = core_rule(rule)
-        self._options = options
+    The tensors of an outer step are one bucket, so that the rule decides once for all of them.
+    """
+
+    def __init__(
+        self, rules: Rules, options: CommunicatorOptions, device: torch.device, lowers_f: bool
+    ) -> None:
+        self.content: Content = "gradients"
+        self._rules = rules
+        self.options = options
         self._device = with_index(device)
+        self._lowers_f = lowers_f
         self._communicator: _C.Communicator | None = None
+        self._budget = _C.StepBudget()
+        """It restarts with each quorum, so it is equal in all groups."""
         self._exchange: _C.Exchange | None = None
-        self._in_flight: list[tuple[torch.Tensor, torch.Tensor, int]] = []
-        """Each tensor, the bucket that stands for it, and its factor."""
+        self._in_flight: list[_Bucket] = []
+        self._held: list[tuple[torch.Tensor, int]] = []
+        self._votes, self._is_ignored = True, False
         if device.type == "cuda":
             launch_order.warn()
         close_at_exit(self)
 
     def connect(self, voters: Voters) -> None:
         store, device = PrefixStore("communicator", voters.store), self._device
-        assert self._options.timeout is not None
-        milliseconds = in_milliseconds(self._options.timeout) // timedelta(milliseconds=1)
+        assert self.options.timeout is not None
+        milliseconds = in_milliseconds(self.options.timeout) // timedelta(milliseconds=1)
         n, machine = len(voters.machines), this_machine(device).text
         met = _C.meet(store, voters.own, n, milliseconds, device, machine=machine)
-        self._communicator = _C.Communicator(met, store, self._options._core(), device=device)
+        self._communicator = _C.Communicator(met, store, self.options._core(), device=device)
+        self._budget = _C.StepBudget()
 
     def start(self, tensor: torch.Tensor, factor: int, votes: bool, ignored: Sequence[int]) -> None:
         if self._communicator is None:
             raise TransportError("this replica group is not connected to a quorum")
-        bucket = tensor.to(self._device).contiguous()
+        self._votes, self._is_ignored = votes, self._communicator.rank in ignored
+        self._held.append((tensor, factor))
+        if self.content == "gradients":
+            self.send()
+
+    def send(self) -> None:
+        sums, self._held = self._held, []
+        if not sums or self._communicator is None:
+            return
+        values, n = _join([tensor for tensor, _ in sums], self._device), self._communicator.size
         # A ballot's `ignored` must be the same in all groups, which their watches do not ensure.
         # An ignored group sends a broken vector instead, which the rule leaves out.
-        if self._communicator.rank in ignored:
-            bucket.fill_(torch.nan)
-        if self._exchange is None:
-            ballot = _C.Ballot(participates=votes, finds_zeros=True)
-            self._exchange = self._communicator.begin(self._rule, ballot)
+        if self._is_ignored:
+            values.fill_(torch.nan)
+        rule, center = self._rules(self.content, n), None
         try:
-            self._exchange.add(bucket)
+            if self.content == "parameters" and (finder := center_rule(rule, n)):
+                self._exchange = self._begin(finder)
+                self._exchange.add(center := values.clone())
+                exchange, self._exchange = self._exchange, None
+                exchange.finish().wait()
+                values -= center
+            if self._exchange is None:
+                self._exchange = self._begin(rule)
+            self._exchange.add(values)
         except InvalidArgument:
             self._exchange, self._in_flight = None, []
             raise
-        self._in_flight.append((tensor, bucket, factor))
+        self._in_flight.append(_Bucket(values, sums, center))
+
+    def _begin(self, rule: str) -> _C.Exchange:
+        assert self._communicator is not None
+        # Fragments differ in scale, so none is judged by the history of the others.
+        budget = self._budget if self.content == "gradients" else _C.StepBudget()
+        ballot = _C.Ballot(self._votes, finds_zeros=True, lowers_f=self._lowers_f, budget=budget)
+        return self._communicator.begin(core_rule(rule), ballot)
+
+    def begin_step(self) -> None:
+        self._budget.begin_step()
 
     def finish(self) -> Iterator[Explain]:
+        self.send()
         if self._exchange is None:
             return
-        sums, self._in_flight = self._in_flight, []
+        buckets, self._in_flight = self._in_flight, []
         try:
             pending = self._exchange.finish()
             pending.wait()
             report = pending.report()  # An error on a GPU must be known before the commit.
         finally:
             self._exchange = None
-        for tensor, bucket, factor in sums:
-            if factor != 1:
-                bucket.mul_(factor)
-            if bucket is not tensor:
-                tensor.copy_(bucket)
+        for values, sums, center in buckets:
+            _split(values if center is None else values.add_(center), sums)
         if report.d > 1:
-            yield lambda measures: (pending, None)
+            yield lambda measures: report
 
     def abort(self, reason: str) -> None:
         communicator = self._communicator
@@ -215,4 +295,4 @@ class SketchedSums:
             communicator.abort(reason)
 
     def close(self) -> None:
-        self._exchange, self._communicator, self._in_flight = None, None, []
+        self._exchange, self._communicator, self._in_flight, self._held = None, None, [], []

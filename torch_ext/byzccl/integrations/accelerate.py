@@ -4,8 +4,10 @@
 from __future__ import annotations
 
 import logging
+import pickle
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,75 +15,98 @@ import torch
 
 from byzccl._training import robust_state
 from byzccl.integrations import needs
+from byzccl.integrations._resume import resumable
+from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.models import _robustify
+from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
     from byzccl import ddp, fsdp
 
 with needs("accelerate"):
-    from accelerate import Accelerator
+    from accelerate import Accelerator, local_sgd
 
 _logger = logging.getLogger("byzccl")
 
 
-class _State:
-    """A Robust's checkpoint state. Accelerate saves rank 0's; each other rank adds a file."""
+def _read(file: Path) -> Any:
+    return torch.load(file, "cpu", weights_only=True)
 
-    def __init__(self, robust: ddp.Robust | fsdp.Robust, number: int, rank: int) -> None:
-        self._robust = robust
-        self._file = f"byzccl_{number}_rank_{rank}.pt"
-        self._is_first = rank == 0
-        self._own: Mapping[str, Any] | None = None
 
-    def save_own(self, folder: Path) -> None:
-        if not self._is_first and robust_state.has_momentum(state := self.state_dict()):
-            torch.save(robust_state.own_part(state), folder / self._file)
-
-    def load_own(self, folder: Path) -> None:
-        file = folder / self._file
-        self._own = torch.load(file, "cpu", weights_only=True) if file.exists() else None
-
-    def state_dict(self) -> dict[str, Any]:
-        return self._robust.state_dict()
+class _Unused:
+    """Takes the place of a state that byzccl has read itself, among Accelerate's custom objects."""
 
     def load_state_dict(self, state: object) -> None:
-        own, self._own = self._own, None
-        self._robust.load_state_dict(robust_state.with_own_part(state, own))
+        pass
+
+
+def _custom_states(folder: Path, registered: int) -> dict[int, Any]:
+    """Returns the states that earlier releases saved as custom objects, by their index."""
+    count = len(list(folder.glob("custom_checkpoint_*.pkl")))
+    found = {}
+    for index in range(count if count > registered else 0):
+        with suppress(pickle.UnpicklingError):  # Another object may have saved any class.
+            state = _read(folder / f"custom_checkpoint_{index}.pkl")
+            if isinstance(state, Mapping) and {"rule", "excluded", "broken"} <= state.keys():
+                found[index] = state
+    return found
 
 
 class _Checkpoints:
-    """The hooks of one Accelerator's save_state() and load_state()."""
+    """The hooks of one Accelerator's save_state() and load_state().
+
+    The states have files of their own, because Accelerate loads custom objects only into a job
+    that has registered equally many.
+    """
 
     def __init__(self, accelerator: Accelerator) -> None:
-        self.states: list[_State] = []
-        self._registered: list[object] = accelerator._custom_objects
-        self._withheld: list[tuple[int, object]] = []
-        accelerator.register_save_state_pre_hook(self._before_save)
-        accelerator.register_load_state_pre_hook(self._before_load)
+        self._accelerator = weakref.proxy(accelerator)
+        self._models: object = None
+        self._robusts: list[weakref.ref[ddp.Robust | fsdp.Robust]] = []
+        accelerator.register_save_state_pre_hook(self._save)
+        accelerator.register_load_state_pre_hook(self._load)
 
-    def _before_save(self, models: object, weights: object, folder: str) -> None:
-        self._register_again()
-        for state in self.states:
-            state.save_own(Path(folder))
+    def add(self, robust: ddp.Robust | fsdp.Robust) -> None:
+        # free_memory() replaces this list before a retry, and Accelerate then counts from 0 again.
+        if self._accelerator._models is not self._models:
+            self._models, self._robusts = self._accelerator._models, []
+        self._robusts.append(weakref.ref(robust))
 
-    def _before_load(self, models: object, folder: str) -> None:
-        self._register_again()
-        saved = len(list(Path(folder).glob("custom_checkpoint_*.pkl")))
-        others = [each for each in self._registered if not isinstance(each, _State)]
-        if saved != len(others):
-            for state in self.states:
-                state.load_own(Path(folder))
-            return
-        # Accelerate rejects a checkpoint that has fewer objects than are registered.
-        _logger.warning("%s holds no state of byzccl, so only the rest is loaded", folder)
-        self._withheld = [(i, s) for i, s in enumerate(self._registered) if isinstance(s, _State)]
-        self._registered[:] = others
+    def _each(self, folder: str) -> Iterator[tuple[int, ddp.Robust | fsdp.Robust, Path, Path]]:
+        """Yields each Robust with its number, the file of rank 0's state, and this rank's file."""
+        rank = self._accelerator.process_index
+        for number, reference in enumerate(self._robusts):
+            if (robust := reference()) is not None:
+                stem = Path(folder) / f"byzccl_{number}"
+                yield number, robust, Path(f"{stem}.pt"), Path(f"{stem}_rank_{rank}.pt")
 
-    def _register_again(self) -> None:
-        for place, state in self._withheld:
-            self._registered.insert(place, state)
-        self._withheld = []
+    def _custom_objects(self) -> list[object]:
+        objects: list[object] = self._accelerator._custom_objects
+        objects[:] = [each for each in objects if not isinstance(each, _Unused)]
+        return objects
+
+    def _save(self, models: object, weights: object, folder: str) -> None:
+        self._custom_objects()
+        for _, robust, first, own in self._each(folder):
+            state = robust.state_dict()
+            self._accelerator.save(state, first, safe_serialization=False)  # on the main process
+            if self._accelerator.process_index != 0 and robust_state.has_momentum(state):
+                torch.save(robust_state.own_part(state), own)
+
+    def _load(self, models: object, folder: str) -> None:
+        objects = self._custom_objects()
+        custom = _custom_states(Path(folder), len(objects))
+        for index in custom:
+            objects.insert(index, _Unused())
+        older = list(custom.values())[-len(self._robusts) :]  # The others predate a retry.
+        for number, robust, first, own in self._each(folder):
+            if first.exists() or number < len(older):
+                state = _read(first) if first.exists() else older[number]
+                own_part = _read(own) if own.exists() else None
+                robust.load_state_dict(robust_state.with_own_part(state, own_part))
+            else:
+                _logger.warning("%s holds no state of byzccl, so only the rest is loaded", folder)
 
 
 _checkpoints: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.WeakKeyDictionary()
@@ -90,18 +115,47 @@ _checkpoints: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.Wea
 def robustify(
     accelerator: Accelerator,
     model: object,
-    rule: RuleLike = "guarded_mean(f=1)",
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    against: str | None = None,
     **options: Any,
 ) -> ddp.Robust | fsdp.Robust:
     """Calls byzccl.robustify on `model`, which `accelerator.prepare()` has returned.
 
     `accelerator.save_state()` and `load_state()` then include the state of the returned object,
-    with each rank's own momentum. A checkpoint that was saved without byzccl loads with a warning.
+    with each rank's own momentum. A checkpoint that was saved without byzccl, or by another number
+    of ranks, loads with a warning.
     """
-    robust = _robustify(model, rule, **options)
+    robust = resumable(_robustify(model, rule, against=against, **options))
     if accelerator not in _checkpoints:
         _checkpoints[accelerator] = _Checkpoints(accelerator)
-    states = _checkpoints[accelerator].states
-    states.append(_State(robust, len(states), accelerator.process_index))
-    accelerator.register_for_checkpointing(states[-1])
+    _checkpoints[accelerator].add(robust)
     return robust
+
+
+class RobustLocalSGD(local_sgd.LocalSGD):
+    """Accelerate's LocalSGD, with a robust aggregate of the parameters in place of their mean.
+
+        with RobustLocalSGD(accelerator, model, local_sgd_steps=8, against="faults") as local_sgd:
+
+    The keywords are those of byzccl.integrations.local_sgd.RobustModelAverager.
+    """
+
+    robust: fsdp.Robust | None = None
+    """Reports and counts; None if LocalSGD is disabled, as it is in a single process."""
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        model: torch.nn.Module,
+        local_sgd_steps: int,
+        enabled: bool = True,
+        **options: Any,
+    ) -> None:
+        super().__init__(accelerator, model, local_sgd_steps, enabled)
+        if self.enabled:
+            self._averager = RobustModelAverager(model, local_sgd_steps, **options)
+            self.robust = self._averager.robust
+
+    def _sync_and_avg_model_params(self) -> None:
+        self._averager._average([p for p in self.model.parameters() if p.requires_grad])

@@ -21,12 +21,17 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage
+from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations import needs
-from byzccl.integrations._buckets import BucketReducer, unsupported_options
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.integrations._buckets import (
+    BucketReducer,
+    before_each_pass,
+    connect,
+    unsupported_options,
+)
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
 from byzccl.rule import RuleLike
 
 with needs("deepspeed"):
@@ -73,7 +78,7 @@ class _RobustBackend:
         self.elements = 0
         """The number of elements, without padding, that the rule has seen since this was reset."""
         self.buckets = 0
-        """The number of reductions since the last call of the engine's step()."""
+        """The number of reductions since the last forward pass or step() of the engine."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._plain, name)
@@ -117,8 +122,8 @@ class _RobustBackend:
         self._check(op, group, async_op)
         counts = list(map(_size, self._padded)) or [input_tensor.numel()]
         clear_padding(input_tensor, counts, len(self._ranks))
-        index = self._next_bucket(sum(counts))
-        wait = self._reducer.reduce_scatter(index, output_tensor, input_tensor, self._factor)
+        name = self._next_bucket(sum(counts))
+        wait = self._reducer.reduce_scatter(name, output_tensor, input_tensor, self._factor)
         wait()
 
     def _check(self, op: Any, group: Any, async_op: bool) -> None:
@@ -129,11 +134,11 @@ class _RobustBackend:
                 f"gradients with {op} and async_op={async_op} over the ranks {among}"
             )
 
-    def _next_bucket(self, elements: int) -> int:
-        """Counts a reduction, and returns the index of its bucket."""
+    def _next_bucket(self, elements: int) -> str:
+        """Counts a reduction, and returns the name of its bucket."""
         self.buckets += 1
         self.elements += elements
-        return self.buckets - 1
+        return f"bucket {self.buckets - 1}"
 
 
 def _after(owner: object, name: str, call: Callable[[], None]) -> None:
@@ -148,20 +153,37 @@ def _after(owner: object, name: str, call: Callable[[], None]) -> None:
     setattr(owner, name, followed)
 
 
+def _copy_results_back(optimizer: Any) -> None:
+    """Makes ZeRO-1 and ZeRO-2 overwrite all gradients of a bucket with the result.
+
+    They copy back only the slices that a rank owns, but with offloading they look for overflow in
+    whole gradients. There they would find the NaN that the rule has left out.
+    """
+    reduce = optimizer.allreduce_bucket
+
+    @functools.wraps(reduce)
+    def reduce_in_place(bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
+        result = reduce(bucket, *arguments, **keywords)
+        torch._foreach_copy_(bucket, optimizer.unflatten(result, bucket))
+        return result
+
+    optimizer.allreduce_bucket = reduce_in_place
+
+
 def _size(parameter: torch.Tensor) -> int:
     """Returns the number of elements, also while ZeRO-3 has partitioned the parameter."""
     return getattr(parameter, "ds_numel", parameter.numel())
 
 
 class _Steps:
-    """Runs the watch after each step(), and refuses to apply gradients that no rule has seen.
+    """Runs the watch between steps, and refuses to apply gradients that no rule has seen.
 
     DeepSpeed's buckets do not say which parameters they hold. So whenever it has reduced all of
     them, the rule must have seen at least as many elements as the new gradients have.
     """
 
-    def __init__(self, engine: Any, backend: _RobustBackend, robust: fsdp.Robust) -> None:
-        self._engine, self._backend, self._robust = engine, backend, robust
+    def __init__(self, engine: Any, backend: _RobustBackend, reducer: BucketReducer) -> None:
+        self._engine, self._backend, self._robust = engine, backend, reducer.robust
         optimizer = engine.optimizer
         # DeepSpeed's optimizers replace the entries of param_groups with float32 copies.
         names = ("bit16_groups", "bf16_groups", "fp16_groups")
@@ -170,7 +192,7 @@ class _Steps:
         )
         is_zero = isinstance(optimizer, ZeROOptimizer)
         reduced = list(chain(*self._groups) if is_zero else engine.module.parameters())
-        coverage.guard(engine, reduced)
+        coverage.guard(engine, reduced, reducer.reductions)
         self._coverage = coverage.Coverage(
             [engine.module], "ZeRO reduces only those that its optimizer trained from the start"
         )
@@ -186,6 +208,7 @@ class _Steps:
         self._take_model_step = engine._take_model_step
         engine._take_model_step = self._checked_step
         _after(engine, "step", self._look)
+        before_each_pass(engine, self._look)
         _after(engine, "buffered_allreduce_fallback", self._compare)
         if hasattr(optimizer, "independent_gradient_partition_epilogue"):
             _after(optimizer, "independent_gradient_partition_epilogue", self._compare)
@@ -222,6 +245,7 @@ def robustify(
     engine: Any,
     rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = StepOptions.against,
     algorithm: str = CommunicatorOptions.algorithm,
     timeout: Timeout = CommunicatorOptions.timeout,
     integrity: str = CommunicatorOptions.integrity,
@@ -237,12 +261,13 @@ def robustify(
     """Replaces the mean of a DeepSpeed engine's gradients by the robust aggregate of `rule`.
 
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
-        robust = robustify(engine, "clipped_mean(f=1)")
+        robust = robustify(engine, against="faults")
 
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of DeepSpeed's buckets. byzccl.options describes
     the keywords. The result is the same kind of object as under FSDP, with reports that are named
-    "bucket 0", "bucket 1" and so on.
+    "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a state of another number of
+    ranks, with a warning.
 
     Raises InvalidArgument for
 
@@ -254,7 +279,8 @@ def robustify(
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
-    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    arguments = dict(locals())
+    setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, unsupported_options("DeepSpeed"))
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
@@ -269,7 +295,7 @@ def robustify(
         raise InvalidArgument(f"byzccl does not support DeepSpeed's {mode}")
 
     group = engine.seq_data_parallel_group
-    reducer = BucketReducer(group, engine.device, rule, options, step)
+    reducer = connect(group, engine.device, arguments)
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()
@@ -279,10 +305,12 @@ def robustify(
     if isinstance(optimizer, DeepSpeedZeroOptimizer):
         optimizer.gradient_average = False
         backend.intercept(optimizer, "allreduce_bucket", factor)
+        if optimizer.cpu_offload:
+            _copy_results_back(optimizer)
         backend.intercept(optimizer, "gradient_reduction_w_predivide", factor)
     elif isinstance(optimizer, DeepSpeedZeroOptimizer_Stage3):
         private = "_DeepSpeedZeroOptimizer_Stage3__"
         backend.intercept(optimizer, private + "avg_scatter_contiguous_grads", group.size())
         backend.intercept(optimizer, private + "avg_scatter_grads", group.size(), is_padded=True)
-    _Steps(engine, backend, reducer.robust)
+    _Steps(engine, backend, reducer)
     return reducer.robust

@@ -11,9 +11,12 @@ from typing import Any
 
 from byzccl import fsdp
 from byzccl._training import robust_state
+from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs
+from byzccl.integrations._resume import resumable
+from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 with needs("lightning"):
@@ -26,14 +29,19 @@ _Path = str | os.PathLike[str]
 def _restore(robust: Robust | fsdp.Robust, state: object, own: Mapping[str, Any] | None) -> None:
     try:
         robust.load_state_dict(robust_state.with_own_part(state, own))
-    except InvalidArgument as error:  # Lightning may resume with a different number of ranks.
+    except InvalidArgument as error:  # The model may have changed.
         warnings.warn(f"byzccl restarts its state: {error}", UserWarning, stacklevel=3)
+
+
+def _is_fitting(strategy: Any) -> bool:
+    module = strategy.lightning_module
+    return module is not None and bool(module.trainer.state.fn == "fit")
 
 
 class RobustDDPStrategy(DDPStrategy):
     """Lightning's DDPStrategy, with the robust aggregate of `rule` in place of the mean.
 
-        trainer = Trainer(strategy=RobustDDPStrategy("krum(f=1)"), devices=8)
+        trainer = Trainer(strategy=RobustDDPStrategy(against="faults"), devices=8)
 
     Lightning itself drops communication hooks on the CPU; this strategy works there too.
     Checkpoints of the Trainer hold the state of `robust`. With `momentum`, every rank but the first
@@ -45,20 +53,29 @@ class RobustDDPStrategy(DDPStrategy):
 
     def __init__(
         self,
-        rule: RuleLike = "guarded_mean(f=1)",
+        rule: RuleLike = DEFAULT_RULE,
         options: Mapping[str, Any] | None = None,
+        *,
+        against: str | None = None,
+        watch: Mapping[str, Any] | None = None,
         **strategy: Any,
     ) -> None:
-        """`options` are keywords for robustify; all other keywords go to DDPStrategy."""
+        """`rule`, `against` and `options` go to robustify, and `watch` to byzccl.watch.
+
+        All other keywords go to DDPStrategy.
+        """
         super().__init__(**strategy)
         self._rule = rule
-        self._options = dict(options or {})
+        self._options = {"against": against, **(options or {})}
+        self._watch = watch
         self._state: Mapping[str, Any] | None = None
         self._own: Mapping[str, Any] | None = None
 
     def configure_ddp(self) -> None:
         super().configure_ddp()
-        self.robust = robustify(self.model, self._rule, **self._options)
+        self.robust = resumable(robustify(self.model, self._rule, **self._options))
+        if self._watch is not None:
+            watching.watch(self.robust, **self._watch)
         state, own, self._state, self._own = self._state, self._own, None, None
         if state is not None:
             _restore(self.robust, state, own)
@@ -75,8 +92,10 @@ class RobustDDPStrategy(DDPStrategy):
     def load_checkpoint(self, *where: Any, **options: Any) -> dict[str, Any]:
         checkpoint_path, *more = where or (options.pop("checkpoint_path"),)
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *more, **options)
-        self._state, self._own = checkpoint.get(_KEY), None  # the model is not wrapped yet
-        if self._state is not None and self._has_own_file():
+        # fit() loads its checkpoint before it wraps the model. No other load resumes a training.
+        resumes = _is_fitting(self) and self.model is self.lightning_module
+        self._state, self._own = checkpoint.get(_KEY) if resumes else None, None
+        if robust_state.has_momentum(self._state or {}) and not self.is_global_zero:
             if os.path.islink(checkpoint_path):  # as with save_last="link"
                 checkpoint_path = os.path.realpath(checkpoint_path)
             with suppress(FileNotFoundError):  # load_state_dict() then warns
@@ -89,7 +108,8 @@ class RobustDDPStrategy(DDPStrategy):
         super().remove_checkpoint(filepath)
 
     def _has_own_file(self) -> bool:
-        return bool(self._options.get("momentum")) and not self.is_global_zero
+        has_momentum = self.robust is not None and self.robust._has_momentum
+        return has_momentum and not self.is_global_zero
 
     def _own_file(self, checkpoint: _Path) -> str:
         # Use a subfolder: under SLURM, Lightning would mistake a file next to the checkpoint for a
@@ -114,23 +134,32 @@ class RobustModelParallelStrategy(ModelParallelStrategy):
 
     def __init__(
         self,
-        rule: RuleLike = "guarded_mean(f=1)",
+        rule: RuleLike = DEFAULT_RULE,
         options: Mapping[str, Any] | None = None,
+        *,
+        against: str | None = None,
+        watch: Mapping[str, Any] | None = None,
         **strategy: Any,
     ) -> None:
-        """`options` are keywords for robustify; all other keywords go to ModelParallelStrategy."""
+        """`rule`, `against` and `options` go to robustify, and `watch` to byzccl.watch.
+
+        All other keywords go to ModelParallelStrategy.
+        """
         super().__init__(**strategy)
         self._rule = rule
-        self._options = dict(options or {})
+        self._options = {"against": against, **(options or {})}
+        self._watch = watch
         self._guarded: object = None
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
         # A second fit() may train the same module.
-        if trainer.state.fn == "fit" and self.model is not self._guarded:
+        if _is_fitting(self) and self.model is not self._guarded:
             assert self.model is not None
-            self.robust = fsdp.robustify(self.model, self._rule, **self._options)
+            self.robust = resumable(fsdp.robustify(self.model, self._rule, **self._options))
             self._guarded = self.model
+            if self._watch is not None:
+                watching.watch(self.robust, **self._watch)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *where: Any, **options: Any) -> None:
         if self.robust is not None:
@@ -140,6 +169,6 @@ class RobustModelParallelStrategy(ModelParallelStrategy):
     def load_checkpoint(self, *where: Any, **options: Any) -> dict[str, Any]:
         """This strategy loads a checkpoint after setup(), so `robust` exists by then."""
         checkpoint: dict[str, Any] = super().load_checkpoint(*where, **options)
-        if self.robust is not None and _KEY in checkpoint:
+        if self.robust is not None and _KEY in checkpoint and _is_fitting(self):
             _restore(self.robust, checkpoint[_KEY], None)
         return checkpoint

@@ -13,16 +13,24 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import torch.distributed as dist
+
 from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage
+from byzccl._training import coverage, setting
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations import needs
-from byzccl.integrations._buckets import BucketReducer, unsupported_options
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, collect, refuse
+from byzccl.integrations._buckets import (
+    BucketReducer,
+    before_each_pass,
+    connect,
+    unsupported_options,
+)
+from byzccl.integrations._token_votes import WEIGHT_CAP, TokenVotes
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
 from byzccl.rule import RuleLike
 
 with needs("megatron-core"):
@@ -90,11 +98,12 @@ class _Reduction:
         for index, bucket in enumerate(group.buckets, self._first):
             # Megatron scales before its sum. The rule sees the gradients unscaled, as under DDP.
             gradients, factor = bucket.grad_data, summed * bucket.gradient_scaling_factor
+            name = f"bucket {index}"
             if config.use_distributed_optimizer and not force_all_reduce:
                 shard = gradients.view(self._n, -1)[self._rank]
-                handle.waits.append(self._reducer.reduce_scatter(index, shard, gradients, factor))
+                handle.waits.append(self._reducer.reduce_scatter(name, shard, gradients, factor))
             else:
-                handle.waits.append(self._reducer.all_reduce(index, gradients, factor))
+                handle.waits.append(self._reducer.all_reduce(name, gradients, factor))
             if not config.overlap_grad_reduce or (gradients.is_cuda and launch_order.serial()):
                 handle.wait()
         if config.overlap_grad_reduce:
@@ -105,13 +114,24 @@ def _is_guarded(bucket_group: Any) -> bool:
     return isinstance(bucket_group.start_grad_sync, _Reduction)
 
 
-def _check_steps(model: Any, robust: fsdp.Robust) -> None:
+def _check_steps(model: Any, reducer: BucketReducer) -> None:
     """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
     zero_grad_buffer, finish_grad_sync = model.zero_grad_buffer, model.finish_grad_sync
     coverage.guard(model, model.params_with_grad)
     covered = coverage.Coverage(
         [model.module], "Megatron reduces only those that were trainable when its DDP was built"
     )
+
+    @functools.cache
+    def guard_master_weights() -> None:
+        """The optimizer makes them, and may be built after robustify."""
+        parameters = model.params_with_grad
+        copies = [p.main_param for p in parameters if getattr(p, "main_param", None) is not None]
+        coverage.guard(model, parameters, reducer.reductions, copies)
+
+    def before_pass() -> None:
+        guard_master_weights()
+        reducer.robust._look()
 
     @functools.wraps(zero_grad_buffer)
     def watched_zero(*arguments: Any, **keywords: Any) -> None:
@@ -122,7 +142,7 @@ def _check_steps(model: Any, robust: fsdp.Robust) -> None:
                 with suppress(Error):
                     handle.wait()
         zero_grad_buffer(*arguments, **keywords)
-        robust._look()
+        reducer.robust._look()
 
     @functools.wraps(finish_grad_sync)
     def checked_finish(*arguments: Any, **keywords: Any) -> None:
@@ -135,12 +155,44 @@ def _check_steps(model: Any, robust: fsdp.Robust) -> None:
         finish_grad_sync(*arguments, **keywords)
 
     model.zero_grad_buffer, model.finish_grad_sync = watched_zero, checked_finish
+    before_each_pass(model, before_pass)
+
+
+def _weigh_tokens(model: Any, robust: fsdp.Robust) -> None:
+    """Makes the token counts weights. Only finalize_model_grads() is told them."""
+    group, config = model.intra_dp_cp_group, model.config
+    obstacle = "with overlap_grad_reduce it runs before they are known"
+    votes = TokenVotes(robust, group.rank(), obstacle * model.ddp_config.overlap_grad_reduce)
+    wrapper = None
+
+    def wrap() -> None:
+        """Training loops set that function after they have built the model."""
+        nonlocal wrapper
+        finalize = config.finalize_model_grads_func
+        if finalize is None or finalize is wrapper:
+            return
+
+        def weighted(chunks: Any, num_tokens: Any = None, *rest: Any, **named: Any) -> None:
+            counts = [1]
+            if num_tokens is not None and any(chunk is model for chunk in chunks):
+                gathered = num_tokens.new_empty(group.size())
+                dist.all_gather_into_tensor(gathered, num_tokens.reshape(1), group)
+                counts = gathered.tolist()
+            with votes.cast(counts, carries_count=True) as scale:
+                if scale != 1:
+                    model.scale_gradients(scale)
+                finalize(chunks, num_tokens, *rest, **named)
+
+        config.finalize_model_grads_func = wrapper = weighted
+
+    before_each_pass(model, wrap)
 
 
 def robustify(
     model: Any,
     rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = StepOptions.against,
     algorithm: str = CommunicatorOptions.algorithm,
     timeout: Timeout = CommunicatorOptions.timeout,
     integrity: str = CommunicatorOptions.integrity,
@@ -156,13 +208,14 @@ def robustify(
     """Replaces the mean of gradients in Megatron-Core's DDP by the robust aggregate of `rule`.
 
         model = megatron.core.distributed.DistributedDataParallel(config, ddp_config, module)
-        robust = robustify(model, "clipped_mean(f=1)")
+        robust = robustify(model, against="faults")
 
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of Megatron's buckets. With
-    `calculate_per_token_loss` a vote is a sum over tokens, so the ranks need similar token counts.
+    `calculate_per_token_loss` the token counts become weights, except with `overlap_grad_reduce`.
     byzccl.options describes the keywords. The result is the same kind of object as under FSDP,
-    with reports that are named "bucket 0", "bucket 1" and so on.
+    with reports that are named "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a
+    state of another number of ranks, with a warning.
 
     Raises InvalidArgument for
 
@@ -176,7 +229,8 @@ def robustify(
     `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
     A warning names trainable parameters that Megatron does not reduce.
     """
-    options, step = collect(CommunicatorOptions, locals()), collect(StepOptions, locals())
+    arguments = dict(locals())
+    setting.choose(arguments)  # It checks the keywords before anything else.
     refuse("robustify", unsupported, unsupported_options("Megatron-Core"))
     if not isinstance(model, DistributedDataParallel):
         raise WrongType(
@@ -195,10 +249,15 @@ def robustify(
         raise InvalidArgument("the gradients of this model are reduced by a rule already")
 
     group = model.intra_dp_cp_group
-    reducer = BucketReducer(group, model.buffers[0].grad_data.device, rule, options, step)
+    is_per_token = model.config.calculate_per_token_loss
+    if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
+        arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
+    reducer = connect(group, model.buffers[0].grad_data.device, arguments)
     first = 0
     for bucket_group in model.bucket_groups:
         bucket_group.start_grad_sync = _Reduction(bucket_group, first, reducer, group)
         first += len(bucket_group.buckets)
-    _check_steps(model, reducer.robust)
+    _check_steps(model, reducer)
+    if is_per_token:
+        _weigh_tokens(model, reducer.robust)
     return reducer.robust

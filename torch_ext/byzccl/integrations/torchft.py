@@ -8,40 +8,64 @@ may therefore differ, so a result depends only on what the groups send, never on
 from __future__ import annotations
 
 import functools
+import gc
+import logging
 import socket
 import threading
-from collections.abc import Callable, Sequence
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch._C._distributed_c10d import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C
 from byzccl._inputs.arguments import text_of
+from byzccl._training import coverage, setting
+from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.rule_traits import measures_ranks
-from byzccl._watch.suspicion import RankRecord
+from byzccl._watch.rule_traits import alters_only_outliers, measures_ranks
+from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.fsdp._watch import Selected, report_of
 from byzccl.integrations import needs
-from byzccl.integrations._quorum_sums import GatheredSums, SketchedSums, Sums
+from byzccl.integrations._quorum_sums import Content, GatheredSums, SketchedSums, Sums
 from byzccl.machine import Machine
-from byzccl.options import CommunicatorOptions
+from byzccl.options import (
+    DEFAULT_RULE,
+    LEAST_MAJORITY,
+    CommunicatorOptions,
+    StepOptions,
+    is_default,
+)
 from byzccl.report import Report, read
 from byzccl.rule import RuleLike, core_rule
 
 with needs("torchft"):
     import torchft.manager
+    from torchft import local_sgd
     from torchft.manager import REPLICA_ID_KEY, Manager
     from torchft.process_group import ProcessGroupWrapper, create_store_client
 
-_is_average = ContextVar("is_average", default=False)
-"""Whether the Manager's current sum stands for an average that it will not divide."""
+_MOST_COUNTS = 64
+"""A sum of at most this many elements is taken for counts, unless it is a gradient."""
+
+_OUTER_THRESHOLD = 2
+"""The changes of many local steps lie at much more even distances than single gradients do."""
+
+_MANY_STEPS = 10
+"""With fewer local steps, healthy groups sometimes exceed _OUTER_THRESHOLD."""
+
+_IDLE_STEPS = 3
+"""So many commits in a row without a rule cause a warning. A single one may only heal a group."""
+
+_request: ContextVar[Literal["sum", "average", "exact"]] = ContextVar("request", default="sum")
+"""What the Manager's current sum stands for. It does not divide an average."""
 
 
 class _Quorum(NamedTuple):
@@ -58,6 +82,16 @@ def _machine(member: bytes) -> Machine:
     return Machine(f"{replica_id.rpartition(':')[0] or replica_id} on {host}")
 
 
+class _Selected(NamedTuple):
+    """One selection. It implements byzccl._watch.rank_watch.Reduction."""
+
+    step: int
+    report: _C.Report
+    own: None = None
+    deviating_parameter: str = ""
+    bucket_names: Sequence[str] = ()
+
+
 class _Selections:
     """The selections of the committed steps. It implements byzccl._watch.rank_watch.Source."""
 
@@ -67,13 +101,17 @@ class _Selections:
         """The members of the quorum that the watch numbers."""
         self.ignored: Sequence[int] = ()
         self.schedule = _C.WatchSchedule()
-        self.uncommitted: list[Selected] = []
-        self.last: Selected | None = None
-        self._kept: list[Selected] | None = None
+        self.uncommitted: list[_Selected] = []
+        self.last: _Selected | None = None
+        self.altered: Counter[int] = Counter()
+        self._kept: list[_Selected] | None = None
 
     def commit(self) -> None:
         if self.uncommitted:
             self.last = self.uncommitted[-1]
+        for _, report, *_ in self.uncommitted:
+            if len(report.reach) == report.n:  # After bucketing, the flags belong to buckets.
+                self.altered.update(report.flagged)
         if self._kept is not None:
             self._kept += self.uncommitted
         self.uncommitted = []
@@ -81,7 +119,7 @@ class _Selections:
     def watch(self, on: bool) -> None:
         self._kept = [] if on else None
 
-    def steps(self, first: int, all: bool = False) -> Sequence[Selected]:
+    def steps(self, first: int, all: bool = False) -> Sequence[_Selected]:
         if not self._kept:
             return ()
         found, self._kept = self._kept, []
@@ -145,23 +183,37 @@ class RobustProcessGroup(ProcessGroupWrapper):
     def __init__(
         self,
         manager: Manager,
-        rule: RuleLike,
+        rule: RuleLike = DEFAULT_RULE,
         *,
+        against: str | None = None,
         algorithm: str | None = None,
         sketch_seed: int | None = None,
     ) -> None:
         super().__init__(pg=manager._pg)
         self._manager = manager
-        self._rule = core_rule(rule).text
+        self._step = StepOptions(against=against)
+        self._given_rule = None if against and is_default(rule) else core_rule(rule).text
+        """None if `against` chooses a rule for each quorum."""
+        if against is not None and algorithm is None:
+            # Gathering trusts no other group, so it stands in for every other algorithm.
+            chosen = _C.setting_against(against, LEAST_MAJORITY)["algorithm"]
+            algorithm = chosen if chosen == "sketched" else None
+        self._local_steps = 0
+        """The steps between two outer steps; 0 before the first one."""
+        self._rule_for("gradients", manager._min_replica_size)  # The threat may need more groups.
+        self._announced = 0
+        """The size of the quorum whose setting was logged last."""
         self._quorum: _Quorum | None = None
         self._selections: _Selections | None = None
         """Receives the reports, if robustify() made this group."""
-        self._sums = _sums_for(manager, self._rule, algorithm, sketch_seed)
+        self._sums = _sums_for(manager, self, algorithm, sketch_seed)
         self._outcome = _Outcome()
         self._lock = threading.RLock()  # torchft calls configure() on a thread of its own.
-        if isinstance(self._sums, SketchedSums):
-            _average_directly(manager, self)
-        _refuse_quantization(manager)
+        self._outer_step: Content | None = None
+        self._idle_steps = 0
+        self._has_warned = False
+        _mark_outer_steps()
+        _route_sums(manager, self)
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *rest: Any, **named: Any
@@ -178,6 +230,10 @@ class RobustProcessGroup(ProcessGroupWrapper):
         voters = Voters(rank, is_first, lambda: rows, machines, store, "replica")
         self._sums.connect(voters)
         self._quorum = _Quorum(members, voters)
+        if world_size != self._announced:
+            self._announced = world_size
+            rule, options = self._rule_for("gradients", world_size), self._sums.options
+            setting.announce(setting.Setting(rule, options, self._step), voters)
 
     def abort(self, errored: bool = True) -> None:
         self._sums.abort("the process group was aborted")
@@ -189,13 +245,20 @@ class RobustProcessGroup(ProcessGroupWrapper):
 
     def allreduce(self, tensors: list[torch.Tensor], opts: AllreduceOptions | ReduceOp) -> Work:
         operation: object = opts if isinstance(opts, ReduceOp) else opts.reduceOp
-        if operation != ReduceOp.SUM or not all(t.is_floating_point() for t in tensors):
+        is_exact = _request.get() == "exact" or not all(t.is_floating_point() for t in tensors)
+        if operation != ReduceOp.SUM or is_exact:
             work: Work = super().allreduce(tensors, opts)
             return work
         # The Manager divides by this number, regardless of how many groups voted.
-        factor = 1 if _is_average.get() else self._manager.num_participants()
+        factor = 1 if _request.get() == "average" else self._manager.num_participants()
         votes = self._manager.is_participating()
+        are_parameters = all(isinstance(tensor, torch.nn.Parameter) for tensor in tensors)
+        content = self._outer_step or ("parameters" if are_parameters else "gradients")
         with self._lock:
+            self._idle_steps = 0
+            if content != self._sums.content:
+                self._finish_for_manager()
+                self._sums.content = content
             try:
                 for tensor in tensors:
                     self._sums.start(tensor.detach(), factor, votes, self._ignored())
@@ -209,6 +272,65 @@ class RobustProcessGroup(ProcessGroupWrapper):
         error: Exception | None = self._finish() or self.parent.errored()
         return error
 
+    def _rule_for(self, content: Content, n: int) -> str:
+        if self._given_rule is not None:
+            return self._given_rule
+        assert self._step.against is not None
+        rule = _C.rule_against(self._step.against, max(1, n))
+        if content != "gradients" and self._has_low_threshold() and alters_only_outliers(rule):
+            return core_rule(f"{rule.removesuffix(')')},threshold={_OUTER_THRESHOLD})").text
+        return rule
+
+    def _has_low_threshold(self) -> bool:
+        is_chosen = self._given_rule is None and self._step.against == "faults"
+        return is_chosen and self._local_steps >= _MANY_STEPS
+
+    def _finish_for_manager(self) -> None:
+        if (error := self._finish()) is not None:
+            self._manager.report_error(error)
+
+    @contextmanager
+    def _as_one(self, content: Content, local_steps: int) -> Iterator[None]:
+        """Makes the sums that start in this context one outer step."""
+        self._outer_step, self._local_steps = content, local_steps
+        try:
+            yield
+        finally:
+            self._outer_step = None
+        with self._lock:
+            try:
+                self._sums.send()
+            except Exception as error:  # The next wait raises it, and torchft skips the step.
+                self._end(error)
+
+    def _is_count(self, tensor: torch.Tensor, is_sum: bool) -> bool:
+        """Returns whether a sum or an average must be exact.
+
+        All groups must agree, so the answer never depends on values. torchft's own wrappers reduce
+        in a backward pass or an outer step.
+        """
+        if self._outer_step or is_in_backward() or isinstance(tensor, torch.nn.Parameter):
+            return False
+        if tensor.numel() <= (_MOST_COUNTS if is_sum else 1):
+            gradients = (p.grad for p in self._small_parameters if type(p.grad) is torch.Tensor)
+            return all(gradient.data_ptr() != tensor.data_ptr() for gradient in gradients)
+        if is_sum and not self._has_warned:
+            self._has_warned = True
+            logging.getLogger("byzccl").warning(
+                "byzccl takes a floating-point sum of more than %d elements for a gradient, and "
+                "applies the rule. If this one of shape %s holds counts, use an integer dtype. If "
+                "it is a gradient, ReduceOp.AVG turns this warning off",
+                _MOST_COUNTS,
+                list(tensor.shape),
+            )
+        return False
+
+    @functools.cached_property
+    def _small_parameters(self) -> list[torch.Tensor]:
+        """A Manager does not know its model, nor a gradient its parameter. This searches once."""
+        found = (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Parameter))
+        return [parameter for parameter in found if parameter.data.numel() <= _MOST_COUNTS]
+
     def _ignored(self) -> Sequence[int]:
         quorum, selections = self._quorum, self._selections
         if quorum is None or selections is None or quorum.members != selections.members:
@@ -218,14 +340,12 @@ class RobustProcessGroup(ProcessGroupWrapper):
     def _finish(self) -> Exception | None:
         """Writes the results of all sums in flight. Returns their error, which each also keeps."""
         with self._lock:
-            selections, quorum, step = self._selections, self._quorum, self._manager.current_step()
+            selections, step = self._selections, self._manager.current_step()
             try:
                 for explain in self._sums.finish():
-                    if selections is not None and quorum is not None:
-                        reports = explain(selections.schedule.measures(step))
-                        selections.uncommitted.append(
-                            Selected(step, "", quorum.voters.own, partial(report_of, *reports))
-                        )
+                    if selections is not None:
+                        report = explain(selections.schedule.measures(step))
+                        selections.uncommitted.append(_Selected(step, report))
             except Exception as error:
                 self._end(error)
                 return error
@@ -244,11 +364,13 @@ class RobustProcessGroup(ProcessGroupWrapper):
             self._end(TransportError(reason))
 
 
-def _sums_for(manager: Manager, rule: str, algorithm: str | None, sketch_seed: int | None) -> Sums:
+def _sums_for(
+    manager: Manager, group: RobustProcessGroup, algorithm: str | None, sketch_seed: int | None
+) -> Sums:
     if algorithm is None:
         if sketch_seed is not None:
             raise InvalidArgument('sketch_seed needs algorithm="sketched": no other has a seed')
-        return GatheredSums(manager._pg, rule)
+        return GatheredSums(manager._pg, group._rule_for)
     if text_of(algorithm, "algorithm") != "sketched":
         raise InvalidArgument(
             f'algorithm must be "sketched" or None under torchft, got {algorithm!r}'
@@ -256,6 +378,7 @@ def _sums_for(manager: Manager, rule: str, algorithm: str | None, sketch_seed: i
     options = CommunicatorOptions(algorithm, manager._timeout, sketch_seed=sketch_seed)
     # The Manager would catch a later error and skip every step.
     n = manager._min_replica_size
+    rule = group._rule_for("gradients", n)
     try:
         core_rule(rule).plan(n)
     except InvalidArgument as error:
@@ -264,49 +387,63 @@ def _sums_for(manager: Manager, rule: str, algorithm: str | None, sketch_seed: i
         core_rule(rule).check_ranks(n, options._core())
     except InvalidArgument as error:
         raise InvalidArgument(
-            f"the algorithm sketched cannot run {rule}: leave out `algorithm`, or use a rule whose "
-            "result is one weighted sum, such as clipped_mean(f=1)"
+            f"the algorithm sketched cannot run {rule}: leave out `algorithm` and `against`, or "
+            "use a rule whose result is one weighted sum, such as clipped_mean(f=1)"
         ) from error
     device = torch.device("cuda" if "nccl" in manager._pg.getBackendName() else "cpu")
-    return SketchedSums(rule, options, device)
+    return SketchedSums(group._rule_for, options, device, group._step._lowers_f)
 
 
-def _average_directly(manager: Manager, group: RobustProcessGroup) -> None:
-    """Saves two passes over each gradient: the multiplication by n, and the Manager's division."""
+@functools.cache
+def _mark_outer_steps() -> None:
+    """Wraps the methods in which LocalSGD and DiLoCo start their sums, which have no hook."""
+
+    def mark(owner: type, name: str, content: Content) -> None:
+        method = getattr(owner, name)
+
+        @functools.wraps(method)
+        def marked(self: Any) -> Any:
+            if not isinstance(group := self._manager._pg, RobustProcessGroup):
+                return method(self)
+            with group._as_one(content, self._sync_every):
+                return method(self)
+
+        setattr(owner, name, marked)
+
+    mark(local_sgd.LocalSGD, "_average", "parameters")
+    mark(local_sgd._StreamingDiLoCoFragment, "_average_grads", "changes")
+
+
+def _route_sums(manager: Manager, group: RobustProcessGroup) -> None:
+    """Tells `group` what each sum of the Manager stands for.
+
+    The group computes an average itself, because the Manager divides only if its caller waits.
+    """
     allreduce = manager.allreduce
 
     @functools.wraps(allreduce)
-    def direct(
+    def routed(
         tensor: torch.Tensor, should_quantize: bool = False, reduce_op: object = ReduceOp.AVG
     ) -> Any:
-        if reduce_op != ReduceOp.AVG or not tensor.is_floating_point() or manager._pg is not group:
-            return allreduce(tensor, should_quantize, reduce_op)
-        token = _is_average.set(True)
-        try:
-            return allreduce(tensor, should_quantize, ReduceOp.SUM)
-        finally:
-            _is_average.reset(token)
-
-    manager.allreduce = direct
-
-
-def _refuse_quantization(manager: Manager) -> None:
-    """Raises outside Manager.allreduce(), which would catch the error and skip every step."""
-    allreduce = manager.allreduce
-
-    @functools.wraps(allreduce)
-    def checked(
-        tensor: torch.Tensor, should_quantize: bool = False, *rest: Any, **named: Any
-    ) -> Any:
-        # Without Triton, torchft ignores should_quantize.
+        # Without Triton, torchft ignores should_quantize. It would catch an error of the group.
         if should_quantize and torchft.manager.IS_TRITON_AVAILABLE:
             raise InvalidArgument(
                 "byzccl does not support should_quantize=True: torchft adds quantized gradients "
                 "itself, so they would bypass the rule"
             )
-        return allreduce(tensor, should_quantize, *rest, **named)
+        is_sum, is_average = reduce_op == ReduceOp.SUM, reduce_op == ReduceOp.AVG
+        if not ((is_sum or is_average) and tensor.is_floating_point() and manager._pg is group):
+            return allreduce(tensor, should_quantize, reduce_op)
+        if group._is_count(tensor, is_sum):
+            token = _request.set("exact")
+        else:
+            token, reduce_op = _request.set("sum" if is_sum else "average"), ReduceOp.SUM
+        try:
+            return allreduce(tensor, should_quantize, reduce_op)
+        finally:
+            _request.reset(token)
 
-    manager.allreduce = checked
+    manager.allreduce = routed
 
 
 class Robust:
@@ -320,26 +457,39 @@ class Robust:
     def __init__(self, manager: Manager, group: RobustProcessGroup) -> None:
         self._group = group
         self._selections = group._selections = _Selections(self._check_measuring)
-        rows = range(max(1, manager._min_replica_size))
+        least = 1 if group._given_rule else LEAST_MAJORITY
+        rows = range(max(least, manager._min_replica_size))
         unknown = tuple(Machine.parse("") for _ in rows)
         before_quorum = Voters(0, False, lambda: rows, unknown, HashStore(), "replica")
         self.watch = Watch(self, self._selections, before_quorum, on_exceed="warn")
         """Keeps a record of each replica group; byzccl.watch() gives it other settings."""
+        self._default_watch = weakref.ref(self.watch)
+        self._is_first_commit = self._has_warned = False
         self._follow(manager)
 
     @property
     def rule(self) -> str:
-        """The rule's canonical text."""
-        return self._group._rule
+        """The rule's canonical text. Under `against`, it is that for the current quorum."""
+        return self._group._rule_for(self._group._sums.content, len(self.watch.voters.machines))
+
+    @property
+    def against(self) -> str | None:
+        """The threat that robustify was given, or None."""
+        return self._group._step.against
 
     @property
     def enforce(self) -> bool:
         """Always True: gradients are the rule's result."""
         return True
 
+    @property
+    def altered(self) -> tuple[int, ...]:
+        """For each group of the quorum, the committed selections that flagged it as an outlier."""
+        return tuple(self._selections.altered[row] for row in range(len(self._selections.members)))
+
     def report(self) -> Report | None:
         """Returns the report of the last committed step's last selection; None before the first."""
-        last: Any = self._selections.last
+        last = self._selections.last
         return None if last is None else read(last.report)
 
     def suspects(self) -> tuple[RankRecord, ...]:
@@ -353,6 +503,8 @@ class Robust:
         @functools.wraps(start_quorum)
         def watched_start(*arguments: Any, **keywords: Any) -> None:
             self._selections.uncommitted.clear()
+            self._group._sums.begin_step()
+            self._is_first_commit = True
             self.watch.look()
             start_quorum(*arguments, **keywords)
 
@@ -360,14 +512,30 @@ class Robust:
         def watched_commit(*arguments: Any, **keywords: Any) -> bool:
             quorum = self._group._quorum
             if quorum is not None and quorum.members != self._selections.members:
+                if self._group._has_low_threshold() and self.watch is self._default_watch():
+                    self.watch.limits = Limits(_OUTER_THRESHOLD)
                 self._restart_watch(quorum.voters, reopens=not self.watch._closed)
                 self._selections.members = quorum.members
+                self._selections.altered.clear()
             commits: bool = should_commit(*arguments, **keywords)
             if commits:
                 self._selections.commit()
+                self._check_bypass()
             return commits
 
         manager.start_quorum, manager.should_commit = watched_start, watched_commit
+
+    def _check_bypass(self) -> None:
+        """Each optimizer commits separately, so only the first commit of a step is counted."""
+        self._group._idle_steps += self._is_first_commit
+        self._is_first_commit = False
+        if self._group._idle_steps > _IDLE_STEPS and not self._has_warned:
+            self._has_warned = True
+            coverage.warn_of_bypass(
+                "torchft commits steps",
+                "Call the wrapped model and not its `module`, or average the gradients with "
+                "manager.allreduce()",
+            )
 
     def _check_measuring(self) -> None:
         voters = self.watch.voters
@@ -397,40 +565,51 @@ class Robust:
 
 def robustify(
     manager: Manager,
-    rule: RuleLike = "guarded_mean(f=1)",
+    rule: RuleLike = DEFAULT_RULE,
     *,
+    against: str | None = None,
     algorithm: str | None = None,
     sketch_seed: int | None = None,
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
         manager = Manager(pg=ProcessGroupGloo(), min_replica_size=4, use_async_quorum=False, ...)
-        robust = robustify(manager, "mda(f=1)")
+        robust = robustify(manager, against="faults")
         model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)
 
     The rule selects once over all sums that were started before one of them is awaited. Under
-    DiLoCo that is a whole fragment, and under torchft's DDP it is one bucket.
+    DiLoCo that is a whole fragment, and under torchft's DDP it is one bucket. Under LocalSGD
+    the rule sees only how the groups' parameters differ, not how large they are.
+
+    Counts are exact: a single number, and a ReduceOp.SUM of at most 64 elements, unless it is a
+    parameter's gradient or is reduced in a backward pass.
+
+    `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
+    algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or
+    more have the threshold 2, also in the default watch.
 
     Without `algorithm`, each group gathers the tensors of all others, and combines those of one
     selection in the widest of their dtypes. BYZCCL_ALGORITHM does not apply.
 
     With `algorithm="sketched"`, a group sends about as much as in a plain all-reduce, but the code
     of every group is trusted; byzccl.options.CommunicatorOptions describes it and `sketch_seed`.
-    guarded_mean and clipped_mean then decide for each tensor. All groups must wait after the same
-    sums, or the step is skipped. A group is ignored if its own watch ignores it. A rule that this
-    algorithm cannot run among `min_replica_size` groups raises InvalidArgument.
+    guarded_mean and clipped_mean then decide for each tensor of a gradient, within a budget for the
+    whole step, and once for each outer step. All groups must wait after the same sums, or the step
+    is skipped. A group is ignored if its own watch ignores it. A rule that this algorithm cannot
+    run among `min_replica_size` groups raises InvalidArgument.
 
     Raises InvalidArgument if the Manager has an asynchronous quorum and copies the model of one
-    replica group to the others in the first step: that step would have a single vote.
+    replica group to the others in the first step: that step would have a single vote, which
+    only against="faults" accepts.
     `manager.allreduce` raises InvalidArgument for a quantized reduction, and `manager.start_quorum`
     raises SuspectError if byzccl.watch() asks for that.
     """
-    if manager._use_async_quorum and manager._init_sync:
+    if manager._use_async_quorum and manager._init_sync and against != "faults":
         raise InvalidArgument(
             "the first step of this Manager has one participant, too few for a rule: give it "
             "use_async_quorum=False, or init_sync=False if all replica groups start alike"
         )
     manager._pg = group = RobustProcessGroup(
-        manager, rule, algorithm=algorithm, sketch_seed=sketch_seed
+        manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed
     )
     return Robust(manager, group)

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from byzccl.integrations._resume import resumable
 from byzccl.models import _robustify
+from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
@@ -16,10 +18,15 @@ if TYPE_CHECKING:
 
 
 def robustify(
-    model_parts: Sequence[torch.nn.Module], rule: RuleLike = "guarded_mean(f=1)", **options: Any
+    model_parts: Sequence[torch.nn.Module],
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    against: str | None = None,
+    **options: Any,
 ) -> list[ddp.Robust | fsdp.Robust]:
     """Replaces the mean of gradients by the robust aggregate of `rule` in a Trainer's model parts.
 
-    `options` are keywords for byzccl.robustify.
+    The keywords are those of byzccl.robustify. The returned objects skip a state of another number
+    of ranks, with a warning.
     """
-    return [_robustify(part, rule, **options) for part in model_parts]
+    return [resumable(_robustify(part, rule, against=against, **options)) for part in model_parts]

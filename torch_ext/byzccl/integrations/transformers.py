@@ -3,19 +3,28 @@
 
 from __future__ import annotations
 
+import functools
 import logging
+from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+import torch.distributed as dist
 
+from byzccl import ddp, fsdp
+from byzccl._training import coverage
+from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
 from byzccl.integrations import needs
-from byzccl.models import _robustify
+from byzccl.integrations._buckets import BucketReducer, joined
+from byzccl.integrations._resume import resumable
+from byzccl.integrations._token_counts import TokenCounts
+from byzccl.integrations._token_votes import WEIGHT_CAP
+from byzccl.models import _is_parallel, _robustify
+from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
-
-if TYPE_CHECKING:
-    from byzccl import ddp, fsdp
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback
@@ -23,29 +32,74 @@ with needs("transformers"):
 _logger = logging.getLogger("byzccl")
 
 
+class _ReplicatedParameters:
+    """Takes over the Trainer's own average of what fully_shard does not manage, such as LoRA."""
+
+    def __init__(self, model: Any, robust: ddp.Robust | fsdp.Robust) -> None:
+        mark = "_replicated_grad_hook_registered"
+        self._parameters = [p for p in model.parameters() if getattr(p, mark, False)]
+        if not self._parameters:
+            return
+        if not isinstance(robust, fsdp.Robust) or len(robust.excluded) != dist.get_world_size():
+            raise InvalidArgument(
+                "the Trainer averages the parameters that were added after sharding, such as LoRA, "
+                "over all ranks, which byzccl can guard only if fsdp_size is the number of ranks"
+            )
+        self._reducer = BucketReducer(robust)
+        for parameter in self._parameters:
+            hooks = parameter._post_accumulate_grad_hooks
+            for key in [key for key, hook in hooks.items() if _is_trainers_average(hook)]:
+                del hooks[key]
+        coverage.guard(self, self._parameters, self._reducer.reductions)
+
+    def reduce(self) -> None:
+        if gradients := [p.grad for p in self._parameters if p.grad is not None]:
+            with joined(gradients) as bucket:
+                self._reducer.all_reduce("parameters that are not sharded", bucket, 1)()
+
+
+def _is_trainers_average(hook: object) -> bool:
+    return "_sync_replicated_trainable_parameters" in getattr(hook, "__qualname__", "")
+
+
 class RobustCallback(TrainerCallback):
     """Replaces the mean of a Trainer's gradients by the robust aggregate of `rule`.
 
         trainer = Trainer(model, args, train_dataset=dataset)
-        trainer.add_callback(RobustCallback(trainer, "krum(f=1)"))
+        trainer.add_callback(RobustCallback(trainer, against="faults"))
         trainer.train()
 
     The Trainer wraps the model when training begins, and does not pass the wrapper to callbacks.
     That is why this callback takes the Trainer. Each rank adds the state of `robust` to the
     Trainer's checkpoints, in a file `byzccl_rank_N.pt`.
+
+    If tokens have labels, each rank's number of labels becomes its weight, and a rank whose labels
+    are all masked does not participate. Weights that the program sets itself take precedence.
     """
 
     robust: ddp.Robust | fsdp.Robust | None = None
     """Reports and counts, once training has begun."""
 
     def __init__(
-        self, trainer: Trainer, rule: RuleLike = "guarded_mean(f=1)", **options: Any
+        self,
+        trainer: Trainer,
+        rule: RuleLike = DEFAULT_RULE,
+        *,
+        against: str | None = None,
+        watch: Mapping[str, Any] | None = None,
+        **options: Any,
     ) -> None:
-        """`options` are keywords for byzccl.robustify."""
+        """`watch` holds keywords for byzccl.watch. All others are those of byzccl.robustify."""
         self._trainer = trainer
         self._rule = rule
-        self._options = options
+        self._options = {**options, "against": against}
+        if against != "attackers" and options.get("weights") is None:
+            self._options.setdefault("weight_cap", WEIGHT_CAP)
+        self._watch = watch
         self._model: object = None
+        self._accelerator: object = None
+        self._tokens: TokenCounts | None = None
+        self._replicated: _ReplicatedParameters | None = None
         self._checkpoint: str | None = None
         # Callbacks are not told the folder of a checkpoint, but all ranks call these two methods.
         save, load = trainer._save_rng_state, trainer._load_optimizer_and_scheduler
@@ -59,17 +113,66 @@ class RobustCallback(TrainerCallback):
             load(checkpoint)
             self._checkpoint = checkpoint
 
+        get_batches = trainer.get_batch_samples
+
+        def get_and_count(epoch_iterator: Any, num_batches: int, device: Any) -> tuple[Any, Any]:
+            batches, total = get_batches(epoch_iterator, num_batches, device)
+            if self._tokens is not None and trainer.model_wrapped is self._model:
+                total = self._tokens.begin_step(batches, num_batches, total)
+            return batches, total
+
+        trainer.get_batch_samples = get_and_count
         trainer._save_rng_state = save_both
         trainer._load_optimizer_and_scheduler = load_and_remember
 
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = self._trainer.model_wrapped
         if self.robust is None or model is not self._model:  # train() may reuse the wrapper
-            self.robust = _robustify(self._trainer, self._rule, **self._options)
-            self._model = model
+            self.robust, self._model = self._robustify(), model
+        if self._trainer.is_distributed_loading_by_transformers:
+            self._replicated = _ReplicatedParameters(model, self.robust)
+        if self._trainer.accelerator is not self._accelerator:
+            self._accelerator = self._trainer.accelerator
+            self._wrap_backward(self._accelerator)
         checkpoint, self._checkpoint = self._checkpoint, None
         if checkpoint is not None:
             self._restore(self.robust, self._file(checkpoint))
+
+    def on_substep_end(self, args: object, state: object, control: object, **event: Any) -> None:
+        if self._tokens is not None:
+            self._tokens.batch += 1
+
+    def _robustify(self) -> ddp.Robust | fsdp.Robust:
+        trainer = self._trainer
+        has_peers = trainer.accelerator.num_processes > 1
+        if has_peers and not _is_parallel(trainer):
+            raise InvalidArgument(
+                "the Trainer has not wrapped its model for data parallelism, so each rank would "
+                "train alone. transformers does that after evaluate() or predict(): call train() "
+                "first, with eval_on_start=True if you need that, or build a new Trainer"
+            )
+        robust = resumable(_robustify(trainer, self._rule, **self._options))
+        if self._watch is not None:
+            watching.watch(robust, **self._watch)
+        # The gather of the counts needs all ranks, so it could not survive the loss of one.
+        counts = has_peers and not self._options.get("survive")
+        self._tokens = TokenCounts(trainer, robust) if counts else None
+        return robust
+
+    def _wrap_backward(self, accelerator: Any) -> None:
+        backward = accelerator.backward
+
+        @functools.wraps(backward)
+        def robust_backward(loss: torch.Tensor, **options: Any) -> None:
+            if self._trainer.model_wrapped is not self._model:  # Another callback has taken over.
+                backward(loss, **options)
+                return
+            with nullcontext(1) if self._tokens is None else self._tokens.vote(loss) as scale:
+                backward(loss if scale == 1 else loss * scale, **options)
+                if self._replicated is not None and accelerator.sync_gradients:
+                    self._replicated.reduce()
+
+        accelerator.backward = robust_backward
 
     def _file(self, checkpoint: str) -> Path:
         return Path(checkpoint) / f"byzccl_rank_{self._trainer.args.process_index}.pt"
@@ -83,5 +186,5 @@ class RobustCallback(TrainerCallback):
             return
         try:
             robust.load_state_dict(torch.load(file, "cpu", weights_only=True))
-        except InvalidArgument as error:  # The Trainer may resume with fewer ranks.
+        except InvalidArgument as error:  # The model may have changed.
             _logger.warning("byzccl restarts its state: %s", error)

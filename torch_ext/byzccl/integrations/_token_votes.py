@@ -1,0 +1,98 @@
+# SPDX-License-Identifier: MIT
+"""Turns the ranks' token counts into weights and participation.
+
+If a framework divides each rank's loss by the tokens of all ranks, a gradient grows with its count.
+Each rank therefore scales its gradient, and votes with the inverse of that scale as its weight. The
+weighted mean is then the framework's own gradient (docs/rules.md, section 6).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import statistics
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from byzccl import _C, ddp, fsdp
+from byzccl._watch.rule_traits import alters_only_outliers
+from byzccl.errors import InvalidArgument
+from byzccl.rule import core_rule
+
+WEIGHT_CAP = 1e9
+"""The frameworks trust each rank's count, and a cap that applies changes a healthy gradient."""
+
+_NOISE = 4
+"""A mean over few tokens is noisy, so it is shrunk to this many times the variance of the median
+rank's. Its weight grows to make up for that."""
+
+
+def _weights_of(counts: Sequence[int], carries_count: bool) -> list[float]:
+    if not (carries_count and any(counts)):
+        return [float(count > 0) for count in counts]
+    few = statistics.median_low(filter(None, counts)) / _NOISE
+    return [max(count, math.sqrt(count * few)) for count in counts]
+
+
+class TokenVotes:
+    """Sets the vote of one rank's Robust. `obstacle` says why it cannot, as a clause, or is ""."""
+
+    def __init__(self, robust: ddp.Robust | fsdp.Robust, rank: int, obstacle: str) -> None:
+        self._robust = robust
+        self._rank = rank
+        self._obstacle = obstacle
+        first = robust.communicator if isinstance(robust, ddp.Robust) else robust.communicators[0]
+        self._is_planned = first._options.planned
+        self._has_warned = False
+
+    @contextmanager
+    def cast(self, counts: Sequence[int], carries_count: bool) -> Iterator[float]:
+        """Votes in the reductions of this context, and yields the scale of this rank's gradient.
+
+        `counts` has the tokens of every rank. Without `carries_count`, each gradient is the mean
+        over its rank's own tokens.
+        """
+        robust, weights = self._robust, _weights_of(counts, carries_count)
+        rule, participating = robust.rule, robust.participating
+        # Weights that the program has set take precedence.
+        if robust.weights is not None or min(weights) == max(weights) or not self._prepare(weights):
+            yield 1
+            return
+        own = weights[self._rank]
+        if core_rule(robust.rule).takes_weights(len(weights)):
+            robust.weights = own
+        elif not self._is_planned:  # With plans, a rank can stay out only by its weight.
+            robust.participating = participating and own > 0
+        try:
+            yield statistics.fmean(weights) / own if own else 1
+        finally:
+            robust.weights, robust.participating = None, participating
+            if robust.rule != rule:
+                robust.rule = rule
+
+    def _prepare(self, weights: Sequence[float]) -> bool:
+        """Returns whether the weights can apply. It replaces a rule that needs more votes."""
+        robust, voters = self._robust, sum(weight > 0 for weight in weights)
+        if self._obstacle:
+            if max(weights) > 3 * statistics.median_low(weights):
+                self._warn(f"the rule may take uneven token counts for a fault: {self._obstacle}")
+            return False
+        if robust.against == "faults" and alters_only_outliers(robust.rule):
+            return True  # The core lowers f.
+        try:
+            core_rule(robust.rule).plan(voters)
+        except InvalidArgument:
+            few = f"only {voters} of {len(weights)} ranks have tokens in a step"
+            if robust.against == "attackers":  # A plain mean would give an attacker the step.
+                self._warn(f"{few}, so the others vote with zeros, and may outvote them")
+                return False
+            rule, robust.rule = robust.rule, _C.rule_against("faults", voters)
+            self._warn(f"{few}, too few for {rule}, so that step uses {robust.rule}")
+        return True
+
+    def _warn(self, event: str) -> None:
+        if not self._has_warned and self._rank == 0:
+            logging.getLogger("byzccl").warning(
+                "%s. This is reported once. Pack the texts into batches of similar length", event
+            )
+        self._has_warned = True

@@ -1,0 +1,88 @@
+# SPDX-License-Identifier: MIT
+"""A robust average of parameters, for ranks that take several steps alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.model_averaging.averagers import ModelAverager
+from torch.distributed.algorithms.model_averaging.utils import get_params_to_average
+
+from byzccl._inputs.arguments import integer_of
+from byzccl._training import coverage
+from byzccl.errors import InvalidArgument
+from byzccl.integrations._buckets import connect, joined, unsupported_options
+from byzccl.integrations._parameters import center_rule
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
+from byzccl.rule import RuleLike
+
+
+class RobustModelAverager(ModelAverager):
+    """torch's PeriodicModelAverager, with a robust aggregate in place of the mean.
+
+        averager = RobustModelAverager(model, period=8, against="faults")
+        optimizer = PostLocalSGDOptimizer(optimizer, averager)
+
+    Build it on every rank of `process_group`. Each rank is one vote, and the rule selects once over
+    all parameters. It sees only how the ranks' parameters differ, not how large they are.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        period: int,
+        warmup_steps: int = 0,
+        process_group: dist.ProcessGroup | None = None,
+        *,
+        rule: RuleLike = DEFAULT_RULE,
+        against: str | None = None,
+        **options: Any,
+    ) -> None:
+        """`options` are those of byzccl.integrations.deepspeed.robustify.
+
+        Raises InvalidArgument for a model without parameters, a period below 1, or a bad option.
+        """
+        super().__init__(process_group)
+        self.period = integer_of(period, "period")
+        self.warmup_steps = integer_of(warmup_steps, "warmup_steps")
+        if self.period < 1 or self.warmup_steps < 0:
+            raise InvalidArgument("period must be at least 1, and warmup_steps at least 0")
+        parameters = list(model.parameters())
+        if not parameters:
+            raise InvalidArgument("the model has no parameters")
+        unsupported = unsupported_options("a model averager")
+        known = {*CommunicatorOptions.__match_args__, *StepOptions.__match_args__} - {*unsupported}
+        refuse("RobustModelAverager", {k: options[k] for k in options.keys() - known}, unsupported)
+        arguments = {k: options[k] for k in options.keys() & known}
+        arguments |= {"rule": rule, "against": against}
+        self._reducer = connect(self.process_group, parameters[0].device, arguments)
+        self.robust = self._reducer.robust
+        """Reports and counts, in which each average is one step."""
+        coverage.guard(self, parameters)
+
+    def average_parameters(self, params: Iterable[Any]) -> None:
+        """Counts a step, and averages those parameters that have a gradient if that is due.
+
+        `params` are parameters or an optimizer's param_groups. If the reduction fails, it raises
+        its Error and leaves the parameters unchanged.
+        """
+        if self.step >= self.warmup_steps and (self.step - self.warmup_steps) % self.period == 0:
+            self._average(get_params_to_average(params))
+        self.step += 1
+
+    def _average(self, parameters: list[torch.Tensor]) -> None:
+        if not parameters:
+            return
+        communicator = self.robust.communicators[0]
+        with joined(parameters) as values:
+            center = None
+            if finder := center_rule(self.robust.rule, communicator.size):
+                communicator.all_reduce(center := values.clone(), finder).wait()
+                values -= center
+            self._reducer.all_reduce("parameters", values, 1)()
+            if center is not None:
+                values += center
+        self.robust._look()
