@@ -24,6 +24,14 @@ def zero(stage, **settings):
     return {"zero_optimization": {"stage": stage, "reduce_bucket_size": 1000, **settings}}
 
 
+COMMON = {
+    "train_micro_batch_size_per_gpu": 64,
+    "zero_allow_untested_optimizer": True,
+    "zero_force_ds_cpu_optimizer": False,
+    "gradient_clipping": 0,  # Clipping would hide a wrong scale.
+}
+BF16 = {"bf16": {"enabled": True}}
+OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
 MODES = {
     "stage 0": zero(0),
     "stage 0, accumulation": {**zero(0), "gradient_accumulation_steps": 2},
@@ -34,26 +42,30 @@ MODES = {
         "bf16": {"enabled": True},
         "data_types": {"grad_accum_dtype": "fp32"},
     },
+    "stage 1, offload": zero(1, **OFFLOAD) | BF16,
     "stage 2": zero(2),
+    "stage 2, offload": zero(2, **OFFLOAD) | BF16,
+    "stage 2, offload, reduce to owners": zero(2, use_multi_rank_bucket_allreduce=False, **OFFLOAD)
+    | BF16
+    | {"gradient_accumulation_steps": 2, "communication_data_type": "fp32"},
     "stage 2, sum": {**zero(2), "gradient_allreduce_op": "sum"},
     "stage 2, accumulation": {**zero(2), "gradient_accumulation_steps": 2},
     "stage 2, no reduce_scatter": zero(2, reduce_scatter=False),
     "stage 2, not contiguous": zero(2, contiguous_gradients=False),
     "stage 2, reduce to owners": zero(2, use_multi_rank_bucket_allreduce=False),
     "stage 3": zero(3),
+    "stage 3, offload": zero(3, **OFFLOAD) | BF16,
     "stage 3, small buckets": zero(3, reduce_bucket_size=60),
     "stage 3, no reduce_scatter": zero(3, reduce_scatter=False),
 }
 
 
-def engine_of(config, net=None, outside=(), **options):
+def engine_of(config, net=None, outside=(), momentum=0.5, **options):
     torch.manual_seed(0)
     # No size is a multiple of N, so ZeRO-3 pads every parameter.
     net = net or torch.nn.Sequential(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 1))
-    common = {"train_micro_batch_size_per_gpu": 64, "zero_allow_untested_optimizer": True}
-    common["gradient_clipping"] = 0  # Clipping would hide a wrong scale.
-    optimizer = torch.optim.SGD([*net.parameters(), *outside], lr=0.1, momentum=0.5)
-    return deepspeed.initialize(model=net, optimizer=optimizer, config=common | config, **options)[
+    optimizer = torch.optim.SGD([*net.parameters(), *outside], lr=0.1, momentum=momentum)
+    return deepspeed.initialize(model=net, optimizer=optimizer, config=COMMON | config, **options)[
         0
     ]
 
@@ -72,30 +84,6 @@ def train(engine, steps=range(STEPS), *, factor=1.0, data_of=None):
         return torch.cat([p.detach().flatten() for p in engine.parameters()]).float()
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_mean_is_the_plain_run_and_a_bad_rank_is_stopped_and_named(mode, caplog):
-    config = MODES[mode]
-    tolerance = {"rtol": 0.02, "atol": 0.01} if "bf16" in config else {"rtol": 1e-5, "atol": 1e-6}
-
-    def body(rank):
-        torch.use_deterministic_algorithms(True)  # torch.empty, and so the padding, is NaN
-        engine = engine_of(config)
-        robustify(engine, "mean")
-        torch.testing.assert_close(train(engine), train(engine_of(config)), **tolerance)
-
-        # With the same data on all ranks, the mean of the good ranks is that of a clean run.
-        clean = train(engine_of(config), data_of=0)
-        for factor in (-1000, torch.nan):
-            engine = engine_of(config)
-            robust = byzccl.robustify(engine, "guarded_mean(f=1)")
-            torch.testing.assert_close(train(engine, factor=factor, data_of=0), clean, **tolerance)
-            assert [count > 0 for count in robust.excluded] == [r == BAD for r in range(N)]
-            assert [record.rank for record in robust.suspects()] == [BAD]
-        assert "no rule guards" not in caplog.text
-
-    torchrun(body)
-
-
 @pytest.mark.parametrize("stage", [2, 3])
 def test_the_watch_measures_the_gradients_under_a_coordinate_wise_rule(stage):
     def body(rank):
@@ -110,23 +98,14 @@ def test_the_watch_measures_the_gradients_under_a_coordinate_wise_rule(stage):
     assert torchrun(body) == [[BAD]] * N
 
 
-@pytest.mark.parametrize("stage", [0, 2, 3])
-def test_a_resume_continues_with_the_same_bits(stage, tmp_path):
+def test_the_watch_needs_no_call_of_the_engines_step():
     def body(rank):
-        engine = engine_of(zero(stage))
-        robust = robustify(engine)
-        train(engine, range(2), factor=-1000)
-        engine.save_checkpoint(tmp_path, client_state={"byzccl": robust.state_dict()})
-        expected = train(engine, range(2, 4), factor=-1000)
+        robust = robustify(engine := engine_of(zero(2)))
+        engine.step = engine.optimizer.step
+        train(engine, factor=-1000)
+        return [record.rank for record in robust.suspects()]
 
-        engine = engine_of(zero(stage))
-        resumed = robustify(engine)
-        _, state = engine.load_checkpoint(tmp_path)
-        resumed.load_state_dict(state["byzccl"])
-        assert torch.equal(train(engine, range(2, 4), factor=-1000), expected)
-        assert resumed.excluded == robust.excluded == (0, 4, 0, 0)
-
-    torchrun(body)
+    assert torchrun(body) == [[BAD]] * N
 
 
 def test_what_cannot_be_guarded_is_refused(monkeypatch):
@@ -247,4 +226,4 @@ def test_the_example():
     said, *_ = torchrun(lambda rank: output(load("deepspeed_zero")))
     weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
     assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert "no say: (0, 0, 0, 32)" in said
+    assert "suspects: [3]" in said

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Runs the programs in docs/examples/integrations, which docs/guide/frameworks.md quotes.
 
-Each runs with its attacker, and without one for comparison with the plain framework.
+It also tests the checkpoints of the adapters for Lightning, Accelerate and the Trainer.
 """
 
 import os
@@ -9,84 +9,31 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import lightning
 import pytest
 import torch
 from accelerate import Accelerator
-from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainingArguments
 
 import byzccl
 import byzccl.integrations.accelerate
 from torchrun import N, load, output, torchrun
 
-STEPS = 32
-NOTHING = SimpleNamespace(excluded=())
+EXAMPLES = (
+    "lightning_trainer", "lightning_fsdp", "lightning_fabric", "accelerate_loop",
+    "transformers_trainer",
+)  # fmt: skip
 
 
-def plain_strategy(rule: str) -> DDPStrategy:
-    strategy = DDPStrategy()
-    strategy.robust = NOTHING
-    return strategy
-
-
-def plain_callback(trainer: object, rule: str) -> TrainerCallback:
-    callback = TrainerCallback()
-    callback.robust = NOTHING
-    return callback
-
-
-# The call that makes each example robust (the rule is its last argument), and a no-op stand-in.
-ROBUST = {
-    "lightning_trainer": ("RobustDDPStrategy", plain_strategy),
-    "lightning_fabric": ("robustify", lambda model, rule: NOTHING),
-    "accelerate_loop": ("robustify", lambda accelerator, model, rule: NOTHING),
-    "transformers_trainer": ("RobustCallback", plain_callback),
-}
-
-
-def run(name: str, *, rule: str | None = None, plain: bool = False, attacked: bool = True):
-    """Returns an example's final weights [8], and the number of steps that excluded each rank."""
-
-    def body(rank: int) -> str:
-        example = load(name)
-        if not attacked:
-            example.BYZANTINE = -1
-        makes_robust, leaves_alone = ROBUST[name]
-        robust = getattr(example, makes_robust)
-        if plain:
-            setattr(example, makes_robust, leaves_alone)
-        elif rule is not None:
-            setattr(example, makes_robust, lambda *given: robust(*given[:-1], rule))
-        return output(example)
-
-    first, *others = torchrun(body)
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_an_example_beats_its_attacker(name):
+    first, *others = torchrun(lambda rank: output(load(name)))
     assert not any("weights" in said for said in others)
-    weights, excluded = (
-        [float(number) for number in re.findall(r"-?[\d.]+(?:e[+-]?\d+)?|nan|inf", line)]
-        for line in re.findall(r"^(?:weights|steps in which) .*$", first, re.MULTILINE)
-    )
-    return torch.tensor(weights), excluded
-
-
-@pytest.mark.parametrize("name", ROBUST)
-def test_the_attacker_is_beaten(name):
-    weights, excluded = run(name)
-    torch.testing.assert_close(weights, torch.ones(8), rtol=0, atol=0.02)
-    assert excluded == [0] * (N - 1) + [STEPS]
-
-
-@pytest.mark.parametrize("name", ROBUST)
-def test_mean_is_the_plain_run_and_no_match_for_the_attacker(name):
-    plain, _ = run(name, plain=True, attacked=False)
-    mean, excluded = run(name, rule="mean", attacked=False)
-    torch.testing.assert_close(mean, plain, rtol=1e-5, atol=1e-6)
-    assert excluded == [0] * N
-    ruined, _ = run(name, rule="mean")
-    assert not (ruined - 1).abs().max() < 1
+    weights = re.search(r"weights \[\[(.*)\]\]", first)[1].split(",")
+    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
+    assert "suspects: [3]" in first
 
 
 def test_lightning_restores_the_momentum_of_each_rank(tmp_path):
@@ -134,12 +81,103 @@ def test_accelerate_restores_the_momentum_of_each_rank_and_loads_older_checkpoin
         if rank == 0:  # as release 0.2.0 saved it
             state = robust.state_dict()
             del state["momentum_by_rank"]
+            (tmp_path / "with" / "byzccl_0.pt").unlink()
             torch.save(state, tmp_path / "with" / "custom_checkpoint_0.pkl")
         accelerator.wait_for_everyone()
         accelerator.load_state(tmp_path / "with")
         return restored, len(robust.state_dict()["momentum"])
 
     assert torchrun(body) == [(1 + rank, rank == 0) for rank in range(N)]
+
+
+def test_accelerate_resumes_after_a_retry_and_without_byzccl(tmp_path):
+    def start(accelerator, is_robust=True):
+        accelerator.free_memory()
+        model = accelerator.prepare(torch.nn.Linear(1, 1))
+        return model, is_robust and byzccl.integrations.accelerate.robustify(accelerator, model)
+
+    def job():
+        accelerator, own = Accelerator(cpu=True), torch.nn.Linear(2, 2)
+        accelerator.register_for_checkpointing(own)
+        return accelerator, own
+
+    def body(rank):
+        accelerator, saved = job()
+        _given_up, (model, robust) = start(accelerator), start(accelerator)
+        model(torch.tensor([1e6 if rank == 1 else 1.0])).backward()
+        for name in ("new", "old"):
+            accelerator.save_state(tmp_path / name)
+        if rank == 0:  # An earlier release saved a custom object for each attempt.
+            (tmp_path / "old" / "byzccl_0.pt").rename(tmp_path / "old" / "custom_checkpoint_2.pkl")
+            torch.save(_given_up[1].state_dict(), tmp_path / "old" / "custom_checkpoint_1.pkl")
+        accelerator.wait_for_everyone()
+
+        for name, is_robust in (("new", True), ("old", True), ("new", False)):
+            accelerator, own = job()
+            _model, resumed = start(accelerator, is_robust)
+            accelerator.load_state(tmp_path / name)
+            assert not is_robust or resumed.excluded == robust.excluded == (0, 1, 0, 0)
+            assert rank or torch.equal(own.weight, saved.weight)
+            accelerator.save_state(tmp_path / "again")
+        assert len(list((tmp_path / "again").glob("custom_*"))) <= 1
+
+    torchrun(body)
+
+
+def test_lightning_takes_a_policy_and_resumes_only_in_fit(tmp_path):
+    def body(rank):
+        example = load("lightning_trainer")
+        example.Regression.test_step = lambda self, batch: None
+        data, counts = DataLoader(example.data(), 16), []
+        for tests_first in (False, True):
+            trainer = lightning.Trainer(
+                strategy=example.RobustDDPStrategy(watch={"policy": "ignore"}),
+                accelerator="cpu",
+                devices=N,
+                max_steps=5,
+                limit_test_batches=1,
+                enable_checkpointing=False,
+                logger=False,
+                enable_progress_bar=False,
+            )
+            if tests_first:
+                trainer.test(example.Regression(), data, ckpt_path=tmp_path / "saved")
+            trainer.fit(example.Regression(), data)
+            trainer.save_checkpoint(tmp_path / "saved")
+            robust = trainer.strategy.robust
+            assert [(record.rank, record.ignored) for record in robust.suspects()] == [(3, True)]
+            counts.append(robust.state_dict()["steps"])
+        assert counts[1] <= counts[0] == 5
+
+    torchrun(body)
+
+
+def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplog):
+    def body(rank):
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+            del os.environ[name]
+        accelerator = Accelerator(cpu=True)
+        model = accelerator.prepare(torch.nn.Linear(1, 1))
+        robust = byzccl.integrations.accelerate.robustify(accelerator, model, against="faults")
+        accelerator.save_state(tmp_path / "state")
+        accelerator.load_state(tmp_path / "state")
+        assert (robust.suspects(), robust.altered, robust.report()) == ((), (0,), None)
+        with pytest.raises(byzccl.InvalidArgument, match="at least 3 ranks"):
+            byzccl.robustify(model, against="attackers")
+
+        example = load("transformers_trainer")
+        args = TrainingArguments(tmp_path, use_cpu=True, max_steps=2, report_to="none")
+        trainer = Trainer(example.Regression(), args, train_dataset=example.data())
+        watch = {"log": tmp_path / "log"}
+        trainer.add_callback(example.RobustCallback(trainer, against="faults", watch=watch))
+        assert trainer.train().global_step == 2
+        assert caplog.text.count("guards nothing") == 2
+
+        os.environ["WORLD_SIZE"] = "4"  # This job has forgotten to wrap its model.
+        with pytest.raises(byzccl.InvalidArgument, match="needs a DistributedDataParallel"):
+            byzccl.robustify(model, against="faults")
+
+    torchrun(body, n=1)
 
 
 def test_a_second_training_of_the_trainer_goes_on(tmp_path):

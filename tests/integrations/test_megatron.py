@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Megatron-Core's DDP, schedule and finalize_model_grads on the CPU, over Gloo."""
 
-import copy
 import multiprocessing
 import re
 from functools import partial
@@ -36,33 +35,28 @@ MODES = {
     "forced all-reduce": SHARDED | OVERLAP | {"force_all_reduce": True},
     "loss per token": {"calculate_per_token_loss": True},
     "bfloat16, float32 gradients": {"dtype": torch.bfloat16, "grad_reduce_in_fp32": True},
-    # It comes last, because Megatron keeps this reduce-scatter for the rest of the process.
     "bfloat16, float32 accumulation": SHARDED
     | OVERLAP
     | {"dtype": torch.bfloat16, "reduce_scatter_with_fp32_accumulation": True},
 }
 
 
-@pytest.fixture(autouse=True)
-def cpu_as_gpu(monkeypatch):
+def on_ranks(body, n=N, init=True):
     """Megatron allocates on the current CUDA device, and its schedule counts tokens on "cuda"."""
     zeros = torch.zeros
 
     def zeros_on_cpu(*size, device=None, **options):
         return zeros(*size, device="cpu" if device == "cuda" else device, **options)
 
-    monkeypatch.setattr(torch, "zeros", zeros_on_cpu)
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: "cpu")
-    monkeypatch.setattr(torch.cuda, "set_device", lambda index: None)
-
-
-def on_ranks(body):
     def started(rank):
-        dist.init_process_group("gloo")
-        parallel_state.initialize_model_parallel()
+        torch.zeros = zeros_on_cpu
+        torch.cuda.current_device, torch.cuda.set_device = lambda: "cpu", lambda index: None
+        if init:
+            dist.init_process_group("gloo")
+            parallel_state.initialize_model_parallel()
         return body(rank)
 
-    return torchrun(started)
+    return torchrun(started, n=n)
 
 
 class Network(torch.nn.Sequential):
@@ -72,9 +66,11 @@ class Network(torch.nn.Sequential):
         pass
 
 
-def model_of(dtype=torch.float32, calculate_per_token_loss=False, force_all_reduce=False, **ddp):
+def model_of(
+    dtype=torch.float32, calculate_per_token_loss=False, force_all_reduce=False, net=None, **ddp
+):
     torch.manual_seed(0)
-    net = Network(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3)).to(dtype)
+    net = (net or Network(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3))).to(dtype)
     net.config = config = TransformerConfig(
         num_layers=1, num_attention_heads=1, calculate_per_token_loss=calculate_per_token_loss
     )
@@ -88,64 +84,70 @@ def update(model):
     """Takes a step of SGD. Like the distributed optimizer, a rank may update only its shards."""
     if model.ddp_config.use_distributed_optimizer and not model.force_all_reduce:
         for bucket in (bucket for buffer in model.buffers for bucket in buffer.buckets):
-            shard = bucket.param_data.view(N, -1)[dist.get_rank()]
-            shard -= 0.1 * bucket.grad_data.view(N, -1)[dist.get_rank()]
+            shard = bucket.param_data.view(dist.get_world_size(), -1)[dist.get_rank()]
+            shard -= 0.1 * bucket.grad_data.view(dist.get_world_size(), -1)[dist.get_rank()]
         model.start_param_sync(force_sync=True)
     else:
         for parameter in model.parameters():
             parameter.data -= 0.1 * parameter.main_grad
 
 
-def train(model, steps=range(4), *, factor=1.0, data_of=None):
+def take_step(model, loss_of, tokens=64):
+    """Runs Megatron's schedule on two batches. `loss_of` gives the mean loss of batch 0 or 1."""
+
+    def forward(batches, model):
+        return loss_of(next(batches)), lambda loss: (tokens * loss, torch.tensor(tokens).int(), {})
+
+    model.zero_grad_buffer()
+    get_forward_backward_func()(
+        forward_step_func=forward,
+        data_iterator=iter(range(2)),
+        model=model,
+        num_microbatches=2,
+        seq_length=1,
+        micro_batch_size=64,
+        force_all_reduce=model.force_all_reduce,
+    )
+    update(model)
+
+
+def train(model, steps=range(4), *, factor=1.0, tokens=64):
     """Returns all parameters. Rank BAD multiplies its loss by `factor`."""
     rank = dist.get_rank()
 
-    def loss_of(x, y):
-        loss = (y - x.sum(1, keepdim=True)).square().sum() / 60
-        return (factor if rank == BAD else 1) * loss, torch.tensor(len(x), dtype=torch.int), {}
-
-    def forward(data, model):
-        x = next(data).to(next(model.parameters()).dtype)
-        return model(x), partial(loss_of, x)
+    def loss_of(step, batch):
+        seed = torch.Generator().manual_seed(100 * step + 10 * batch + rank)
+        x = torch.randn(64, 7, generator=seed) + 1
+        return (factor if rank == BAD else 1) * (model(x) - x.sum(1, True)).square().mean() / 20
 
     for step in steps:
-        seed = torch.Generator().manual_seed(100 * step + (rank if data_of is None else data_of))
-        model.zero_grad_buffer()
-        get_forward_backward_func()(
-            forward_step_func=forward,
-            data_iterator=iter(torch.randn(2, 64, 7, generator=seed) + 1),
-            model=model,
-            num_microbatches=2,
-            seq_length=1,
-            micro_batch_size=64,
-            force_all_reduce=model.force_all_reduce,
-        )
-        update(model)
-    return torch.cat([p.detach().flatten() for p in model.parameters()]).float()
+        take_step(model, partial(loss_of, step), tokens)
+    return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
-def test_mean_is_the_plain_run_and_a_bad_rank_is_stopped_and_named():
-    def check(mode):
-        close = {"rtol": 0.02, "atol": 0.005} if "dtype" in mode else {"rtol": 1e-5, "atol": 1e-6}
-        model = model_of(**mode)
-        robustify(model, "mean")
-        torch.testing.assert_close(train(model), train(model_of(**mode)), **close)
-
-        # With the same data on all ranks, the mean of the good ranks is that of a clean run.
-        clean = train(model_of(**mode), data_of=0)
-        for factor in (-1000, torch.nan):
-            model = model_of(**mode)
-            robust = robustify(model, "guarded_mean(f=1)")
-            torch.testing.assert_close(train(model, factor=factor, data_of=0), clean, **close)
-            buckets = 2 if "bucket_size" in mode else 1
-            assert sorted(robust.reports()) == [f"bucket {index}" for index in range(buckets)]
-            assert robust.excluded == (0, 4 * buckets, 0, 0)
-            assert [record.rank for record in robust.suspects()] == [BAD]
-
+def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
     def body(rank):
-        for name, mode in MODES.items():
-            print(name)  # pytest shows it if the mode fails.
-            check(mode)
+        robust = robustify(model := model_of(**OVERLAP))
+        model.zero_grad_buffer = partial(type(model).zero_grad_buffer, model)
+        train(model, factor=-1000)
+        assert sorted(robust.reports()) == ["bucket 0", "bucket 1"]
+        assert robust.excluded == (0, 8, 0, 0)
+        assert [record.rank for record in robust.suspects()] == [BAD]
+
+    on_ranks(body)
+
+
+def test_token_counts_become_weights_or_cause_a_warning(caplog):
+    def body(rank):
+        for counts in ((900, 64, 50, 70), (0, 64, 0, 0)):
+            plain, model = (model_of(calculate_per_token_loss=True, **SHARDED) for _ in range(2))
+            robust = robustify(model, against="faults")
+            expected = train(plain, tokens=counts[rank])
+            torch.testing.assert_close(train(model, tokens=counts[rank]), expected)
+            assert robust.altered == (0,) * N and not caplog.text
+        robustify(model := model_of(calculate_per_token_loss=True, **OVERLAP), against="faults")
+        train(model, range(2), tokens=counts[rank])
+        assert caplog.text.count("with overlap_grad_reduce") == (rank == 0)
 
     on_ranks(body)
 
@@ -179,24 +181,6 @@ def test_with_overlap_the_backward_pass_does_not_wait_and_a_failed_step_leaves_n
             model.finish_grad_sync()
         robust.rule = "mean"
         torch.testing.assert_close(train(model, range(1, 3)), train(plain, range(3)))
-
-    on_ranks(body)
-
-
-def test_a_resume_continues_with_the_same_bits():
-    def body(rank):
-        model = model_of(**SHARDED, **OVERLAP)
-        robust = robustify(model)
-        train(model, range(2), factor=-1000)
-        saved, state = copy.deepcopy((model.state_dict(), robust.state_dict()))
-        expected = train(model, range(2, 4), factor=-1000)
-
-        model = model_of(**SHARDED, **OVERLAP)
-        resumed = robustify(model)
-        model.load_state_dict(saved)
-        resumed.load_state_dict(state)
-        assert torch.equal(train(model, range(2, 4), factor=-1000), expected)
-        assert resumed.excluded == robust.excluded == (0, 8, 0, 0)
 
     on_ranks(body)
 
@@ -257,8 +241,28 @@ def test_parameters_that_megatron_does_not_reduce_are_named_once(caplog):
     on_ranks(body)
 
 
+def test_an_optimizer_of_master_weights_without_finish_grad_sync_causes_a_warning(caplog):
+    def body(rank):
+        robustify(model := model_of())
+        for parameter in model.parameters():
+            parameter.main_param = parameter.detach().clone()
+        optimizer = torch.optim.SGD([parameter.main_param for parameter in model.parameters()])
+        for synchronizes in (True, True, False):
+            assert "no rule" not in caplog.text
+            model.zero_grad_buffer()
+            model(torch.randn(7) + rank).sum().backward()
+            if synchronizes:
+                model.finish_grad_sync()
+            for parameter in model.parameters():
+                parameter.main_param.grad = parameter.main_grad.clone()
+            optimizer.step()
+        assert "although no rule has run" in caplog.text
+
+    on_ranks(body)
+
+
 def test_the_example():
-    said, *_ = torchrun(lambda rank: output(load("megatron_ddp")))
+    said, *_ = on_ranks(lambda rank: output(load("megatron_ddp")), init=False)
     weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
     assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert "no say: (0, 0, 0, 32)" in said
+    assert "suspects: [3]" in said

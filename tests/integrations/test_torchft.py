@@ -13,9 +13,10 @@ import pytest
 import torch
 import torch.distributed as dist
 import torchft.manager
-from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
-from torchft.local_sgd import DiLoCo
+from torchft.ddp import PureDistributedDataParallel
+from torchft.local_sgd import DiLoCo, LocalSGD
 from torchft.manager import WorldSizeMode
 
 import byzccl
@@ -30,14 +31,14 @@ SKETCHED = {"algorithm": "sketched", "sketch_seed": 1}
 both_algorithms = pytest.mark.parametrize("how", [{}, SKETCHED], ids=["gathered", "sketched"])
 
 
-def groups(body, killed=()):
+def groups(body, killed=(), n=N):
     """Returns the results of body(group), one for each replica group."""
     address = f"127.0.0.1:{ranks.free_port()}"
 
     def started(group: int):
-        if group == N:  # One more process is the lighthouse, until the groups have ended.
+        if group == n:  # One more process is the lighthouse, until the groups have ended.
             _lighthouse = LighthouseServer(
-                bind=address, min_replicas=N - len(killed), join_timeout_ms=60_000
+                bind=address, min_replicas=n - len(killed), join_timeout_ms=60_000
             )
             while True:
                 signal.pause()
@@ -52,7 +53,7 @@ def groups(body, killed=()):
         )
         return body(group)
 
-    return ranks.run(N + 1, started, init=False, limit=120, lost={N, *killed})[:N]
+    return ranks.run(n + 1, started, init=False, limit=120, lost={n, *killed})[:n]
 
 
 def manager_of(group: int, state=None, **options) -> Manager:
@@ -87,25 +88,6 @@ def flat(net):
     return torch.cat([p.detach().flatten() for p in net.parameters()])
 
 
-def ddp_run(group, rule, steps=range(4), *, saved=None, factor=1.0, how=None):
-    """Trains with a new Manager, and returns the parameters."""
-    net = network()
-    if saved is not None:
-        torch.nn.utils.vector_to_parameters(saved, net.parameters())
-    manager = manager_of(group, net)
-    if rule:
-        robustify(manager, rule, **how or {})
-    model = DistributedDataParallel(manager, net)
-    optimizer = Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-    for step in steps:
-        optimizer.zero_grad()
-        (loss_of(model, 100 * step + group) * (factor if group == BAD else 1)).backward()
-        optimizer.step()
-    assert manager.current_step() == len(steps)
-    manager.shutdown(wait=False)
-    return flat(net)
-
-
 def diloco_run(group, rule, *, is_bad=False, same_data=False, how=None, **options):
     """Synchronizes two fragments twice each. Returns the global parameters, and the findings."""
     net = network()
@@ -131,21 +113,6 @@ def diloco_run(group, rule, *, is_bad=False, same_data=False, how=None, **option
 
 
 @both_algorithms
-def test_mean_is_the_plain_run(how):
-    for run in (ddp_run, lambda group, **given: diloco_run(group, **given)[0]):
-        mean, plain = (groups(partial(run, rule=rule, how=how)) for rule in ("mean", None))
-        torch.testing.assert_close(mean, plain, rtol=1e-5, atol=1e-6)
-
-
-@both_algorithms
-def test_a_resume_continues_with_the_same_bits(how):
-    run = partial(ddp_run, rule="guarded_mean(f=1)", factor=-1000, how=how)
-    saved, *_ = groups(partial(run, steps=range(2)))
-    resumed = groups(partial(run, steps=range(2, 4), saved=saved))
-    torch.testing.assert_close(resumed, groups(run), rtol=0, atol=0)
-
-
-@both_algorithms
 def test_diloco_selects_once_for_each_fragment(how):
     def attacked(group, **options):
         return diloco_run(
@@ -160,6 +127,44 @@ def test_diloco_selects_once_for_each_fragment(how):
             assert [record.rank for record in suspects] == [BAD]
 
 
+def test_an_outer_step_against_faults_is_one_decision_with_a_low_threshold():
+    """One group deviates in a single number, and later by twice the usual distance in all."""
+
+    def body(group, sync_every):
+        net = torch.nn.Linear(2000, 1)
+        manager = manager_of(group, net, init_sync=False)
+        robust = robustify(manager, against="faults")
+        inner, outer = (torch.optim.SGD(net.parameters(), lr=1) for _ in range(2))
+        torch.manual_seed(group)
+        altered = []
+        with DiLoCo(manager, [net], inner, outer, sync_every):
+            for noise in (1, 2, 2, 2):
+                for _ in range(sync_every):
+                    net.weight.grad = torch.randn(1, 2000) * (noise if group == BAD else 1)
+                    net.bias.grad = torch.tensor([3.0 if group == BAD else group / 100])
+                    inner.step()
+                altered.append(robust.altered[BAD])
+        manager.shutdown(wait=False)
+        return altered, [record.rank for record in robust.suspects()]
+
+    assert groups(partial(body, sync_every=10)) == [([0, 1, 2, 3], [BAD])] * N
+    assert groups(partial(body, sync_every=9)) == [([0, 0, 0, 0], [])] * N
+
+
+def test_against_faults_follows_the_size_of_the_quorum(caplog):
+    def body(group):
+        # The first step of such a Manager has one participant.
+        manager = manager_of(group, min_replica_size=1, use_async_quorum=True)
+        robust = robustify(manager, against="faults")
+        assert step(manager, 1) == pytest.approx(1, abs=0.02)
+        value = step(manager, 100 if group == BAD else 1 + group / 1000)
+        manager.shutdown(wait=False)
+        return round(value), robust.rule, caplog.text.count("guards nothing")
+
+    assert groups(body, n=2) == [(1, "mean", 1), (1, "mean", 0)]
+    assert groups(body) == [(1, "clipped_mean(f=1,centered=1)", 0)] * N
+
+
 @both_algorithms
 def test_allreduce_returns_before_the_others_call_it(how):
     has_returned = multiprocessing.get_context("fork").Event()
@@ -171,7 +176,7 @@ def test_allreduce_returns_before_the_others_call_it(how):
         assert group == 0 or has_returned.wait(SECONDS.seconds)
         gradient, unawaited = (
             torch.full((5,), [1.0, 2.0, 2.0, 99.0][group]),
-            torch.full((2,), 9.0**group),
+            torch.full((100,), 9.0**group),
         )
         work = manager.allreduce(gradient)
         has_returned.set()
@@ -182,7 +187,66 @@ def test_allreduce_returns_before_the_others_call_it(how):
         return gradient.tolist(), unawaited.tolist()
 
     first, second = (26, 1 + 9 + 81 + 729) if how else (2, N * (9 + 81) / 2)
-    assert groups(body) == [([first] * 5, [second] * 2)] * N
+    assert groups(body) == [([first] * 5, [second] * 100)] * N
+
+
+@both_algorithms
+def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how, caplog):
+    tokens, flags = [100.0, 120.0, 110.0, 900.0], [0.0, 0.0, 1.0, 0.0]
+
+    def body(group):
+        manager, bias = manager_of(group), torch.nn.Parameter(torch.zeros(1))
+        robustify(manager, **how)
+        manager.start_quorum()
+        results = []
+        for operation in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
+            bias.grad = torch.tensor([torch.nan if group == BAD else 1.0])
+            tensors = [torch.tensor(tokens[group]), torch.tensor([flags[group]]), bias.grad]
+            for work in [manager.allreduce(tensor, reduce_op=operation) for tensor in tensors]:
+                assert work.wait()
+            results.append([tensor.item() for tensor in tensors])
+        both = torch.tensor([tokens[group], flags[group]])
+        assert manager.allreduce(both, reduce_op=dist.ReduceOp.SUM).wait()
+        assert "for a gradient" not in caplog.text
+        assert manager.allreduce(torch.ones(100), reduce_op=dist.ReduceOp.SUM).wait()
+        assert "use an integer dtype" in caplog.text and manager.should_commit()
+        manager.shutdown(wait=False)
+        return [*results, both.tolist()]
+
+    assert groups(body) == [[[1230, 1, 4], [307.5, 0.25, 1], [1230, 1]]] * N
+
+
+@both_algorithms
+def test_an_average_that_nobody_awaits_is_the_mean(how):
+    def body(group):
+        manager, net = manager_of(group, init_sync=False), torch.nn.Linear(8, 1)
+        robustify(manager, **how)
+        manager.start_quorum()
+        PureDistributedDataParallel(manager, net)(torch.ones(8)).mean().backward()
+        assert manager.should_commit()
+        manager.shutdown(wait=False)
+        return [*net.weight.grad[0].tolist(), net.bias.grad.item()]
+
+    assert groups(body) == [[1] * 9] * N
+
+
+@both_algorithms
+@pytest.mark.parametrize("rule", ["clipped_mean(f=1)", "clip(tau=0.1)+mean"])
+def test_local_sgd_judges_parameters_by_their_change(rule, how):
+    def body(group):
+        net = torch.nn.Linear(8, 1, bias=False)
+        torch.nn.init.constant_(net.weight, 10)
+        manager = manager_of(group, net, init_sync=False)
+        robustify(manager, rule, **how)
+        optimizer = torch.optim.SGD(net.parameters(), lr=1)
+        with LocalSGD(manager, net, optimizer, sync_every=1):
+            net.weight.grad = torch.full((1, 8), 1e4 if group == BAD else 1 + group / 100)
+            optimizer.step()
+        manager.shutdown(wait=False)
+        return net.weight[0].tolist()
+
+    first, *others = groups(body)
+    assert first == pytest.approx([8.99] * 8, abs=0.02) and others == [first] * (N - 1)
 
 
 def test_groups_that_wait_at_different_times_get_the_same_result():

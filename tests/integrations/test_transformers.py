@@ -1,0 +1,182 @@
+# SPDX-License-Identifier: MIT
+"""Language models under Hugging Face's Trainer: uneven token counts, and LoRA."""
+
+import pydoc_data.topics
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate import DistributedType
+from accelerate.state import AcceleratorState, PartialState
+from peft import LoraConfig, get_peft_model
+from torch.nn.utils import parameters_to_vector
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    LlamaConfig,
+    LlamaForCausalLM,
+    Trainer,
+    TrainingArguments,
+)
+from transformers.distributed import DistributedConfig
+
+import byzccl
+from byzccl.integrations.transformers import RobustCallback
+from torchrun import N, deepspeed_on_cpu, torchrun
+
+deepspeed_on_cpu()
+
+STEPS = 4
+BAD = 1
+FAULTS = {"against": "faults"}
+
+
+def llama():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 24, "intermediate_size": 48, "num_attention_heads": 2}
+    return LlamaForCausalLM(LlamaConfig(vocab_size=64, num_hidden_layers=1, **sizes))
+
+
+def texts(counts):
+    """Each step gives the ranks these numbers of labels in another order."""
+    rows = []
+    for k in range(2 * N * STEPS):
+        ids = torch.randint(8, (64,), generator=torch.Generator().manual_seed(k))
+        labels = ids.clone()
+        labels[1 + counts[(k + k // (2 * N)) % N] :] = -100
+        rows.append({"input_ids": ids, "labels": labels})
+    return rows
+
+
+def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **arguments):
+    """Returns the change of the trainable parameters, the logged losses and the Robust."""
+    AcceleratorState._reset_state(reset_partial_state=True)
+    args = TrainingArguments(
+        use_cpu="deepspeed" not in arguments,
+        max_steps=2 * STEPS // accumulation,
+        per_device_train_batch_size=1,
+        gradient_accumulation_steps=accumulation,
+        train_sampling_strategy="sequential",
+        optim="sgd",
+        learning_rate=0.1,
+        max_grad_norm=0,
+        logging_steps=1,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        **arguments,
+    )
+    trainer = kind(model, args, train_dataset=data)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    for parameter in trained if is_bad else ():
+        parameter.register_hook(lambda gradient: -1000 * gradient)
+    if guard:
+        trainer.add_callback(callback := RobustCallback(trainer, **guard))
+    before = parameters_to_vector(trained).detach()
+    trainer.train()
+    losses = [line["loss"] for line in trainer.state.log_history if "loss" in line]
+    return parameters_to_vector(trained).detach() - before, losses, guard and callback.robust
+
+
+class OwnMean(Trainer):
+    """Like many subclasses, it accepts the Trainer's divisor and ignores it."""
+
+    def compute_loss(self, model, inputs, num_items_in_batch=None):
+        return model(**inputs).loss
+
+
+ZERO = {"train_micro_batch_size_per_gpu": 1, "gradient_accumulation_steps": 2}
+ZERO |= {"zero_allow_untested_optimizer": True, "zero_optimization": {"stage": 2}}
+ZERO |= {"gradient_clipping": 0}
+UNEVEN = {
+    "one long text": ((63, 5, 5, 5), {}),
+    "one short text": ((63, 63, 63, 1), {}),
+    "one rank has labels": ((20, 0, 0, 0), {}),
+    "two ranks have labels": ((20, 0, 9, 0), {}),
+    "each rank's mean": ((20, 0, 30, 0), {"average_tokens_across_devices": False}),
+    "a loss of its own": ((60, 20, 20, 20), {"kind": OwnMean}),
+    "ZeRO-2": ((63, 5, 0, 5), {"deepspeed": ZERO}),
+}
+
+
+@pytest.mark.parametrize("name", UNEVEN)
+def test_uneven_token_counts_give_the_trainers_own_gradient(name):
+    counts, arguments = UNEVEN[name]
+
+    def body(rank):
+        PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
+        plain, losses, _ = train(llama(), texts(counts), None, **arguments)
+        assert plain.norm() > 0.01
+        for guard in (FAULTS, {"rule": "guarded_mean(f=1)"}):
+            change, logged, robust = train(llama(), texts(counts), guard, **arguments)
+            torch.testing.assert_close(change, plain, rtol=1e-3, atol=1e-6)
+            assert logged == pytest.approx(losses, rel=1e-4)
+            assert robust.altered == (0,) * N and robust.suspects() == ()
+            assert robust.unguarded == (STEPS if counts.count(0) > 1 else 0)
+
+    torchrun(body)
+
+
+def test_a_bad_rank_is_stopped_among_uneven_token_counts_and_the_watch_takes_a_policy():
+    def body(rank):
+        data = texts((63, 20, 9, 14))
+        plain, *_ = train(llama(), data, None)
+        for guard in (FAULTS | {"watch": {"policy": "ignore"}}, {"rule": "median"}):
+            change, _, robust = train(llama(), data, guard, is_bad=rank == BAD)
+            assert (change - plain).norm() < 0.7 * plain.norm()
+            if "watch" in guard:
+                assert [(each.rank, each.ignored) for each in robust.suspects()] == [(BAD, True)]
+
+    torchrun(body)
+
+
+def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(tmp_path, caplog):
+    llama().save_pretrained(tmp_path)
+
+    def run(guard, **arguments):
+        config = DistributedConfig(fsdp_size=N)
+        base = AutoModelForCausalLM.from_pretrained(tmp_path, distributed_config=config)
+        torch.manual_seed(0)
+        model = get_peft_model(base, LoraConfig(r=4, task_type="CAUSAL_LM"))
+        return train(model, texts((63, 20, 9, 14)), guard, **arguments)
+
+    def body(rank):
+        dist.init_process_group("gloo")
+        plain, *_ = run(None)
+        torch.testing.assert_close(run(FAULTS)[0], plain, rtol=1e-3, atol=1e-7)
+        assert "no rule" not in caplog.text
+        change, _, robust = run(FAULTS, is_bad=rank == BAD)
+        assert (change - plain).norm() < plain.norm()
+        assert [record.rank for record in robust.suspects()] == [BAD]
+
+    torchrun(body)
+
+
+def test_a_pretrained_model_with_texts_of_any_length_is_not_altered():
+    name, generator = "distilbert/distilgpt2", torch.Generator().manual_seed(0)
+    words = AutoTokenizer.from_pretrained(name)(pydoc_data.topics.topics["types"][:4000]).input_ids
+    lengths = (2.8 + torch.randn(2 * N * STEPS, generator=generator)).exp().clamp(2, 128).int()
+    starts = torch.randint(len(words) - 128, lengths.shape, generator=generator)
+    rows = [torch.tensor(words[k : k + n]) for k, n in zip(starts, lengths, strict=True)]
+    base = AutoModelForCausalLM.from_pretrained(name)
+    model = get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
+
+    def body(rank):
+        data = [{"input_ids": ids, "labels": ids} for ids in rows]
+        change, _, robust = train(model, data, FAULTS, accumulation=1)
+        return change.any().item(), robust.altered
+
+    assert torchrun(body, limit=400) == [(True, (0,) * N)] * N
+
+
+def test_a_trainer_that_has_left_out_ddp_is_refused_with_the_cause(tmp_path):
+    def body(rank):
+        args = TrainingArguments(tmp_path, use_cpu=True, max_steps=1, report_to="none")
+        data = texts((9,) * N)
+        trainer = Trainer(llama(), args, train_dataset=data, eval_dataset=data)
+        trainer.add_callback(RobustCallback(trainer, **FAULTS))
+        trainer.evaluate()
+        with pytest.raises(byzccl.InvalidArgument, match="eval_on_start=True"):
+            trainer.train()
+
+    torchrun(body, n=3)
