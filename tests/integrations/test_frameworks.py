@@ -154,7 +154,7 @@ def test_lightning_takes_a_policy_and_resumes_only_in_fit(tmp_path):
 
 def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplog):
     def body(rank):
-        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+        for name in ("LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
             del os.environ[name]
         accelerator = Accelerator(cpu=True)
         model = accelerator.prepare(torch.nn.Linear(1, 1))
