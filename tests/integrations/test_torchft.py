@@ -531,6 +531,8 @@ def test_what_sketches_cannot_do_is_refused():
         robust = robustify(manager, "clip(tau=100)+mean", **SKETCHED)
         with pytest.raises(byzccl.InvalidArgument, match="measure_every does not apply"):
             byzccl.watch(robust, measure_every=5)
+        with pytest.raises(byzccl.InvalidArgument, match="does not support probes"):
+            robust.probe()
         assert step(manager, torch.nan if group == BAD else 1) is not None
         assert robust.watch.ranks()[BAD].exclusion_rate == 1
 

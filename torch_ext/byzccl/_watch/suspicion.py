@@ -384,7 +384,7 @@ class Suspicion:
         return self._books.ranks[rank].since
 
     def is_near(self, rank: int) -> bool:
-        """Returns whether one more bad step with a finite gradient can make a rank a firm suspect."""
+        """Returns whether one more bad step with a finite gradient can make it a firm suspect."""
         state = self._books.ranks[rank]
         counts = (kind.history.bit_count() for kind in (state.frequent, state.rare, state.zeros))
         return not state.is_firm and max(counts) + 1 >= self.limits.k

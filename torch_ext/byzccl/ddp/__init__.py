@@ -134,7 +134,6 @@ class Robust:
         moves = compress is None and _peer_buckets.can_move(communicator)
         self._peer_buckets = _peer_buckets.PeerBuckets(communicator, self._hook) if moves else None
         self._reducer = weakref.ref(model.reducer)
-        coverage.guard(model.reducer, managed)
         self._coverage = coverage.Coverage([model.module])
         self._replicas = Replicas(model, communicator, self._hook)
         self._participating = True
@@ -146,6 +145,7 @@ class Robust:
         self.watch = Watch(self, self._hook, voters, on_exceed="warn")
         """Keeps a record of each rank; byzccl.watch() gives it other settings."""
         self._probe_with(model, [], prober.Settings())
+        coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
 
     @property
@@ -222,6 +222,10 @@ class Robust:
         """Returns the last step's report; None before the first. Waits for a CUDA device."""
         last = self._hook.report()
         return None if last is None else report.read(last)
+
+    def _reductions(self) -> int | None:
+        """The replays of a CUDA graph are not counted, so the number is then unknown."""
+        return None if self.watch._follows_replays else self._hook.begun
 
     def _wait_for_failure(self) -> BaseException | None:
         self._hook.report()  # stores the error of a step that fails on the device

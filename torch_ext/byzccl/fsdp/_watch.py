@@ -3,44 +3,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import cached_property
+from collections.abc import Sequence
 
 from byzccl import _C
 from byzccl._training import capture
-from byzccl._watch.self_report import SelfReport
-
-
-def report_of(chosen: _C.Pending, measured: _C.Pending | None) -> _C.Report:
-    report = chosen.report()
-    return report if measured is None else _C.with_distances(report, measured.report())
-
-
-class Selected:
-    """One selection, whose report is read on first use."""
-
-    def __init__(self, step: int, module: str, voter: int, read: Callable[[], _C.Report]) -> None:
-        self.step = step
-        self.deviating_parameter = module
-        """The watch reads it from the selection in which this rank was the largest outlier."""
-        self.bucket_names = [module]
-        self._module = module
-        self._voter = voter
-        self._read = read
-
-    @cached_property
-    def report(self) -> _C.Report:
-        return self._read()
-
-    @property
-    def own(self) -> SelfReport | None:
-        """The module's name if this voter's gradient was broken; otherwise None.
-
-        It names no parameter, because FSDP has packed the module's gradients together.
-        """
-        if not self._module or self._voter not in self.report.broken:
-            return None
-        return SelfReport(self._module)
 
 
 class WatchedSelections:

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, NoReturn
 
 import torch
 from torch._C._distributed_c10d import AllreduceOptions, HashStore, ReduceOp, Work
@@ -495,6 +495,13 @@ class Robust:
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the replica groups that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
+
+    def probe(self, loss: object = None, batch: object = None) -> NoReturn:
+        """Raises InvalidArgument, because a probe needs a fixed set of ranks."""
+        raise InvalidArgument(
+            "torchft does not support probes: an extra pass would disturb its reductions, and "
+            "its replica groups can change during one"
+        )
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
