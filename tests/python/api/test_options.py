@@ -79,14 +79,14 @@ def test_signatures_show_the_options_with_their_defaults(entry):
 
 def test_the_integrations_have_the_default_rule():
     """The test reads the source code, because the frameworks may not be installed."""
-    defaults = [
-        ast.unparse(node.args.defaults[0])
-        for path in (Path(byzccl.__file__).parent / "integrations").glob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef) and node.args.defaults
-        if "rule" in [argument.arg for argument in node.args.args]
-    ]
-    assert len(defaults) == 9 and set(defaults) <= {repr(DEFAULT_RULE), "DEFAULT_RULE"}
+    defaults = []
+    for path in (Path(byzccl.__file__).parent / "integrations").glob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.arguments):
+                positional = zip(node.args[::-1], node.defaults[::-1], strict=False)
+                pairs = [*positional, *zip(node.kwonlyargs, node.kw_defaults, strict=True)]
+                defaults += [ast.unparse(d) for name, d in pairs if name.arg == "rule" and d]
+    assert defaults == ["DEFAULT_RULE"] * 11
 
 
 @pytest.mark.parametrize(
