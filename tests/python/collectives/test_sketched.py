@@ -144,7 +144,9 @@ def test_a_parameter_that_one_rank_uses_gets_its_gradient_from_the_first_step_on
         robust = byzccl.robustify(guarded, "clipped_mean(f=1)", algorithm="sketched")
 
         def backward(ddp, rank, step):
-            ddp(replicas.batch(rank, step), skip=rank != 1).square().mean().backward()
+            # Without labels the batches hardly differ, and the extra layer makes a true outlier.
+            labels = replicas.batch(rank, 10 + step)[:, :3]
+            (ddp(replicas.batch(rank, step), skip=rank != 1) - labels).square().mean().backward()
 
         torch.testing.assert_close(
             *(replicas.train(m, rank, 3, backward) for m in (plain, guarded)), atol=1e-6, rtol=1e-5
