@@ -118,23 +118,25 @@ void OrderTest::add_norms(std::span<const BucketReport* const> buckets) {
   }
 }
 
+/// A rank that has been found keeps one place to itself, and would push all others toward the
+/// opposite end. Each rank is therefore compared only with those that have not been found.
 void OrderTest::add_order(std::size_t statistic, const Values& values, double sign) {
   Values sorted;
-  for (const double value : values) {
-    if (std::isfinite(value)) sorted.push_back(sign * value);
-  }
-  if (sorted.size() < kFewestCompared) return;
-  std::ranges::sort(sorted);
-  const auto count = static_cast<double>(sorted.size());
-  const double tilt = kTilt / count;
-  // It is the mean of exp(tilt * place) over all places.
-  const double normalizer = std::log(std::expm1(kTilt) / std::expm1(tilt) / count);
   for (std::size_t i = 0; i < ranks_; ++i) {
-    if (!std::isfinite(values[i])) continue;
+    if (std::isfinite(values[i]) && !found_[i]) sorted.push_back(sign * values[i]);
+  }
+  std::ranges::sort(sorted);
+  for (std::size_t i = 0; i < ranks_; ++i) {
+    const std::size_t itself = found_[i] ? 1 : 0;
+    if (!std::isfinite(values[i]) || sorted.size() + itself < kFewestCompared) continue;
+    const auto count = static_cast<double>(sorted.size() + itself);
+    const double tilt = kTilt / count;
+    // It is the mean of exp(tilt * place) over all places.
+    const double normalizer = std::log(std::expm1(kTilt) / std::expm1(tilt) / count);
     // Equal values share the mean of their places, which keeps the bound.
     const auto equal = std::ranges::equal_range(sorted, sign * values[i]);
     const double place = static_cast<double>(std::distance(sorted.begin(), equal.begin())) +
-                         (static_cast<double>(equal.size()) - 1) / 2;
+                         (static_cast<double>(equal.size() + itself) - 1) / 2;
     gains_[statistic][i] = tilt * place - normalizer;
   }
 }

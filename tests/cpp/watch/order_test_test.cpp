@@ -87,6 +87,17 @@ TEST_CASE("The order test finds a small persistent fault, and forgets it once it
   }
 }
 
+TEST_CASE("The order test does not find healthy ranks because faulty ones hold the other end") {
+  Run run(4);
+  for (int step = 0; step < 600; ++step) {
+    run.step([](int rank, int /*bucket*/, Gradient& gradient) {
+      for (float& value : gradient) value *= rank >= kFaulty ? 0.6F : 1;
+    });
+    for (const OrderTest::Finding& found : run.test.findings()) REQUIRE(found.rank >= kFaulty);
+  }
+  CHECK(run.test.findings().size() == kRanks - kFaulty);
+}
+
 TEST_CASE("The order test finds no healthy rank, also with ties and a bucket that one rank uses") {
   CHECK_FALSE(Run(2).first_finding(2000, times(1)));
   CHECK_FALSE(Run(3).first_finding(200, [](int rank, int bucket, Gradient& gradient) {
