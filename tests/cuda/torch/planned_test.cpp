@@ -294,12 +294,16 @@ TEST_CASE("replays of FSDP2's calls are read in order, without a call from the p
     for (std::size_t round = 1; round <= 3; ++round) {
       for (int i = 0; i < 6; ++i) graph.launch(rank.stream());
       shards.step();
-      while (shards.tally.steps(0, false).size() < 2 + 14 * round)
+      // The newest step is held back, because it may still get further reports.
+      while (shards.tally.steps(0, false).size() < 14 * round)
         std::this_thread::sleep_for(std::chrono::milliseconds(5));
     }
-    for (const auto& each : shards.tally.steps(0, false))
-      expect(each->report.step == each->step && each->begins_step == (each->step % 2 == 0),
-             "the order");
+    std::int64_t call = 0;
+    for (const auto& each : shards.tally.steps(0, true)) {
+      expect(each->report.step == call && each->step == call / 2, "the order");
+      expect(each->begins_step == (call++ % 2 == 0), "the first call of a step");
+    }
+    expect(call == 44, "the number of reports");
     expect(shards.tally.counts().excluded[2] == 44, "the counts");
   });
 }
