@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
+from adapters import let_accelerate_shard
 from probed import BAD, bits, corrupt, logged, mlp, seed_all, slightly
-from test_trainers import let_accelerate_shard
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments

@@ -68,7 +68,9 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     assert re.fullmatch(r"[\d.]+ ms", plain["time per step"])
     named = r"rank 2 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight"
     assert re.search(named, robust["suspects"])
-    assert robust["altered steps of each rank"] == "0 0 40"
+    # The third altered step makes it a suspect, and after the probe it no longer counts.
+    assert robust["altered steps of each rank"].split()[2] == "3"
+    assert re.fullmatch(r"rank 2 \(\S+\)", robust["faulty devices"])
 
 
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
