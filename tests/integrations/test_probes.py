@@ -76,7 +76,7 @@ def with_accelerate(mode, folder, prepare, **options):
     AcceleratorState._reset_state(reset_partial_state=True)
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
     if mode == "FSDP2":
-        let_accelerate_shard(accelerator, False)
+        let_accelerate_shard(accelerator, "FSDP2")
     net = gpt()
     prepare(net.transformer.h[1].mlp.c_fc)
     model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
@@ -112,7 +112,7 @@ def with_trainer(mode, folder, prepare, **options):
     data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))]
     trainer = Trainer(net, args, train_dataset=data)
     if mode == "FSDP2":
-        let_accelerate_shard(trainer.accelerator, False)
+        let_accelerate_shard(trainer.accelerator, "FSDP2")
         trainer.is_fsdp_enabled = True
     trainer.add_callback(callback := RobustCallback(trainer, RULE, **options))
     loss = trainer.train().training_loss
