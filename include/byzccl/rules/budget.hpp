@@ -96,8 +96,8 @@ BYZCCL_HD inline double step_budget(const Plan& plan, const BudgetState& state, 
   return typical > 0 ? exact_mul(kFarOut, typical) : kInfinity;  // No earlier step gives a scale.
 }
 
-/// The factor on the reaches of a sparse bucket. They are norms rather than deviations, so a vector
-/// of the typical norm spends no more than a typical reach.
+/// Returns the factor on the reaches of a sparse bucket, which are norms rather than deviations.
+/// With it, a gradient of the median norm uses no more of the budget than a median deviation.
 BYZCCL_HD inline double sparse_price(const BudgetState& state) {
   const double typical = typical_step_reach(state);
   const double earlier = state.history.squared_norm;

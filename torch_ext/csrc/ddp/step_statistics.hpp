@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Records the reports of the steps of DDP, FSDP and the adapters: the latest one, counts over all
-// of them, and a history for watchers.
+// of them, and the recent ones until the watch has read them.
 
 #pragma once
 
