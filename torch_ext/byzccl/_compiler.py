@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""Decorators of torch.compiler that do not import torch._dynamo when they are applied.
+"""The parts of torch.compiler that byzccl needs, without an import of torch._dynamo.
 
 That import takes half as long as torch's own, and more than 100 MB.
 """
 
+import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -19,3 +20,9 @@ def constant_in_compiler(function: _Function) -> _Function:
     """Like torch.compiler.assume_constant_result, which sets the same attribute."""
     vars(function)["_dynamo_marked_constant"] = True
     return function
+
+
+def has_compiled() -> bool:
+    """Returns whether torch.compile has produced a graph in this process."""
+    utils = sys.modules.get("torch._dynamo.utils")
+    return utils is not None and utils.counters["stats"]["unique_graphs"] > 0

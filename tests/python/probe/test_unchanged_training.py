@@ -197,7 +197,9 @@ def test_a_compiled_model_is_probed_without_recompiling(outer):
         robust = byzccl.robustify(model, probe_every=1)
         with logged() as said:
             train(model, 3, lambda step: model(batch(step, 16 + rank)).square().mean())
-        assert said == [] and len(graphs) == (rank != 1)
+        assert len(graphs) == (rank != 1) and len(said) == (rank == 0)
+        assert all("on rank 1 " in line and "it runs eagerly" in line for line in said)
+        assert outcomes(robust.probe()) == only("software", 1)
         corrupt(net.net[2], slightly)
         return outcomes(robust.probe())
 

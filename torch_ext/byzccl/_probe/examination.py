@@ -30,6 +30,9 @@ _LEAST_TIE = 0.01
 """Code that depends on the rank changes the gradient by at least this much."""
 EMPTY = Finding("inconclusive", "the gradient is zero or not finite on most ranks")
 _MATCHING = Finding("healthy", "its result matches that of the other ranks")
+_EAGER = Finding(
+    "software", "it runs eagerly while most ranks use torch.compile; its device is not at fault"
+)
 _ERRATIC = Finding("inconclusive", "the pass does not repeat its result")
 
 
@@ -95,6 +98,9 @@ class Examination:
         except _NoResult as error:
             finding = Finding("inconclusive", str(error))
             result = Result({r: finding for group in self._survey.groups for r in group}, {}, {})
+        for rank in self._survey.eager:
+            if rank in result.findings and result.findings[rank].outcome == "healthy":
+                result.findings[rank] = _EAGER
         findings = {r: f for r, f in self._survey.findings.items() if r not in result.errors}
         return result._replace(findings=result.findings | findings)
 

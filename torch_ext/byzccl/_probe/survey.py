@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._compiler import has_compiled
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
@@ -50,6 +51,9 @@ class Survey:
         """The buffers that differ, as running statistics do. One rank must send its own."""
         own = _facts(model, device, autocast)
         self._facts = facts = peers.gather_json(own)
+        eager = [rank for rank, each in enumerate(facts) if not each["compiles"]]
+        self.eager = eager if 2 * len(eager) < peers.size else []
+        """The ranks that train eagerly beside a compiled majority. A probe still compares them."""
         if any(each["parameters"] != own["parameters"] for each in facts):
             reason = "the ranks have different numbers of parameters"
             self.findings = dict.fromkeys(range(peers.size), Finding("inconclusive", reason))
@@ -169,6 +173,7 @@ def _facts(model: Model, device: torch.device, autocast: torch.dtype | None) -> 
     return {
         "kind": f"{torch.__version__} {kind}",
         "settings": [f"{name}:{zlib.crc32(ascii(v).encode())}" for name, v in settings.items()],
+        "compiles": has_compiled(),
         "evaluating": [name for name, module in modules.items() if not module.training],
         "parameters": len(model.parameters),
         "buffers": {n: (b.numel(), s) for (n, b), s in zip(buffers.items(), sums, strict=True)},
