@@ -17,7 +17,7 @@ set(slow_under_asan block_test checked_collective_test cuda_device_test fault_ma
 set(slow_under_tsan attack_transport_test beside_capture_test c_api_test checked_test collective_test
   fused_adds_test fused_collective_faults_test fused_collective_test fused_faults_test
   fused_in_place_test memory_test nccl_collective_faults_test nccl_collective_test
-  nccl_devices_test nccl_sketched_test nccl_survival_test nccl_windows_test previous_output_test
+  nccl_devices_test nccl_sketched_test nccl_survival_test previous_output_test
   planned_test witnesses_test)
 
 # TSan runs the tests with threads. Here the emulator starts them, for the lanes of kernels.

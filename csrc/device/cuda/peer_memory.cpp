@@ -37,7 +37,6 @@ struct Place {
   Text<160> failure;  ///< why the device cannot take part
   Text<40> machine;   ///< the boot id, which all processes of a machine share
   char device[sizeof(cudaUUID_t)] = {};
-  bool has_windows = false;
 };
 
 /// One rank's block, described to the others.
@@ -85,9 +84,8 @@ void check_peer_access_allowed() {
   }
 }
 
-Place find_place(bool has_windows) {
+Place find_place() {
   Place place;
-  place.has_windows = has_windows;
   place.machine.write(machine());
   place.failure = failure_of([&] {
     check_peer_access_allowed();
@@ -108,7 +106,8 @@ std::string gather_failures(const Text<160>& own, const Gather& gather) {
   return "";
 }
 
-/// Why these ranks cannot share memory by any method; empty if they may be able to.
+/// Why these ranks cannot share memory; empty if they may be able to. IPC handles work only within
+/// one machine.
 std::string find_obstacle(const std::vector<Place>& places) {
   for (std::size_t rank = 0; rank < places.size(); ++rank) {
     const std::string failure = places[rank].failure.read();
@@ -119,11 +118,6 @@ std::string find_obstacle(const std::vector<Place>& places) {
       }
     }
   }
-  return "";
-}
-
-/// Why IPC handles cannot be used: they work only within one machine. Empty if they can.
-std::string find_distance(const std::vector<Place>& places) {
   const std::string first = places.front().machine.read();
   for (std::size_t rank = 1; rank < places.size(); ++rank) {
     if (first.empty() || places[rank].machine.read() != first) {
@@ -171,30 +165,6 @@ void clear(void* memory, std::size_t bytes, cudaStream_t stream) {
   synchronize(stream);
 }
 
-/// Disables the group's windows if the ranks cannot open them. They stay enabled if only the
-/// allocation fails, because a smaller one may succeed.
-PeerMemory share_by_windows(PeerGroup& group, std::size_t bytes, const Gather& gather) {
-  PeerMemory shared{.of = {}, .bytes = bytes, .obstacle = ""};
-  std::shared_ptr<void> own;
-  PeerWindows::Id id{};
-  const auto failure = failure_of([&] {
-    own = group.windows->allocate(bytes);
-    clear(own.get(), bytes, group.stream);
-    id = group.windows->make_id();
-  });
-  shared.obstacle = gather_failures(failure, gather);
-  if (!shared.obstacle.empty()) return shared;
-  id = gather_all(id, gather).front();
-  const auto closed =
-      failure_of([&] { shared.of = group.windows->open(std::move(own), bytes, id); });
-  shared.obstacle = gather_failures(closed, gather);
-  if (!shared.obstacle.empty()) {
-    shared.of.clear();
-    group.windows = nullptr;  // all ranks do the same
-  }
-  return shared;
-}
-
 /// @param failure  why this rank has no block
 PeerMemory open_by_handles(int rank, const std::shared_ptr<const SharedBlock>& own,
                            Text<160> failure, const Gather& gather) {
@@ -226,7 +196,12 @@ PeerMemory open_by_handles(int rank, const std::shared_ptr<const SharedBlock>& o
   return shared;
 }
 
-PeerMemory share_by_handles(const PeerGroup& group, std::size_t bytes, const Gather& gather) {
+}  // namespace
+
+PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather& gather) {
+  // This gather goes first, because its wait for the device is the only one with a deadline.
+  const std::string obstacle = find_obstacle(gather_all(find_place(), gather));
+  if (!obstacle.empty()) return {.of = {}, .bytes = 0, .obstacle = obstacle};
   std::shared_ptr<const SharedBlock> own;
   const auto failure = failure_of([&] {
     auto taken = take_block(bytes, group.rest);
@@ -234,22 +209,6 @@ PeerMemory share_by_handles(const PeerGroup& group, std::size_t bytes, const Gat
     own = std::move(taken);
   });
   return open_by_handles(group.rank, own, failure, gather);
-}
-
-}  // namespace
-
-PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gather) {
-  // This gather goes first, because its wait for the device is the only one with a deadline.
-  const std::vector<Place> places = gather_all(find_place(group.windows != nullptr), gather);
-  const std::string obstacle = find_obstacle(places);
-  if (!obstacle.empty()) return {.of = {}, .bytes = 0, .obstacle = obstacle};
-  if (std::all_of(places.begin(), places.end(), [](const Place& p) { return p.has_windows; })) {
-    PeerMemory shared = share_by_windows(group, bytes, gather);
-    if (shared.obstacle.empty()) return shared;
-  }
-  const std::string distance = find_distance(places);
-  if (!distance.empty()) return {.of = {}, .bytes = 0, .obstacle = distance};
-  return share_by_handles(group, bytes, gather);
 }
 
 std::string first_failure(const std::string& own, const Gather& gather) {

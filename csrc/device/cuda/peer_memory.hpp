@@ -12,7 +12,6 @@
 #include <string>
 #include <vector>
 
-#include "csrc/device/cuda/peer_windows.hpp"
 #include "csrc/device/cuda/shared_blocks.hpp"
 #include "csrc/device/fused.hpp"
 
@@ -30,14 +29,12 @@ struct PeerGroup {
   cudaStream_t stream = nullptr;  ///< a stream of that device
   /// How long peers may still access the memory after this rank has released it.
   std::chrono::milliseconds rest{0};
-  std::shared_ptr<PeerWindows> windows = nullptr;  ///< null: there are none, or they have failed
 };
 
-/// Shares memory through NCCL windows if all ranks have them, and otherwise through CUDA IPC
-/// handles. This is a collective call. Release the memory only after this rank's kernels have
-/// ended.
+/// Shares memory through CUDA IPC handles. This is a collective call. Release the memory only after
+/// this rank's kernels have ended.
 /// @throws any exception of `gather`
-PeerMemory share_memory(PeerGroup& group, std::size_t bytes, const Gather& gather);
+PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather& gather);
 
 /// All-gathers each rank's failure, which may be empty. Returns the first one with its rank, or "".
 std::string first_failure(const std::string& own, const Gather& gather);

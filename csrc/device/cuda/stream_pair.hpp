@@ -17,7 +17,6 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/peer_kernels.hpp"
 #include "csrc/device/cuda/peer_vectors.hpp"
-#include "csrc/device/cuda/peer_windows.hpp"
 #include "csrc/device/cuda/receive_buffers.hpp"
 #include "csrc/device/cuda/scratch_cache.hpp"
 
@@ -111,12 +110,6 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     peer_kernels_ = std::move(kernels);
   }
 
-  /// The transport's windows, or null if it has none. Set them before other threads call this.
-  const std::shared_ptr<PeerWindows>& peer_windows() const { return peer_windows_; }
-  void set_peer_windows(std::shared_ptr<PeerWindows> windows) {
-    peer_windows_ = std::move(windows);
-  }
-
   /// The transport's FusedReducer, or null. Set it before other threads call this.
   std::shared_ptr<FusedReducer> fused() const { return fused_.lock(); }
   void set_fused(std::weak_ptr<FusedReducer> fused) { fused_ = std::move(fused); }
@@ -146,7 +139,6 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   ReceiveBuffers receive_buffers_{comm(), compute()};
   mutable std::mutex mutex_;
   std::shared_ptr<PeerKernels> peer_kernels_;
-  std::shared_ptr<PeerWindows> peer_windows_;
   std::weak_ptr<FusedReducer> fused_;  // It owns this object.
   PeerVectors peer_vectors_;
 };

@@ -69,10 +69,7 @@ FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> stream
     : group_(group),
       streams_(std::move(streams)),
       signals_(std::make_shared<FusedSignals>(group.rank)),
-      peers_{.rank = group.rank,
-             .stream = streams_->compute(),
-             .rest = 2 * group.limit,
-             .windows = streams_->peer_windows()},
+      peers_{.rank = group.rank, .stream = streams_->compute(), .rest = 2 * group.limit},
       vectors_(group.rank, streams_->peer_vectors()) {
   streams_->set_peer_kernels(signals_);
 }

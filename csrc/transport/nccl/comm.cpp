@@ -2,6 +2,7 @@
 #include "csrc/transport/nccl/comm.hpp"
 
 #include <algorithm>
+#include <deque>
 #include <thread>
 
 #include "csrc/scheduler/scheduler.hpp"
@@ -69,13 +70,23 @@ void check_remote(ncclResult_t result, const char* call, ncclComm_t comm) {
   check(result, call, comm);
 }
 
-}  // namespace
-
+/// The configuration of byzccl's communicators, whose calls return without waiting for peers.
 ncclConfig_t non_blocking() {
   ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
   config.blocking = 0;
   return config;
 }
+
+/// Storage for the result of a split, which NCCL writes once all ranks have arrived. That may
+/// happen after this rank has given up, so the storage is never freed.
+ncclComm_t& lasting_place() {
+  static std::mutex mutex;
+  static auto& places = *new std::deque<ncclComm_t>;
+  const std::lock_guard lock(mutex);
+  return places.emplace_back(nullptr);
+}
+
+}  // namespace
 
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   SpinBackoff backoff;
@@ -110,7 +121,7 @@ Comm::Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Pa
     : ending_(std::move(ending)) {
   const cuda::BesideCaptures beside;
   ncclConfig_t config = non_blocking();
-  ncclComm_t& part = lasting_place<ncclComm_t>();
+  ncclComm_t& part = lasting_place();
   check(ncclCommSplit(parent, 0, rank, &part, &config), "ncclCommSplit", parent);
   await(parent, "ncclCommSplit", patience);
   comm_ = part;

@@ -5,7 +5,6 @@
 
 #include <byzccl/transport.hpp>
 #include <cstddef>
-#include <deque>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -24,16 +23,6 @@ struct Transfer {
   void* data = nullptr;
   std::size_t bytes = 0;
 };
-
-/// Storage for an output that NCCL writes once all ranks have arrived. That may happen after this
-/// rank has given up, so the storage is never freed.
-template <class T>
-T& lasting_place() {
-  static std::mutex mutex;
-  static auto& places = *new std::deque<T>;
-  const std::lock_guard lock(mutex);
-  return places.emplace_back(nullptr);
-}
 
 /// Only one thread may use it at a time, except that any thread may call poll() and abort(). NCCL
 /// frees the communicator in an abort, so a mutex keeps other calls out of it.
@@ -89,9 +78,6 @@ class Comm {
   ncclComm_t comm_ = nullptr;  // null: aborted
   std::function<void()> interrupt_;
 };
-
-/// The configuration of byzccl's communicators, whose calls return without waiting for peers.
-ncclConfig_t non_blocking();
 
 /// Waits until the operation on `comm` has completed. @throws NcclError, PeerError
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience);

@@ -7,7 +7,6 @@
 
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/transport/endpoint.hpp"
-#include "csrc/transport/nccl/windows.hpp"
 
 namespace byzccl::nccl {
 namespace {
@@ -35,7 +34,6 @@ class NcclTransport final : public Transport {
  public:
   NcclTransport(std::shared_ptr<Link> link, std::shared_ptr<Transport> control)
       : link_(std::move(link)), control_(std::move(control)), batches_(link_) {
-    link_->streams->set_peer_windows(make_windows(rank(), size(), link_->timeout));
     link_->fused = cuda::make_fused(rank(), size(), link_->timeout, link_->streams);
     link_->streams->set_fused(link_->fused);
   }

@@ -5,8 +5,8 @@ file(GLOB emulator_sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER emulator_sources EXCLUDE REGEX "/fiber\\.cpp$")  # in a library of its own
 add_library(cuda_on_cpu STATIC ${emulator_sources})
 byzccl_unity_build(32 cuda_on_cpu)
-# The private types of these two clash with those of other files, or appear in NCCL's handles.
-set_source_files_properties(nccl_windows.cpp runtime_memory.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+# Its private types clash with those of other files.
+set_source_files_properties(runtime_memory.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 target_include_directories(cuda_on_cpu PUBLIC include ${PROJECT_SOURCE_DIR}/tests/emulators)
 target_include_directories(cuda_on_cpu PRIVATE ${PROJECT_SOURCE_DIR}/include)
 target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)

@@ -3,7 +3,6 @@
 
 #include <atomic>
 #include <cstdio>
-#include <thread>
 #include <utility>
 
 #include "cuda_on_cpu/capture.hpp"
@@ -41,8 +40,7 @@ ncclComm::~ncclComm() { --communicators; }
 void ncclComm::begin() { polls_ = blocking ? 0 : clique->draw(rank, 3); }
 
 ncclResult_t ncclComm::ready(const char* call) {
-  const bool busy =
-      !joined_ || launching_ || splitting_ || other_done_ || (finalizing_ && !finalized_);
+  const bool busy = !joined_ || launching_ || splitting_ || (finalizing_ && !finalized_);
   if (busy || finalized_) {
     std::fprintf(stderr, "cuda_on_cpu: NCCL: %s on a communicator that %s\n", call,
                  busy ? "is in progress" : "was finalized");
@@ -60,8 +58,6 @@ ncclResult_t ncclComm::poll() {
   }
   if (splitting_ && !clique->is_split(splitting_->round)) return ncclInProgress;
   if (launching_ && !clique->connected(rank, launching_->messages)) return ncclInProgress;
-  if (other_done_ && !other_done_()) return ncclInProgress;
-  other_done_ = nullptr;
   if (finalizing_ && !outstanding->none()) return ncclInProgress;
   if (polls_ > 0) {
     --polls_;
@@ -130,17 +126,6 @@ void ncclComm::finish_split(const Split& asked) {
   part.clique->join(part.rank, device);
   *asked.part = new ncclComm(part.clique, part.rank, asked.part_waits);
   if (asked.part_waits) (*asked.part)->poll();
-}
-
-ncclResult_t ncclComm::begin_other(std::function<bool()> done) {
-  begin();
-  other_done_ = std::move(done);
-  if (!blocking) return ncclInProgress;
-  while (other_done_) {
-    std::this_thread::yield();
-    poll();
-  }
-  return ncclSuccess;
 }
 
 ncclResult_t ncclComm::finalize() {

@@ -73,8 +73,6 @@ struct ncclComm {
   ncclResult_t poll();
   ncclResult_t launch(cuda_on_cpu::Group group);
   ncclResult_t split(int color, int key, ncclComm** part, bool part_waits);
-  /// Starts another kind of collective operation, which is complete once done() returns true.
-  ncclResult_t begin_other(std::function<bool()> done);
   ncclResult_t finalize();
   void say(std::string message) { last_error = std::move(message); }
 
@@ -103,7 +101,6 @@ struct ncclComm {
   bool joined_ = false;
   std::optional<cuda_on_cpu::Group> launching_;
   std::optional<Split> splitting_;
-  std::function<bool()> other_done_;  // null: none is in progress
   bool finalizing_ = false;
   bool finalized_ = false;
   std::uint64_t polls_ = 0;  // polls left before the operation may complete

@@ -21,8 +21,6 @@
 #define NCCL_SPLIT_NOCOLOR -1
 
 typedef struct ncclComm* ncclComm_t;
-typedef struct ncclWindow_vidmem* ncclWindow_t;
-#define NCCL_WIN_DEFAULT 0x00
 
 struct ncclUniqueId {
   char internal[NCCL_UNIQUE_ID_BYTES];
@@ -90,11 +88,3 @@ ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, nc
 /// In place and of ncclInt8 only.
 ncclResult_t ncclAllGather(const void* from, void* to, std::size_t count, ncclDataType_t type,
                            ncclComm_t comm, cudaStream_t stream);
-
-extern "C" {
-ncclResult_t ncclMemAlloc(void** memory, std::size_t bytes);
-ncclResult_t ncclMemFree(void* memory);
-ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* memory, std::size_t bytes,
-                                    ncclWindow_t* window, int flags);
-ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t window);
-}
