@@ -17,7 +17,8 @@ def main() -> None:
     if rank == 4:
         x *= -1e6
 
-    byzccl.all_reduce(x, "krum(f=1)")  # in place, the same bits on every rank
+    # This is the rule of against="faults". Every rank gets the same bits, in place.
+    byzccl.all_reduce(x, "clipped_mean(f=1,centered=1)")
 
     if rank == 0:
         print(f"every rank has {x[0]:.2f}")

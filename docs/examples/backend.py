@@ -11,16 +11,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 
-BYZANTINE = 4
+FAULTY = 4
 
 
 def main() -> None:
-    dist.init_process_group("cpu:byzccl,cuda:byzccl", pg_options=byzccl.Options("krum(f=1)"))
+    # The backend takes no `against`. These are the rule and the algorithm against faults.
+    options = byzccl.Options("clipped_mean(f=1,centered=1)", algorithm="sketched")
+    dist.init_process_group("cpu:byzccl,cuda:byzccl", pg_options=options)
     rank = dist.get_rank()
     torch.manual_seed(0)  # the same start, and the same answer to learn, on every rank
     model = torch.nn.Linear(8, 1)
     answer = torch.randn(8, 1)
-    if rank == BYZANTINE:
+    if rank == FAULTY:
         for parameter in model.parameters():
             parameter.register_hook(lambda gradient: -10 * gradient)
 

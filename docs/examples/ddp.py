@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 
-BYZANTINE = 4
+FAULTY = 4
 
 
 def main() -> None:
@@ -19,12 +19,12 @@ def main() -> None:
     torch.manual_seed(0)  # the same start, and the same answer to learn, on every rank
     model = torch.nn.Linear(8, 1)
     answer = torch.randn(8, 1)
-    if rank == BYZANTINE:
+    if rank == FAULTY:
         for parameter in model.parameters():
             parameter.register_hook(lambda gradient: -10 * gradient)
 
     ddp = DistributedDataParallel(model)
-    robust = byzccl.ddp.robustify(ddp, "multi_krum(f=1)")  # once, on every rank
+    robust = byzccl.robustify(ddp, against="faults", probe_every=100)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
@@ -37,7 +37,7 @@ def main() -> None:
 
     if rank == 0:
         print(f"loss {loss:.4f}")
-        print(f"steps in which a rank had no say: {robust.excluded}")
+        print(f"altered steps of each rank: {robust.altered}")
     dist.destroy_process_group()
 
 

@@ -11,7 +11,11 @@ from torch.distributed.fsdp import fully_shard
 
 import byzccl
 
-BYZANTINE = 5  # of the last replica
+FAULTY = 5  # of the last replica
+
+
+def corrupt_gradient(module: torch.nn.Module, inputs: object, output: torch.Tensor) -> None:
+    output.register_hook(lambda gradient: -10 * gradient)
 
 
 def main() -> None:
@@ -20,18 +24,18 @@ def main() -> None:
     torch.manual_seed(0)  # the same start, and the same answer to learn, on every rank
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 1))
     answer = torch.randn(8, 1)
-    if rank == BYZANTINE:
-        model.register_full_backward_pre_hook(lambda module, gradients: (-10 * gradients[0],))
+    if rank == FAULTY:
+        model.register_forward_hook(corrupt_gradient)
 
     mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("dp_replicate", "dp_shard"))
     for layer in model:
         fully_shard(layer, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    robust = byzccl.robustify(model, "guarded_mean(f=1)")  # once, on every rank
+    robust = byzccl.robustify(model, against="faults", probe_every=100)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    for _ in range(200):
+    for _ in range(40):
         x = torch.randn(32, 8)
         loss = (model(x) - x @ answer).square().mean()
         optimizer.zero_grad()
@@ -40,7 +44,7 @@ def main() -> None:
 
     if rank == 0:
         print(f"loss {loss:.4f}")
-        print(f"steps in which a replica had no say: {robust.excluded}")
+        print("faulty:", *(one for one in robust.watch.ranks() if one.verdict == "device"))
     dist.destroy_process_group()
 
 

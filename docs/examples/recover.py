@@ -78,7 +78,9 @@ def train(args: argparse.Namespace) -> None:
 
     store = dist.TCPStore(args.host, args.port)
     rendezvous = byzccl.Rendezvous(store, args.rank, args.size, args.timeout)
-    rendezvous.train(model, optimizer, take_step, args.steps, step=first, scheduler=scheduler)
+    rendezvous.train(
+        model, optimizer, take_step, args.steps, step=first, scheduler=scheduler, against="faults"
+    )
     save(args.steps)
     dist.destroy_process_group()
 

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 
-BYZANTINE = 4
+FAULTY = 4
 
 
 def main() -> None:
@@ -18,11 +18,11 @@ def main() -> None:
     rank = dist.get_rank()
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 1)
-    if rank == BYZANTINE:
+    if rank == FAULTY:
         model.weight.register_hook(lambda gradient: -100 * gradient)
 
     ddp = DistributedDataParallel(model)
-    robust = byzccl.ddp.robustify(ddp, "multi_krum(f=1)")
+    robust = byzccl.robustify(ddp, against="faults")
     byzccl.watch(robust, log="run.jsonl", policy="ignore")  # on every rank
 
     torch.manual_seed(rank + 1)

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 
-BYZANTINE = 5  # This rank belongs to the last replica.
+FAULTY = 5  # This rank belongs to the last replica.
 
 
 def main() -> None:
@@ -24,10 +24,10 @@ def main() -> None:
     mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("dp", "tp"))
     parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
     ddp = DistributedDataParallel(model, device_mesh=mesh["dp"])
-    robust = byzccl.robustify(ddp, "guarded_mean(f=1)")  # once, on every rank
+    robust = byzccl.robustify(ddp, against="faults")  # once, on every rank
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.05)
 
-    if rank == BYZANTINE:
+    if rank == FAULTY:
         model[0].weight.register_hook(lambda gradient: -100 * gradient)
     torch.manual_seed(1 + mesh.get_local_rank("dp"))  # The ranks of a replica share their data.
     for _ in range(20):
@@ -39,7 +39,7 @@ def main() -> None:
 
     if rank == 0:
         print(f"loss {loss.item():.4f}")
-        print(f"steps in which each replica was excluded: {robust.excluded}")
+        print(f"altered steps of each replica: {robust.altered}")
     dist.destroy_process_group()
 
 

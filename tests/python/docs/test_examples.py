@@ -2,6 +2,7 @@
 """Runs the Python programs in docs/examples with the environment that torchrun sets."""
 
 import io
+import json
 import os
 import re
 import runpy
@@ -9,6 +10,8 @@ import socket
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
+
+import pytest
 
 import ranks
 
@@ -39,15 +42,43 @@ def test_all_reduce():
 
 
 def test_ddp():
-    said = output_of("ddp.py")
-    loss, *excluded = map(float, re.findall(r"[\d.]+", said))
-    assert loss < 0.01
-    assert excluded[4] == 100, said  # The rank with wrong gradients is excluded in every step.
+    loss, *altered = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
+    # The third altered step makes rank 4 a suspect, and after the probe it no longer counts.
+    assert loss < 0.01 and altered == [0, 0, 0, 0, 3]
+
+
+def test_backend():
+    assert float(output_of("backend.py").removeprefix("loss ")) < 0.01
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "n", "faulty"), [("fsdp.py", 5, "rank 4"), ("hsdp.py", 6, "replica 2")]
+)
+def test_sharded_examples_learn_and_name_the_faulty_device(name, n, faulty):
+    said = output_of(name, n=n)
+    found = re.fullmatch(rf"loss ([\d.]+)\nfaulty: {faulty} \([^)]+\)\n", said)
+    assert found and float(found[1]) < 0.01, said
 
 
 def test_tensor_parallel():
-    loss, *excluded = map(float, re.findall(r"[\d.]+", output_of("tensor_parallel.py", n=6)))
-    assert loss < 0.01 and excluded == [0, 0, 20]
+    loss, *altered = map(float, re.findall(r"[\d.]+", output_of("tensor_parallel.py", n=6)))
+    assert loss < 0.01 and altered == [0, 0, 20]
+
+
+def test_train_gpu_reports_then_enforces_then_resumes_without_a_rank(tmp_path):
+    """These are the stages of docs/guide/rollout.md, on the CPU."""
+    losses = []
+    for n, steps, flags in [(4, 4, ["--report-only"]), (4, 8, []), (3, 12, [])]:
+        arguments = "--cpu", f"--out={tmp_path}", f"--steps={steps}", *flags
+        said = output_of("train_gpu.py", *arguments, n=n)
+        found = re.fullmatch(rf"step {steps}: loss ([\d.]+), altered \(0(, 0){{{n - 1}}}\)\n", said)
+        assert found, said
+        losses.append(float(found[1]))
+    assert losses[0] > losses[1] > losses[2]
+    log = [json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines()]
+    assert [entry["enforced"] for entry in log if entry["event"] == "start"] == [False, True, True]
+    assert [entry["event"] for entry in log].count("step") == 12
 
 
 def train_gpt(*arguments: str) -> dict[str, str]:
