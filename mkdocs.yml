@@ -69,6 +69,7 @@ nav:
       - guide/concepts.md
       - status.md
       - guide/choosing.md
+      - guide/rollout.md
   - Guides:
       - guide/ddp.md
       - guide/fsdp.md
@@ -97,6 +98,9 @@ nav:
       - resilience.md
   - Reference:
       - reference/options.md
+      - reference/training.md
+      - reference/watch.md
+      - reference/recovery.md
       - reference/rules.md
       - rules.md
       - internals/threat_model.md

@@ -16,12 +16,13 @@ from byzccl.lab.resilience import matrix, picture, tables
 from byzccl.lab.resilience.command import PICTURED
 
 DOCS = Path(__file__).parents[1]
+SIZES = ((4, 1), (8, 3), (64, 8))
+"""The n and f of the table's columns."""
 
 
 def main() -> None:
-    cells = matrix.cells(matrix.rules())
-    shown = [cell for cell in cells if (cell.n, cell.f) == PICTURED]
-    picture.draw(shown, DOCS / "images" / "resilience.svg")
+    picture.draw(matrix.cells(matrix.rules(), [PICTURED]), DOCS / "images" / "resilience.svg")
+    cells = matrix.cells(matrix.rules(), SIZES)
     page = DOCS / "resilience.md"
     begin, end = "<!-- begin: sizes -->", "<!-- end: sizes -->"
     _, _, rows = markdown_table(asdict(tables.by_size(cells))).partition(

@@ -217,7 +217,7 @@ def write(
     text = json.dumps(finite(content), allow_nan=False)
     (out / "results.json").write_text(text, encoding="utf-8")
 
-    title = f"{dataset}, {settings.workers} ranks, the last {settings.byzantine} Byzantine"
+    title = f"{dataset}, {settings.workers} ranks, up to {settings.byzantine} Byzantine"
     pictures = [("accuracy.png", "Test accuracy over the training steps, one graph an attack.")]
     plots.accuracy_curves(results, out / "accuracy.png", title)
     attacked = [r.attack for r in results if r.attack != "none" and r.byzantine]
