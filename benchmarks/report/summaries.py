@@ -69,12 +69,6 @@ def all_reduce(rows: list[Row]) -> str:
     return f"{_ratios(rows, '{variant}')}\n\n{sent}"
 
 
-def ddp_step(rows: list[Row]) -> str:
-    # The variants without a floor, other than the baseline, are the parts of the floors.
-    steps = [row for row in rows if "floor_time" in row or row["variant"] in _BASELINES]
-    return _ratios(steps, "{cpu} CPU: {variant}")
-
-
 def kernels(rows: list[Row]) -> str:
     """Shows the longest vectors. Selection omits smea, whose f and cost fall as n grows."""
     pattern = re.compile(r"(\w+)/(?:(.*)/)?(\w+)/n:(\d+)/d:(\d+)")

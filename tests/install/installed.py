@@ -75,12 +75,12 @@ def check_installation(python: Path) -> None:
     assert Path(torch).is_relative_to(sysconfig.get_path("purelib")), "pip has replaced torch"
     assert run(folder / "bin" / "byzccl", "--help", **there).startswith("usage: byzccl ")
 
-    [line] = re.findall(r"^torchrun ([^#\n]+)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    [line] = re.findall(r"\btorchrun (--[^#\n]+)", (ROOT / "README.md").read_text())
     words = [shutil.copy(ROOT / w, folder) if w.endswith(".py") else w for w in line.split()]
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     torchrun = [python, "-m", "torch.distributed.run", f"--master-port={port}"]
-    said = run(*torchrun, *words, "--steps=20", "--batch=4", **there)
+    said = run(*torchrun, *words, "--fault=spike", "--steps=20", "--batch=4", **there)
     assert "step 20/20" in said and "suspects: rank 1 " in said, said
 
 

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Runs the snippets of docs/guide/recovering.md, in which a group continues without lost ranks."""
+"""Runs docs/examples/manual_recovery.py, in which a group continues without lost ranks."""
 
 import os
-import re
+import runpy
 import signal
 import time
 from datetime import timedelta
@@ -15,24 +15,20 @@ import torch.distributed as dist
 import byzccl
 from ranks import await_loss, hosted_store, run
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "recovering.md"
+EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "manual_recovery.py"
 
 
 @pytest.fixture(scope="module")
-def page():
-    """Runs the page's snippets in order and returns the names that they define."""
-    snippets = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    names: dict = {}
-    for snippet in snippets:
-        exec(compile(snippet, str(PAGE), "exec"), names)
-    return names
+def example():
+    """The names that the example defines."""
+    return runpy.run_path(str(EXAMPLE))
 
 
 def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_survivors_reduce_in_a_smaller_group(page):
+def test_survivors_reduce_in_a_smaller_group(example):
     def body(rank):
         group = dist.group.WORLD
         x = torch.full((10,), float(rank))
@@ -41,28 +37,28 @@ def test_survivors_reduce_in_a_smaller_group(page):
         if rank in (1, 2):
             die()
         x = torch.full((10,), float(rank))
-        smaller = page["reduce_without_the_lost"](x, "median", group)
+        smaller = example["reduce_without_the_lost"](x, "median", group)
         assert dist.get_process_group_ranks(smaller) == [0, 3, 4]
         assert torch.equal(x, torch.full((10,), 3.0))
         x = torch.full((10,), float(rank))
-        assert page["reduce_without_the_lost"](x, "mean", smaller) is smaller
+        assert example["reduce_without_the_lost"](x, "mean", smaller) is smaller
         assert torch.allclose(x, torch.full((10,), 7 / 3))
         dist.barrier(smaller)  # This keeps rank 0's store alive until all are done.
 
     run(5, body, lost={1, 2}, limit=60)
 
 
-def test_who_is_named_ends(page):
+def test_who_is_named_ends(example):
     def body(rank):
         with pytest.raises(SystemExit):
-            page["survivors"](dist.group.WORLD, (rank,))
+            example["survivors"](dist.group.WORLD, (rank,))
         with pytest.raises(SystemExit):
-            page["survivors"](dist.group.WORLD, ())
+            example["survivors"](dist.group.WORLD, ())
 
     run(2, body)
 
 
-def test_a_rank_that_was_late_comes_back(page):
+def test_a_rank_that_was_late_comes_back(example):
     def body(rank):
         # Each rank caches a communicator with this timeout for the group.
         group = dist.new_group([0, 1, 2], timeout=timedelta(seconds=2))
@@ -74,31 +70,31 @@ def test_a_rank_that_was_late_comes_back(page):
             byzccl.all_reduce(x, "mean", group)
         dist.barrier()  # on the default group, whose timeout is longer
         x = torch.full((10,), float(rank))
-        page["reduce_again"](x, "median", group)
+        example["reduce_again"](x, "median", group)
         assert torch.equal(x, torch.ones(10))
 
     run(3, body, limit=60)
 
 
-def replica(page):
+def replica(example):
     torch.manual_seed(5)
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
-    return page["Replica"](model, "krum(f=0)", dist.group.WORLD)
+    return example["Replica"](model, dist.group.WORLD)
 
 
 def loss_of(ddp, batch):
     return ddp(batch).square().mean()
 
 
-def trains_on(page, lost: int, join=None):
+def trains_on(example, lost: int, join=None):
     def body(rank):
         if join is not None:
             join(rank)
-        mine = replica(page)
+        mine = replica(example)
         optimizer = torch.optim.SGD(mine.model.parameters(), lr=0.1, momentum=0.9)
         torch.manual_seed(100 + rank)
         batches = [torch.randn(4, 8) for _ in range(6)]
-        page["train"](mine, optimizer, batches[:2], loss_of, {})
+        example["train"](mine, optimizer, batches[:2], loss_of, {})
         kept = {
             "model": {k: v.clone() for k, v in mine.model.state_dict().items()},
             "optimizer": optimizer.state_dict(),
@@ -109,7 +105,7 @@ def trains_on(page, lost: int, join=None):
                 die()
             return loss_of(ddp, batch)
 
-        page["train"](mine, optimizer, batches[2:], fails, kept)
+        example["train"](mine, optimizer, batches[2:], fails, kept)
         assert dist.get_process_group_ranks(mine.group) == [r for r in range(4) if r != lost]
         weights = torch.cat([p.detach().flatten() for p in mine.model.parameters()])
         all_weights = [torch.empty_like(weights) for _ in range(3)]
@@ -120,17 +116,17 @@ def trains_on(page, lost: int, join=None):
     return body
 
 
-def test_a_model_trains_on_after_a_rank_is_lost(page):
-    run(4, trains_on(page, 2), lost={2}, limit=60)
+def test_a_model_trains_on_after_a_rank_is_lost(example):
+    run(4, trains_on(example, 2), lost={2}, limit=60)
 
 
-def test_rank_0_may_be_lost_where_the_store_is_elsewhere(page):
-    with hosted_store(page["host_store"]) as port:
-        body = trains_on(page, 0, lambda rank: page["join"]("127.0.0.1", port, rank, 4))
+def test_rank_0_may_be_lost_where_the_store_is_elsewhere(example):
+    with hosted_store(example["host_store"]) as port:
+        body = trains_on(example, 0, lambda rank: example["join"]("127.0.0.1", port, rank, 4))
         run(4, body, lost={0}, limit=60, init=False)
 
 
-def test_a_rank_that_was_started_anew_trains_on(page):
+def test_a_rank_that_was_started_anew_trains_on():
     size, steps = 6, 10_000
 
     def body(process):
@@ -140,7 +136,7 @@ def test_a_rank_that_was_started_anew_trains_on(page):
         torch.manual_seed(0)
         model = torch.nn.Linear(3, 3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        rendezvous = page["start"]("127.0.0.1", port, rank, size)
+        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, least=5)
         models = []
         last = steps
 
@@ -159,7 +155,7 @@ def test_a_rank_that_was_started_anew_trains_on(page):
             optimizer.step()
 
         with pytest.raises(SystemExit):
-            page["train_on"](rendezvous, model, optimizer, steps, take_step)
+            rendezvous.train(model, optimizer, take_step, steps, against="faults")
         return last, model.weight.detach()
 
     with hosted_store() as port:
