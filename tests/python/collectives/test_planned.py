@@ -9,7 +9,6 @@ import byzccl
 import replicas
 import shards
 from byzccl import functional
-from byzccl.ddp import _peer_buckets
 from ranks import run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
@@ -99,29 +98,3 @@ def test_every_entry_point_gives_the_same_bits_with_plans():
             assert torch.equal(a, b)
 
     run(N, body, limit=90)
-
-
-def test_buckets_and_their_views_move_to_peer_memory_and_back_for_join(monkeypatch):
-    monkeypatch.setattr(_peer_buckets, "can_move", lambda group: group._options.planned)
-    monkeypatch.setattr(_peer_buckets.PeerBuckets, "_was_fused", lambda self: True)
-
-    def accumulate(rank, planned):
-        ddp = replicas.model(gradient_as_bucket_view=True, broadcast_buffers=False)
-        byzccl.robustify(ddp, "median", planned=planned)
-        places = []
-
-        def step():
-            replicas.once(ddp, rank, len(places))
-            places.append(ddp.module.last.weight.grad.data_ptr())
-
-        for _ in range(5):
-            step()
-        with ddp.join():
-            step()
-        return replicas.gradients(ddp), [i for i in range(2, 6) if places[i] != places[i - 1]]
-
-    def body(rank):
-        (wanted, never), (got, moves) = accumulate(rank, False), accumulate(rank, True)
-        assert torch.equal(got, wanted) and (never, moves) == ([], [3, 5])
-
-    run(N, body)

@@ -25,7 +25,7 @@ from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers, _peer_buckets, _probes, _tensor_parallel
+from byzccl.ddp import _buffers, _probes, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect, release
 from byzccl.ddp._managed import managed_device, managed_parameters
 from byzccl.ddp._survival import check_start, check_survival
@@ -131,8 +131,6 @@ class Robust:
         )
         if on_cuda:
             checkpoints.guard(model.module, self)
-        moves = compress is None and _peer_buckets.can_move(communicator)
-        self._peer_buckets = _peer_buckets.PeerBuckets(communicator, self._hook) if moves else None
         self._reducer = weakref.ref(model.reducer)
         self._coverage = coverage.Coverage([model.module])
         self._replicas = Replicas(model, communicator, self._hook)
@@ -337,8 +335,6 @@ class Robust:
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
-            if self._peer_buckets is not None:
-                self._peer_buckets.before_forward(model)
         elif torch.is_grad_enabled():
             self._before_capture(model)
         if (root := self._root()) is not None:
@@ -347,7 +343,6 @@ class Robust:
             self._split.before_forward(model)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
-        self._peer_buckets = None  # The graph keeps the addresses of the buckets.
         if not model.require_backward_grad_sync:
             return
         if not self.communicator._options.planned:

@@ -24,17 +24,6 @@
 namespace byzccl::torch {
 namespace {
 
-/// Gives the storage of `buffer`, and so all its views, the memory of `target` with the old values.
-/// No other stream may be using it.
-void move_storage(const at::Tensor& buffer, const at::Tensor& target) {
-  BYZCCL_CHECK(buffer.storage().nbytes() == target.nbytes() && buffer.nbytes() == target.nbytes(),
-               "a bucket must fill its storage to be moved");
-  target.copy_(buffer);
-  const auto release = [](void* owner) { delete static_cast<at::Tensor*>(owner); };
-  buffer.storage().set_data_ptr_noswap(
-      {target.data_ptr(), new at::Tensor(target), release, target.device()});
-}
-
 /// Wraps a Python Exception. The backward pass raises it as RuntimeError, like any failed step.
 class Raised : public std::runtime_error {
  public:
@@ -196,17 +185,6 @@ void bind_reducer(py::module_& m) {
   py::class_<WatchSchedule>(m, "WatchSchedule")
       .def(py::init<std::int64_t, std::int64_t>(), py::arg("every") = 0, py::arg("first") = 0)
       .def("measures", &WatchSchedule::measures, py::arg("step"));
-
-  m.def("move_storage", &move_storage, py::arg("buffer"), py::arg("target"), NoGil());
-  m.def(
-      "bucket_buffers",
-      [](const c10d::Reducer& reducer) {
-        std::vector<at::Tensor> buffers;
-        for (const c10d::GradBucket& bucket : reducer.get_grad_buckets(false))
-          buffers.push_back(bucket.getBuffer());
-        return buffers;
-      },
-      py::arg("reducer"));
 
   py::class_<StepStatistics, Holder<StepStatistics>>(m, "StepStatistics")
       .def(py::init([](int ranks) {
