@@ -95,6 +95,9 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
             # All ranks process the reports before the same forward pass.
             assert robust.suspects() == ()
             train(ddp, rank, 1)
+            assert [(one.rank, one.bad_parameter) for one in robust.suspects()] == [(BAD, "")]
+            train(ddp, rank, 2)  # Only now does the rank look at its gradient.
+            torch.distributed.barrier()
         return robust.suspects(), heard.lines
 
     results = run(N, body, limit=60)
@@ -103,7 +106,7 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
     assert (suspect.rank, suspect.suspect_since, suspect.bad_parameters) == (BAD, 2, 2)
     assert suspect.bad_parameter in ("layers.1.weight", "layers.0.bias")
     assert suspect.bad_bucket is not None
-    assert len(lines) == 1 and f"first in {suspect.bad_parameter} (bucket" in lines[0]
+    assert len(lines) == 1 and (f"first in {suspect.bad_parameter} (bucket" in lines[0]) != late
 
 
 def test_a_gradient_that_is_a_view_of_its_bucket_is_gone():

@@ -36,20 +36,19 @@ void OwnGradient::add(const c10d::GradBucket& bucket) {
   Bucket entry;
   entry.index = static_cast<int>(bucket.getIndex());
   entry.readable = !options_.late && !options_.altered;
-  std::vector<at::Tensor> gradients;
-  const std::vector<at::Tensor> all = bucket.getGradients();
-  const std::vector<at::Tensor> parameters = bucket.getParameters();
-  for (std::size_t i = 0; i < all.size(); ++i) {
-    if (all[i].numel() == 0) continue;  // an empty tensor has no maximum
-    entry.parameters.push_back(parameters[i]);
-    gradients.push_back(all[i]);
-    const at::Tensor& kept = parameters[i].grad();
-    if (kept.defined() && kept.is_alias_of(all[i])) entry.readable = false;
-  }
+  // An empty tensor has no maximum.
+  const auto is_empty = [](const at::Tensor& tensor) { return tensor.numel() == 0; };
+  entry.parameters = bucket.getParameters();
+  std::erase_if(entry.parameters, is_empty);
   if (entry.parameters.empty()) return;
-  if (options_.late || (options_.expects_outlier && !entry.readable)) {
-    entry.norms = norms_of(gradients);
+  if (options_.late && !options_.expects_outlier) return buckets_.push_back(std::move(entry));
+  std::vector<at::Tensor> gradients = bucket.getGradients();
+  std::erase_if(gradients, is_empty);
+  for (const at::Tensor& parameter : entry.parameters) {
+    const at::Tensor& kept = parameter.grad();
+    if (kept.defined() && kept.is_alias_of(bucket.getBuffer())) entry.readable = false;
   }
+  if (options_.expects_outlier && !entry.readable) entry.norms = norms_of(gradients);
   if (options_.late) {
     entry.largest = at::stack(at::_foreach_norm(gradients, kInfinity));
   } else {
@@ -66,6 +65,7 @@ std::vector<bool> OwnGradient::find_finite(const Bucket& bucket) {
     for (std::int64_t i = 0; i < each.numel(); ++i) finite.push_back(each[i].item<bool>());
     return finite;
   }
+  if (!bucket.buffer.defined()) return finite;
   for (const at::Tensor& parameter : bucket.parameters) {
     const at::Tensor& gradient = parameter.grad();
     finite.push_back(!gradient.defined() || gradient.is_alias_of(bucket.buffer) ||
@@ -89,8 +89,8 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
 }
 
 at::Tensor OwnGradient::deviations(const Bucket& bucket) {
-  if (bucket.parts.empty()) return read_finished(bucket.norms);
   if (!bucket.readable && !bucket.norms.defined()) return {};
+  if (bucket.parts.empty()) return read_finished(bucket.norms);
   // A non-finite aggregate may be another rank's fault, so the local norm is used in that case.
   const at::Tensor aggregate = norms_of(bucket.parts);
   if (!bucket.readable) {

@@ -21,14 +21,13 @@ namespace byzccl::torch {
 class OwnGradient {
  public:
   struct Options {
-    /// The queries come after the step, so the largest magnitude and the norm of each parameter's
-    /// gradient are computed in add(), on its device. Otherwise the queries read the gradients
-    /// themselves.
+    /// The queries come after the step, when the gradients are gone. They can then use only the
+    /// norms and the largest magnitudes that add() has computed on the device.
     bool late = false;
     /// Buckets are modified before they are sent, so they differ from the parameters' gradients.
     bool altered = false;
-    /// This rank was an outlier recently. That justifies one pass for the norms of gradients that
-    /// cannot be read afterwards: altered ones, and views of their bucket.
+    /// This rank was an outlier recently. Only that justifies a pass over gradients that cannot be
+    /// read afterwards: those of a late step, altered ones, and views of their bucket.
     bool expects_outlier = false;
   };
 
@@ -37,7 +36,8 @@ class OwnGradient {
   /// Call this before the bucket is sent.
   void add(const c10d::GradBucket& bucket);
   /// Locates non-finite values once the step has ended. Returns nullopt if there are none or they
-  /// cannot be found: without `late`, gradients that are views of their bucket are overwritten.
+  /// cannot be found: gradients that are views of their bucket are overwritten, and a late step
+  /// knows nothing unless it expected an outlier.
   std::optional<NotFinite> find(const PreviousOutputs& names) const;
   /// Returns the name of the parameter whose gradient is farthest from the aggregate, or an empty
   /// string if that is unknown. If only norms were kept, it compares them with the aggregate's;
@@ -50,14 +50,14 @@ class OwnGradient {
   struct Bucket {
     int index = 0;
     std::vector<at::Tensor> parameters;  ///< only those with elements
-    at::Tensor largest;                  ///< [parameters] largest magnitudes; only with `late`
+    at::Tensor largest;                  ///< [parameters] only if add() computed them
     at::Tensor buffer;                   ///< only without `late`
     std::vector<at::Tensor> parts;       ///< views of `buffer`, one per parameter
     at::Tensor norms;                    ///< [parameters]; only if add() computed them
     bool readable = false;               ///< the parameters keep the gradients that were sent
   };
 
-  /// Returns whether each parameter's gradient is finite.
+  /// Returns whether each parameter's gradient is finite; empty if nothing was kept.
   static std::vector<bool> find_finite(const Bucket& bucket);
   /// Returns each parameter's deviation; undefined if neither gradients nor norms were kept.
   static at::Tensor deviations(const Bucket& bucket);
