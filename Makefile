@@ -76,19 +76,21 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 
 .PHONY: help demo test ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
-        tidy-setup test-torch test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
+        tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-whole tsan tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
         models bench wheel wheel-aarch64 gpu-build gpu-bundle gpu-suite clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
 	@echo 'make test       style, docs, build, the C++, emulated CUDA and Python tests, and earlier releases'
-	@echo 'make ci         make test, then slow tests, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
+	@echo 'make ci         make test, then slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
 	@echo 'make ctest-whole'
 	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
 	@echo 'make test-torch VERSION=$(VERSION)'
 	@echo '                installs and tests beside that torch, in an environment of its own'
+	@echo 'make test-torch-cuda'
+	@echo '                tests/python/gpu on the GPUs, or without any on the emulator; ARGS="-k fsdp" for some'
 	@echo 'make test-integrations'
 	@echo '                tests byzccl.integrations with Lightning, Accelerate and others, from PyPI'
 	@echo 'make torch-suite'
@@ -140,7 +142,7 @@ test: setup
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
-ci: test slow-pytest whole-build-test install-test tidy-new sanitize
+ci: test slow-pytest test-torch-cuda whole-build-test install-test tidy-new sanitize
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
@@ -153,6 +155,15 @@ test-torch-quick:
 	@.ci/test-torch $(VERSION) $(QUICK_TESTS)
 	$(call stage,make test-torch-quick passed)
 	@$(STAGE_TABLE)
+
+# On GPUs the tests run one at a time, because each may take all of them.
+test-torch-cuda: setup
+	$(call stage,Build for torch with CUDA tensors)
+	@$(CONFIGURE_TEST)
+	@$(BUILD) $(if $(GPU),byzccl_python,torch_on_cpu)
+	$(call stage,Python tests with CUDA tensors)
+	@BYZCCL_REQUIRE_GPU=1 $(if $(GPU),$(PYTEST),build/tests/emulators/torch_on_cpu/run $(PYTEST) -n $(CORES) --maxprocesses 8) \
+	  tests/python/gpu $(ARGS)
 
 # PyTorch's own tests of torch.distributed, on the backend "byzccl".
 torch-suite: test-package

@@ -158,15 +158,8 @@ if(TARGET integrity_cases)
   set_property(TEST altered_messages_on_device checked_parts_on_device APPEND PROPERTY LABELS nightly)
 endif()
 
-# The LibTorch extension as it was built, with the emulator as a device of torch. The two sources are
-# compiled as one, because torch's headers take most of the time.
-if(TARGET byzccl_torch AND BYZCCL_EXTRA_TESTS)
-  add_executable(torch_planned_test cuda/torch/planned_test.cpp cuda/torch/emulated_device.cpp)
-  target_link_libraries(torch_planned_test PRIVATE gpu_on_cpu device_support byzccl_torch)
-  target_compile_options(torch_planned_test PRIVATE -O0)
-  byzccl_unity_build(2 torch_planned_test)
-  add_test(NAME torch_planned_test COMMAND torch_planned_test)
-  set_tests_properties(torch_planned_test PROPERTIES TIMEOUT ${test_seconds} LABELS "emulator;extra")
+if(TARGET byzccl_torch AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
+  add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
 endif()
 
 # A C program of the first release with a C API. The emulator's headers are C++, so it is compiled

@@ -18,7 +18,9 @@ if(NOT BYZCCL_TORCH_ROOT)
   return()
 endif()
 message(STATUS "LibTorch extension for torch ${BYZCCL_TORCH_VERSION} in ${BYZCCL_TORCH_ROOT}")
-set(BYZCCL_TORCH_VERSION ${BYZCCL_TORCH_VERSION} PARENT_SCOPE)
+foreach(name VERSION ROOT CUDA_MAJOR)
+  set(BYZCCL_TORCH_${name} ${BYZCCL_TORCH_${name}} PARENT_SCOPE)
+endforeach()
 
 # A sanitized build, or that of a wheel, must not replace the one that the package uses in place.
 set(package_dir ${CMAKE_CURRENT_SOURCE_DIR}/byzccl)

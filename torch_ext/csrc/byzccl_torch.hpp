@@ -74,6 +74,10 @@ class Pending {
   /// stream is ordered after the reduction, and the host blocks on the device only if the result
   /// has an integrity check.
   void wait();
+  /// Like wait(), but it leaves out Tensor::record_stream(), after which torch's allocator holds a
+  /// freed tensor until the device has caught up. As after any operator on the current stream, the
+  /// caller must protect the tensors that were allocated on other streams.
+  void wait_without_recording();
   /// Like wait(), but also waits for the device. Afterwards this rank has the result, and the
   /// reduction can no longer fail.
   /// @throws as wait(); CudaError instead of TransportError if the device may still write to the

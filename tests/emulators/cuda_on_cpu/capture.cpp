@@ -160,7 +160,7 @@ cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mo
   if (stream == nullptr) return answer(cudaErrorStreamCaptureUnsupported);
   const std::lock_guard lock(captures().mutex);
   const auto capture = std::make_shared<Capture>(
-      Capture{captures().begun++, stream, mode, std::this_thread::get_id(), new_graph()});
+      Capture{++captures().begun, stream, mode, std::this_thread::get_id(), new_graph()});
   const bool fresh = captures().all.emplace(stream, capture).second;
   return fresh ? cudaSuccess : answer(cudaErrorIllegalState);
 }

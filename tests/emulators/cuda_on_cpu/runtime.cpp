@@ -5,9 +5,9 @@
 #include <chrono>
 #include <condition_variable>
 #include <cstring>
+#include <map>
 #include <memory>
 #include <mutex>
-#include <set>
 #include <utility>
 
 #include "cuda_on_cpu/capture.hpp"
@@ -31,21 +31,28 @@ using cuda_on_cpu::answer;
 using cuda_on_cpu::check_unsafe;
 using cuda_on_cpu::counts_of_thread;
 using cuda_on_cpu::is_captured;
+using cuda_on_cpu::note;
 
 namespace {
 
+std::atomic<cuda_on_cpu::Observer> the_observer{nullptr};
 std::atomic<std::size_t> copied{0};
 std::atomic<std::size_t> launches_in_default_domain{0};
 
-// cudaFree() waits for all of them.
 struct Streams {
   std::mutex mutex;
-  std::set<CUstream_st*> all;
+  std::map<CUstream_st*, std::shared_ptr<CUstream_st>> all;
 };
 
 Streams& streams() {
   static auto& the_streams = *new Streams;  // never destroyed: an abort may end after main
   return the_streams;
+}
+
+/// Returns a copy, so that other threads can create streams while the caller waits for these.
+auto all_streams() {
+  const std::lock_guard lock(streams().mutex);
+  return streams().all;
 }
 
 CUstream_st& stream_of(cudaStream_t stream) {
@@ -94,6 +101,12 @@ Counts& counts_of_thread() {
   return counts;
 }
 
+void set_observer(Observer observer) { the_observer = observer; }
+
+void note(const char* call, const void* kernel) {
+  if (const Observer observer = the_observer) observer(call, kernel);
+}
+
 void fail_event_queries(int count) { failing_queries = count; }
 
 std::size_t cooperative_launches_in_default_domain() { return launches_in_default_domain; }
@@ -138,8 +151,7 @@ cudaError_t cudaGetLastError() { return std::exchange(last_error, cudaSuccess); 
 cudaError_t cudaFree(void* memory) {
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   cudaStreamSynchronize(nullptr);
-  const std::lock_guard lock(streams().mutex);
-  for (CUstream_st* stream : streams().all) stream->synchronize();
+  for (const auto& [_, stream] : all_streams()) stream->synchronize();
   cuda_on_cpu::release(memory);
   return cudaSuccess;
 }
@@ -158,6 +170,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaM
                             cudaStream_t stream) {
   if (bytes == 0) return answer(cudaErrorInvalidValue);
   if (kind == cudaMemcpyDeviceToDevice) copied += bytes;
+  note(kind == cudaMemcpyDeviceToHost ? "cudaMemcpyAsync to the host" : "cudaMemcpyAsync");
   ++counts_of_thread().copies;
   return enqueue(stream, [=] { std::memmove(to, from, bytes); });
 }
@@ -165,6 +178,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaM
 cudaError_t cudaMemsetAsync(void* memory, int value, std::size_t bytes, cudaStream_t stream) {
   if (bytes == 0) return answer(cudaErrorInvalidValue);
   ++counts_of_thread().copies;
+  note("cudaMemsetAsync");
   return enqueue(stream, [=] { std::memset(memory, value, bytes); });
 }
 
@@ -172,7 +186,7 @@ cudaError_t cudaMemsetAsync(void* memory, int value, std::size_t bytes, cudaStre
 // streams and events
 
 cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
-  *priority = stream->priority;
+  *priority = stream_of(stream).priority;
   return cudaSuccess;
 }
 
@@ -183,9 +197,10 @@ cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, int priority) {
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   if (flags != cudaStreamNonBlocking) return answer(cudaErrorInvalidValue);
-  *stream = new CUstream_st(priority);
+  const auto made = std::make_shared<CUstream_st>(priority);
+  *stream = made.get();
   const std::lock_guard lock(streams().mutex);
-  streams().all.insert(*stream);
+  streams().all.emplace(*stream, made);
   return cudaSuccess;
 }
 
@@ -198,15 +213,30 @@ cudaError_t cudaStreamSetAttribute(cudaStream_t stream, cudaLaunchAttributeID at
 
 cudaError_t cudaStreamDestroy(cudaStream_t stream) {
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
-  {
-    const std::lock_guard lock(streams().mutex);
-    if (streams().all.erase(stream) == 0) return answer(cudaErrorInvalidResourceHandle);
+  std::unique_lock lock(streams().mutex);
+  const auto removed = streams().all.extract(stream);
+  lock.unlock();  // The stream's destructor waits for its work.
+  return removed ? cudaSuccess : answer(cudaErrorInvalidResourceHandle);
+}
+
+cudaError_t cudaDeviceSynchronize() {
+  note("cudaDeviceSynchronize");
+  ++counts_of_thread().waits;
+  auto own = all_streams();
+  std::erase_if(own,
+                [](const auto& each) { return !is_of(each.first, cuda_on_cpu::current_device()); });
+  for (const auto& [stream, _] : own) {
+    if (is_captured(stream)) return check_question(stream);
   }
-  delete stream;
-  return cudaSuccess;
+  cudaError_t error = stream_of(nullptr).synchronize();
+  for (const auto& [_, stream] : own) {
+    if (const cudaError_t failure = stream->synchronize(); failure != cudaSuccess) error = failure;
+  }
+  return answer(error);
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  note("cudaStreamSynchronize");
   ++counts_of_thread().waits;
   const cudaError_t error = check_question(stream);
   return error == cudaSuccess ? answer(stream_of(stream).synchronize()) : error;
@@ -222,6 +252,7 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, void (*function)(void*), voi
 }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  note("cudaEventCreate");
   *event = new CUevent_st;
   return cudaSuccess;
 }
@@ -232,6 +263,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  note("cudaEventRecord");
   if (!is_of(stream, event->device)) return answer(cudaErrorInvalidResourceHandle);
   const auto state = event->state;
   std::size_t number = 0;
@@ -265,6 +297,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
     return answer(cuda_on_cpu::capture_node(
         stream, [event](cudaStream_t on) { return cudaStreamWaitEvent(on, event); }));
   }
+  note("cudaStreamWaitEvent");
   const auto state = event->state;
   std::size_t recorded = 0;
   const bool captures = is_captured(stream);
@@ -280,6 +313,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  note("cudaEventSynchronize");
   ++counts_of_thread().waits;
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   CUevent_st::State& state = *event->state;

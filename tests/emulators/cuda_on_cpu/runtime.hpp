@@ -35,6 +35,13 @@ struct Counts {
 };
 Counts& counts_of_thread();
 
+/// Sees the launches, copies, events, waits and allocations of all threads, by the name of the
+/// call. `kernel` is null except in a launch.
+using Observer = void (*)(const char* call, const void* kernel);
+/// Null removes the observer. Both functions are thread-safe.
+void set_observer(Observer observer);
+void note(const char* call, const void* kernel = nullptr);
+
 /// Makes the calling thread's next `count` event queries fail, as all do after a kernel has failed.
 void fail_event_queries(int count);
 
@@ -65,6 +72,8 @@ int current_device();
 /// @param is_shared  other processes may map it
 cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared = false);
 void release(void* memory);
+/// Whether it lies in a block from cudaHostAlloc().
+bool is_pinned(const void* memory);
 /// Whether a kernel on `device` may touch it.
 bool reaches(int device, const void* memory);
 

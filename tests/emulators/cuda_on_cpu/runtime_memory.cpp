@@ -50,6 +50,7 @@ struct Block {
   std::size_t bytes;
   cudaMemPool_t pool;  ///< null: not from a pool
   int file = -1;       ///< the file that other processes may map; -1: none
+  bool is_pinned = false;
 };
 
 /// The content of a handle for other processes.
@@ -69,6 +70,15 @@ struct Ledger {
 Ledger& ledger() {
   static auto& the_ledger = *new Ledger;  // never destroyed: memory may be freed after main
   return the_ledger;
+}
+
+/// Returns the block that contains the address, or null. The caller must hold the ledger's mutex.
+Block* block_around(const void* memory) {
+  const auto* const at = static_cast<const std::byte*>(memory);
+  const auto next = ledger().blocks.upper_bound(at);
+  if (next == ledger().blocks.begin()) return nullptr;
+  auto& [begin, block] = *std::prev(next);
+  return at < begin + block.bytes ? &block : nullptr;
 }
 
 /// Allocates memory that other processes may map. Returns null on failure.
@@ -112,6 +122,7 @@ cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared) {
   *memory = nullptr;
   if (bytes == 0) return cudaSuccess;
   ++counts_of_thread().allocations;
+  note("cudaMalloc");
   int file = -1;
   auto* const block =
       is_shared ? map_file(bytes + kGuard, file)
@@ -140,14 +151,17 @@ void release(void* memory) {
   close(released.file);
 }
 
-bool reaches(int device, const void* memory) {
-  const auto* const at = static_cast<const std::byte*>(memory);
+bool is_pinned(const void* memory) {
   const std::lock_guard lock(ledger().mutex);
-  const auto next = ledger().blocks.upper_bound(at);
-  if (next == ledger().blocks.begin()) return true;
-  const auto& [begin, block] = *std::prev(next);
-  if (at >= begin + block.bytes || block.pool == nullptr) return true;
-  return block.pool->device == device || block.pool->open_to.contains(device);
+  const Block* const block = block_around(memory);
+  return block != nullptr && block->is_pinned;
+}
+
+bool reaches(int device, const void* memory) {
+  const std::lock_guard lock(ledger().mutex);
+  const Block* const block = block_around(memory);
+  if (block == nullptr || block->pool == nullptr) return true;
+  return block->pool->device == device || block->pool->open_to.contains(device);
 }
 
 }  // namespace cuda_on_cpu
@@ -253,7 +267,10 @@ cudaError_t cudaMallocFromPoolAsync(void** memory, std::size_t bytes, cudaMemPoo
 }
 
 cudaError_t cudaHostAlloc(void** memory, std::size_t bytes, unsigned) {
-  return cudaMalloc(memory, bytes);
+  const cudaError_t error = cudaMalloc(memory, bytes);
+  const std::lock_guard lock(ledger().mutex);
+  if (error == cudaSuccess && bytes > 0) block_around(*memory)->is_pinned = true;
+  return error;
 }
 
 cudaError_t cudaFreeHost(void* memory) { return cudaFree(memory); }

@@ -1,50 +1,110 @@
 # SPDX-License-Identifier: MIT
-"""Marks and runs GPU tests. Without a GPU they are skipped rather than passed."""
+"""Marks and runs the tests of `make test-torch-cuda`, on GPUs or on the emulator.
 
+With neither they are skipped rather than passed.
+"""
+
+import contextlib
+import ctypes
 import os
-from collections.abc import Callable
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from byzccl import _C
 from ranks import run
 
+EMULATED = "TORCH_ON_CPU_OPERATORS" in os.environ
+
 # Device_count() uses NVML. A parent that initialized CUDA could not fork.
 if torch.cuda.device_count() == 0:
-    MISSING = "needs a GPU"
+    MISSING = "needs a GPU, or the emulator of `make test-torch-cuda`"
 elif _C.build_info()["cuda"] == 0:
     MISSING = "needs a byzccl built with CUDA"
 else:
     MISSING = ""
-if MISSING and "BYZCCL_REQUIRE_GPU" in os.environ:
-    raise RuntimeError(f"BYZCCL_REQUIRE_GPU is set, but this test {MISSING}")
+MISSING_NCCL = MISSING or ("" if _C.build_info()["nccl"] else "needs a byzccl built with NCCL")
+if MISSING_NCCL and "BYZCCL_REQUIRE_GPU" in os.environ:
+    raise RuntimeError(f"BYZCCL_REQUIRE_GPU is set, but this test {MISSING_NCCL}")
 
 NEEDS_GPU = pytest.mark.skipif(bool(MISSING), reason=MISSING)
-NEEDS_NCCL = pytest.mark.skipif(
-    bool(MISSING) or _C.build_info()["nccl"] == 0,
-    reason=MISSING or "needs a byzccl built with NCCL",
-)
+NEEDS_NCCL = pytest.mark.skipif(bool(MISSING_NCCL), reason=MISSING_NCCL)
+NEEDS_EMULATOR = pytest.mark.skipif(not EMULATED, reason="needs the emulator's trace of calls")
+
+LIMIT = 120.0
+"""The seconds after which the ranks of a test are killed."""
 
 
-def by_itself(body: Callable[[], Any], limit: float = 60.0) -> None:
+def sized(on_gpus: Any, emulated: Any) -> Any:
+    """Chooses the size of a case. The emulator runs each CUDA thread on the CPU."""
+    return emulated if EMULATED else on_gpus
+
+
+def by_itself(body: Callable[[], Any]) -> None:
     """Runs `body` in a separate process, which initializes CUDA itself."""
-    run(1, lambda _: body(), init=False, limit=limit)
+    run(1, lambda _: body(), init=False, limit=LIMIT)
 
 
-def on_gpus(n: int, body: Callable[[int], Any], limit: float = 60.0, **options: Any) -> list[Any]:
+def environment_of(rank: int, n: int) -> dict[str, str]:
+    """Returns the variables that NCCL needs on one of n ranks of this host.
+
+    NCCL rejects two ranks of one host on the same GPU. Only if there are too few GPUs does each
+    rank therefore claim to be a separate host, which communicates over loopback.
+    """
+    if n <= torch.cuda.device_count():
+        return {}
+    return {"NCCL_HOSTID": f"byzccl-{rank}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+
+
+def on_gpus(n: int, body: Callable[[int], Any], nccl: bool = False, **options: Any) -> list[Any]:
     """Like ranks.run, but sets each rank's current device. Ranks may share a GPU.
 
-    NCCL rejects two ranks of one host on the same GPU, so each rank claims to be a separate host
-    and they communicate over loopback.
+    The default process group uses Gloo, or with `nccl` torch's NCCL backend.
     """
 
     def rank_body(rank: int) -> Any:
-        os.environ["NCCL_HOSTID"] = f"byzccl-{rank}"
-        os.environ["NCCL_SOCKET_IFNAME"] = "lo"
-        os.environ["NCCL_IB_DISABLE"] = "1"
+        os.environ.update(environment_of(rank, n))
         torch.cuda.set_device(rank % torch.cuda.device_count())
-        return body(rank)
+        if nccl:
+            where, timeout = f"file://{folder}/store", timedelta(seconds=LIMIT)
+            dist.init_process_group("nccl", where, timeout, n, rank)
+        result = body(rank)
+        torch.cuda.synchronize()
+        return result
 
-    return run(n, rank_body, limit=limit, **options)
+    with tempfile.TemporaryDirectory() as folder:
+        return run(n, rank_body, **{"limit": LIMIT, "init": not nccl, **options})
+
+
+@contextlib.contextmanager
+def held_stream() -> Iterator[None]:
+    """Keeps the current stream from running anything that is enqueued in the block.
+
+    It fails if the block waits for that work. The block's kernels must have been loaded before.
+    """
+    process = ctypes.CDLL(None)
+    semaphore = ctypes.create_string_buffer(32)  # a sem_t
+    _semaphores.append(semaphore)
+    process.sem_init(semaphore, 0, 0)
+    stream = torch.cuda.current_stream()
+    handle = ctypes.c_void_p(stream.cuda_stream)
+    torch.cuda.check_error(process.cudaLaunchHostFunc(handle, process.sem_wait, semaphore))
+    expired = threading.Event()
+    timer = threading.Timer(LIMIT / 4, lambda: (expired.set(), process.sem_post(semaphore)))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        process.sem_post(semaphore)
+    assert not expired.is_set(), "the host has waited for the device"
+
+
+_semaphores: list[ctypes.Array[ctypes.c_char]] = []
+"""A stream may use its semaphore after the block has ended."""

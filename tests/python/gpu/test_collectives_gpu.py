@@ -12,12 +12,13 @@ import torch.distributed as dist
 
 import byzccl
 from byzccl import functional
-from gpu import NEEDS_NCCL, on_gpus
+from gpu import NEEDS_NCCL, held_stream, on_gpus, sized
 
 pytestmark = NEEDS_NCCL
 
 RULES = ("mean", "median", "krum(f=0)", "geometric_median", "nnm+trimmed_mean(f=1)")
 SECONDS = timedelta(seconds=30)
+LARGE = sized(1_000_003, 5003)
 
 
 def vector(rank: int, d: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
@@ -30,7 +31,8 @@ def test_bits_are_those_of_aggregate(n):
     """Results match aggregate on the GPU, and on the CPU for rules that use no distances."""
 
     def body(rank):
-        sizes, dtypes = (0, 1, 3, 5000, 1_000_003), (torch.float32, torch.bfloat16)
+        sizes = sized((0, 1, 3, 5000, LARGE), (0, 3, LARGE))
+        dtypes = torch.float32, torch.bfloat16
         for algorithm in ("sharded", "ring"):
             group = byzccl.Communicator(algorithm=algorithm, device="cuda", timeout=SECONDS)
             for d, dtype in itertools.product(sizes, dtypes):
@@ -57,7 +59,7 @@ def test_checks_change_no_bit(integrity):
             group = byzccl.Communicator(
                 algorithm=algorithm, device="cuda", integrity=integrity, timeout=SECONDS
             )
-            for d, rule in itertools.product((1, 1_000_003), RULES):
+            for d, rule in itertools.product((1, LARGE), RULES):
                 stack = torch.stack([vector(r, d) for r in range(4)]).cuda()
                 x = stack[rank].clone()
                 report = group.all_reduce(x, rule).report()
@@ -83,7 +85,7 @@ def test_the_other_calls():
         group.all_reduce(apart[:, 0], "median").wait()
         assert torch.equal(apart[:, 0], wanted) and not apart[:, 1].any()
 
-        sizes = (10, 70_000, 1, 3000)  # several buckets, one selection
+        sizes = (10, LARGE, 1, 3000)  # several buckets, one selection
 
         def pieces(of: int) -> list[torch.Tensor]:
             return [vector(10 * of + i, size) for i, size in enumerate(sizes)]
@@ -103,7 +105,7 @@ def test_it_takes_the_order_of_streams():
     """The reduction follows the current stream's work, and the stream of wait() follows it."""
 
     def body(rank):
-        d = 300_000
+        d = LARGE
         wanted = byzccl.aggregate(torch.stack([vector(r, d) for r in range(3)]), "median").cuda()
         byzccl.all_reduce(torch.zeros(3, device="cuda"), "median")  # This sets up the communicator.
         source = vector(rank, d).cuda()
@@ -126,19 +128,14 @@ def test_it_takes_the_order_of_streams():
 
 def test_the_host_does_not_wait_for_the_device():
     def body(rank):
-        x = vector(rank, 100_000).cuda()
+        x = vector(rank, LARGE).cuda()
         for _ in range(2):  # This connects the ranks and loads the kernels.
             byzccl.all_reduce(x, "median")
         torch.cuda.synchronize()
-        dist.barrier()
-        torch.cuda.set_sync_debug_mode("error")
-        torch.cuda._sleep(4_000_000_000)  # about two seconds of cycles
-        start = time.monotonic()
-        pending = byzccl.all_reduce(x, "median", async_op=True)
-        pending.wait()
-        assert time.monotonic() - start < 1
-        assert not torch.cuda.current_stream().query() and not pending.is_completed()
-        torch.cuda.set_sync_debug_mode("default")
+        with held_stream():
+            pending = byzccl.all_reduce(x, "median", async_op=True)
+            pending.wait()
+            assert not pending.is_completed()
         assert pending.report().n == 3
         assert pending.is_completed()
 
@@ -153,24 +150,23 @@ def test_a_graph_is_captured_while_a_reduction_is_under_way():
     """
 
     def body(rank):
-        x, y = vector(rank, 100_000).cuda(), torch.ones(1000, device="cuda")
-        wanted = byzccl.aggregate(torch.stack([vector(r, 100_000) for r in range(2)]), "mean")
+        x, y = vector(rank, LARGE).cuda(), torch.ones(1000, device="cuda")
+        wanted = byzccl.aggregate(torch.stack([vector(r, LARGE) for r in range(2)]), "mean")
         group = byzccl.Communicator(device="cuda", timeout=SECONDS)
-        group.all_reduce(y.clone(), "mean").wait()  # This connects the ranks and loads the kernels.
+        group.all_reduce(x.clone(), "mean").wait()  # This connects the ranks and loads the kernels.
         graph, side, z = torch.cuda.CUDAGraph(), torch.cuda.Stream(), torch.zeros_like(y)
         torch.cuda.synchronize()
-        dist.barrier()
-        torch.cuda._sleep(2_000_000_000)  # about one second of cycles
-        pending = group.all_reduce(x, "mean")
-        pending.wait()
-        with torch.cuda.stream(side):
-            graph.capture_begin()  # torch.cuda.graph() would synchronize first.
-            torch.add(y, 1, out=z)
-            time.sleep(0.2)
-            with pytest.raises(byzccl.InvalidArgument, match="only with the option planned"):
-                group.all_reduce(x, "mean")
-            assert not pending.is_completed()
-            graph.capture_end()
+        with held_stream():
+            pending = group.all_reduce(x, "mean")
+            pending.wait()
+            with torch.cuda.stream(side):
+                graph.capture_begin()  # torch.cuda.graph() would synchronize first.
+                torch.add(y, 1, out=z)
+                time.sleep(0.2)
+                with pytest.raises(byzccl.InvalidArgument, match="only with the option planned"):
+                    group.all_reduce(x, "mean")
+                assert not pending.is_completed()
+                graph.capture_end()
         graph.replay()
         assert pending.report().n == 2 and torch.equal(x.cpu(), wanted)
         torch.cuda.synchronize()
@@ -185,7 +181,7 @@ def test_planned_calls_are_replayed_from_a_graph():
         group = byzccl.Communicator(device="cuda", timeout=SECONDS, planned=True)
         options = byzccl.Options("median", planned=True, assume_gradients=True)
         backend = dist.new_group(backend="byzccl", pg_options=options)
-        x, y = torch.zeros(2, 100_000, device="cuda")
+        x, y = torch.zeros(2, LARGE, device="cuda")
 
         def reduce():
             pending = group.all_reduce(x, "median")
@@ -209,11 +205,11 @@ def test_planned_calls_are_replayed_from_a_graph():
 
 def test_tensors_that_are_dropped_under_way():
     def body(rank):
-        d = 2_000_000
+        d = LARGE
         wanted = byzccl.aggregate(torch.stack([vector(r, d) for r in range(3)]), "median").cuda()
         group = byzccl.Communicator(device="cuda", timeout=SECONDS)
         source = vector(rank, d).cuda()
-        for turn in range(20):
+        for turn in range(sized(20, 5)):
             x = source.clone()
             pending = group.all_reduce(x, "median")
             dropped = group.all_reduce(source.clone(), "mean")
@@ -253,7 +249,8 @@ def test_mistakes():
         with pytest.raises(byzccl.MismatchError, match="rank 1"):
             group.all_reduce(torch.ones(9, device="cuda"), "mean" if rank == 1 else "median").wait()
         if rank == 1:
-            with pytest.raises(byzccl.InvalidArgument, match="must be on cuda:0, is on cpu"):
+            own = f"cuda:{torch.cuda.current_device()}"
+            with pytest.raises(byzccl.InvalidArgument, match=f"must be on {own}, is on cpu"):
                 group.all_reduce(torch.ones(9), "mean")
         else:
             with pytest.raises(byzccl.MismatchError, match="rank 1"):
@@ -276,7 +273,7 @@ def test_mistakes():
 def test_a_rank_that_dies_is_reported():
     def body(rank):
         group = byzccl.Communicator(device="cuda", timeout=timedelta(seconds=5))
-        x = torch.ones(1_000_000, device="cuda")
+        x = torch.ones(LARGE, device="cuda")
         group.all_reduce(x, "mean").wait()
         torch.cuda.synchronize()
         if rank == 2:

@@ -8,7 +8,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import NEEDS_NCCL, on_gpus
+from gpu import NEEDS_NCCL, held_stream, on_gpus, sized
 from replicas import SMALL_BUCKETS, Net, batch, gradients
 
 pytestmark = NEEDS_NCCL
@@ -85,9 +85,8 @@ def test_no_step_waits_for_the_device():
         for _ in range(3):
             ddp(x).square().mean().backward()
         torch.cuda.synchronize()
-        torch.cuda._sleep(4_000_000_000)  # about two seconds of cycles
-        ddp(x).square().mean().backward()  # A second step would wait for this one's report.
-        assert not torch.cuda.current_stream().query()
+        with held_stream():
+            ddp(x).square().mean().backward()  # A second step would wait for this one's report.
         assert robust.report().step == 3
 
     on_gpus(3, body)
@@ -103,11 +102,12 @@ def test_counts_of_many_steps_are_kept():
         with byzccl.attack.inject(tamper=flip if rank == 2 else None):
             robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", timeout=SECONDS)
         x = batch(rank, 0).cuda()
-        for _ in range(100):  # more reports than may stay unread
+        steps = sized(100, 10)  # more reports than may stay unread
+        for _ in range(steps):
             ddp.zero_grad()
             ddp(x).square().mean().backward()
-        assert robust.excluded == (0, 0, 100, 0)
-        assert robust.state_dict()["steps"] == 100
+        assert robust.excluded == (0, 0, steps, 0)
+        assert robust.state_dict()["steps"] == steps
 
     on_gpus(4, body)
 

@@ -7,12 +7,12 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import byzccl
 from byzccl.attack import inject
-from gpu import NEEDS_NCCL, on_gpus
+from gpu import NEEDS_NCCL, on_gpus, sized
 from shards import gradients
 
 pytestmark = NEEDS_NCCL
 
-WIDTH = 512
+WIDTH = sized(512, 32)
 
 
 def step(rank: int, cycles: int) -> torch.Tensor:
@@ -42,4 +42,4 @@ def test_a_reduction_that_lags_keeps_its_memory():
     def body(rank):
         torch.testing.assert_close(step(rank, 50_000_000), step(rank, 0), rtol=0, atol=0)
 
-    on_gpus(3, body)
+    on_gpus(3, body, nccl=True)

@@ -10,14 +10,14 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import NEEDS_NCCL, on_gpus
+from gpu import NEEDS_NCCL, on_gpus, sized
 from shards import batch, net, sharded
 
 pytestmark = NEEDS_NCCL
 
 WARM_UP = 11
 """PyTorch requires this many steps of DDP before a capture."""
-STEPS = WARM_UP + 20
+STEPS = WARM_UP + sized(20, 6)
 
 
 def train(rank, model, captures, rule, options):
@@ -75,4 +75,4 @@ def test_replays_equal_ordinary_steps(kind, rule, options):
         if rule.startswith("guarded_mean"):
             assert replayed[2] == [2]
 
-    on_gpus(3, body, limit=120)
+    on_gpus(3, body)

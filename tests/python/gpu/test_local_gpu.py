@@ -2,13 +2,12 @@
 """aggregate and explain on a GPU."""
 
 import itertools
-import time
 
 import pytest
 import torch
 
 import byzccl
-from gpu import NEEDS_GPU, by_itself
+from gpu import NEEDS_GPU, by_itself, held_stream, sized
 
 pytestmark = NEEDS_GPU
 
@@ -29,6 +28,7 @@ DISTANCE_RULES = (
 )
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 N = 11
+LARGE = sized(300_001, 1001)
 
 
 def stack(d: int, dtype: torch.dtype = torch.float32, seed: int = 7) -> torch.Tensor:
@@ -41,7 +41,7 @@ def stack(d: int, dtype: torch.dtype = torch.float32, seed: int = 7) -> torch.Te
 
 def test_columns_have_the_bits_of_the_cpu():
     def body():
-        for dtype, d in itertools.product(DTYPES, (0, 1, 5, 4097, 300_001)):
+        for dtype, d in itertools.product(DTYPES, sized((0, 1, 5, 4097, LARGE), (0, 5, LARGE))):
             x = stack(d, dtype)
             for rule in COLUMN_RULES:
                 out = byzccl.aggregate(x.cuda(), rule)
@@ -53,7 +53,7 @@ def test_columns_have_the_bits_of_the_cpu():
 
 def test_the_selection_is_that_of_the_cpu():
     def body():
-        for dtype, d in itertools.product(DTYPES, (5, 4097, 300_001)):
+        for dtype, d in itertools.product(DTYPES, sized((5, 4097, LARGE), (LARGE,))):
             x = stack(d, dtype)
             for rule in DISTANCE_RULES:
                 ours, theirs = byzccl.explain(x.cuda(), rule), byzccl.explain(x, rule)
@@ -68,7 +68,7 @@ def test_the_selection_is_that_of_the_cpu():
 
 def test_same_bits_twice():
     def body():
-        x = stack(300_001).cuda()
+        x = stack(LARGE).cuda()
         for rule in (*DISTANCE_RULES, *COLUMN_RULES):
             assert torch.equal(byzccl.aggregate(x, rule), byzccl.aggregate(x, rule)), rule
 
@@ -92,44 +92,36 @@ def test_views_and_values():
 
 
 def test_nothing_synchronises():
-    """The calls return while the stream sleeps; the report waits for it."""
+    """The calls return while the stream is held."""
 
     def body():
-        x = stack(10_000).cuda()
+        x = stack(sized(10_000, 100)).cuda()
         for rule in (*DISTANCE_RULES, *COLUMN_RULES):  # Loading the kernels may synchronize.
             byzccl.aggregate(x, rule)
         byzccl.explain(x, "krum(f=2)").weights  # noqa: B018
         torch.cuda.synchronize()
-        torch.cuda.set_sync_debug_mode("error")
-        try:
-            torch.cuda._sleep(2_000_000_000)  # about one second of cycles
-            start = time.monotonic()
+        with held_stream():
             for rule in (*DISTANCE_RULES, *COLUMN_RULES):
                 byzccl.aggregate(x, rule)
             report = byzccl.explain(x, "krum(f=2)")
-            assert not torch.cuda.current_stream().query()
-            took = time.monotonic() - start
-        finally:
-            torch.cuda.set_sync_debug_mode("default")
-        assert took < 0.5
         assert report.excluded
-        assert torch.cuda.current_stream().query()
 
     by_itself(body)
 
 
 def test_it_is_the_current_stream():
     def body():
-        x, wanted = stack(100_000), byzccl.aggregate(stack(100_000), "median")
+        x, wanted = stack(LARGE), byzccl.aggregate(stack(LARGE), "median")
         pinned = x.pin_memory()  # A copy from pageable memory would synchronize.
-        side, device = torch.cuda.Stream(), torch.empty(N, 100_000, device="cuda")
+        side, device = torch.cuda.Stream(), torch.zeros(N, LARGE, device="cuda")
+        byzccl.aggregate(device, "median")  # This loads the kernels.
+        byzccl.explain(device, "krum(f=2)").weights  # noqa: B018
         torch.cuda.synchronize()
-        with torch.cuda.stream(side):
-            torch.cuda._sleep(2_000_000_000)  # about one second of cycles
+        with torch.cuda.stream(side), held_stream():
             device.copy_(pinned, non_blocking=True)
             out = byzccl.aggregate(device, "median")
             report = byzccl.explain(device, "krum(f=2)")
-        assert torch.cuda.current_stream().query() and not side.query()
+            assert torch.cuda.default_stream().query() and not side.query()
         # The report is read from another stream.
         assert report.excluded == byzccl.explain(x, "krum(f=2)").excluded
         assert torch.equal(out.cpu(), wanted)
@@ -140,14 +132,14 @@ def test_it_is_the_current_stream():
 def test_a_graph_captures_it():
     def body():
         rules = ("krum(f=2)", "median", "bulyan(f=2)", "clip(tau=3)+nnm+trimmed_mean(f=2)")
-        x = stack(50_000).cuda()
+        x = stack(LARGE).cuda()
         for rule in rules:
             byzccl.aggregate(x, rule)  # loads the kernels
             graph = torch.cuda.CUDAGraph()
             with torch.cuda.graph(graph):
                 out = byzccl.aggregate(x, rule)
             for seed in (1, 2):
-                x.copy_(stack(50_000, seed=seed))
+                x.copy_(stack(LARGE, seed=seed))
                 graph.replay()
                 assert torch.equal(out, byzccl.aggregate(x, rule)), rule
 
@@ -157,8 +149,8 @@ def test_a_graph_captures_it():
 def test_a_graph_captures_a_previous_output():
     def body():
         rule = "centered_clipping(tau=1)"
-        x = stack(50_000).cuda()
-        previous = torch.zeros(50_000, device="cuda")
+        x = stack(LARGE).cuda()
+        previous = torch.zeros(LARGE, device="cuda")
         byzccl.aggregate(x, rule, previous=previous)  # loads the kernels
         graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(graph):
@@ -173,7 +165,7 @@ def test_a_graph_captures_a_previous_output():
 
 def test_memory_is_torchs_own():
     def body():
-        x = stack(1_000_000).cuda()
+        x = stack(LARGE).cuda()
         byzccl.aggregate(x, "krum(f=2)")
         torch.cuda.synchronize()
         before, held = torch.cuda.memory_stats(), torch.cuda.memory_allocated()
@@ -204,7 +196,7 @@ def test_the_previous_output_goes_in():
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
 def test_another_device_than_the_current_one():
     def body():
-        x = stack(10_000)
+        x = stack(LARGE)
         out = byzccl.aggregate(x.to("cuda:1"), "median")
         assert out.device == torch.device("cuda:1") and torch.cuda.current_device() == 0
         assert torch.equal(out.cpu(), byzccl.aggregate(x, "median"))

@@ -46,7 +46,7 @@ def test_the_others_train_on(number):
             torch.testing.assert_close(one, right, rtol=1e-3, atol=1e-5)
         return got
 
-    first, *others = (x for x in on_gpus(n, body, lost=lost, limit=120) if x is not None)
+    first, *others = (x for x in on_gpus(n, body, lost=lost) if x is not None)
     for other in others:
         assert all(torch.equal(a, b) for a, b in zip(first, other, strict=True))
 
@@ -64,7 +64,7 @@ def test_all_reduce_goes_on_with_the_bits_of_those_who_are_left():
             byzccl.all_reduce(x, "trimmed_mean(f=1)", timeout=TIMEOUT, survive=True)
             assert torch.equal(x, byzccl.aggregate(stack[left], "trimmed_mean(f=1)")), call
 
-    on_gpus(n, body, lost={1}, limit=120)
+    on_gpus(n, body, lost={1})
 
 
 def test_a_group_formed_by_a_rendezvous_trains_on_gpus():
@@ -84,6 +84,6 @@ def test_a_group_formed_by_a_rendezvous_trains_on_gpus():
         return [parameter.detach().cpu() for parameter in net.parameters()]
 
     with hosted_store() as port:
-        first, *others = on_gpus(n, body, init=False, limit=120)
+        first, *others = on_gpus(n, body, init=False)
     for other in others:
         assert all(torch.equal(a, b) for a, b in zip(first, other, strict=True))

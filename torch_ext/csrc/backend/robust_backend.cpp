@@ -28,7 +28,7 @@ constexpr std::string_view kReduce = "reduce";
 constexpr std::string_view kReduceScatter = "reduce_scatter";
 
 bool is_summed(const at::Tensor& tensor) {
-  return (tensor.is_cpu() || is_gpu(tensor.device())) && find_dtype(tensor.scalar_type());
+  return (tensor.is_cpu() || tensor.is_cuda()) && find_dtype(tensor.scalar_type());
 }
 
 /// Calls `make` once for each backend, with the name of a device that it serves, and returns the
@@ -139,7 +139,7 @@ void RobustBackend::wait_until_sums_are_enqueued() {
 
 void RobustBackend::before_forwarding(const Tensors& tensors, bool is_collective) {
   // A send must not wait: its receiver may make its own sum only after the message has arrived.
-  if (is_collective && !tensors.empty() && is_gpu(tensors.front().device()))
+  if (is_collective && !tensors.empty() && tensors.front().is_cuda())
     wait_until_sums_are_enqueued();
   for (const auto& sum : pending_sums()) {
     const auto is_used = [&](const at::Tensor& tensor) { return sum->uses(tensor); };

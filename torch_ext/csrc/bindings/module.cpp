@@ -133,12 +133,14 @@ py::dict build_info() {
 
 void bind_communicator(py::module_& m) {
   py::class_<Pending, Holder<Pending>>(m, "Pending")
-      .def("wait",
-           [](Pending& pending) {
-             byzccl::torch::await(pending);
-             const py::gil_scoped_release release;
-             pending.wait();
-           })
+      .def(
+          "wait",
+          [](Pending& pending, bool records_stream) {
+            byzccl::torch::await(pending);
+            const py::gil_scoped_release release;
+            records_stream ? pending.wait() : pending.wait_without_recording();
+          },
+          py::arg("records_stream") = true)
       .def("done", &Pending::done, NoGil())
       .def("report", [](Pending& pending) {
         byzccl::torch::await(pending);

@@ -46,12 +46,17 @@ struct Pending::InFlight {
     if (const auto communicator = core.lock()) communicator->use_stream(stream);
   }
 
+  /// Waits, and returns the tensors that were kept for the reduction.
+  std::vector<at::Tensor> wait_for_tensors() {
+    CUstream_st* const stream = device.is_cpu() ? nullptr : current_stream(device);
+    end([&] { pending->wait(stream); });
+    return take_tensors();
+  }
+
   /// Waits and releases the tensors. On a CUDA device their memory is reused only after the
   /// reduction.
   void wait() {
-    CUstream_st* const stream = device.is_cpu() ? nullptr : current_stream(device);
-    end([&] { pending->wait(stream); });
-    const std::vector<at::Tensor> done = take_tensors();
+    const std::vector<at::Tensor> done = wait_for_tensors();
     if (device.is_cpu()) return;
     for (const at::Tensor& tensor : done) record_current_stream(tensor);
   }
@@ -112,6 +117,7 @@ Pending::InFlight::~InFlight() {
 }
 
 void Pending::wait() { flight_->wait(); }
+void Pending::wait_without_recording() { flight_->wait_for_tensors(); }
 Report Pending::await_result() { return flight_->await_result(); }
 bool Pending::wait_for(std::chrono::milliseconds time) const {
   return flight_->pending->wait_for(time);

@@ -21,8 +21,12 @@ struct Found {
   bool was_built = true;
 };
 
-/// Loads the CUDA library from the directory of this library. It is never unloaded.
+/// Loads the CUDA library from the directory of this library, unless the process already has one.
+/// It is never unloaded.
 Found load() {
+  constexpr const char* kSymbol = "byzccl_torch_cuda_part";
+  if (const void* const part = dlsym(RTLD_DEFAULT, kSymbol))
+    return {static_cast<const CudaPart*>(part), ""};
   if (!has_cuda_part()) {
     return {nullptr,
             "this byzccl was built without CUDA. With nvcc and a torch that has CUDA: pip install "
@@ -35,7 +39,7 @@ Found load() {
   const std::string path(self.dli_fname);
   const std::string folder = path.substr(0, path.find_last_of('/') + 1);
   void* const library = dlopen((folder + "libbyzccl_torch_cuda.so").c_str(), RTLD_NOW | RTLD_LOCAL);
-  const void* const part = library ? dlsym(library, "byzccl_torch_cuda_part") : nullptr;
+  const void* const part = library ? dlsym(library, kSymbol) : nullptr;
   if (part) return {static_cast<const CudaPart*>(part), ""};
   return {nullptr,
           concat("this byzccl was built with CUDA, which cannot be loaded here: ", dlerror(),
@@ -47,15 +51,8 @@ const Found& found() {
   return once;
 }
 
-const CudaPart* emulated_part = nullptr;
-
-bool is_emulated(at::Device device) {
-  return emulated_part != nullptr && device.is_privateuseone();
-}
-
 /// @throws CudaError if the CUDA library is unavailable
 const CudaPart& part_for(at::Device device) {
-  if (is_emulated(device)) return *emulated_part;
   const auto& [part, reason, was_built] = found();
   if (part) return *part;
   throw CudaError(concat("the tensor is on ", device.str(), ", and ", reason,
@@ -63,10 +60,6 @@ const CudaPart& part_for(at::Device device) {
 }
 
 }  // namespace
-
-void emulate_cuda(const CudaPart& part) { emulated_part = &part; }
-
-bool is_gpu(at::Device device) { return device.is_cuda() || is_emulated(device); }
 
 at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,
                              const CallerArguments& arguments) {
@@ -88,7 +81,7 @@ std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at
                                           std::chrono::milliseconds timeout,
                                           const CommunicatorOptions& options) {
   try {
-    BYZCCL_CHECK(is_gpu(device), "cuda_transport needs a CUDA device, got ", device.str());
+    BYZCCL_CHECK(device.is_cuda(), "cuda_transport needs a CUDA device, got ", device.str());
     return part_for(device).transport(control, device, timeout, options);
   } catch (...) {
     control->abort();  // notifies the other ranks immediately

@@ -27,10 +27,6 @@ struct CudaPart {
   CudaBuild (*build)();
 };
 
-/// Makes `part` serve torch's PrivateUse1 devices as if they were CUDA devices, so that tests can
-/// run the extension on an emulator. Call it before any other function; `part` must stay alive.
-void emulate_cuda(const CudaPart& part);
-
 }  // namespace byzccl::torch
 
 extern "C" const byzccl::torch::CudaPart byzccl_torch_cuda_part;

@@ -21,9 +21,6 @@ struct CUstream_st;
 
 namespace byzccl::torch {
 
-/// Whether this is a CUDA device, or one that emulate_cuda() has put in its place.
-bool is_gpu(at::Device device);
-
 /// The aggregate of a stack [n, ...] on a CUDA device, on its current stream; nothing synchronises.
 /// @throws InvalidArgument, CudaError
 at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,

@@ -69,6 +69,7 @@ cudaError_t cudaLaunchKernelEx(const cudaLaunchConfig_t* config, void (*kernel)(
   auto body = [kernel, ... copies = Parameters(std::forward<Arguments>(arguments))] {
     kernel(copies...);
   };
+  cuda_on_cpu::note("cudaLaunchKernel", reinterpret_cast<const void*>(kernel));
   return cuda_on_cpu::enqueue_grid({.blocks = config->gridDim,
                                     .threads = config->blockDim,
                                     .shared_bytes = config->dynamicSmemBytes,

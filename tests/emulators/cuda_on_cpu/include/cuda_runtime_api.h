@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The CUDA runtime on the CPU: memory, streams and events, limited to the calls that the library
-// makes. Names and contracts are those of the CUDA Runtime API, with these differences.
+// and torch make. Names and contracts are those of the CUDA Runtime API, with these differences.
 //
 // Device memory is host memory that starts as garbage. A stream is a thread that works in order. An
 // asynchronous copy is asynchronous for every kind of memory, which exposes a host buffer that is
@@ -121,6 +121,12 @@ inline constexpr unsigned cudaEventRecordExternal = 1;
 inline constexpr unsigned cudaEventWaitExternal = 1;
 inline constexpr unsigned cudaHostAllocDefault = 0;
 
+/// CUDA's own cudaDeviceProp is larger, so this function must not replace CUDA's in a process.
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device);
+
+// The other functions have CUDA's binary interface, so that they can serve torch.
+extern "C" {
+
 const char* cudaGetErrorString(cudaError_t error);
 const char* cudaGetErrorName(cudaError_t error);
 /// Returns and clears the last error of this thread's calls.
@@ -135,7 +141,7 @@ cudaError_t cudaGetDevice(int* device);
 cudaError_t cudaSetDevice(int device);
 cudaError_t cudaDeviceCanAccessPeer(int* can, int device, int peer);
 cudaError_t cudaDeviceEnablePeerAccess(int peer, unsigned flags);
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device);
+cudaError_t cudaDeviceSynchronize();
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device);
 
 cudaError_t cudaMemGetInfo(std::size_t* free, std::size_t* total);
@@ -200,3 +206,5 @@ cudaError_t cudaGraphInstantiate(cudaGraphExec_t* executable, cudaGraph_t graph,
 cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream);
 cudaError_t cudaGraphExecDestroy(cudaGraphExec_t executable);
 cudaError_t cudaGraphDestroy(cudaGraph_t graph);
+
+}  // extern "C"

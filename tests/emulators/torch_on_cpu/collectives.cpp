@@ -1,0 +1,216 @@
+// SPDX-License-Identifier: MIT
+// The calls of NCCL that move data among processes. Each rank sends its data straight to every rank
+// that needs it.
+
+#include <algorithm>
+#include <byzccl/dtype.hpp>
+#include <cstdint>
+#include <cstring>
+#include <type_traits>
+#include <utility>
+#include <vector>
+
+#include "torch_on_cpu/communicator.hpp"
+
+namespace torch_on_cpu {
+namespace {
+
+constexpr int kAllRanks = -1;
+enum Operation { kSum, kProduct, kMax, kMin, kAverage };  // as in ncclRedOp_t
+
+/// Calls f(byzccl::Type<T>{}) with the element type that NCCL numbers `type`.
+template <class F>
+auto with_type(int type, const F& f) {
+  switch (type) {
+    case 0:
+      return f(byzccl::Type<std::int8_t>{});
+    case 1:
+      return f(byzccl::Type<std::uint8_t>{});
+    case 2:
+      return f(byzccl::Type<std::int32_t>{});
+    case 3:
+      return f(byzccl::Type<std::uint32_t>{});
+    case 4:
+      return f(byzccl::Type<std::int64_t>{});
+    case 5:
+      return f(byzccl::Type<std::uint64_t>{});
+    case ncclFloat16:
+      return f(byzccl::Type<byzccl::Float16>{});
+    case ncclFloat32:
+      return f(byzccl::Type<float>{});
+    case ncclFloat64:
+      return f(byzccl::Type<double>{});
+    case ncclBfloat16:
+      return f(byzccl::Type<byzccl::BFloat16>{});
+    default:  // the two 8-bit floating-point types, which can only be moved
+      return f(byzccl::Type<std::uint8_t>{});
+  }
+}
+
+std::size_t bytes_of(std::size_t count, int type) {
+  return count * with_type(type, []<class T>(byzccl::Type<T>) { return sizeof(T); });
+}
+
+std::byte* row_of(const void* rows, int row, std::size_t bytes) {
+  return static_cast<std::byte*>(const_cast<void*>(rows)) + row * bytes;
+}
+
+/// As in NCCL, each partial result is rounded to the element type.
+template <class T>
+T combine(T a, T b, int op, int divisor) {
+  if constexpr (std::is_arithmetic_v<T>) {
+    if (op == kMax || op == kMin) return op == kMax ? std::max(a, b) : std::min(a, b);
+    return static_cast<T>((op == kProduct ? a * b : a + b) / static_cast<T>(divisor));
+  } else {
+    return byzccl::narrow<T>(combine(byzccl::widen(a), byzccl::widen(b), op, divisor));
+  }
+}
+
+struct Reduction {
+  const void* from;
+  void* to;
+  std::size_t count;
+  int op;
+  int root;       ///< the rank that gets the result, or kAllRanks
+  bool scatters;  ///< `from` has a row for each rank
+
+  template <class T>
+  void run(Mesh& mesh) const {
+    const int n = mesh.size();
+    const std::size_t bytes = count * sizeof(T);
+    const bool receives = root == kAllRanks || root == mesh.rank();
+    std::vector<T> rows(receives ? n * count : 0);
+    std::vector<Message> messages;
+    for (int peer = 0; peer < n; ++peer) {
+      if (root == kAllRanks || root == peer)
+        messages.push_back({true, peer, row_of(from, scatters ? peer : 0, bytes), bytes});
+      if (receives) messages.push_back({false, peer, row_of(rows.data(), peer, bytes), bytes});
+    }
+    mesh.move(messages);
+    if (rows.empty()) return;
+    for (int peer = 1; peer < n; ++peer) {
+      const int divisor = op == kAverage && peer == n - 1 ? n : 1;
+      for (std::size_t i = 0; i < count; ++i)
+        rows[i] = combine(rows[i], rows[peer * count + i], op, divisor);
+    }
+    std::memcpy(to, rows.data(), bytes);
+  }
+
+  ncclResult_t launch(const char* call, int type, ncclComm_t comm, cudaStream_t stream) const {
+    if (type > ncclBfloat16 || op > kAverage) return refuse("the emulator lacks this reduction");
+    return comm->launch(call, stream, [*this, type](Mesh& mesh) {
+      with_type(type, [&]<class T>(byzccl::Type<T>) { run<T>(mesh); });
+    });
+  }
+};
+
+ncclResult_t launch(const char* call, std::vector<Message> messages, ncclComm_t comm,
+                    cudaStream_t stream) {
+  return comm->launch(call, stream, [all = std::move(messages)](Mesh& mesh) { mesh.move(all); });
+}
+
+/// Every rank gets a row from each. With `scatters`, `from` has another row for each rank.
+ncclResult_t gather(const char* call, bool scatters, const void* from, void* to, std::size_t bytes,
+                    ncclComm_t comm, cudaStream_t stream) {
+  std::vector<Message> messages;
+  for (int peer = 0; peer < comm->mesh->size(); ++peer) {
+    messages.push_back({true, peer, row_of(from, scatters ? peer : 0, bytes), bytes});
+    messages.push_back({false, peer, row_of(to, peer, bytes), bytes});
+  }
+  return launch(call, std::move(messages), comm, stream);
+}
+
+/// The sends and receives of this thread since ncclGroupStart(). Collectives do not wait for the
+/// end of their group.
+struct Group {
+  int depth = 0;
+  ncclComm_t comm = nullptr;
+  cudaStream_t stream = nullptr;
+  std::vector<Message> messages;
+};
+thread_local Group group;
+
+ncclResult_t add_to_group(const Message& message, ncclComm_t comm, cudaStream_t stream) {
+  if (group.comm != nullptr && (group.comm != comm || group.stream != stream))
+    return refuse("the emulator lacks groups of two communicators or streams");
+  ncclGroupStart();
+  group.comm = comm;
+  group.stream = stream;
+  group.messages.push_back(message);
+  return ncclGroupEnd();
+}
+
+}  // namespace
+
+// Only torch makes these calls, so the emulator's nccl.h lacks them.
+
+extern "C" ncclResult_t ncclReduce(const void* from, void* to, std::size_t count, int type, int op,
+                                   int root, ncclComm_t comm, cudaStream_t stream) {
+  return Reduction{from, to, count, op, root, false}.launch("ncclReduce", type, comm, stream);
+}
+
+extern "C" ncclResult_t ncclAlltoAll(const void* from, void* to, std::size_t count, int type,
+                                     ncclComm_t comm, cudaStream_t stream) {
+  return gather("ncclAlltoAll", true, from, to, bytes_of(count, type), comm, stream);
+}
+
+extern "C" ncclResult_t ncclBroadcast(const void* from, void* to, std::size_t count, int type,
+                                      int root, ncclComm_t comm, cudaStream_t stream) {
+  const std::size_t bytes = bytes_of(count, type);
+  std::vector<Message> messages{{false, root, to, bytes}};
+  for (int peer = 0; root == comm->mesh->rank() && peer < comm->mesh->size(); ++peer)
+    messages.push_back({true, peer, row_of(from, 0, bytes), bytes});
+  return launch("ncclBroadcast", std::move(messages), comm, stream);
+}
+
+extern "C" ncclResult_t ncclBcast(void* data, std::size_t count, int type, int root,
+                                  ncclComm_t comm, cudaStream_t stream) {
+  return ncclBroadcast(data, data, count, type, root, comm, stream);
+}
+
+}  // namespace torch_on_cpu
+
+using torch_on_cpu::bytes_of;
+using torch_on_cpu::group;
+using torch_on_cpu::kAllRanks;
+using torch_on_cpu::Reduction;
+
+ncclResult_t ncclGroupStart() {
+  ++group.depth;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclGroupEnd() {
+  if (--group.depth > 0 || group.comm == nullptr) return ncclSuccess;
+  auto [depth, comm, stream, messages] = std::exchange(group, {});
+  return torch_on_cpu::launch("ncclSend and ncclRecv", std::move(messages), comm, stream);
+}
+
+ncclResult_t ncclSend(const void* data, std::size_t count, ncclDataType_t type, int peer,
+                      ncclComm_t comm, cudaStream_t stream) {
+  return torch_on_cpu::add_to_group({true, peer, const_cast<void*>(data), bytes_of(count, type)},
+                                    comm, stream);
+}
+
+ncclResult_t ncclRecv(void* data, std::size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
+                      cudaStream_t stream) {
+  return torch_on_cpu::add_to_group({false, peer, data, bytes_of(count, type)}, comm, stream);
+}
+
+ncclResult_t ncclAllGather(const void* from, void* to, std::size_t count, ncclDataType_t type,
+                           ncclComm_t comm, cudaStream_t stream) {
+  return torch_on_cpu::gather("ncclAllGather", false, from, to, bytes_of(count, type), comm,
+                              stream);
+}
+
+ncclResult_t ncclAllReduce(const void* from, void* to, std::size_t count, ncclDataType_t type,
+                           ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return Reduction{from, to, count, op, kAllRanks, false}.launch("ncclAllReduce", type, comm,
+                                                                 stream);
+}
+
+ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, ncclDataType_t type,
+                               ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return Reduction{from, to, count, op, kAllRanks, true}.launch("ncclReduceScatter", type, comm,
+                                                                stream);
+}

@@ -1,0 +1,36 @@
+// SPDX-License-Identifier: MIT
+// One rank's end of an NCCL communicator among processes.
+
+#pragma once
+
+#include <nccl.h>
+
+#include <functional>
+#include <future>
+#include <memory>
+
+#include "cuda_on_cpu/runtime.hpp"
+#include "torch_on_cpu/mesh.hpp"
+
+struct ncclComm {
+  /// Enqueues `work` under the name `call`. As in NCCL, it runs after the communicator's earlier
+  /// calls, also if those are on other streams.
+  ncclResult_t launch(const char* call, cudaStream_t stream,
+                      std::function<void(torch_on_cpu::Mesh&)> work);
+  /// ncclInProgress while this communicator or one that is split from it connects.
+  ncclResult_t state() const;
+
+  const std::shared_ptr<torch_on_cpu::Mesh> mesh;
+  const bool blocking;
+  const int device = cuda_on_cpu::current_device();
+  std::shared_ptr<torch_on_cpu::Mesh> last_part = nullptr;
+  int splits = 0;
+  std::shared_future<void> last_call = {};
+};
+
+namespace torch_on_cpu {
+
+/// Prints why a call is rejected, and returns ncclInvalidUsage.
+ncclResult_t refuse(const char* why);
+
+}  // namespace torch_on_cpu

@@ -1,0 +1,19 @@
+// SPDX-License-Identifier: MIT
+// What the files that include CUDA's own headers need of the emulator, whose headers clash with
+// those.
+
+#pragma once
+
+#include <functional>
+
+struct CUstream_st;
+
+namespace torch_on_cpu {
+
+/// Enqueues the work of a torch operator, and returns a cudaError_t.
+int launch_operator(const char* name, CUstream_st* stream, std::function<void()> work);
+
+/// Whether the memory came from cudaHostAlloc().
+bool is_pinned(const void* memory);
+
+}  // namespace torch_on_cpu

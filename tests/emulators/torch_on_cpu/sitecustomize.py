@@ -1,0 +1,30 @@
+# SPDX-License-Identifier: MIT
+"""Puts the emulator under torch and byzccl in each Python process that `run` starts."""
+
+import ctypes
+import os
+
+import torch
+
+CYCLES_PER_MICROSECOND = 2000
+
+process = ctypes.CDLL(None)
+
+
+def sleep(cycles: int) -> None:
+    stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+    microseconds = ctypes.c_void_p(cycles // CYCLES_PER_MICROSECOND)
+    torch.cuda.check_error(process.cudaLaunchHostFunc(stream, process.usleep, microseconds))
+
+
+torch.cuda._sleep = sleep
+# As with NVML, a process that has only counted its devices may still fork.
+torch.cuda._raw_device_count_nvml = lambda: int(os.environ["CUDA_ON_CPU_DEVICES"])
+# These libraries have no CPU kernels.
+torch.backends.cudnn.enabled = False
+torch.backends.cuda.enable_cudnn_sdp(False)
+torch.backends.cuda.enable_flash_sdp(False)
+torch.backends.cuda.enable_mem_efficient_sdp(False)
+ctypes.CDLL(os.environ["TORCH_ON_CPU_OPERATORS"]).torch_on_cpu_replace_kernels()
+# The extension takes a CUDA part that is already loaded in place of its own.
+ctypes.CDLL(os.environ["TORCH_ON_CPU_CUDA_PART"], ctypes.RTLD_GLOBAL)
