@@ -1,12 +1,15 @@
 # SPDX-License-Identifier: MIT
 """Measures how each fault of docs/examples/train_gpt.py affects plain DDP and byzccl.
 
-Each row is one whole training on the CPU, as the example's command line runs it.
+The ranks train the example's model on the CPU. A fault begins halfway through a training, so
+the runs of one seed and rule share their first half, which is computed once. A resumed run counts
+`probe_every` anew, so its probes are those of the example if that number divides half of the steps.
 """
 
 from __future__ import annotations
 
 import argparse
+import copy
 import logging
 import os
 from collections.abc import Iterator
@@ -47,11 +50,20 @@ def named(robust: byzccl.ddp.Robust | None) -> dict[int, str]:
 def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[Row]:
     """Yields the outcome of one training for each fault."""
     rows, validation_rows = train_gpt.read_text(None)
+    args = arguments(rule, **options)
+    half = args.steps // 2
+    model, optimizer, robust = train_gpt.build(args, CPU)
+    for _ in train_gpt.train(args, model, optimizer, rows, range(half)):
+        pass
+    halfway = [each.state_dict() for each in (model, optimizer, robust) if each]
     for fault in train_gpt.FAULTS if faults == ("all",) else faults:
         args = arguments(rule, fault=fault, **options)
-        model, optimizer, robust = train_gpt.build(args, CPU)
+        parts = model, optimizer, robust = train_gpt.build(args, CPU)
+        # The optimizer would otherwise share its tensors with the saved state.
+        for part, state in zip(filter(None, parts), copy.deepcopy(halfway), strict=True):
+            part.load_state_dict(state)
         first: dict[int, Row] = {}
-        for step, _ in train_gpt.train(args, model, optimizer, rows, range(args.steps)):
+        for step, _ in train_gpt.train(args, model, optimizer, rows, range(half, args.steps)):
             for rank, evidence in named(robust).items():
                 first.setdefault(rank, {"named_at": step, "named_by": evidence})
         yield {

@@ -153,12 +153,15 @@ def train(
     rows: Tensor,
     steps: range,
 ) -> Iterator[tuple[int, Tensor]]:
-    """Yields each step with this rank's loss. The fault begins halfway through the training."""
+    """Yields each step with this rank's loss.
+
+    The fault begins after the middle step. With the defaults, it thus just misses a probe.
+    """
     rank, world_size = dist.get_rank(), dist.get_world_size()
     fault = Fault(args.fault, model.module)
     period = 10 if args.fault == "rare-spike" else 1
     for step in steps:
-        fault.active = rank == args.faulty_rank and step >= args.steps // 2 and step % period == 0
+        fault.active = rank == args.faulty_rank and step > args.steps // 2 and step % period == 0
         torch.default_generator.manual_seed((args.seed * args.steps + step) * world_size + rank)
         tokens = rows[torch.randint(len(rows), (args.batch,))].long()
         if fault.active and fault.kind == "garbage":
