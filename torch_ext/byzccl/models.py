@@ -106,6 +106,7 @@ def robustify(
     audit_rate: float | None = CommunicatorOptions.audit_rate,
     sketch_seed: int | None = CommunicatorOptions.sketch_seed,
     planned: bool = CommunicatorOptions.planned,
+    fused: str = CommunicatorOptions.fused,
     ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
     weights: float | None = StepOptions.weights,
     participating: bool = StepOptions.participating,

@@ -140,11 +140,12 @@ class CommunicatorOptions:
     """The maximum message size in bytes; None selects it automatically. Results do not depend on
     this option."""
 
-    fused: str = "auto"
+    fused: str = _DefaultText("auto")
     """Whether a reduction among the GPUs of one machine runs as one fused kernel on each GPU
     instead of sending messages. With "require", a call that cannot be fused raises InvalidArgument
-    on all ranks. "auto" fuses if a self-test passes on all ranks when the communicator is made,
-    unless the environment variable BYZCCL_FUSED is 0. Results do not depend on this option."""
+    on all ranks. "auto" fuses if NVLink connects all GPUs and a self-test passes when the
+    communicator is made, unless the environment variable BYZCCL_FUSED is 0. "never" keeps ranks
+    from writing to each other's memory. Results do not depend on this option."""
 
     parts: int = 1
     """The number of consecutive ranks over which each vector is split: rank k holds part k % parts
@@ -155,9 +156,10 @@ class CommunicatorOptions:
     planned: bool = cast(bool, _DefaultFalse())
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
-    if ranks differ in such a call, and `participating=False` needs `weights` (docs/guide/cuda.md).
-    On the CPU it saves "sketched" one round of messages. With "sharded", guarded_mean and
-    clipped_mean decide for each bucket. It cannot be combined with `integrity` or `survive`."""
+    if ranks differ in such a call, and `participating=False` needs `weights` or against="faults"
+    (docs/guide/cuda.md). On the CPU it saves "sketched" one round of messages. With "sharded",
+    guarded_mean and clipped_mean decide for each bucket, as `Report.buckets` shows. It cannot be
+    combined with `integrity` or `survive`."""
 
     def __post_init__(self) -> None:
         algorithm = default_algorithm() if is_default(self.algorithm) else self.algorithm
@@ -170,7 +172,7 @@ class CommunicatorOptions:
             sketch_seed=None if seed is None else integer_of(seed, "sketch_seed"),
             ranks_per_voter="node" if voter == _C.ranks_of_node else int(voter),
             chunk_bytes=None if chunk is None else integer_of(chunk, "chunk_bytes"),
-            fused=text_of(self.fused, "fused"),
+            fused=str(text_of(self.fused, "fused")),
             parts=integer_of(self.parts, "parts", 32),
             planned=not is_default(self.planned) and flag_of(self.planned, "planned"),
         )

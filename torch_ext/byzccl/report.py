@@ -124,7 +124,8 @@ class Report:
     planned: bool = False
     """Whether the call ran from a plan, without an exchange of headers between the hosts."""
     buckets: tuple[Bucket, ...] = ()
-    """One entry for each decision under a step's budget (docs/rules.md, section 10), or none."""
+    """One entry for each bucket that the rule has decided separately, under the step's budget
+    (docs/rules.md, section 10). It is empty if the rule has decided once, without a budget."""
     step_reach: torch.Tensor = _NO_NORMS
     """[n] how much of that budget each vector has spent in this step; empty without a budget."""
     typical_step_reach: float = 0.0

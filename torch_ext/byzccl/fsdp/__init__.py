@@ -485,6 +485,7 @@ def robustify(
     audit_rate: float | None = CommunicatorOptions.audit_rate,
     sketch_seed: int | None = CommunicatorOptions.sketch_seed,
     planned: bool = CommunicatorOptions.planned,
+    fused: str = CommunicatorOptions.fused,
     weights: float | None = StepOptions.weights,
     participating: bool = StepOptions.participating,
     weight_cap: float = StepOptions.weight_cap,
