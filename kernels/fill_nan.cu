@@ -28,10 +28,30 @@ __device__ void set_bits(std::byte* begin, std::size_t bytes) {
   }
 }
 
+__global__ void __launch_bounds__(1) begin_completion_kernel(int ranks, const unsigned* aborted,
+                                                             unsigned* count, CompletionSum* sum) {
+  const unsigned number = read_word(count);
+  SystemFlag(*count).store(number + 1, ::cuda::memory_order_relaxed);
+  // Tokens of 36 bits add up exactly in any order.
+  const auto token = static_cast<double>(1 + (rules::draw(0, number) >> 28));
+  *sum = {read_word(aborted) == 0 ? token : 0, token * ranks};
+}
+
+/// No host may see the end of an incomplete exchange before it knows of the failure.
+__device__ void end_completion_check(const Failures& failures) {
+  if (failures.sum == nullptr || failures.sum->value == failures.sum->wanted) return;
+  if (threadIdx.x == 0 && read_word(failures.aborted) == 0) {
+    SystemFlag(*failures.incomplete).store(1, ::cuda::memory_order_relaxed);
+    while (read_word(failures.aborted) == 0) back_off();
+  }
+  __syncthreads();
+}
+
 /// Threads disagree only if the abort begins while this kernel runs. The results were complete
 /// then, and the call fails anyway.
-__device__ void fill_nan(const unsigned* aborted, const unsigned* faulted, const Results& results) {
-  if (read_word(aborted) == 0 && read_word(faulted) == 0) return;
+__device__ void fill_nan(const Failures& failures, const Results& results) {
+  end_completion_check(failures);
+  if (read_word(failures.aborted) == 0 && read_word(failures.faulted) == 0) return;
   for (std::size_t i = 0; i < results.count; ++i) {
     std::byte* const begin = results.begin[i];
     const std::size_t bytes = results.bytes[i];
@@ -42,18 +62,17 @@ __device__ void fill_nan(const unsigned* aborted, const unsigned* faulted, const
 }
 
 __global__ void __launch_bounds__(kThreads)
-    fill_nan_kernel(const unsigned* aborted, const unsigned* faulted,
-                    const __grid_constant__ Results results) {
-  fill_nan(aborted, faulted, results);
+    fill_nan_kernel(Failures failures, const __grid_constant__ Results results) {
+  fill_nan(failures, results);
 }
 
 __global__ void __launch_bounds__(kThreads)
-    end_planned_kernel(PlanMemory memory, const unsigned* faulted,
+    end_planned_kernel(PlanMemory memory, Failures failures,
                        const __grid_constant__ Results results, std::int64_t* step) {
-  fill_nan(memory.aborted, faulted, results);
+  fill_nan(failures, results);
   if (threadIdx.x != 0) return;
   if (step != nullptr) *step = memory.counters->step;
-  if (const unsigned fault = read_word(faulted); fault != 0) fail_by_fault(memory, fault);
+  if (const unsigned fault = read_word(failures.faulted); fault != 0) fail_by_fault(memory, fault);
   enter_stage(memory, PlanStage::kIdle);
 }
 
@@ -71,20 +90,26 @@ Results take_results(std::span<const std::span<std::byte>>& results) {
 
 }  // namespace
 
-void fill_nan_if(const unsigned* aborted, const unsigned* faulted,
-                 std::span<const std::span<std::byte>> results, cudaStream_t stream) {
-  while (!results.empty()) {
-    launch("fill_nan", fill_nan_kernel, {.threads = kThreads}, stream, aborted, faulted,
-           take_results(results));
-  }
+void begin_completion_check(int ranks, const unsigned* aborted, unsigned* count, CompletionSum* sum,
+                            cudaStream_t stream) {
+  launch("begin_completion_check", begin_completion_kernel, {}, stream, ranks, aborted, count, sum);
 }
 
-void end_planned(const PlanMemory& memory, const unsigned* faulted,
+void fill_nan_if(const Failures& failures, std::span<const std::span<std::byte>> results,
+                 cudaStream_t stream) {
+  if (results.empty() && failures.sum == nullptr) return;
+  do {
+    launch("fill_nan", fill_nan_kernel, {.threads = kThreads}, stream, failures,
+           take_results(results));
+  } while (!results.empty());
+}
+
+void end_planned(const PlanMemory& memory, const Failures& failures,
                  std::span<const std::span<std::byte>> results, std::int64_t* step,
                  cudaStream_t stream) {
-  launch("end_planned", end_planned_kernel, {.threads = kThreads}, stream, memory, faulted,
+  launch("end_planned", end_planned_kernel, {.threads = kThreads}, stream, memory, failures,
          take_results(results), step);
-  fill_nan_if(memory.aborted, faulted, results, stream);
+  if (!results.empty()) fill_nan_if(failures, results, stream);
 }
 
 }  // namespace byzccl::kernels

@@ -143,6 +143,10 @@ void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mi
 void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* outcome,
                   void* out, cudaStream_t stream);
 
+/// Acts as list_selected() and weighted_sum() for a plan of one vector, in one launch.
+void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void* out,
+                  cudaStream_t stream);
+
 /// Applies `window` to each sorted column, writes out [first_column, first_column + y.columns), and
 /// adds to outcome->nan_columns.
 ///

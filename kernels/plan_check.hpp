@@ -7,6 +7,7 @@
 #include <cuda_runtime_api.h>
 
 #include <byzccl/rules/digest.hpp>
+#include <byzccl/rules/sketch.hpp>
 #include <cstdint>
 
 namespace byzccl::kernels {
@@ -31,6 +32,7 @@ struct PlanMemory {
   unsigned* fault = nullptr;    ///< receives the fault word of the fused kernels
   unsigned* numbers = nullptr;  ///< [ranks] receives the plan of each rank before kMismatch
   const unsigned* aborted = nullptr;
+  unsigned* incomplete = nullptr;  ///< is set if messages have ended without their data
 };
 
 struct PlanCheck {
@@ -43,20 +45,30 @@ struct PlanCheck {
   std::int64_t launched = 0;  ///< the host's count of steps, unless it is replayed
   /// If it is set, `number` is a power of two, and bits of this digest fill the bits below it.
   const rules::DigestSums* digest = nullptr;
+  double weight = 0;  ///< the weight of this rank's vector, which travels with the number
 };
 
-/// A row for each rank in device memory. The last value of a row is the rank's number.
+/// Each row ends with so many values: three with the bits of the rank's weight, a token that shows
+/// that the row is not stale, and the rank's number. All are integers, which a sum with zeros
+/// keeps.
+inline constexpr int kCheckValues = 5;
+
+/// A row for each rank in device memory.
 struct PlanTable {
   float* rows = nullptr;
-  int row_values = 1;
-  int ranks_per_node = 1;  ///< The first ranks of all nodes come first, then the second, and so on.
+  int row_values = kCheckValues;
+  double* weights = nullptr;  ///< [ranks] receives the weights at the end of the check; may be null
 };
 
-/// Begins a check, and fills the table with zeros and this rank's number.
+/// Begins a check, and fills the table with zeros and this rank's values.
 void begin_plan_check(const PlanCheck& check, const PlanTable& table, cudaStream_t stream);
 
-/// Ends a check once the table has the rows of all ranks. If the numbers differ, it holds the
-/// stream until the host has aborted.
+/// Acts as begin_plan_check(), and then as summarize() into this rank's row, without a launch more.
+void summarize_for_check(const rules::SketchedView& vector, const PlanCheck& check,
+                         const PlanTable& table, void* scratch, cudaStream_t stream);
+
+/// Ends a check once the table has the rows of all ranks. If the numbers differ or a row is
+/// stale, it holds the stream until the host has aborted.
 void compare_plans(const PlanCheck& check, const PlanTable& table, cudaStream_t stream);
 
 }  // namespace byzccl::kernels

@@ -10,6 +10,7 @@
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/launch.hpp"
+#include "kernels/plan_check.cuh"
 
 namespace byzccl::kernels {
 namespace {
@@ -111,19 +112,22 @@ struct AddDoubles {
 
 /// Writes sketches [blocks, kSketchValues] and squares [blocks]. Each block but the last covers
 /// `rows` rows. It also clears the counter of add_sketches_kernel().
+/// @param check  the check that add_sketches_kernel() begins, if it has counters
 template <class T>
 __global__ void __launch_bounds__(kThreads)
     sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares,
-                  unsigned* finished) {
+                  unsigned* finished, const __grid_constant__ PlanCheck check) {
   using C = Compute<T>;
   if (blockIdx.x == 0 && threadIdx.x == 0) *finished = 0;
   C* const sums = shared_memory<SketchShared<C>>().sums;
   for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
   std::int64_t row = vector.first_row() + blockIdx.x * rows;
   const std::int64_t end = row + rows < vector.end_row() ? row + rows : vector.end_row();
-  const std::uint64_t seed = vector.step == nullptr
-                                 ? vector.seed
-                                 : rules::bucket_seed(vector.seed, *vector.step, vector.bucket);
+  std::uint64_t seed = vector.seed;
+  if (vector.step != nullptr) {
+    const std::int64_t step = check.memory.counters != nullptr ? step_of(check) : *vector.step;
+    seed = rules::bucket_seed(seed, step, vector.bucket);
+  }
   double own_squares = 0;
   RowPart<T> next = load_row<T>(vector, row);
   for (; row < end; ++row) {
@@ -172,7 +176,8 @@ __device__ void complete(const double* squares, int count, C* summary) {
 template <class C>
 __global__ void __launch_bounds__(kAddThreads)
     add_sketches_kernel(const C* sketches, const double* squares, int count, unsigned* finished,
-                        C* summary) {
+                        C* summary, const __grid_constant__ PlanCheck check, PlanTable table) {
+  if (check.memory.counters != nullptr) begin_check(check, table, rules::kSummaryValues);
   auto& shared = shared_memory<AddShared<C>>();
   const int warp = static_cast<int>(threadIdx.x) / kWarp;
   const int lane = static_cast<int>(threadIdx.x) % kWarp;
@@ -206,6 +211,28 @@ Cut cut(const SketchedView& vector) {
   return {rows, (all + rows - 1) / rows};
 }
 
+void launch_summary(const SketchedView& vector, void* summary, void* scratch,
+                    const PlanCheck& check, const PlanTable& table, cudaStream_t stream) {
+  const Cut parts = cut(vector);
+  const auto count = static_cast<int>(parts.blocks);
+  with_dtype(vector.dtype, [&]<class T>(Type<T>) {
+    using C = Compute<T>;
+    using Reduce = ReduceShared<double, kThreads>;
+    static_assert(sizeof(Reduce) <= sizeof(SketchShared<C>));
+    C* const sketches = static_cast<C*>(scratch);
+    auto* const squares = reinterpret_cast<double*>(sketches + parts.blocks * kSketchValues);
+    auto* const finished = reinterpret_cast<unsigned*>(squares + parts.blocks);
+    launch("sketch", sketch_kernel<T>,
+           {.blocks = parts.blocks, .threads = kThreads, .shared = sizeof(SketchShared<C>)}, stream,
+           vector, parts.rows, sketches, squares, finished, check);
+    launch(
+        "add_sketches", add_sketches_kernel<C>,
+        {.blocks = kSketchValues / kWarp, .threads = kAddThreads, .shared = sizeof(AddShared<C>)},
+        stream, static_cast<const C*>(sketches), static_cast<const double*>(squares), count,
+        finished, static_cast<C*>(summary), check, table);
+  });
+}
+
 }  // namespace
 
 // -------------------------------------------------------------------------------------------------
@@ -218,24 +245,12 @@ std::size_t sketch_scratch_bytes(const SketchedView& vector) {
 }
 
 void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStream_t stream) {
-  const Cut parts = cut(vector);
-  const auto count = static_cast<int>(parts.blocks);
-  with_dtype(vector.dtype, [&]<class T>(Type<T>) {
-    using C = Compute<T>;
-    using Reduce = ReduceShared<double, kThreads>;
-    static_assert(sizeof(Reduce) <= sizeof(SketchShared<C>));
-    C* const sketches = static_cast<C*>(scratch);
-    auto* const squares = reinterpret_cast<double*>(sketches + parts.blocks * kSketchValues);
-    auto* const finished = reinterpret_cast<unsigned*>(squares + parts.blocks);
-    launch("sketch", sketch_kernel<T>,
-           {.blocks = parts.blocks, .threads = kThreads, .shared = sizeof(SketchShared<C>)}, stream,
-           vector, parts.rows, sketches, squares, finished);
-    launch(
-        "add_sketches", add_sketches_kernel<C>,
-        {.blocks = kSketchValues / kWarp, .threads = kAddThreads, .shared = sizeof(AddShared<C>)},
-        stream, static_cast<const C*>(sketches), static_cast<const double*>(squares), count,
-        finished, static_cast<C*>(summary));
-  });
+  launch_summary(vector, summary, scratch, {}, {}, stream);
+}
+
+void summarize_for_check(const SketchedView& vector, const PlanCheck& check, const PlanTable& table,
+                         void* scratch, cudaStream_t stream) {
+  launch_summary(vector, table.rows + check.rank * table.row_values, scratch, check, table, stream);
 }
 
 }  // namespace byzccl::kernels

@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <byzccl/rules/scaling.hpp>
-#include <byzccl/rules/weigh.hpp>
 #include <cfloat>
 
 #include "kernels/device/block_team.cuh"
@@ -15,15 +14,6 @@
 
 namespace byzccl::kernels {
 namespace {
-
-/// Sets values[i] to values[from] on the thread i < n, or to 0 if `from` is negative. The whole
-/// block must call it.
-template <class T>
-__device__ void move_entries(T* values, int n, int from) {
-  const T value = from >= 0 ? values[from] : T{0};
-  __syncthreads();
-  if (static_cast<int>(threadIdx.x) < n) values[threadIdx.x] = value;
-}
 
 __global__ void __launch_bounds__(kMaxVectors)
     cast_vote_kernel(double weight, int rank, int ranks, double* weights) {
@@ -83,30 +73,13 @@ __global__ void __launch_bounds__(kMaxVectors)
   const int k = static_cast<int>(threadIdx.x);
   if (k == 0) *chosen = votes.plans[count];
   move_entries(scales, n, k < count ? list.vector[k] : -1);
-  if (all == nullptr || k >= count) return;
-  for (int line = 0; line < count + lines - n; ++line) {
-    distances[line * count + k] = all[(line < count ? list.vector[line] : n) * n + list.vector[k]];
-  }
+  if (all != nullptr) keep_participants(list, n, lines, all, distances);
 }
 
-/// Applies the weights, and moves the decision for each vector to its index among all n.
 __global__ void __launch_bounds__(kMaxVectors)
     expand_kernel(CountedVotes votes, int n, rules::Decision decision) {
   const Participants& list = list_participants(votes.weights, n);
-  if (votes.plans[list.count].ranks == 0) {
-    if (threadIdx.x == 0) *decision.outcome = {.failure = rules::Failure::kTooManyBroken};
-    return;
-  }
-  bool differ = false;
-  for (int k = 1; k < list.count; ++k) differ |= list.weight[k] != list.weight[0];
-  if (differ) rules::weigh(BlockTeam{}, list.count, list.weight, decision);
-  const int from = static_cast<int>(threadIdx.x) < n ? list.place[threadIdx.x] : -1;
-  move_entries(decision.weights, n, from);
-  move_entries(decision.reach, n, from);
-  move_entries(decision.scores, n, from);
-  move_entries(decision.scales, n, from);
-  move_entries(decision.broken, n, from);
-  move_entries(decision.flagged, n, from);
+  expand_decision(list, votes.plans[list.count], n, decision);
 }
 
 LaunchShape block_for(int vectors) {

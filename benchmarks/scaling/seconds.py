@@ -39,8 +39,8 @@ class Cluster:
     message: float = 0.06e-3  # CPU seconds for a small message between hosts
     planned: bool = True
 
-    def job(self, n: int, d: float) -> Job:
-        return Job(n, ELEMENT * d, self.gpus, planned=self.planned)
+    def job(self, n: int, d: float, *, ends: bool = True) -> Job:
+        return Job(n, ELEMENT * d, self.gpus, planned=self.planned, ends=ends)
 
 
 @dataclass(frozen=True)
@@ -90,17 +90,19 @@ ROUND = 180 * US  # the latency of a small message between hosts
 # The costs of an NCCL group: host work, launch, latency within and between nodes, and each message.
 GROUP, START, NEAR, FAR, POST = 45 * US, 8.4 * US, 3.4 * US, 14 * US, 1 * US
 KERNEL = 7.8 * US  # a kernel launch with a barrier among the ranks
-# Any other kernel or copy: the time that the host takes to launch it, and the gap on the device.
-LAUNCH, GAP = 3 * US, 1 * US
+# Any other kernel or copy: the time that the host takes to launch it, and its least time on the
+# device. A stream that waits for another loses as much.
+LAUNCH, GAP = 3 * US, 2 * US
+EVENT = 1 * US  # the host's time to record an event, or to make a stream wait for it
+# One block selects, in about 40 steps that each wait for the L2 cache and in passes over D.
+SELECTION, ENTRY = 12 * US, 1.3e-3 * US
 
 COUNTED = Path(__file__).parents[2] / "tests" / "counted_launches.json"
-LAUNCHES = {
-    row["path"]: row["kernels"] + row["copies"]
-    for row in json.loads(COUNTED.read_text())
-    if row["buckets"] == 1
+LAUNCHES = {row["path"]: row for row in json.loads(COUNTED.read_text())}
+"""What planned calls of one to three buckets launch among three voters on the emulator."""
+LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
+    "copies": [count - 2 * (i + 1) for i, count in enumerate(LAUNCHES["fused sharded"]["copies"])]
 }
-"""The kernels and copies of a planned call among three voters, as counted on the emulator."""
-LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] - 2
 
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/ring_sum.cpp
 
@@ -176,12 +178,14 @@ def computing(job: Job, vectors: float) -> tuple[float, float]:
     return (max(read, pairs) if job.distances else 0), read
 
 
-def ring_additions(n: int, vector: float) -> float:
-    """Seconds in which a rank adds its terms in a ring of messages over `vector` bytes.
-
-    It reads and writes every shard, and reads a partial sum for all shards but the first.
-    """
-    return (3 * n - 1) / n * vector / MEMORY
+def split_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
+    """Models NCCL's ring among the ranks that the hop addresses. A node's rails share its NICs."""
+    n = (hop.near + hop.far) // hop.passes + 1
+    rails = job.near + 1 if not hop.near else 1
+    among = Job(n, n * hop.bytes * rails, hop.near + 1)
+    latency = nccl_ring(cluster, replace(among, bytes=0), hop.passes)
+    wire = nccl_ring(cluster, among, hop.passes) - latency
+    return Duration(wire, latency + (0 if job.planned else GROUP))
 
 
 def weighted_nccl_sum(cluster: Cluster, job: Job) -> Duration:
@@ -211,16 +215,30 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / MEMORY)
 
 
-def launches(algorithm: str, job: Job) -> int:
-    return int(LAUNCHES[algorithm if job.near else algorithm.removesuffix(BY_NODE)])
+def counted(algorithm: str, job: Job, *kinds: str) -> int:
+    """Returns the count for a whole call, or what one more bucket adds to it."""
+    row = LAUNCHES[algorithm if job.near else algorithm.removesuffix(BY_NODE)]
+    return sum(row[kind][0] if job.ends else row[kind][2] - row[kind][1] for kind in kinds)
+
+
+def checks_completion(algorithm: str, job: Job) -> bool:
+    return job.ends and not algorithm.startswith("fused")
+
+
+def nccl_groups(algorithm: str, job: Job) -> int:
+    hops = [] if algorithm.startswith("fused") else ALGORITHMS[algorithm](job)
+    return sum(hop.groups for hop in hops) + checks_completion(algorithm, job)
 
 
 def host_seconds(algorithm: str, job: Job) -> float:
     """The time that the calling thread takes to launch a planned call."""
     hops = [] if algorithm.startswith("fused") else ALGORITHMS[algorithm](job)
-    posts = sum(hop.messages for hop in hops if hop.to == "all")
+    posts = sum(hop.messages for hop in hops if hop.to == "all" and not hop.passes)
     return (
-        launches(algorithm, job) * LAUNCH + sum(hop.groups for hop in hops) * GROUP + posts * POST
+        counted(algorithm, job, "kernels", "copies") * LAUNCH
+        + counted(algorithm, job, "events") * EVENT
+        + nccl_groups(algorithm, job) * GROUP
+        + posts * POST
     )
 
 
@@ -236,20 +254,28 @@ def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     fused = algorithm.startswith("fused")
     # Before a ring, the plan check is a kernel with a barrier too.
     barriers = fused + (algorithm == "fused ring" and job.planned)
-    moved = Duration(latency=barriers * KERNEL + (launches(algorithm, job) - barriers) * GAP)
+    # Each NCCL group waits for the stream of the kernels, which then waits for it.
+    gaps = counted(algorithm, job, "kernels", "copies") - barriers + 2 * nccl_groups(algorithm, job)
+    moved = Duration(latency=barriers * KERNEL + gaps * GAP)
+    if checks_completion(algorithm, job):
+        moved += Duration(latency=nccl_default(cluster, replace(job, bytes=0)))
     for hop in hops:
-        if hop.to == "neighbour, by NCCL":
+        if hop.passes:
+            moved += split_collective(cluster, job, hop)
+        elif hop.to == "neighbour, by NCCL":
             moved += nccl_collective(cluster, job, hop)
         elif fused and hop.what not in ("headers", "echoes"):
             moved += Duration(moving(cluster, hop, KERNEL_PEERS))
         else:
             moved += over_nccl(cluster, job, hop)
     by_node = algorithm.endswith(BY_NODE) and job.near > 0
-    if by_node:  # The rank reads its vector for the norm, and adds it into the node's mean.
-        moved += Duration(computing=job.bytes / MEMORY + ring_additions(job.near + 1, job.bytes))
+    if by_node:  # The rank reads its vector for the norm, and weights it for the node's mean.
+        moved += Duration(computing=3 * job.bytes / MEMORY)
         job = job.of_rail()
+    if job.distances:
+        moved += Duration(latency=SELECTION, computing=job.n**2 * ENTRY)
     if algorithm.startswith("sketched"):
-        weigh = ring_additions(job.n, job.bytes) if by_node else 0
+        weigh = 2 * job.bytes / MEMORY if by_node else 0
         measure, _ = computing(job, job.n * SUMMARY)
         sketch = job.bytes / MEMORY
         return moved + Duration(computing=sketch + measure + weigh)

@@ -108,7 +108,7 @@ def in_a_node(cluster: Cluster) -> str:
 
 
 def overview(clusters: Sequence[Cluster]) -> str:
-    """Tabulates multiples of NCCL's default sum, for a whole gradient and for one bucket."""
+    """Tabulates multiples of NCCL's default sum, for a whole gradient and for a step's bucket."""
     first = clusters[0]
     places = [("NVLink", first, first.gpus)] if first.gpus > 1 else []
     places += [(cluster.name, cluster, n) for cluster in clusters for n in RANKS[:3]]
@@ -117,7 +117,7 @@ def overview(clusters: Sequence[Cluster]) -> str:
     rows = []
     for d in (GRADIENT, BUCKET):
         for name, cluster, n in places:
-            job = cluster.job(n, d)
+            job = cluster.job(n, d, ends=d == GRADIENT)
             plain = nccl_default(cluster, job)
             cells = [
                 f"{seconds(cluster, algorithm, job) / plain:.2f}"

@@ -19,9 +19,9 @@ FLOAT64 = 8
 SUMMARY = (2048 + 16) * ELEMENT
 """Bytes of a sketch with its norm (kSummaryValues)."""
 CACHE_LINE = 64
-"""Bytes of the plan number behind a summary, with its padding."""
-LEAST_NODES = 3
-"""From so many nodes on, summaries are gathered by nodes (kLeastNodes)."""
+"""Bytes of the plan check behind a summary, with its padding."""
+CHECK = 5 * ELEMENT
+"""Bytes of the plan check alone (kCheckBytes)."""
 BY_NODE = ", by node"
 """The suffix of an algorithm's name with ranks_per_voter="node"."""
 CHUNK = 32 << 20
@@ -39,6 +39,7 @@ class Job:
     gpus: int  # ranks per node
     distances: bool = True  # whether the rule is distance-based rather than coordinate-wise
     planned: bool = True  # whether it is a repeated call with the option `planned`
+    ends: bool = True  # whether it is a whole call, rather than a bucket amid a step
 
     @property
     def nodes(self) -> int:
@@ -60,7 +61,7 @@ class Job:
 
     def of_rail(self) -> Job:
         """Returns the job among the i-th ranks of all nodes, which hold part i of the node sums."""
-        return Job(self.nodes, self.bytes / (self.near + 1), 1, self.distances, self.planned)
+        return replace(self, n=self.nodes, bytes=self.bytes / (self.near + 1), gpus=1)
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,7 @@ class Hop:
     far: int  # transfers to other nodes
     bytes: float  # the size of one transfer, which is split into messages of at most CHUNK bytes
     to: Literal["all", "neighbour", "neighbour on the rail", "neighbour, by NCCL"] = "all"
+    passes: int = 0  # If it is not 0, GPUs use a collective of NCCL, which passes so often around.
 
     @property
     def messages(self) -> int:
@@ -82,7 +84,7 @@ class Hop:
         """The NCCL groups that the host launches, unless a fused kernel moves the bytes."""
         if self.what in ("headers", "echoes") or not self.messages:
             return 0
-        return 1 if self.to in ("all", "neighbour, by NCCL") else self.messages
+        return 1 if self.passes or self.to in ("all", "neighbour, by NCCL") else self.messages
 
     @property
     def total(self) -> float:
@@ -95,7 +97,7 @@ def agree(job: Job) -> list[Hop]:
     return [Hop("headers", job.near, job.far, HEADER), Hop("echoes", job.near, job.far, job.n)]
 
 
-def check_plans(job: Job, row: int = ELEMENT) -> list[Hop]:
+def check_plans(job: Job, row: int = CHECK) -> list[Hop]:
     """NCCL sums a table with `row` bytes of each rank, which end with its plan number."""
     parcels = around(job, 2 * (job.n - 1))
     return [Hop("plans", *parcels, row, "neighbour, by NCCL")] * job.planned
@@ -141,21 +143,12 @@ def ring(job: Job) -> list[Hop]:
 
 
 def summaries(job: Job) -> Hop:
-    return Hop("summaries", job.near, job.far, SUMMARY)
+    return Hop("summaries", job.near, job.far, SUMMARY, passes=1)
 
 
 def sketched(job: Job) -> list[Hop]:
     """The sum is NCCL's own. Its messages are given as those of a ring."""
-    row = SUMMARY + CACHE_LINE
-    if not job.planned:
-        before = [*agree_on_sketches(job), summaries(job)]
-    elif job.near and job.nodes >= LEAST_NODES:
-        before = [
-            Hop("summaries, along the rail", 0, job.nodes - 1, row),
-            Hop("summaries, in the node", job.near, 0, job.nodes * row),
-        ]
-    else:
-        before = check_plans(job, row)
+    before = check_plans(job, SUMMARY + CACHE_LINE) or [*agree_on_sketches(job), summaries(job)]
     return [*before, *nccl_ring_sum(job)]
 
 
@@ -172,10 +165,13 @@ def fused_ring(job: Job) -> list[Hop]:
 def by_node(job: Job, headers: Callable[[Job], list[Hop]], across: list[Hop]) -> list[Hop]:
     """Wraps the hops `across` the nodes, along a rail, in the steps of ranks_per_voter="node"."""
     rail, node = job.of_rail(), Job(job.near + 1, job.bytes, job.gpus, planned=job.planned)
-    inside = Hop(
-        "sum, in the node", job.near, 0, rail.bytes, "all" if rail.bytes <= CHUNK else "neighbour"
-    )
-    counts = [] if job.distances else [Hop("counts", job.near, 0, job.nodes * FLOAT64)]
+    inside = Hop("sum, in the node", job.near, 0, rail.bytes, passes=1)
+    counts = Hop("counts", job.near, 0, job.nodes * FLOAT64, passes=1)
+    report = [
+        Hop("norms, in the node", job.near, 0, FLOAT64, passes=1),
+        Hop("norms, along the rail", 0, rail.far, node.n * FLOAT64, passes=1),
+        *([] if job.distances else [counts]),
+    ]
     return [
         *check_plans(job),
         *headers(node),
@@ -183,9 +179,7 @@ def by_node(job: Job, headers: Callable[[Job], list[Hop]], across: list[Hop]) ->
         inside,
         *across,
         replace(inside, what="results, in the node"),
-        Hop("norms, in the node", job.near, 0, FLOAT64),
-        Hop("norms, along the rail", 0, rail.far, node.n * FLOAT64),
-        *counts,
+        *report * job.ends,
     ]
 
 
@@ -194,19 +188,18 @@ def sharded_by_node(job: Job) -> list[Hop]:
         return sharded(job)
     rail = job.of_rail()
     vectors, sums, results = shards(rail)
-    totals = [Hop("sums, in the node", job.near, 0, rail.sums)] if job.distances else []
+    totals = [Hop("sums, in the node", job.near, 0, rail.sums, passes=1)] * job.distances
+    results = replace(results, passes=int(job.planned))
     return by_node(job, agree, [vectors, sums, *totals, results])
 
 
 def sketched_by_node(job: Job) -> list[Hop]:
-    """NCCL's own sum needs all ranks, so each rail sums by messages instead."""
     if not job.near:
         return sketched(job)
     rail = job.of_rail()
-    totals = Hop("sums, in the node", job.near, 0, rail.sums + rail.n * FLOAT64)
-    shard = rail.bytes / rail.n
-    half = Hop("sum", 0, rail.far, shard, "all" if shard <= CHUNK else "neighbour on the rail")
-    return by_node(job, agree_on_sketches, [summaries(rail), totals, half, half])
+    totals = Hop("sums, in the node", job.near, 0, rail.sums + rail.n * FLOAT64, passes=1)
+    total = Hop("sum", 0, 2 * rail.far, rail.bytes / rail.n, "neighbour on the rail", passes=2)
+    return by_node(job, agree_on_sketches, [summaries(rail), totals, total])
 
 
 def nccl_ring_sum(job: Job) -> list[Hop]:

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/select.hpp>
+#include <utility>
 
 namespace byzccl::collective {
 
@@ -15,7 +16,8 @@ bool can_vote_on_device(const std::vector<Header>& headers) {
   return std::ranges::all_of(headers, has_weight);
 }
 
-Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot) {
+Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
+                             std::shared_ptr<void> weights) {
   const int members = everybody_.options().ranks_per_voter;
   Votes votes = plain_votes(everybody_.size() / members);
   votes.lowers_f = ballot.lowers_f;
@@ -25,13 +27,16 @@ Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot) {
   const PlansByCount of_rule = plans_of(rule, most, votes.ranks - most, ballot.lowers_f);
   const PlansByCount of_mean = plans_of(Rule(), kMaxVectors, 0);
 
-  weights_ = device_.allocate(sizeof(double) * everybody_.size());
-  auto* const weights = static_cast<double*>(weights_.get());
-  planned_.cast_vote(ballot.vote.counts() ? ballot.vote.weight.value_or(1) : 0, weights);
-  everybody_.transport().await_device();
-  everybody_.sum({weights, weights, everybody_.size(), DType::kFloat64});
-  votes.on_device = {&planned_,
-                     planned_.count_votes(weights, votes.voters, members, ballot.weight_cap),
+  const bool has_weights = weights != nullptr;
+  weights_ =
+      has_weights ? std::move(weights) : device_.allocate(sizeof(double) * everybody_.size());
+  auto* const all = static_cast<double*>(weights_.get());
+  if (!has_weights) {
+    planned_.cast_vote(weight_of(ballot.vote), all);
+    everybody_.transport().await_device();
+    everybody_.sum({all, all, everybody_.size(), DType::kFloat64});
+  }
+  votes.on_device = {&planned_, planned_.count_votes(all, votes.voters, members, ballot.weight_cap),
                      of_rule, of_mean};
   return votes;
 }

@@ -17,6 +17,9 @@
 
 namespace byzccl::collective {
 
+/// The weight that a rank gives to the other devices; 0 if it does not participate.
+inline double weight_of(const Vote& vote) { return vote.counts() ? vote.weight.value_or(1) : 0; }
+
 /// Whether the devices can count the votes of an exchange that begins with these headers.
 bool can_vote_on_device(const std::vector<Header>& headers);
 
@@ -26,9 +29,10 @@ class DeviceVoting {
   DeviceVoting(Subgroup& everybody, Device& device, PlannedDevice& planned)
       : everybody_(everybody), device_(device), planned_(planned) {}
 
-  /// Enqueues the exchange of all ranks' weights, and returns the votes of the voters.
+  /// Enqueues the count of all ranks' weights, and returns the votes of the voters.
+  /// @param weights  CheckTable::weights. If it is null, the weights take a sum of their own
   /// @throws PeerError
-  Votes exchange(const Rule& rule, const Ballot& ballot);
+  Votes exchange(const Rule& rule, const Ballot& ballot, std::shared_ptr<void> weights);
   /// The votes of the last exchange() among the ranks of this rank's voter.
   Votes of_members(double weight_cap);
 

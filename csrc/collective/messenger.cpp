@@ -105,20 +105,21 @@ void Messenger::wait_sent(Parcels parcels, Deadline deadline) {
   for (std::size_t i = parcels.sends; i < parcels.end; ++i) wait(i, deadline);
 }
 
-void Messenger::sum(const PlainSum& sum) {
+void Messenger::sum(Collectives& collectives, int ranks, const PlainSum& sum) {
   const Waits::Scope scope(waits_);
-  transport_.sum(sum);
+  collectives.sum(sum);
   const std::int64_t to_all =
-      sum.count * static_cast<std::int64_t>(size_of(sum.dtype)) * (size() - 1);
-  const std::int64_t bytes = sum.scatters ? to_all : 2 * to_all / size();
+      sum.count * static_cast<std::int64_t>(size_of(sum.dtype)) * (ranks - 1);
+  const std::int64_t bytes = sum.scatters ? to_all : 2 * to_all / ranks;
   traffic_.sent += bytes;
   traffic_.received += bytes;
 }
 
-void Messenger::all_gather(void* table, std::size_t row_bytes) {
+void Messenger::all_gather(Collectives& collectives, int ranks, void* table,
+                           std::size_t row_bytes) {
   const Waits::Scope scope(waits_);
-  transport_.all_gather(table, row_bytes);
-  const std::int64_t bytes = static_cast<std::int64_t>(row_bytes) * (size() - 1);
+  collectives.all_gather(table, row_bytes);
+  const std::int64_t bytes = static_cast<std::int64_t>(row_bytes) * (ranks - 1);
   traffic_.sent += bytes;
   traffic_.received += bytes;
 }

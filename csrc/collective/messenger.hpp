@@ -101,10 +101,11 @@ class Messenger {
   /// Waits for one posted message, unless it was already waited for. @throws PeerError
   void wait(std::size_t posted) { wait(posted, deadline()); }
 
-  /// Enqueues the transport's own sum. Its traffic is counted as that of a ring. @throws PeerError
-  void sum(const PlainSum& sum);
-  /// The same for its all-gather.
-  void all_gather(void* table, std::size_t row_bytes);
+  /// Enqueues the sum of `collectives`, which have so many ranks. Its traffic is counted as that of
+  /// a ring. @throws PeerError
+  void sum(Collectives& collectives, int ranks, const PlainSum& sum);
+  /// The same for their all-gather.
+  void all_gather(Collectives& collectives, int ranks, void* table, std::size_t row_bytes);
 
   /// After a failed wait, returns the peers with incomplete messages, in ascending order. Calling
   /// it may terminate messages in flight.

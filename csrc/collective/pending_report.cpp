@@ -5,6 +5,8 @@
 #include <byzccl/transport.hpp>
 #include <cstddef>
 #include <iterator>
+#include <map>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -83,9 +85,45 @@ void for_each_block(PendingReport& pending, const BlockVisitor& visit) {
         sizeof(double) * pending.selection.votes.ranks * pending.ranks_per_voter);
 }
 
+/// That memory as the pieces of one record, in which each block occurs once.
+class Record {
+ public:
+  explicit Record(PendingReport pending) : pending_(std::move(pending)) {
+    for_each_block(pending_, [&](const std::shared_ptr<void>& block, std::size_t bytes) {
+      if (!block || !offsets_.try_emplace({block.get(), bytes}, bytes_).second) return;
+      pieces_.emplace_back(static_cast<const std::byte*>(block.get()), bytes);
+      bytes_ += bytes;
+    });
+  }
+
+  std::span<const std::span<const std::byte>> pieces() const { return pieces_; }
+  std::size_t bytes() const { return bytes_; }
+
+  /// Fills in `report` from a copy of the pieces on the host.
+  void describe(std::vector<std::byte>& copy, Report& report) const {
+    PendingReport on_host = pending_;
+    for_each_block(on_host, [&](std::shared_ptr<void>& block, std::size_t bytes) {
+      if (block) block = {block, copy.data() + offsets_.at({block.get(), bytes})};
+    });
+    on_host.read(*make_cpu_device(), report);
+  }
+
+ private:
+  PendingReport pending_;
+  std::map<std::pair<const void*, std::size_t>, std::size_t> offsets_;
+  std::vector<std::span<const std::byte>> pieces_;
+  std::size_t bytes_ = 0;
+};
+
 }  // namespace
 
 void PendingReport::read(Device& device, Report& report) const {
+  if (device.enqueues()) {
+    const Record record(*this);
+    std::vector<std::byte> copy(record.bytes());
+    device.read_all(copy.data(), record.pieces());
+    return record.describe(copy, report);
+  }
   if (step) device.read(&report.step, step.get(), sizeof report.step);
   BYZCCL_CHECK(report.step >= 0,
                "a captured call has no report until its CUDA graph has been replayed");
@@ -119,26 +157,15 @@ std::int64_t PendingReport::count_nan_columns(Device& device) const {
 }
 
 void PendingReport::log_replays(PlannedDevice& device) {
-  std::vector<std::span<const std::byte>> pieces;
-  for_each_block(*this, [&](const std::shared_ptr<void>& block, std::size_t bytes) {
-    // PlannedDevice::end() writes `step` only after the log.
-    const void* const from = block == step ? static_cast<const void*>(device.step()) : block.get();
-    if (block) pieces.emplace_back(static_cast<const std::byte*>(from), bytes);
-  });
-  replays = device.log_replays(pieces);
+  replays = device.log_replays(Record(*this).pieces());
 }
 
 std::vector<Report> PendingReport::read_replays(const Report& report) const {
   std::vector<Report> reports;
   if (!replays) return reports;
-  for (ReplayLog::Record& record : replays->take()) {
-    PendingReport on_host = *this;
-    std::byte* next = record.data();
-    for_each_block(on_host, [&](std::shared_ptr<void>& block, std::size_t bytes) {
-      if (block) block = {block, std::exchange(next, next + bytes)};
-    });
-    on_host.read(*make_cpu_device(), reports.emplace_back(report));
-  }
+  const Record record(*this);
+  for (ReplayLog::Record& copy : replays->take())
+    record.describe(copy, reports.emplace_back(report));
   return reports;
 }
 

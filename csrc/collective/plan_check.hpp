@@ -27,22 +27,24 @@ class PlanCheck {
 
   /// Checks begin once the ranks have compared their options in a first agreement.
   /// @param fused  whether the self-test of the fused kernels has passed
-  /// @param ranks_per_node  1 unless all nodes have equally many consecutive ranks
-  void start(bool fused, int ranks_per_node);
+  void start(bool fused);
   bool has_started() const { return has_started_; }
 
   /// Returns whether all ranks have the same number. On a device it only enqueues the check and
   /// returns true, and PlannedDevice::progress() shows the outcome.
   /// @param summarized  the vector whose summary travels with the number
+  /// @param measures  whether a device also computes CheckTable::measures
   /// @throws PeerError
-  bool run(const LaunchedPlan& plan, const std::optional<rules::SketchedView>& summarized);
+  bool run(const LaunchedPlan& plan, const std::optional<rules::SketchedView>& summarized,
+           bool measures = false);
+  /// CheckTable::weights of the last run(), if that began an exchange and used messages; or null.
+  std::shared_ptr<void> weights() const { return table_.weights; }
   /// The table of the last run(), whose rows begin with the summaries.
   CheckTable take_summaries() { return std::move(table_); }
 
  private:
-  void run_on_device(const LaunchedPlan& plan,
-                     const std::optional<rules::SketchedView>& summarized);
-  void gather_by_nodes();
+  void run_on_device(const LaunchedPlan& plan, const std::optional<rules::SketchedView>& summarized,
+                     bool measures);
   bool run_on_host(unsigned number, const std::optional<rules::SketchedView>& summarized);
 
   Subgroup& everybody_;
@@ -51,7 +53,6 @@ class PlanCheck {
   std::size_t summary_bytes_ = 0;
   bool has_started_ = false;
   bool is_fused_ = false;
-  int ranks_per_node_ = 1;  // With 1, the transport's sum completes the table.
   CheckTable table_;
 };
 

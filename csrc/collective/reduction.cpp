@@ -71,6 +71,15 @@ void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
   among.clear();
 }
 
+/// NCCL takes megabytes for each pair of ranks that exchange messages, but not for its collectives.
+void Reduction::gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
+                       std::size_t row_bytes) {
+  among.transport().await_device();
+  if (among.has_sum() && !checks.on()) return among.all_gather(table, row_bytes);
+  const Gathering all = among.gathering(table, row_bytes);
+  exchange(among, checks, tag, all.out, all.in, true);
+}
+
 Rows Reduction::rows_of(const BucketState& state, Range columns,
                         std::vector<const void*>& x) const {
   Rows rows = state.part(columns, x);
@@ -118,9 +127,7 @@ Sums Reduction::gather_parts(const Sums& total, std::size_t count) {
   tools_.device.copy(
       static_cast<std::byte*>(totals_.get()) + bytes * static_cast<std::size_t>(parts.rank()),
       total.memory.get(), bytes);
-  const Gathering totals = parts.gathering(totals_.get(), bytes);
-  parts.transport().await_device();
-  exchange(parts, checks_of_parts_, tag, totals.out, totals.in, true);
+  gather(parts, checks_of_parts_, tag, totals_.get(), bytes);
   return {totals_, parts.size()};
 }
 

@@ -73,6 +73,8 @@ class Reduction {
   /// Whether add() of this bucket begins by gathering float32 summaries from all ranks of the
   /// communicator. It then accepts them from use_summaries() instead.
   virtual bool takes_summaries(const Bucket& /*bucket*/) const { return false; }
+  /// Whether it also takes CheckTable::measures with them.
+  virtual bool takes_measures() const { return false; }
   /// Gives the next add() the summaries [ranks] that have traveled with the plan check.
   virtual void use_summaries(const CheckTable& /*summaries*/) {}
   /// Takes over the report of the buckets that `other` has decided and reduced one by one.
@@ -98,6 +100,9 @@ class Reduction {
                 bool shared) {
     exchange(tools_.vectors, checks_, tag, out, in, shared);
   }
+  /// Completes `table` [among.size() rows], in which the device has written this rank's row.
+  void gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
+              std::size_t row_bytes);
   /// Computes `sums` [sums_count()] over `columns`, which this rank must hold.
   void sum_squares(const BucketState& state, Range columns, Squares squares,
                    const rules::Decision& decision, double* sums);
@@ -164,10 +169,6 @@ class Reduction {
 rules::SketchedView sketched_view(const Bucket& bucket, int index,
                                   const std::vector<Header>& headers, int part, std::int64_t step,
                                   const std::int64_t* device_step);
-
-/// Returns the number of consecutive ranks per node by the headers of `sketched`, or 1 if the
-/// layout is not uniform.
-int ranks_per_node(const std::vector<Header>& headers);
 
 /// Deliberately leaks a reduction whose memory the device may still access.
 void keep_forever(std::unique_ptr<Reduction> exchange);

@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <array>
+#include <utility>
 #include <vector>
 
 namespace byzccl::collective {
@@ -61,8 +62,7 @@ class RingSum::Pass {
 
  private:
   std::int64_t piece_columns() const {
-    std::size_t bytes = among_.options().chunk_bytes;
-    if (!ring_.device_.enqueues()) bytes = std::min(bytes, kHostPieceBytes);
+    const std::size_t bytes = std::min(among_.options().chunk_bytes, kHostPieceBytes);
     const auto most = static_cast<std::int64_t>(bytes / size_of(bucket_.dtype));
     return std::max<std::int64_t>(1, std::min(most, longest_));
   }
@@ -70,8 +70,7 @@ class RingSum::Pass {
   /// Over Gloo, the remainder after the full-size pieces is copied at both ends. In a long shard it
   /// is split into smaller pieces, so that those copies take little memory.
   std::int64_t short_piece_columns() const {
-    const bool is_long = whole_pieces_ >= 4 && !ring_.device_.enqueues();
-    return is_long ? (piece_ + 7) / 8 : piece_;
+    return whole_pieces_ >= 4 ? (piece_ + 7) / 8 : piece_;
   }
 
   /// The first column of a piece, counted from the beginning of its shard.
@@ -111,12 +110,11 @@ class RingSum::Pass {
         ring_.partial_ = ring_.device_.allocate(bytes_of(bucket_, 2 * longest_));
     }
     for (std::int64_t m = first; m < end; ++m) {
-      // A piece can be sent once it has arrived in the step before. On a device the two directions
-      // must start together, since a receive alone would block the stream of messages.
+      // A piece can be sent once it has arrived in the step before.
       const std::int64_t sends = std::min(end, m + std::min(kWindow, pieces_));
       const std::int64_t receives = std::min(end, m + std::min(kWindow, half_));
       await_send(m - kWindow);  // A transport may hold a copy of a piece until its send is awaited.
-      post_until(sends, ring_.device_.enqueues() ? sends : receives);
+      post_until(sends, receives);
       among_.wait(receives_[static_cast<std::size_t>(m - first)]);
       if (m >= half_) continue;
       if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is reused.
@@ -147,7 +145,6 @@ class RingSum::Pass {
         await_send(receive - half_);  // The finished sum replaces the partial one that was sent.
         in = {in.peer, target(receive), bytes_of(bucket_, sent(receive + pieces_).size())};
       }
-      among_.transport().await_device();
       const Content content = send < half_ ? Content::kOwn : Content::kCombined;
       const auto posted = among_.post_pair({content, bucket_.dtype}, out, in);
       if (send < sends) sends_.push_back(posted.out);
@@ -179,10 +176,10 @@ std::shared_ptr<void> RingSum::share_of(const Selection& selection, const rules:
   return share;
 }
 
-void RingSum::use_weight(const Selection& selection, int vector) {
+void RingSum::use_weight(const Selection& selection, int vector, std::shared_ptr<void> share) {
   selection_ = selection;
   vector_ = vector;
-  share_.reset();
+  share_ = std::move(share);
 }
 
 void* RingSum::own_share() {
@@ -254,9 +251,6 @@ void RingSum::all_reduce(const Bucket& bucket) {
     add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
   } else if (among_.has_sum()) {
     sum_by_transport(bucket, out);
-  } else if (out == bucket.x && sends_directly(bucket)) {
-    scatter_in_place(bucket);
-    all_gather(bucket);
   } else if (ranks_per_node_ > 1) {
     sum_by_nodes(bucket, out);
   } else {
@@ -277,54 +271,43 @@ void RingSum::reduce_scatter(const Bucket& bucket) {
   partial_.reset();
 }
 
-/// That takes memory for the shards of all ranks, whereas a ring holds two pieces.
-bool RingSum::sends_directly(const Bucket& bucket) const {
-  const std::size_t bytes = bytes_of(bucket, ring_shard(bucket.d, among_.size(), 0).size());
-  return device_.enqueues() && bytes <= among_.options().chunk_bytes;
-}
-
-void RingSum::transfer(const ContentTag& tag, const Gathering& all) {
-  among_.transport().await_device();
-  among_.wait_through(among_.post(tag, all.out, all.in));
-  among_.clear();
-}
-
+/// NCCL's shards have equal sizes, so other vectors are padded in a copy.
 void RingSum::scatter_in_place(const Bucket& bucket) {
-  if (!sends_directly(bucket))
-    return Pass(*this, among_, own_share(), bucket, bucket.out).scatter();
+  if (!among_.has_sum()) return Pass(*this, among_, own_share(), bucket, bucket.out).scatter();
+  if (bucket.d == 0) return;
   const int n = among_.size();
+  const std::int64_t longest = ring_shard(bucket.d, n, 0).size();
+  const bool pads = longest * n != bucket.d;
+  if (pads) partial_ = device_.allocate(bytes_of(bucket, longest * n));
+  void* const whole = pads ? partial_.get() : bucket.out;
+  if (pads)
+    device_.clear(column_of(bucket, whole, bucket.d), bytes_of(bucket, longest * n - bucket.d));
+  std::byte* const row = column_of(bucket, whole, longest * among_.rank());
+  add_term(own_share(), bucket, {0, bucket.d}, nullptr, whole);
+  among_.transport().await_device();
+  among_.sum({whole, row, longest, bucket.dtype, true});
   const Range own = ring_shard(bucket.d, n, among_.rank());
-  BucketState& shards = shards_.emplace(0, bucket, n);
-  shards.hold(own, among_, device_);
-  Gathering all;
-  for (int offset = 1; offset < n; ++offset) {
-    const int from = among_.peer(-offset);
-    const Range theirs = ring_shard(bucket.d, n, among_.peer(offset));
-    all.in.push_back({from, shards.place(from, own.begin), shards.bytes(own.size())});
-    all.out.push_back({among_.peer(offset), shards.own(theirs.begin), shards.bytes(theirs.size())});
-  }
-  transfer({Content::kOwn, bucket.dtype}, all);
-  const std::vector<const void*> x = selection_.votes.pick(shards.rows);
-  if (own.size() > 0) {
-    device_.combine(selection_.plan, selection_.decision(), {x, own.size(), bucket.dtype},
-                    column_of(bucket, bucket.out, own.begin));
-  }
-  shards_.reset();
+  if (pads)
+    device_.copy(column_of(bucket, bucket.out, own.begin), row, bytes_of(bucket, own.size()));
+  partial_.reset();
 }
 
 void RingSum::all_gather(const Bucket& bucket) {
-  if (!sends_directly(bucket)) return Pass(*this, among_, nullptr, bucket, bucket.out).gather();
+  if (!among_.has_sum()) return Pass(*this, among_, nullptr, bucket, bucket.out).gather();
+  if (bucket.d == 0) return;
   const int n = among_.size();
-  const Range own = ring_shard(bucket.d, n, among_.rank());
-  Gathering all;
-  for (int offset = 1; offset < n; ++offset) {
-    const Range theirs = ring_shard(bucket.d, n, among_.peer(-offset));
-    all.in.push_back({among_.peer(-offset), column_of(bucket, bucket.out, theirs.begin),
-                      bytes_of(bucket, theirs.size())});
-    all.out.push_back({among_.peer(offset), column_of(bucket, bucket.out, own.begin),
-                       bytes_of(bucket, own.size())});
+  const std::int64_t longest = ring_shard(bucket.d, n, 0).size();
+  const bool pads = longest * n != bucket.d;
+  if (pads) {
+    const Range own = ring_shard(bucket.d, n, among_.rank());
+    partial_ = device_.allocate(bytes_of(bucket, longest * n));
+    device_.copy(column_of(bucket, partial_.get(), longest * among_.rank()),
+                 column_of(bucket, bucket.out, own.begin), bytes_of(bucket, own.size()));
   }
-  transfer({Content::kCombined, bucket.dtype}, all);
+  among_.transport().await_device();
+  among_.all_gather(pads ? partial_.get() : bucket.out, bytes_of(bucket, longest));
+  if (pads) device_.copy(bucket.out, partial_.get(), bytes_of(bucket, bucket.d));
+  partial_.reset();
 }
 
 }  // namespace byzccl::collective

@@ -1,16 +1,13 @@
 // SPDX-License-Identifier: MIT
 // The ordinary all-reduce, with a weight for each rank's vector: a reduce-scatter and an all-gather
-// around a ring, or the transport's own sum where it has one. On a device, short shards go to all
-// ranks at once, because each step of a ring is a launch there.
+// around a ring, or on a device the transport's own collectives.
 
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <optional>
 
-#include "csrc/collective/bucket_state.hpp"
 #include "csrc/collective/call.hpp"
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/device/device.hpp"
@@ -32,8 +29,10 @@ class RingSum {
   RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
 
   /// From now on this rank's vectors are multiplied by their net weight in `selection`, which stays
-  /// on the device. @param vector  as rules::ShareOf
-  void use_weight(const Selection& selection, int vector);
+  /// on the device.
+  /// @param vector  as rules::ShareOf
+  /// @param share   that vector's rules::Share, if the device has computed it already
+  void use_weight(const Selection& selection, int vector, std::shared_ptr<void> share = nullptr);
 
   /// Declares that each node has `ranks_per_node` consecutive ranks. all_reduce() then sums within
   /// the nodes first, to reduce network traffic, and the summation order depends on that number
@@ -59,8 +58,6 @@ class RingSum {
   void add_term(void* share, const Bucket& bucket, Range columns, const void* partial, void* out);
   void sum_by_transport(const Bucket& bucket, void* out);
   void sum_by_nodes(const Bucket& bucket, void* out);
-  bool sends_directly(const Bucket& bucket) const;
-  void transfer(const ContentTag& tag, const Gathering& all);
 
   Subgroup& among_;
   Device& device_;
@@ -71,7 +68,6 @@ class RingSum {
   std::shared_ptr<void> whole_share_;  // a weight of 1, for data that is already weighted
   // These are members, because messages may still use them after a failure.
   std::shared_ptr<void> arriving_;
-  std::optional<BucketState> shards_;
   std::shared_ptr<void> partial_;
   std::shared_ptr<void> unwanted_;  // the sum, on a rank that has no `out`
 };

@@ -41,6 +41,18 @@ std::size_t summary_bytes(DType dtype) {
   return rules::kSummaryValues * size_of(summary_dtype(dtype));
 }
 
+/// Returns the number of consecutive ranks per node by the headers of `sketched`, or 1 if the
+/// layout is not uniform.
+int ranks_per_node(const std::vector<Header>& headers) {
+  std::size_t size = 1;
+  while (size < headers.size() && headers[size].place == headers.front().place) ++size;
+  if (headers.size() % size != 0) return 1;
+  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
+    if (headers[rank].place != headers[rank - rank % size].place) return 1;
+  }
+  return static_cast<int>(size);
+}
+
 /// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
 struct Rounding {
   double relative;
@@ -101,6 +113,11 @@ class Sketched final : public Reduction {
            bucket.previous == nullptr;
   }
 
+  /// On a device, the usual rules take a shorter way than the general pipeline.
+  bool takes_measures() const override {
+    return tools_.device.enqueues() && decides_per_bucket() && !plan_.has_pre_aggregations();
+  }
+
   void use_summaries(const CheckTable& summaries) override { given_ = summaries; }
 
   void add(const Bucket& bucket) override {
@@ -113,7 +130,9 @@ class Sketched final : public Reduction {
     add.summaries = std::exchange(given_, {});
     if (!add.summaries.memory && (keeps_vectors() || checks_.on()))
       gather_summaries(add);  // 1. and 2.
-    if (decides_per_bucket()) {
+    if (takes_measures()) {
+      decide_on_device(add);  // 3. and 4.
+    } else if (decides_per_bucket()) {
       decide_for(add);  // 3. and 4.
     } else if (keeps_vectors()) {
       accumulate(measure(add, first_squares_, {}), first_squares_, total_);  // 3.
@@ -151,7 +170,8 @@ class Sketched final : public Reduction {
     rules::SketchedView view;
     /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
     CheckTable summaries = {};
-    Selection applied = {};  ///< the weights of its sum, kept for the check
+    Selection applied = {};                 ///< the weights of its sum, kept for the check
+    std::shared_ptr<void> share = nullptr;  ///< rules::Share, if the decision has included it
   };
 
   bool has_previous(const Add& add) const {
@@ -159,7 +179,7 @@ class Sketched final : public Reduction {
   }
 
   /// Gives every rank the summary of each rank's `own` in `table` [ranks].
-  void gather(const rules::SketchedView& own, void* table, int index) {
+  void share_summary(const rules::SketchedView& own, void* table, int index) {
     Subgroup& among = tools_.vectors;
     const std::size_t bytes = summary_bytes(own.dtype);
     {
@@ -168,11 +188,7 @@ class Sketched final : public Reduction {
           own, static_cast<std::byte*>(table) + static_cast<std::size_t>(among.rank()) * bytes);
     }
     const Timed timed(tools_.phases.gather, index);
-    among.transport().await_device();
-    // Planned calls need no connection between each pair of ranks, so their first makes none.
-    if (among.options().planned && among.has_sum()) return among.all_gather(table, bytes);
-    const Gathering all = among.gathering(table, bytes);
-    exchange({Content::kSketch, summary_dtype(own.dtype)}, all.out, all.in, true);
+    gather(among, checks_, {Content::kSketch, summary_dtype(own.dtype)}, table, bytes);
   }
 
   void gather_summaries(Add& add) {
@@ -180,7 +196,7 @@ class Sketched final : public Reduction {
     const std::size_t bytes = summary_bytes(bucket.dtype);
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
     add.summaries = {tools_.device.allocate((ranks + 1) * bytes), bytes, votes_.ranks};
-    gather(add.view, add.summaries.row_of(0), add.index);
+    share_summary(add.view, add.summaries.row_of(0), add.index);
     if (bucket.previous == nullptr) return;
     rules::SketchedView previous = add.view;
     previous.x = bucket.previous;
@@ -273,7 +289,47 @@ class Sketched final : public Reduction {
     of_adds_.push_back({selection().without_distances(), add.bucket.d});
   }
 
+  /// Like decide_for(), in two launches. In this mode total_ is rules::BucketDecision::totals.
+  void decide_on_device(Add& add) {
+    Device& device = tools_.device;
+    CheckTable& table = add.summaries;
+    if (!table.measures) {
+      const Timed timed(tools_.phases.distances, add.index);
+      table.measures = device.measure_summaries(table.row_of(0), table.row_bytes, votes_.ranks,
+                                                summary_dtype(add.bucket.dtype));
+    }
+    const Sums measures = gather_parts({table.measures}, rules::measure_count(votes_.ranks));
+    const Timed timed(tools_.phases.select);
+    const bool is_first = !total_;
+    if (is_first) total_ = device.allocate(sizeof(double) * (plan_.n + 1) * plan_.n);
+    add.share = device.allocate(sizeof(rules::Share));
+    Selection selection{plan_, votes_, device.allocate(rules::decision_bytes(plan_))};
+    const auto& on_device = votes_.on_device;
+    device.decide_bucket(
+        {.plan = plan_,
+         .dtype = add.bucket.dtype,
+         .measures = static_cast<const double*>(measures.memory.get()),
+         .parts = measures.shards,
+         .weighs = votes_.differ(),
+         .counted = on_device ? static_cast<const double*>(on_device->weights.get()) : nullptr,
+         .plans = on_device ? on_device->of_rule.plans : nullptr,
+         .decision = selection.decision(),
+         .totals = static_cast<double*>(total_.get()),
+         .is_first = is_first,
+         .own = votes_.place_of(tools_.vectors.rank()),
+         .share = static_cast<rules::Share*>(add.share.get())},
+        tools_.budget.next(plan_, votes_, selection.budget_record).value_or(list_voters(votes_)));
+    of_adds_.push_back({selection, add.bucket.d});
+    take_decision(std::move(selection));
+  }
+
   Selection with_all_distances(Selection selection) {
+    if (takes_measures()) {
+      selection.distances = total_;
+      selection.norms = {total_,
+                         static_cast<double*>(total_.get()) + std::ptrdiff_t{plan_.n} * plan_.n};
+      return selection;
+    }
     const auto entries = static_cast<std::size_t>(plan_.lines) * static_cast<std::size_t>(plan_.n);
     selection.distances = tools_.device.allocate(entries * sizeof(double));
     tools_.device.assemble(static_cast<const double*>(total_.get()), 1, plan_.lines, plan_.n,
@@ -287,7 +343,7 @@ class Sketched final : public Reduction {
     const Timed timed(tools_.phases.exchange, add.index);
     const int rank = tools_.vectors.rank();
     add.applied = {applied().plan, votes_, applied().memory};
-    sum_.use_weight(add.applied, votes_.place_of(rank));
+    sum_.use_weight(add.applied, votes_.place_of(rank), call_.enforces ? add.share : nullptr);
     Bucket bucket = add.bucket;
     if (!has_previous(add)) bucket.previous = nullptr;
     if (call_.operation == Operation::kReduceScatter) return sum_.reduce_scatter(bucket);
@@ -320,7 +376,7 @@ class Sketched final : public Reduction {
     const DType dtype = add.bucket.dtype;
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
     of_result_ = tools_.device.allocate(ranks * summary_bytes(dtype));
-    gather(own_result(add), of_result_.get(), add.index);
+    share_summary(own_result(add), of_result_.get(), add.index);
     const Summaries result(reader_.read(of_result_.get(), ranks * summary_bytes(dtype)), dtype);
     const std::size_t rows = ranks + (has_previous(add) ? 1 : 0);
     const Summaries terms(reader_.read(add.summaries.row_of(0), rows * summary_bytes(dtype)),
@@ -381,16 +437,6 @@ class Sketched final : public Reduction {
 };
 
 }  // namespace
-
-int ranks_per_node(const std::vector<Header>& headers) {
-  std::size_t size = 1;
-  while (size < headers.size() && headers[size].place == headers.front().place) ++size;
-  if (headers.size() % size != 0) return 1;
-  for (std::size_t rank = 0; rank < headers.size(); ++rank) {
-    if (headers[rank].place != headers[rank - rank % size].place) return 1;
-  }
-  return static_cast<int>(size);
-}
 
 /// The ranks that exchange sketches have the same headers, and so the same seed.
 rules::SketchedView sketched_view(const Bucket& bucket, int index,

@@ -10,6 +10,10 @@ std::vector<Parcel> Subgroup::in_communicator(std::span<const Parcel> parcels) c
   return there;
 }
 
+void Subgroup::split() {
+  if (size_ > 1 && !has_sum()) split_ = transport().split(first_, stride_, size_);
+}
+
 Gathering Subgroup::gathering(void* table, std::size_t row_bytes) const {
   const auto row = [&](int rank) {
     return static_cast<std::byte*>(table) + static_cast<std::size_t>(rank) * row_bytes;

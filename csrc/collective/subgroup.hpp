@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
 #include <span>
 #include <vector>
 
@@ -57,11 +58,16 @@ class Subgroup {
   }
   void wait_sent(Parcels parcels, Deadline deadline) { messenger_.wait_sent(parcels, deadline); }
   Deadline deadline() const { return messenger_.deadline(); }
+  /// Gives the subgroup the transport's collectives, as Transport::split(). Repeated calls do
+  /// nothing.
+  void split();
   /// Whether sum() and all_gather() can be called: the transport has them, and the subgroup has all
-  /// ranks.
-  bool has_sum() { return size_ == messenger_.size() && transport().has_sum(); }
-  void sum(const PlainSum& sum) { messenger_.sum(sum); }
-  void all_gather(void* table, std::size_t row_bytes) { messenger_.all_gather(table, row_bytes); }
+  /// ranks or was split.
+  bool has_sum() { return split_ || (size_ == messenger_.size() && transport().has_sum()); }
+  void sum(const PlainSum& sum) { messenger_.sum(collectives(), size_, sum); }
+  void all_gather(void* table, std::size_t row_bytes) {
+    messenger_.all_gather(collectives(), size_, table, row_bytes);
+  }
   /// Waits for what post_uncut() returned: first the receives, then the sends.
   void wait_for(Parcels parcels) { wait_for(parcels, messenger_.deadline()); }
   /// Like wait_for(), with Messenger::late_deadline().
@@ -74,6 +80,7 @@ class Subgroup {
   void clear() { messenger_.clear(); }
 
  private:
+  Collectives& collectives() { return split_ ? *split_ : transport(); }
   void wait_for(Parcels parcels, Deadline deadline);
   template <class Parcel>
   std::vector<Parcel> in_communicator(std::span<const Parcel> parcels) const;
@@ -83,6 +90,7 @@ class Subgroup {
   const int stride_;
   const int size_;
   const int rank_;
+  std::shared_ptr<Collectives> split_;
 };
 
 }  // namespace byzccl::collective

@@ -98,19 +98,13 @@ class Voters final : public Reduction {
     inside_.all_gather(adds_[static_cast<std::size_t>(add)]);
   }
 
-  void gather(Subgroup& among, Content content, void* table, std::size_t row_bytes) {
-    const Gathering all = among.gathering(table, row_bytes);
-    among.transport().await_device();
-    among.wait_through(among.post({.content = content}, all.out, all.in));
-    among.clear();
-  }
-
   void gather_norms() {
     if (!participates_) {
       tools_.device.fill(norm_of(tools_.everybody.rank()), PendingReport::kAbsent, sizeof(double));
     }
-    gather(members_, Content::kSums, norm_of(members_.rank_of(0)), sizeof(double));
-    gather(tools_.vectors, Content::kSums, norm_of(0), sizeof(double) * members_.size());
+    gather(members_, checks_of_parts_, {Content::kSums}, norm_of(members_.rank_of(0)),
+           sizeof(double));
+    gather(tools_.vectors, checks_, {Content::kSums}, norm_of(0), sizeof(double) * members_.size());
   }
 
   /// `sharded` has one count per voter; `ring` has a single count for all columns of the part.
@@ -123,7 +117,7 @@ class Voters final : public Reduction {
     nan_counts_ = tools_.device.allocate(bytes * members_.size());
     tools_.device.copy(static_cast<std::byte*>(nan_counts_.get()) + bytes * members_.rank(), counts,
                        bytes);
-    gather(members_, Content::kCount, nan_counts_.get(), bytes);
+    gather(members_, checks_of_parts_, {Content::kCount}, nan_counts_.get(), bytes);
   }
 
   Subgroup& members_;

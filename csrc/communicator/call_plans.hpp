@@ -22,6 +22,7 @@ struct CallPlan {
   std::vector<collective::Header> member_headers;  ///< those within this rank's voter
   bool last = false;                               ///< as Agreement::last
   bool takes_summaries = false;                    ///< as Reduction::takes_summaries()
+  bool takes_measures = false;  ///< as Reduction::takes_measures(), if it takes summaries
   bool has_device_data =
       false;                  ///< the devices exchange its weights or compare its previous output
   bool defers_check = false;  ///< as LaunchedPlan::is_deferred

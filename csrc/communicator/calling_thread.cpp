@@ -33,7 +33,7 @@ void Worker::run_here(const Task& task) noexcept {
     }
     in_flights_.drop_finished();
     carry_out(task);
-    if (std::exchange(has_open_check_, false)) planned_->end({}, nullptr);
+    if (std::exchange(has_open_check_, false)) planned_->end_bucket();
     throw_if_interrupted();                   // An abort may have released this thread.
     if (task.last()) request.free_scratch();  // It returns before the cache is trimmed.
   } catch (const std::exception&) {
@@ -49,7 +49,7 @@ std::string Worker::why_not_capturable(const Task& task) {
   const Request& request = *task.request;
   const Declaration mine = declare_own(task, task.message, task.bucket.previous != nullptr ? 1 : 0);
   if (mine.refusal) return mine.header.reason;
-  if (plans_.find(request.position, mine.header) != nullptr) return "";
+  if (find_plan(request, mine.header) != nullptr) return "";
   return "a CUDA graph cannot capture a call without a plan: make the same call once before the "
          "capture";
 }
@@ -62,7 +62,7 @@ void Worker::fill_with_nan(const Task& task) noexcept {
       device_->wait_event(*task.ready);
       request.outputs.push_back(output_of(task));
     }
-    device_->fill_nan_if_aborted(std::exchange(request.outputs, {}));
+    device_->fill_nan_if_aborted(std::exchange(request.outputs, {}), nullptr);
     transport_->abort();             // It waits for the device.
   } catch (const std::exception&) {  // The device itself has failed.
   }

@@ -135,6 +135,7 @@ class Exchange::State {
   State(std::shared_ptr<Worker> worker, Call call, Ballot ballot)
       : worker_(std::move(worker)),
         request_(std::make_shared<Request>(std::move(call), std::move(ballot))) {
+    request_->always_votes = worker_->always_votes(*request_);
     worker_->open();
     open_ = true;
   }
@@ -203,7 +204,8 @@ class Exchange::State {
       return capture_ == 0 ? "" : "a CUDA graph can capture a call only with the option planned";
     }
     const Vote& vote = request_->ballot.vote;
-    if (vote.participates || vote.weight || !worker_->device().enqueues()) return "";
+    if (vote.participates || vote.weight || request_->always_votes) return "";
+    if (!worker_->device().enqueues()) return "";
     return "with the option planned, a GPU can stay out of a reduction only if all ranks give "
            "weights, because the others launch without asking";
   }

@@ -27,11 +27,14 @@ struct Request {
   std::string context() const;
   void free_scratch() noexcept {
     exchange.reset();
-    previous.clear();
+    scratch.clear();
   }
 
   const collective::Call call;
   const Ballot ballot;
+  /// Whether the devices count the votes even without weights, so that a rank may stay out of a
+  /// repeated call. It is set before the first task.
+  bool always_votes = false;
 
   // Only the worker accesses the members below until it has set the outcome.
   BudgetUse budget;
@@ -47,7 +50,7 @@ struct Request {
   collective::FusedReduction* fused = nullptr;  ///< `exchange`, while it is fused
   std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
   std::vector<std::span<std::byte>> outputs;    ///< the memory of this rank's results
-  std::vector<std::shared_ptr<void>> previous;  ///< the device's copies of the previous outputs
+  std::vector<std::shared_ptr<void>> scratch;  ///< device memory that messages or kernels still use
   std::int64_t bytes_sent_before = 0;
   bool votes_on_device = false;
   bool is_zero = true;     ///< all of this rank's buckets so far were found to be zero

@@ -48,6 +48,12 @@ std::uint64_t hash_of_node(int rank) {
   }
 }
 
+/// A plan does not depend on what the devices tell each other in every step.
+collective::Header as_planned(const Request& request, collective::Header own) {
+  if (request.always_votes) own.abstains = 0;
+  return own;
+}
+
 std::uint64_t draw_nonce(const CommunicatorOptions& options) {
   if (!collective::has_nonce(options.algorithm, options.integrity)) return 0;
   if (options.algorithm == Algorithm::kSketched && options.sketch_seed) return *options.sketch_seed;
@@ -90,6 +96,20 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
 }
 
 Worker::~Worker() { stop(); }
+
+/// Ballot::lowers_f announces that ranks may stay out. Under `sketched` their votes cost no
+/// message.
+bool Worker::always_votes(const Request& request) const {
+  if (planned_ == nullptr || !request.ballot.lowers_f || options_.parts > 1 ||
+      request.call.algorithm != Algorithm::kSketched) {
+    return false;
+  }
+  try {
+    return takes_weights(plan(request.call.rule, vectors_.size()));
+  } catch (const InvalidArgument&) {  // The header reports that to all ranks.
+    return false;
+  }
+}
 
 void Worker::open() {
   const std::lock_guard lock(mutex_);
@@ -255,21 +275,34 @@ void Worker::finish(const Task& task) {
   Request& request = *task.request;
   messenger_.waits().enter(Stage::kLeaving);
   request.exchange->finish();
+  const std::shared_ptr<void> completion = check_completion(request);
   Result result{device_, nullptr, request.exchange->pending_report(), report_of(request),
                 task.capture};
   if (std::exchange(has_open_check_, false)) {
     const auto step = result.pending_report.step = device_->allocate(sizeof(std::int64_t));
+    planned_->end(request.outputs, completion.get(), static_cast<std::int64_t*>(step.get()));
     if (task.capture != 0) result.pending_report.log_replays(*planned_);
-    auto end = planned_->end(request.outputs, static_cast<std::int64_t*>(step.get()));
+    auto end = planned_->record_end();
     result.in_flight = task.capture != 0
                            ? in_flights_.add_captured(std::move(end))
                            : in_flights_.add(std::move(end), nullptr, request.context());
   } else {
-    device_->fill_nan_if_aborted(request.outputs);
+    device_->fill_nan_if_aborted(request.outputs, completion.get());
     result.in_flight = track(request);
   }
   request.result = std::move(result);
   messenger_.waits().enter(Stage::kMeeting);
+}
+
+/// Enqueues the sum that shows whether any rank has aborted during the exchange. Fused kernels need
+/// none, because a rank that aborts passes no more of their barriers.
+std::shared_ptr<void> Worker::check_completion(Request& request) {
+  if (!device_->enqueues() || request.fused != nullptr || everybody_.size() == 1) return nullptr;
+  const auto& sum =
+      request.scratch.emplace_back(device_->begin_completion_check(everybody_.size()));
+  const collective::Waits::Scope scope(messenger_.waits());
+  transport_->sum({sum.get(), sum.get(), 1, DType::kFloat64});
+  return sum;
 }
 
 /// Starts to track the work enqueued for the request. Returns null if the device is synchronous.
@@ -312,7 +345,7 @@ collective::Bucket Worker::check_previous(const Task& task) {
   if (planned_ == nullptr || bucket.previous == nullptr) return bucket;
   const PreviousOnDevice previous =
       planned_->take_previous(bucket.previous, bucket.d, bucket.dtype);
-  bucket.previous = task.request->previous.emplace_back(previous.copy).get();
+  bucket.previous = task.request->scratch.emplace_back(previous.copy).get();
   plan_check_.run({.number = LaunchedPlan::kFirstDigest, .digest = previous.digest.get()}, {});
   return bucket;
 }
@@ -325,9 +358,8 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
   const bool adds = message == MessageKind::kAdd;
   const Timed timed(request.phases.headers, adds ? static_cast<int>(request.adds) : -1);
   const Declaration mine = declare_own(task, message, previous);
-  const CallPlan* const plan = plan_check_.has_started()
-                                   ? check_plan(task, plans_.find(request.position, mine.header))
-                                   : nullptr;
+  const CallPlan* const plan =
+      plan_check_.has_started() ? check_plan(task, find_plan(request, mine.header)) : nullptr;
   const collective::Agreement agreement =
       plan != nullptr ? recall(*plan, request) : exchange_headers(mine);
   request.planned = request.planned && plan != nullptr;
@@ -339,6 +371,7 @@ bool Worker::agree(const Task& task, MessageKind message, std::uint64_t previous
     return false;
   }
   if (adds) request.zeros = declared_zeros();
+  if (device_->enqueues()) split_ranks();
   if (plan_check_.is_used() && !plan_check_.has_started()) start_checks(task);
   if (adds || !request.exchange) make_reduction(task, agreement.last);
   if (request.error) return false;
@@ -364,10 +397,13 @@ const CallPlan* Worker::check_plan(const Task& task, const CallPlan* plan) {
         collective::sketched_view(task.bucket, static_cast<int>(request.adds), plan->headers,
                                   parts_.rank(), request.step, device_step());
   }
-  const LaunchedPlan launched{plan != nullptr ? plan->number : 0, request.step, request.adds == 0,
-                              plan != nullptr && plan->defers_check};
+  const LaunchedPlan launched{.number = plan != nullptr ? plan->number : 0,
+                              .step = request.step,
+                              .begins_step = request.adds == 0,
+                              .is_deferred = plan != nullptr && plan->defers_check,
+                              .weight = collective::weight_of(request.ballot.vote)};
   has_open_check_ = planned_ != nullptr;
-  if (!plan_check_.run(launched, summarized)) return nullptr;
+  if (!plan_check_.run(launched, summarized, summarized && plan->takes_measures)) return nullptr;
   if (plan == nullptr) drain_device(request);  // Ranks with a plan would not answer a header.
   return plan;
 }
@@ -381,6 +417,10 @@ collective::Agreement Worker::recall(const CallPlan& plan, Request& request) {
           .last = plan.last};
 }
 
+const CallPlan* Worker::find_plan(const Request& request, const collective::Header& own) const {
+  return plans_.find(request.position, as_planned(request, own));
+}
+
 void Worker::keep_plan(const Task& task, const collective::Header& own, bool last) {
   Request& request = *task.request;
   const bool takes_summaries =
@@ -392,13 +432,19 @@ void Worker::keep_plan(const Task& task, const collective::Header& own, bool las
   const bool has_device_data =
       request.votes_on_device || (planned_ != nullptr && own.previous != 0);
   request.position =
-      plans_.add(request.position, own,
-                 {headers_, member_headers_, last, takes_summaries, has_device_data, defers_check});
+      plans_.add(request.position, as_planned(request, own),
+                 {headers_, member_headers_, last, takes_summaries,
+                  request.exchange->takes_measures(), has_device_data, defers_check});
+}
+
+/// The first call does this, once the ranks have compared their options.
+void Worker::split_ranks() {
+  parts_.split();
+  if (options_.planned || options_.algorithm == Algorithm::kSketched) vectors_.split();
 }
 
 void Worker::start_checks(const Task& task) {
-  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(*task.request)).empty(),
-                    collective::ranks_per_node(headers_));
+  plan_check_.start(may_fuse(options_) && fusing_.self_test(tools_for(*task.request)).empty());
   // This connects and allocates for later checks, and sets the step on the device.
   if (planned_ != nullptr) check_plan(task, nullptr);
 }
@@ -417,8 +463,6 @@ Declaration Worker::declare_own(const Task& task, MessageKind message, std::uint
   header.previous = previous;
   if (collective::has_nonce(header.algorithm, header.integrity)) header.nonce = nonce_;
   collective::write_text(header.kind, device_->kind());
-  // Checks take the nodes from the first call, even if that is exact.
-  if (planned_ != nullptr) header.place = node_;
   if (message != MessageKind::kAdd) return mine;
   fusing_.declare(task.bucket, *device_, header);
   if (header.algorithm == Algorithm::kSketched) header.place = node_;
@@ -534,11 +578,11 @@ Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) 
       count_votes(collective::votes_of(headers_), collective::weight_cap_of(headers_.front()));
   votes.lowers_f = request.ballot.lowers_f;
   const Rule& rule = request.call.rule;
-  if (!voting_ || !collective::can_vote_on_device(headers_)) return votes;
+  if (!voting_ || !(request.always_votes || collective::can_vote_on_device(headers_))) return votes;
   // Only a first call has this step's headers, and it reports too few voters as other calls do.
   if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
   request.votes_on_device = true;
-  return voting_->exchange(rule, request.ballot);
+  return voting_->exchange(rule, request.ballot, plan_check_.weights());
 }
 
 /// A rule without an f takes the largest that its voters allow, which is 0 on one or two nodes.

@@ -49,6 +49,8 @@ class Worker {
   CUstream_st* stream() const { return stream_; }
   void use_stream(CUstream_st* stream) { stream_ = stream; }
 
+  /// Computes Request::always_votes.
+  bool always_votes(const Request& request) const;
   /// Opens an exchange. @throws InvalidArgument if one is already open
   void open();
   std::int64_t opened() const { return opened_; }
@@ -81,6 +83,8 @@ class Worker {
   const CallPlan* check_plan(const Task& task, const CallPlan* plan);
   collective::Agreement recall(const CallPlan& plan, Request& request);
   void keep_plan(const Task& task, const collective::Header& own, bool last);
+  const CallPlan* find_plan(const Request& request, const collective::Header& own) const;
+  void split_ranks();
   void start_checks(const Task& task);
   const std::int64_t* device_step() const {
     return planned_ != nullptr ? planned_->step() : nullptr;
@@ -98,6 +102,7 @@ class Worker {
   void warn_if_unprotected(const collective::Call& call, const Plan& plan);
   std::span<std::byte> output_of(const Task& task) const;
   void finish(const Task& task);
+  std::shared_ptr<void> check_completion(Request& request);
   std::shared_ptr<InFlight> track(const Request& request);
   void drain_device(const Request& request);
   void watch() noexcept;
@@ -140,7 +145,7 @@ class Worker {
   collective::PlanCheck plan_check_;
   PlannedDevice* const planned_;  // If it is set, the calling thread runs the calls.
   std::optional<collective::DeviceVoting> voting_;  // set with `planned_`
-  bool has_open_check_ = false;                     // PlannedDevice::end() is due.
+  bool has_open_check_ = false;                     // PlannedDevice::end() or end_bucket() is due.
   std::int64_t step_ = options_.first_step;
   const std::uint64_t nonce_;
   const std::uint64_t node_;  // the Header::place under `sketched`, and otherwise 0

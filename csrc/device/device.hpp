@@ -6,6 +6,7 @@
 
 #include <byzccl/dtype.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/rules/bucket_decision.hpp>
 #include <byzccl/rules/budget.hpp>
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/message_digest.hpp>
@@ -75,6 +76,13 @@ class Device {
   /// Copies from the device to the host, and waits for the copy and thus for all earlier work.
   /// Thread-safe.
   virtual void read(void* to, const void* from, std::size_t bytes) = 0;
+  /// Like read(), for the concatenation of `pieces`. A device may wait only once for all of them.
+  virtual void read_all(std::byte* to, std::span<const std::span<const std::byte>> pieces) {
+    for (const std::span<const std::byte> piece : pieces) {
+      read(to, piece.data(), piece.size());
+      to += piece.size();
+    }
+  }
 
   /// The digest of x [columns].
   virtual Digest digest(const void* x, std::int64_t columns, DType dtype) = 0;
@@ -155,9 +163,15 @@ class Device {
   /// Frees the released receive buffers that the device has finished with. Returns whether others
   /// remain, so that a later call would free more.
   virtual bool free_unused_buffers() noexcept { return false; }
+  /// Begins the completion check of an exchange among so many ranks (kernels/fill_nan.hpp), behind
+  /// its messages. Sum the float64 at the beginning of the result over all ranks.
+  virtual std::shared_ptr<void> begin_completion_check(int /*ranks*/) { return nullptr; }
   /// Enqueues work that fills `results` with NaN if messages or fused kernels have been aborted by
   /// then. The caller's later work runs in that case too, and must not mistake them for results.
-  virtual void fill_nan_if_aborted(std::span<const std::span<std::byte>> /*results*/) {}
+  /// @param completion  from begin_completion_check(), or null. If that check fails, the device
+  ///     stops until the transport has been aborted, and Transport::poll() throws
+  virtual void fill_nan_if_aborted(std::span<const std::span<std::byte>> /*results*/,
+                                   const void* /*completion*/) {}
   /// Records an event after all work enqueued so far; null means that the work is already done.
   virtual std::shared_ptr<const DeviceEvent> record_event() { return nullptr; }
   /// Like record_event(), for the caller's work on `stream`. Thread-safe.
@@ -179,6 +193,16 @@ class Device {
                                         DType /*dtype*/) {
     return nullptr;
   }
+  /// Returns [rules::measure_count(vectors)] float64 for summaries of `dtype` that are `row_bytes`
+  /// apart. Available only if enqueues().
+  virtual std::shared_ptr<void> measure_summaries(const void* /*rows*/, std::size_t /*row_bytes*/,
+                                                  int /*vectors*/, DType /*dtype*/) {
+    return nullptr;
+  }
+  /// Does all from assemble() to take_share() for one bucket. Available only if enqueues().
+  /// @param call  lists the voters; its state is null if there is no budget
+  virtual void decide_bucket(const rules::BucketDecision& /*job*/,
+                             const rules::BudgetCall& /*call*/) {}
   /// Memory for vectors that a FusedReducer need not copy. Peers may access it for `rest` after its
   /// last owner has released it. Thread-safe.
   virtual std::shared_ptr<void> allocate_for_peers(std::size_t bytes,

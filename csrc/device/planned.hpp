@@ -26,21 +26,26 @@ struct LaunchedPlan {
   /// If it is set, the check compares this digest in device memory. Its low bits are added to
   /// `number`, which must be kFirstDigest.
   const void* digest = nullptr;
+  double weight = 0;  ///< that of this rank's vector; 0 if it does not participate
 
   /// It is above the number of any plan, and a float32 holds all numbers up to twice as much.
   static constexpr unsigned kFirstDigest = 1U << 23;
 };
 
-/// The memory of a check by messages: a row for each rank, whose last float32 is the rank's number.
+/// The memory of a check by messages: a row for each rank, which may begin with a summary.
 struct CheckTable {
+  /// On a device, the check itself takes so many bytes at the end of each row.
+  static constexpr std::size_t kCheckBytes = 5 * sizeof(float);
+
   std::shared_ptr<void> memory;
   std::size_t row_bytes = 0;
   int ranks = 1;
-  int ranks_per_node = 1;  ///< The first ranks of all nodes come first, then the second, and so on.
+  // PlannedDevice::compare() writes those of the following that are not null.
+  std::shared_ptr<void> weights = nullptr;   ///< [ranks] float64, each rank's LaunchedPlan::weight
+  std::shared_ptr<void> measures = nullptr;  ///< as Device::measure_summaries()
 
   std::byte* row_of(int rank) const {
-    const int row = rank % ranks_per_node * (ranks / ranks_per_node) + rank / ranks_per_node;
-    return static_cast<std::byte*>(memory.get()) + row_bytes * row;
+    return static_cast<std::byte*>(memory.get()) + row_bytes * rank;
   }
 };
 
@@ -95,10 +100,13 @@ class PlannedDevice {
   /// @param capture  Device::capture_of() the caller's stream
   virtual std::shared_ptr<void> use_this_thread(std::uint64_t capture) = 0;
 
-  /// Begins a check, and fills the table with zeros and this rank's number. Gather the rows of all
+  /// Begins a check, and fills the table with zeros and this rank's row. Sum the tables of all
   /// ranks, and call compare().
-  virtual void begin_check(const LaunchedPlan& plan, const CheckTable& table) = 0;
-  /// If the plans differ, the device stops until the transport has been aborted.
+  /// @param summarized  the vector with whose summary the row begins; may be null
+  virtual void begin_check(const LaunchedPlan& plan, const CheckTable& table,
+                           const rules::SketchedView* summarized) = 0;
+  /// If the plans differ or a rank has aborted, the device stops until the transport has been
+  /// aborted.
   virtual void compare(const LaunchedPlan& plan, const CheckTable& table) = 0;
   /// A whole check without messages. The self-test of the fused kernels must have passed.
   virtual void check_fused(const LaunchedPlan& plan) = 0;
@@ -124,16 +132,20 @@ class PlannedDevice {
                       const rules::Distances& distances, const rules::Decision& decision,
                       const rules::BudgetCall* budget) = 0;
 
-  /// Call it in a capture, before end(). Each replay that has not failed then logs the
+  /// Call it in a capture, after end(). Each replay that has not failed then logs the
   /// concatenation of `pieces`, whose addresses and sizes must be multiples of 8.
   virtual std::shared_ptr<ReplayLog> log_replays(
       std::span<const std::span<const std::byte>> pieces) = 0;
 
   /// Ends the work that follows a check, and acts as Device::fill_nan_if_aborted(). If that work
-  /// fails, the returned event is not reached before the transport has been aborted.
+  /// fails, the device stops until the transport has been aborted. Call record_end() next.
   /// @param step  receives *step(), in device memory; may be null
-  virtual std::shared_ptr<const DeviceEvent> end(std::span<const std::span<std::byte>> results,
-                                                 std::int64_t* step) = 0;
+  virtual void end(std::span<const std::span<std::byte>> results, const void* completion,
+                   std::int64_t* step) = 0;
+  virtual std::shared_ptr<const DeviceEvent> record_end() = 0;
+  /// Takes the place of both after a bucket that leaves its exchange open. It usually needs no
+  /// launch.
+  virtual void end_bucket() = 0;
 
   /// The step of the current exchange in device memory. It counts the replays of graphs too.
   virtual const std::int64_t* step() const = 0;

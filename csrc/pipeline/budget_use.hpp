@@ -13,6 +13,9 @@
 
 namespace byzccl {
 
+/// Returns a call without a budget, in which only the voters and their weights are set.
+rules::BudgetCall list_voters(const Votes& votes);
+
 class BudgetUse {
  public:
   /// Create it on the caller's thread, because it takes over a preceding StepBudget::begin_step().

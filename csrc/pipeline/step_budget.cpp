@@ -71,6 +71,15 @@ void StepBudget::load(const History& history) {
   state_->loaded = loaded;
 }
 
+rules::BudgetCall list_voters(const Votes& votes) {
+  rules::BudgetCall call{.vectors = votes.ranks};
+  std::ranges::transform(votes.voters, std::begin(call.vector),
+                         [](int voter) { return static_cast<std::uint8_t>(voter); });
+  std::ranges::fill(call.weight, 1.0);
+  std::ranges::copy(votes.weights, std::begin(call.weight));
+  return call;
+}
+
 BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget) : budget_(std::move(budget)) {
   if (!budget_) return;
   const std::lock_guard lock(budget_->state_->mutex);
@@ -87,7 +96,7 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   if (!budget_ || !plan.separable) return std::nullopt;
   StepBudget::State& state = *budget_->state_;
   const std::lock_guard lock(state.mutex);
-  rules::BudgetCall call;
+  rules::BudgetCall call = list_voters(votes);
   // Ranks that continue after a loss have a new device, and may have been at different steps.
   if (state.device != device_) {
     state.memory = device_->allocate(sizeof(rules::BudgetState));
@@ -103,13 +112,8 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   record = device_->allocate(rules::budget_record_size(votes.ranks) * sizeof(double));
   call.state = static_cast<rules::BudgetState*>(state.memory.get());
   call.record = static_cast<double*>(record.get());
-  call.vectors = votes.ranks;
   call.zeros = zeros_;
   call.begins_step = std::exchange(begins_step_, false);
-  std::ranges::transform(votes.voters, std::begin(call.vector),
-                         [](int voter) { return static_cast<std::uint8_t>(voter); });
-  std::ranges::fill(call.weight, 1.0);
-  std::ranges::copy(votes.weights, std::begin(call.weight));
   return call;
 }
 

@@ -72,6 +72,20 @@ struct PlainSum {
   bool scatters = false;  ///< reduce-scatter: rank k gets the sum of all ranks' row k
 };
 
+/// The collectives that a library such as NCCL has itself, among some ranks.
+class Collectives {
+ public:
+  virtual ~Collectives() = default;
+  /// Enqueues the sum like a batch of messages, and orders the device's later work after it.
+  /// @throws PeerError
+  virtual void sum(const PlainSum& /*sum*/) { throw Error("this transport has no sum of its own"); }
+  /// Like sum(), but completes `table` [a row of `row_bytes` for each rank], in which this rank has
+  /// written its own row.
+  virtual void all_gather(void* /*table*/, std::size_t /*row_bytes*/) {
+    throw Error("this transport has no all-gather of its own");
+  }
+};
+
 /// A send or receive in flight. Destroying it before it is done is allowed only after abort().
 class Work {
  public:
@@ -112,9 +126,8 @@ class Store {
 ///
 /// A host transport implements only the first group of methods. In a device transport, `data` is
 /// device memory, and the second group of methods orders messages with the device's work.
-class Transport {
+class Transport : public Collectives {
  public:
-  virtual ~Transport() = default;
   virtual int rank() const = 0;
   virtual int size() const = 0;
   /// `data` must stay valid until the Work is done, and peer != rank. A message of 0 bytes is
@@ -149,16 +162,13 @@ class Transport {
   virtual void end_batch() {}
   /// Orders later messages after all work that has been enqueued on the device so far.
   virtual void await_device() {}
-  /// Whether the transport has a native sum and all-gather, as NCCL has. All ranks must answer
-  /// alike.
+  /// Whether sum() and all_gather() can be called. All ranks must answer alike.
   virtual bool has_sum() const { return false; }
-  /// Enqueues that sum like a batch of messages, and orders the device's later work after it.
-  /// @throws PeerError
-  virtual void sum(const PlainSum& /*sum*/) { throw Error("this transport has no sum of its own"); }
-  /// Like sum(), but completes `table` [size() rows of `row_bytes`], in which this rank has written
-  /// its own row.
-  virtual void all_gather(void* /*table*/, std::size_t /*row_bytes*/) {
-    throw Error("this transport has no all-gather of its own");
+  /// Returns the collectives among the `size` ranks first, first + stride, ..., which include this
+  /// rank; null unless has_sum(). All ranks call it together with the same stride and size, and
+  /// with no message posted. @throws PeerError
+  virtual std::shared_ptr<Collectives> split(int /*first*/, int /*stride*/, int /*size*/) {
+    return nullptr;
   }
   /// The transport for messages in host memory, which are waited for individually.
   virtual Transport& control() { return *this; }

@@ -22,6 +22,19 @@ void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcom
   });
 }
 
+void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void* out,
+                  cudaStream_t stream) {
+  if (vectors.columns == 0) return;
+  with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
+    const std::int64_t blocks = (vectors.columns + kSumWidth<T> - 1) / kSumWidth<T>;
+    launch("weigh_vector", weigh_vector_kernel<T>,
+           {.blocks = std::min(blocks, kMostBlocks), .threads = kSumThreads}, stream,
+           static_cast<const T*>(vectors.x[0]),
+           static_cast<const T*>(vectors.x.size() > 1 ? vectors.x[1] : nullptr), vectors.columns,
+           decision, static_cast<T*>(out));
+  });
+}
+
 void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mixes, int rows,
                bool every, const Formed& y, cudaStream_t stream) {
   if (y.columns == 0) return;

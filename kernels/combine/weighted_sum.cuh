@@ -65,6 +65,36 @@ __global__ void __launch_bounds__(kSumThreads)
                               });
 }
 
+/// Like weighted_sum_kernel() for W of one vector, which needs no list. `previous` may be null.
+template <class T>
+__global__ void __launch_bounds__(kSumThreads)
+    weigh_vector_kernel(const T* x, const T* previous, std::int64_t columns,
+                        rules::Decision decision, T* out) {
+  using C = Compute<T>;
+  constexpr int V = kSumColumns<T>;
+  const rules::Outcome& outcome = *decision.outcome;
+  const bool none = outcome.failure != rules::Failure::kNone || outcome.rows == 0;
+  const double weight = decision.weights[0];
+  const double of_previous = previous != nullptr ? outcome.previous_weight : 0;
+  for (std::int64_t column = blockIdx.x * kSumWidth<T> + threadIdx.x * V; column < columns;
+       column += gridDim.x * kSumWidth<T>) {
+    const std::int64_t count = columns - column;
+    Pack<T, V> result = load<T, V>(weight != 0 ? x + column : nullptr, count);
+    if (none || weight != 1 || of_previous != 0) {
+      const Pack<T, V> before = load<T, V>(of_previous != 0 ? previous + column : nullptr, count);
+#pragma unroll
+      for (int v = 0; v < V; ++v) {
+        C y = weight != 0 || of_previous != 0 ? -C(0) : C(0);
+        if (weight != 0) y = fused(static_cast<C>(weight), to_compute(result.value[v]), y);
+        if (of_previous != 0)
+          y = fused(static_cast<C>(of_previous), to_compute(before.value[v]), y);
+        result.value[v] = narrow<T>(none ? std::numeric_limits<C>::quiet_NaN() : y);
+      }
+    }
+    store(result, out + column, count);
+  }
+}
+
 /// Writes the rows of y [row_count, stride], skipping absent rows and copies of one vector unless
 /// `every` is set. blocks_per_row blocks share each row. `aligned` is as in form(), starting at
 /// first_column.

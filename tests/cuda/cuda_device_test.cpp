@@ -319,7 +319,7 @@ TEST_CASE("Results become NaN if either word is set, and no byte beside them cha
   for (std::size_t i = 0; i < 130; ++i) add(14 * i, 2 * (i % 7));  // more than fit in one launch
   add(2048, 2046);
   const auto* const word = static_cast<const unsigned*>(words.get());
-  kernels::fill_nan_if(word, word + 1, results, stream.get());
+  kernels::fill_nan_if({word, word + 1}, results, stream.get());
   CHECK(test::download<std::byte>(memory.get(), want.size(), stream.get()) == want);
 }
 

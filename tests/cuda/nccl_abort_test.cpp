@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Aborting while NCCL's own abort hangs, on the emulator. It takes bounded time, and memory that
-// the device may still access is not freed.
+// Aborts on the emulator. They take bounded time even if NCCL's own abort hangs, memory that the
+// device may still access is not freed, and no peer takes an incomplete result for a complete one.
 
 #include <nccl.h>
 
@@ -14,13 +14,16 @@
 #include <latch>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <set>
 #include <string>
 #include <thread>
+#include <tuple>
 #include <vector>
 
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/transport/nccl/ending.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
@@ -151,6 +154,72 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     hang_aborts(false);
   });
   CHECK(comes([&] { return nccl_communicators() == 0 && counted.memory->out == 0; }));
+}
+
+TEST_CASE("a peer's abort leaves NaN and an error that names it, although its messages end") {
+  using Case = std::tuple<Algorithm, bool, int, Way>;
+  const auto [algorithm, planned, ranks_per_voter, way] = GENERATE(
+      Case{Algorithm::kSketched, false, 1, Way::kControl},
+      Case{Algorithm::kSketched, true, 1, Way::kControl},
+      Case{Algorithm::kSharded, false, 1, Way::kControl},
+      Case{Algorithm::kSharded, true, 1, Way::kId}, Case{Algorithm::kRing, false, 1, Way::kControl},
+      Case{Algorithm::kSketched, false, 2, Way::kControl});
+  CAPTURE(to_text(algorithm), planned, ranks_per_voter);
+  // The store is polled once a second, so the devices end long before any host reads of the abort.
+  const CommunicatorOptions options{.algorithm = algorithm,
+                                    .fused = Fused::kNever,
+                                    .timeout = kStopPatience,
+                                    .ranks_per_voter = ranks_per_voter,
+                                    .planned = planned};
+  const int n = ranks_per_voter + 2;
+  std::latch enqueued(n);
+  std::latch aborted(1);
+  const auto body = [&](NcclRank& rank) {
+    const bool aborts = rank.transport->rank() == n - 1;
+    std::vector<float> x(100, 1.0f);
+    const cuda::Stream stream;
+    Communicator communicator(rank.transport, options);
+    communicator.use_stream(stream.get());
+    const auto call = [&] {
+      Pending pending = communicator.all_reduce(x.data(), 100, DType::kFloat32, Rule());
+      pending.wait();
+      return pending;
+    };
+    call().report();
+    call().report();
+    std::ranges::fill(x, 2.0f);
+    std::optional<test::Gate> gate;
+    if (!aborts) gate.emplace(stream.get());
+    Pending pending = call();
+    enqueued.arrive_and_wait();
+    if (aborts) {
+      communicator.abort("it was preempted");
+      return aborted.count_down();
+    }
+    aborted.wait();
+    gate->open();
+    cuda::synchronize(stream.get());
+    expect(std::ranges::all_of(x, [](float value) { return std::isnan(value); }),
+           concat("got ", x[0]));
+    const std::string said = test::message_of<TransportError>([&] { pending.report(); });
+    expect(said.starts_with(concat("rank ", n - 1, " gave up: it was preempted")), said);
+  };
+  test::run_nccl(n, body, way, kStopPatience, options);
+}
+
+TEST_CASE("an abort releases the buffers although NCCL waits for a hung rank, as the exit does") {
+  const WorldScope scope;
+  cuda_on_cpu::nccl_world().abort_waits_for_peers = true;
+  std::latch released(1);
+  run_two(Way::kControl, [&](NcclRank& rank) {
+    if (rank.transport->rank() == 1) return released.wait();
+    const std::shared_ptr<void> release(nullptr, [&](void*) { released.count_down(); });
+    rank.transport->abort();
+    expect(comes([&] { return rank.transport->let_go(); }), "the buffers are still held");
+    expect(!nccl::await_endings(milliseconds(10)), "NCCL has not waited for the other rank");
+  });
+  CHECK(nccl::await_endings(kStopPatience));
+  CHECK(nccl_communicators() == 0);
 }
 
 TEST_CASE("a rank destroys its communicator while the other keeps its own") {

@@ -11,6 +11,7 @@
 #include <memory>
 #include <string>
 #include <thread>
+#include <tuple>
 #include <vector>
 
 #include "csrc/device/cuda/owners.hpp"
@@ -37,12 +38,12 @@ using test::run_nccl;
 constexpr DType kFloat = DType::kFloat32;
 const CommunicatorOptions kSketched{.algorithm = Algorithm::kSketched, .sketch_seed = 5};
 
-/// Counts NCCL's own sums, and calls `before_sum` before each.
+/// Counts NCCL's sums of vectors, and calls `before_sum` before each sum.
 class Summing final : public test::PassingTransport {
  public:
   using PassingTransport::PassingTransport;
   void sum(const PlainSum& sum) override {
-    ++sums;
+    sums += sum.count > 1 ? 1 : 0;
     if (before_sum) before_sum();
     PassingTransport::sum(sum);
   }
@@ -145,6 +146,25 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
     expect(summing->sums == 4, "NCCL's sums");
     expect(largest_difference(own, host.out, kFloat) < 1e-5, "the result");
   });
+}
+
+TEST_CASE("sketched connects no pair of ranks unless its messages are checked") {
+  CommunicatorOptions options = kSketched;
+  using Case = std::tuple<int, int, Integrity>;
+  std::tie(options.parts, options.ranks_per_voter, options.integrity) =
+      GENERATE(Case{1, 1, Integrity::kNone}, Case{2, 1, Integrity::kNone},
+               Case{1, 2, Integrity::kNone}, Case{1, 1, Integrity::kChecked});
+  const int before = cuda_on_cpu::nccl_connections();
+  const auto body = [&](NcclRank& end) {
+    Communicator communicator(end.transport, options);
+    Bytes x = test::constant_vector(4 * communicator.rank(), 101, kFloat);
+    communicator.all_reduce(x.data(), 101, kFloat, Rule::parse("guarded_mean(f=0)")).report();
+    const double mean = options.parts == 1 ? 6 : 4 + 4 * (communicator.rank() % 2);
+    expect(x == test::constant_vector(mean, 101, kFloat), "the result");
+  };
+  run_nccl(4, body, test::Way::kControl, kNcclTimeout, options);
+  CHECK(cuda_on_cpu::nccl_connections() - before ==
+        (options.integrity == Integrity::kNone ? 0 : 12));
 }
 
 TEST_CASE("a rank that fails between its sketch and NCCL's sum is named") {

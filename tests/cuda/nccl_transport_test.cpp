@@ -142,8 +142,8 @@ TEST_CASE("the transport makes the connections that the algorithm needs, and the
   const auto [options, peers] = GENERATE(table<CommunicatorOptions, int>({
       {CommunicatorOptions{}, 5},
       {CommunicatorOptions{.algorithm = Algorithm::kRing}, 2},
-      {CommunicatorOptions{.parts = 2}, 3},
-      {CommunicatorOptions{.ranks_per_voter = 3}, 3},
+      {CommunicatorOptions{.parts = 2}, 2},
+      {CommunicatorOptions{.ranks_per_voter = 3}, 1},
   }));
   const CommunicatorOptions& used = options;
   const int want = cuda_on_cpu::nccl_connections() + kRanks * peers;

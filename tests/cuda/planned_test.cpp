@@ -81,7 +81,9 @@ struct Rank {
     Pending pending = call();
     const cuda_on_cpu::Counts counts = cuda_on_cpu::counts_of_thread();
     const bool was_held = gate.open();
+    cuda_on_cpu::counts_of_thread() = {};
     Report report = pending.report();
+    expect(cuda_on_cpu::counts_of_thread().waits == 1, "the report takes more than one read");
     expect(report.planned, "the call has no plan");
     expect(was_held && counts.waits == 0, "it has waited for the device");
     expect(control.messages == 0, "it has sent host messages");
@@ -173,26 +175,29 @@ TEST_CASE("a repeated call only launches, as often as the cost model assumes") {
   std::ifstream file(test::checkout() / "tests" / "counted_launches.json");
   for (const nlohmann::json& counted : nlohmann::json::parse(file)) {
     const std::string path = counted["path"];
-    const std::string rule = counted["rule"];
-    const int buckets = counted["buckets"];
-    CAPTURE(path, rule, buckets);
-    const int voters = path.ends_with("on many nodes") ? 6 : 3;
-    const test::Variable node("LOCAL_WORLD_SIZE", voters == 6 ? "2" : "6");
-    if (skips(options_of(path), voters)) continue;
-    cuda_on_cpu::Counts of_first;
-    const auto body = [&](const Rank& rank) {
-      // Every rank owns columns, and the shards differ in size.
-      Bytes x = test::random_vector(rank.number,
-                                    std::int64_t{700} * rank.communicator.size() * buckets, kFloat);
-      const auto call = [&] { return rank.reduce(x, rule, buckets); };
-      Pending first = call();  // It keeps the memory of its report.
-      expect(!first.report().planned, "the first call has no plan");
-      rank.only_launch(call, rank.number == 0 ? &of_first : nullptr);
-    };
-    run_ranks(options_of(path), body, voters);
-    CHECK(of_first.kernels == counted["kernels"].get<int>());
-    CHECK(of_first.copies == counted["copies"].get<int>());
-    CHECK(of_first.nccl_groups == counted["nccl_groups"].get<int>());
+    if (skips(options_of(path))) continue;
+    nlohmann::json found{{"path", path}};
+    run_ranks(options_of(path), [&](const Rank& rank) {
+      for (const int buckets : {1, 2, 3}) {
+        // Every rank owns columns, and the shards differ in size.
+        Bytes x = test::random_vector(
+            rank.number, std::int64_t{700} * rank.communicator.size() * buckets, kFloat);
+        const auto call = [&] {
+          return rank.reduce(x, to_text(rule_against(Threat::kFaults, 3)), buckets,
+                             {.lowers_f = true});
+        };
+        Pending first = call();  // It keeps the memory of its report.
+        expect(!first.report().planned, "the first call has no plan");
+        cuda_on_cpu::Counts counts;
+        rank.only_launch(call, &counts);
+        if (rank.number != 0) continue;
+        found["kernels"].push_back(counts.kernels);
+        found["copies"].push_back(counts.copies);
+        found["events"].push_back(counts.events);
+        found["nccl_groups"].push_back(counts.nccl_groups);
+      }
+    });
+    CHECK(found.dump() == counted.dump());
   }
 }
 
@@ -529,27 +534,37 @@ TEST_CASE("the devices compare previous outputs, and replace one that is not fin
   });
 }
 
-TEST_CASE("on many nodes, sketches and plan numbers reach every rank in the order of the ranks") {
-  const test::Variable node("LOCAL_WORLD_SIZE", "2");
+TEST_CASE("with lowers_f, ranks stay out of a repeated call of sketched without any weights") {
+  const CommunicatorOptions options = options_of(GENERATE("sketched", "sketched, by node"));
+  if (skips(options)) return;
+  run_ranks(options, [&](const Rank& rank) {
+    const int voter = rank.number / options.ranks_per_voter;
+    Bytes x;
+    for (const int absent : {-1, 0, 2}) {
+      x = test::constant_vector(voter == absent ? std::nan("") : 4 * voter, 10, kFloat);
+      const Ballot ballot{.vote = {.participates = voter != absent}, .lowers_f = true};
+      const auto call = [&] { return rank.reduce(x, "clipped_mean(f=1,centered=1)", 2, ballot); };
+      const Report report = absent < 0 ? call().report() : rank.only_launch(call);
+      const double mean = absent < 0 ? 4 : 6 - 2 * absent;
+      expect(test::largest_difference(x, test::constant_vector(mean, 10, kFloat), kFloat) < 1e-5 &&
+                 std::ssize(report.participating) == (absent < 0 ? 3 : 2),
+             concat("without voter ", absent));
+    }
+  });
+}
+
+TEST_CASE("a pause between two buckets is no stall of the device") {
   CommunicatorOptions options = options_of("sketched");
-  if (skips(options, 6)) return;
-  const std::vector<Bytes> x = vectors_of(1, 6, 100);
-  options.first_step = 2;
-  const test::Expected on_host = test::reduce_together(x, kFloat, Rule::parse("mda(f=1)"), options);
-  options.first_step = 0;
-  const auto body = [&](const Rank& rank) {
-    Bytes own(400);
-    const auto call = [&] { return rank.reduce(own, "mda(f=1)"); };
-    rank.reduce(own, "median", 1, {.exact = true}).report();
-    call().report();
-    own = x[rank.number];
-    cuda_on_cpu::Counts counts;
-    expect_report(rank.only_launch(call, &counts), on_host.report);
-    expect(counts.nccl_groups == 3, "the sketches were not gathered by nodes");
-    if (rank.number == 3) own.resize(40);
-    expect_text(message_of<MismatchError>([&] { call().report(); }), "memory) from rank 3");
-  };
-  run_ranks(options, body, 6);
+  options.timeout = kShortTimeout / 2;
+  run_ranks(options, [&](const Rank& rank) {
+    Bytes x(80);
+    rank.reduce(x, "mean", 2).report();
+    Exchange exchange = rank.communicator.begin(Rule());
+    exchange.add(x.data(), 10, kFloat);
+    std::this_thread::sleep_for(options.timeout * 3 / 2);
+    exchange.add(x.data() + 40, 10, kFloat);
+    expect(exchange.finish().report().planned, "the call has no plan");
+  });
 }
 
 TEST_CASE("a rank that calls differently is named on every rank, and all outputs are NaN") {

@@ -12,6 +12,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/stream_event.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "kernels/decide_bucket.hpp"
 #include "kernels/fill_nan.hpp"
 #include "kernels/integrity/launch_integrity.hpp"
 #include "kernels/join_shards.hpp"
@@ -24,12 +25,24 @@ namespace {
 constexpr std::int64_t kMixedBytes = std::int64_t{16} << 20;
 // Columns are formed in multiples of this, which is a multiple of every kernel's columns per block.
 constexpr std::int64_t kFormedStep = 4096;
+// The pinned memory through which a communicator reads its reports.
+constexpr std::size_t kStagingBytes = std::size_t{256} << 10;
+
+/// It is taken with the communicator, because a later allocation could wait for a stalled device.
+std::shared_ptr<unsigned> take_staging() {
+  constexpr std::size_t kWords = kStagingBytes / sizeof(unsigned);
+  return {take_host_words(kWords), [](unsigned* words) { give_back_host_words(words, kWords); }};
+}
 
 class CudaDevice final : public Device {
  public:
-  explicit CudaDevice(cudaStream_t stream) : device_(current_device()), stream_(stream) {}
+  explicit CudaDevice(cudaStream_t stream, std::shared_ptr<unsigned> staging = nullptr)
+      : device_(current_device()), stream_(stream), staging_(std::move(staging)) {}
   explicit CudaDevice(std::shared_ptr<StreamPair> streams)
-      : streams_(std::move(streams)), device_(streams_->device()), stream_(streams_->compute()) {}
+      : streams_(std::move(streams)),
+        device_(streams_->device()),
+        stream_(streams_->compute()),
+        staging_for_reader_(take_staging()) {}
 
   std::string_view kind() const override { return "cuda"; }
   bool enqueues() const override { return true; }
@@ -75,7 +88,9 @@ class CudaDevice final : public Device {
 
   Device& reader() override {
     if (!streams_) return *this;
-    std::call_once(has_reader_, [&] { reader_ = make_device(streams_->side()); });
+    std::call_once(has_reader_, [&] {
+      reader_ = std::make_unique<CudaDevice>(streams_->side(), staging_for_reader_);
+    });
     return *reader_;
   }
 
@@ -105,11 +120,24 @@ class CudaDevice final : public Device {
     return streams_ && streams_->free_unused_buffers();
   }
 
-  void fill_nan_if_aborted(std::span<const std::span<std::byte>> results) override {
+  /// On the stream of the messages, the kernel sees any abort that has cut one of them short.
+  std::shared_ptr<void> begin_completion_check(int ranks) override {
+    std::shared_ptr<void> sum = allocate(sizeof(kernels::CompletionSum));
+    streams_->comm_after_compute();
+    kernels::begin_completion_check(ranks, streams_->aborted_word(), streams_->completion_count(),
+                                    static_cast<kernels::CompletionSum*>(sum.get()),
+                                    streams_->comm());
+    return sum;
+  }
+
+  void fill_nan_if_aborted(std::span<const std::span<std::byte>> results,
+                           const void* completion) override {
     if (!streams_) return;
     const auto fused = streams_->peer_kernels();
-    kernels::fill_nan_if(streams_->aborted_word(), fused ? fused->fault_word() : nullptr, results,
-                         stream_);
+    kernels::fill_nan_if(
+        {streams_->aborted_word(), fused ? fused->fault_word() : nullptr,
+         static_cast<const kernels::CompletionSum*>(completion), streams_->incomplete_word()},
+        results, stream_);
   }
 
   void fill(void* memory, std::uint8_t value, std::size_t bytes) override {
@@ -127,6 +155,31 @@ class CudaDevice final : public Device {
       check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, stream_), "cudaMemcpyAsync");
     }
     synchronize(stream_);
+  }
+
+  /// A copy to pageable memory blocks, so the pieces are collected in pinned memory.
+  void read_all(std::byte* to, std::span<const std::span<const std::byte>> pieces) override {
+    if (!staging_) return Device::read_all(to, pieces);
+    const BesideCaptures beside;
+    const std::lock_guard lock(staging_mutex_);
+    auto* const staging = reinterpret_cast<std::byte*>(staging_.get());
+    std::size_t staged = 0;
+    const auto flush = [&] {
+      synchronize(stream_);
+      to = std::copy_n(staging, std::exchange(staged, 0), to);
+    };
+    for (std::span<const std::byte> piece : pieces) {
+      while (!piece.empty()) {
+        if (staged == kStagingBytes) flush();
+        const std::size_t bytes = std::min(piece.size(), kStagingBytes - staged);
+        check(
+            cudaMemcpyAsync(staging + staged, piece.data(), bytes, cudaMemcpyDeviceToHost, stream_),
+            "cudaMemcpyAsync");
+        staged += bytes;
+        piece = piece.subspan(bytes);
+      }
+    }
+    flush();
   }
 
   Digest digest(const void* x, std::int64_t columns, DType dtype) override {
@@ -199,6 +252,9 @@ class CudaDevice final : public Device {
                                decision.outcome, out, stream_);
       return;
     }
+    if (plan.ranks == 1 && plan.combiner == Combiner::kWeightedSum) {
+      return kernels::weigh_vector(x, decision, out, stream_);
+    }
     const auto mixes = allocate(kernels::mix_bytes(plan.rows));
     kernels::list_selected(plan, decision, rows.has_previous(plan), mixes.get(), stream_);
     if (plan.combiner == Combiner::kWeightedSum) {
@@ -229,6 +285,19 @@ class CudaDevice final : public Device {
     kernels::summarize(vector, summary, scratch.get(), stream_);
   }
 
+  std::shared_ptr<void> measure_summaries(const void* rows, std::size_t row_bytes, int vectors,
+                                          DType dtype) override {
+    std::shared_ptr<void> measures = allocate(rules::measure_count(vectors) * sizeof(double));
+    kernels::measure_summaries({rows, row_bytes, vectors, dtype},
+                               static_cast<double*>(measures.get()), {}, {}, stream_);
+    return measures;
+  }
+
+  void decide_bucket(const rules::BucketDecision& job, const rules::BudgetCall& call) override {
+    const auto scratch = allocate(kernels::bucket_scratch_bytes(job.plan));
+    kernels::decide_bucket(job, call, scratch.get(), stream_);
+  }
+
   void take_share(const Plan& plan, const rules::Decision& decision, const rules::ShareOf& whose,
                   rules::Share* share) override {
     kernels::take_share(plan.ranks, decision, whose, share, stream_);
@@ -248,6 +317,9 @@ class CudaDevice final : public Device {
   const std::shared_ptr<StreamPair> streams_;  // null: the stream is the caller's
   const int device_;
   const cudaStream_t stream_;
+  const std::shared_ptr<unsigned> staging_;  // may be null
+  std::mutex staging_mutex_;
+  const std::shared_ptr<unsigned> staging_for_reader_;
   std::once_flag has_reader_;
   std::unique_ptr<Device> reader_;
 };

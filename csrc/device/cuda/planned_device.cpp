@@ -9,6 +9,7 @@
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/device/fused.hpp"
 #include "csrc/device/planned.hpp"
+#include "kernels/decide_bucket.hpp"
 #include "kernels/fill_nan.hpp"
 #include "kernels/launch.hpp"
 #include "kernels/plan_check.hpp"
@@ -18,8 +19,10 @@ namespace byzccl::cuda {
 namespace {
 
 kernels::PlanTable table_of(const CheckTable& table) {
+  static_assert(CheckTable::kCheckBytes == kernels::kCheckValues * sizeof(float));
   return {static_cast<float*>(table.memory.get()),
-          static_cast<int>(table.row_bytes / sizeof(float)), table.ranks_per_node};
+          static_cast<int>(table.row_bytes / sizeof(float)),
+          static_cast<double*>(table.weights.get())};
 }
 
 kernels::CountedVotes votes_of(const VotesOnDevice& votes) {
@@ -41,7 +44,8 @@ class CudaPlannedDevice final : public PlannedDevice {
                .progress = words,
                .fault = words + 1,
                .numbers = words + 2,
-               .aborted = streams_->aborted_word()};
+               .aborted = streams_->aborted_word(),
+               .incomplete = streams_->incomplete_word()};
   }
   ~CudaPlannedDevice() override {
     if (streams_->is_idle()) {
@@ -65,15 +69,27 @@ class CudaPlannedDevice final : public PlannedDevice {
     return std::make_shared<Scopes>(streams_->device(), *cache_, capture);
   }
 
-  void begin_check(const LaunchedPlan& plan, const CheckTable& table) override {
+  void begin_check(const LaunchedPlan& plan, const CheckTable& table,
+                   const rules::SketchedView* summarized) override {
     begin(plan);
-    kernels::begin_plan_check(check_of(plan), table_of(table), streams_->compute());
+    if (summarized == nullptr) {
+      return kernels::begin_plan_check(check_of(plan), table_of(table), streams_->compute());
+    }
+    const auto scratch = streams_->allocate(kernels::sketch_scratch_bytes(*summarized));
+    kernels::summarize_for_check(*summarized, check_of(plan), table_of(table), scratch.get(),
+                                 streams_->compute());
   }
   void compare(const LaunchedPlan& plan, const CheckTable& table) override {
-    kernels::compare_plans(check_of(plan), table_of(table), streams_->compute());
+    if (!table.measures) {
+      return kernels::compare_plans(check_of(plan), table_of(table), streams_->compute());
+    }
+    kernels::measure_summaries({table.memory.get(), table.row_bytes, table.ranks},
+                               static_cast<double*>(table.measures.get()), check_of(plan),
+                               table_of(table), streams_->compute());
   }
   void check_fused(const LaunchedPlan& plan) override {
     begin(plan);
+    is_fused_ = true;
     streams_->fused()->check_plan(check_of(plan), plan.is_deferred);
   }
 
@@ -132,16 +148,26 @@ class CudaPlannedDevice final : public PlannedDevice {
     return log;
   }
 
-  std::shared_ptr<const DeviceEvent> end(std::span<const std::span<std::byte>> results,
-                                         std::int64_t* step) override {
+  void end(std::span<const std::span<std::byte>> results, const void* completion,
+           std::int64_t* step) override {
     // A capture can end only once every stream that has entered it is joined again.
     if (cache_->capture() != 0) StreamEvent(streams_->comm()).hold(streams_->compute());
-    kernels::end_planned(memory_, streams_->peer_kernels()->fault_word(), results, step,
-                         streams_->compute());
-    check(cudaEventRecordWithFlags(streams_->last_call().get(), streams_->compute(),
-                                   cache_->capture() != 0 ? cudaEventRecordExternal : 0),
-          "cudaEventRecordWithFlags");
+    kernels::end_planned(
+        memory_,
+        {memory_.aborted, streams_->peer_kernels()->fault_word(),
+         static_cast<const kernels::CompletionSum*>(completion), memory_.incomplete},
+        results, step, streams_->compute());
+  }
+  std::shared_ptr<const DeviceEvent> record_end() override {
+    record_last_call();
     return std::make_shared<StreamEvent>(streams_->compute());
+  }
+  /// Only a kernel can pass on a fault of the fused kernels, or show the progress of a replay.
+  void end_bucket() override {
+    const bool needs_kernel = is_fused_ || streams_->was_captured();
+    if (needs_kernel) end({}, nullptr, nullptr);
+    record_last_call();
+    ends_by_event_ = !needs_kernel;
   }
 
   const std::int64_t* step() const override { return &memory_.counters->step; }
@@ -152,8 +178,12 @@ class CudaPlannedDevice final : public PlannedDevice {
     const unsigned fault = std::atomic_ref(*memory_.fault).load();
     if (fault != 0) streams_->peer_kernels()->note_fault(fault);
     const unsigned word = std::atomic_ref(*memory_.progress).load();
-    return {static_cast<PlanProgress::Stage>(word % kernels::kPlanStages),
-            word / kernels::kPlanStages};
+    auto stage = static_cast<PlanProgress::Stage>(word % kernels::kPlanStages);
+    if (stage == PlanProgress::Stage::kRunning && ends_by_event_ &&
+        streams_->last_call().reached()) {
+      stage = PlanProgress::Stage::kIdle;
+    }
+    return {stage, word / kernels::kPlanStages};
   }
   std::vector<unsigned> numbers() const override {
     return {memory_.numbers, memory_.numbers + ranks_};
@@ -162,7 +192,14 @@ class CudaPlannedDevice final : public PlannedDevice {
  private:
   std::size_t word_count() const { return 2 + static_cast<std::size_t>(ranks_); }
 
+  void record_last_call() {
+    check(cudaEventRecordWithFlags(streams_->last_call().get(), streams_->compute(),
+                                   cache_->capture() != 0 ? cudaEventRecordExternal : 0),
+          "cudaEventRecordWithFlags");
+  }
+
   void begin(const LaunchedPlan& plan) {
+    ends_by_event_ = false;
     if (plan.digest != nullptr) return;  // The check of the plan has begun this call.
     follow_last_call();
     if (plan.number != 0) {
@@ -192,7 +229,8 @@ class CudaPlannedDevice final : public PlannedDevice {
             .begins_step = plan.begins_step,
             .is_replayed = cache_->capture() != 0,
             .launched = plan.step,
-            .digest = static_cast<const rules::DigestSums*>(plan.digest)};
+            .digest = static_cast<const rules::DigestSums*>(plan.digest),
+            .weight = plan.weight};
   }
 
   const int rank_;
@@ -203,6 +241,8 @@ class CudaPlannedDevice final : public PlannedDevice {
   std::vector<std::shared_ptr<void>> kept_;  // memory that is not freed in the order of its kernels
   kernels::PlanMemory memory_;
   std::uint64_t last_capture_ = 0;
+  bool is_fused_ = false;
+  std::atomic<bool> ends_by_event_ = false;  // No kernel reports the end of the latest bucket.
 };
 
 }  // namespace

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <chrono>
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -34,7 +35,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
  public:
   StreamPair() : device_(current_device()) { open_pool(); }
   ~StreamPair() {
-    if (is_idle()) give_back_host_words(aborted_);  // else a kernel may still read it
+    if (is_idle()) give_back_host_words(words_, kWords);  // else a kernel may still use them
   }
   StreamPair(const StreamPair&) = delete;
   StreamPair& operator=(const StreamPair&) = delete;
@@ -79,9 +80,15 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   bool free_unused_buffers() noexcept { return receive_buffers_.free_unused(); }
 
   /// Tells kernels that messages may end without having been delivered. Thread-safe.
-  void mark_aborted() noexcept { std::atomic_ref(*aborted_).store(1); }
+  void mark_aborted() noexcept { std::atomic_ref(words_[kAborted]).store(1); }
   /// A word that kernels can read. It is not 0 after mark_aborted().
-  const unsigned* aborted_word() const { return aborted_; }
+  const unsigned* aborted_word() const { return words_ + kAborted; }
+  /// Kernels set this word if they find that another rank's abort has left messages incomplete.
+  unsigned* incomplete_word() const { return words_ + kIncomplete; }
+  /// Thread-safe.
+  bool is_incomplete() const { return std::atomic_ref(words_[kIncomplete]).load() != 0; }
+  /// Kernels count the completion checks in this word.
+  unsigned* completion_count() const { return words_ + kCompletions; }
 
   /// Work enqueued on `comm` from now on comes after all that is on `compute` now.
   void comm_after_compute() {
@@ -126,8 +133,10 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     return {kept, kept->memory.get()};
   }
 
+  enum Word : std::uint8_t { kAborted, kIncomplete, kCompletions, kWords };
+
   int device_;
-  unsigned* const aborted_ = take_host_words();
+  unsigned* const words_ = take_host_words(kWords);
   // Other ranks wait for this rank's kernels, so they must not queue behind the backward pass.
   PooledStream compute_{Stream::Priority::kSecond};
   PooledStream comm_{Stream::Priority::kFirst};  // else messages queue behind computation

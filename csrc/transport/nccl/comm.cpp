@@ -108,10 +108,12 @@ Comm::Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> e
     : ending_(std::move(ending)) {
   const cuda::BesideCaptures beside;
   ncclConfig_t config = non_blocking();
+  ncclComm_t& comm = comms_.emplace_back(nullptr);
   try {
-    check(ncclCommInitRankConfig(&comm_, size, id, rank, &config), "ncclCommInitRankConfig");
-    await(comm_, "ncclCommInitRankConfig", patience);
+    check(ncclCommInitRankConfig(&comm, size, id, rank, &config), "ncclCommInitRankConfig");
+    await(comm, "ncclCommInitRankConfig", patience);
   } catch (...) {
+    if (comm == nullptr) comms_.clear();
     abort();
     throw;
   }
@@ -124,9 +126,9 @@ Comm::Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Pa
   ncclComm_t& part = lasting_place();
   check(ncclCommSplit(parent, 0, rank, &part, &config), "ncclCommSplit", parent);
   await(parent, "ncclCommSplit", patience);
-  comm_ = part;
+  comms_ = {part};
   try {
-    await(comm_, "ncclCommSplit", patience);
+    await(part, "ncclCommSplit", patience);
   } catch (...) {
     abort();
     throw;
@@ -134,67 +136,93 @@ Comm::Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Pa
 }
 
 Comm::~Comm() {
-  if (comm_ == nullptr) return;
+  if (comms_.empty()) return;
   const cuda::BesideCaptures beside;
   if (finalize()) {
-    release(comm_, ending_->device(), ncclCommDestroy);
+    ending_->destroy(comms_);
   } else {
     abort();
   }
 }
 
 bool Comm::finalize() noexcept {
-  ncclResult_t state = ncclCommFinalize(comm_);
   const Deadline deadline = Clock::now() + kPatience;
-  SpinBackoff backoff;
-  while (state == ncclInProgress && Clock::now() < deadline) {
-    if (ncclCommGetAsyncError(comm_, &state) != ncclSuccess) return false;
-    backoff.pause();
-  }
-  return state == ncclSuccess;
+  return std::ranges::all_of(comms_, [&](ncclComm_t comm) {
+    ncclResult_t state = ncclCommFinalize(comm);
+    SpinBackoff backoff;
+    while (state == ncclInProgress && Clock::now() < deadline) {
+      if (ncclCommGetAsyncError(comm, &state) != ncclSuccess) return false;
+      backoff.pause();
+    }
+    return state == ncclSuccess;
+  });
 }
 
 void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline) {
   {
     const std::lock_guard lock(mutex_);
-    if (comm_ == nullptr) throw aborted();
+    if (comms_.empty()) throw aborted();
+    const ncclComm_t comm = comms_.front();
     check(ncclGroupStart(), "ncclGroupStart");
     ncclResult_t posted = ncclSuccess;
     for (const Transfer& message : messages) {
-      posted = post(message, comm_, stream);
+      posted = post(message, comm, stream);
       if (posted != ncclSuccess && posted != ncclInProgress) break;
     }
     const ncclResult_t ended = ncclGroupEnd();  // also after a failure, to close the group
-    check_remote(posted, "ncclSend or ncclRecv", comm_);
-    check_remote(ended, "ncclGroupEnd", comm_);
+    check_remote(posted, "ncclSend or ncclRecv", comm);
+    check_remote(ended, "ncclGroupEnd", comm);
     if (ended == ncclSuccess) return;
   }
   settle("ncclGroupEnd", only_peer(messages), deadline);
 }
 
-void Comm::sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline) {
-  const auto enqueue = [&] {
+/// The parent is in progress until the new communicator exists, and its abort ends the split.
+int Comm::split(int color, int key, Deadline deadline) {
+  const cuda::BesideCaptures beside;
+  ncclConfig_t config = non_blocking();
+  ncclComm_t& part = lasting_place();
+  const auto enqueue = [&](ncclComm_t parent) {
+    return ncclCommSplit(parent, color, key, &part, &config);
+  };
+  launch_collective("ncclCommSplit", 0, enqueue, deadline);
+  std::unique_lock lock(mutex_);
+  if (comms_.empty()) {
+    ncclCommAbort(part);  // It has no work and no connections yet.
+    throw aborted();
+  }
+  const auto number = static_cast<int>(comms_.size());
+  comms_.push_back(part);
+  lock.unlock();
+  settle("ncclCommSplit", PeerError::kAny, deadline);
+  return number;
+}
+
+void Comm::sum(int number, const PlainSum& sum, cudaStream_t stream, Deadline deadline) {
+  const auto enqueue = [&](ncclComm_t comm) {
     return (sum.scatters ? ncclReduceScatter : ncclAllReduce)(
-        sum.x, sum.out, static_cast<std::size_t>(sum.count), type_of(sum.dtype), ncclSum, comm_,
+        sum.x, sum.out, static_cast<std::size_t>(sum.count), type_of(sum.dtype), ncclSum, comm,
         stream);
   };
-  launch_collective(sum.scatters ? "ncclReduceScatter" : "ncclAllReduce", enqueue, deadline);
+  launch_collective(sum.scatters ? "ncclReduceScatter" : "ncclAllReduce", number, enqueue,
+                    deadline);
 }
 
-void Comm::all_gather(const void* own, void* table, std::size_t row_bytes, cudaStream_t stream,
-                      Deadline deadline) {
-  const auto enqueue = [&] {
-    return ncclAllGather(own, table, row_bytes, ncclInt8, comm_, stream);
+void Comm::all_gather(int number, const void* own, void* table, std::size_t row_bytes,
+                      cudaStream_t stream, Deadline deadline) {
+  const auto enqueue = [&](ncclComm_t comm) {
+    return ncclAllGather(own, table, row_bytes, ncclInt8, comm, stream);
   };
-  launch_collective("ncclAllGather", enqueue, deadline);
+  launch_collective("ncclAllGather", number, enqueue, deadline);
 }
 
-void Comm::launch_collective(const char* call, const std::function<ncclResult_t()>& enqueue,
+void Comm::launch_collective(const char* call, int number,
+                             const std::function<ncclResult_t(ncclComm_t)>& enqueue,
                              Deadline deadline) {
   {
     const std::lock_guard lock(mutex_);
-    if (comm_ == nullptr) throw aborted();
-    check_remote(enqueue(), call, comm_);
+    if (comms_.empty()) throw aborted();
+    check_remote(enqueue(comms_[number]), call, comms_[number]);
   }
   // Always query the state: only ncclSuccess there shows that the kernel is on the stream.
   settle(call, PeerError::kAny, deadline);
@@ -212,11 +240,18 @@ void Comm::settle(const char* call, int peer, Deadline deadline) {
 
 ncclResult_t Comm::state() {
   const std::lock_guard lock(mutex_);
-  if (comm_ == nullptr) throw aborted();
-  ncclResult_t state = ncclSuccess;
-  check(ncclCommGetAsyncError(comm_, &state), "ncclCommGetAsyncError", comm_);
-  if (state != ncclInProgress) check_remote(state, "a message", comm_);
-  return state;
+  if (comms_.empty()) throw aborted();
+  ncclResult_t of_all = ncclSuccess;
+  for (const ncclComm_t comm : comms_) {
+    ncclResult_t state = ncclSuccess;
+    check(ncclCommGetAsyncError(comm, &state), "ncclCommGetAsyncError", comm);
+    if (state == ncclInProgress) {
+      of_all = state;
+    } else {
+      check_remote(state, "a message", comm);
+    }
+  }
+  return of_all;
 }
 
 void Comm::poll() { state(); }
@@ -224,8 +259,8 @@ void Comm::poll() { state(); }
 void Comm::abort() noexcept {
   {
     const std::lock_guard lock(mutex_);
-    // The lock ensures that no call is using the communicator, and later calls find it null.
-    if (comm_ != nullptr) ending_->begin(std::exchange(comm_, nullptr));
+    // The lock ensures that no call is using the communicator, and later calls find none.
+    if (!comms_.empty()) ending_->begin(std::exchange(comms_, {}));
   }
   ending_->wait();
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// A wrapper that owns an NCCL communicator and never blocks its caller beyond a deadline.
+// A wrapper that owns an NCCL communicator and those split from it, and never blocks its caller
+// beyond a deadline.
 
 #pragma once
 
@@ -10,6 +11,7 @@
 #include <mutex>
 #include <span>
 #include <utility>
+#include <vector>
 
 #include "csrc/transport/nccl/ending.hpp"
 #include "csrc/transport/nccl/result.hpp"
@@ -51,11 +53,14 @@ class Comm {
   /// Puts the messages on the stream as one group; they start together.
   /// @throws NcclError, or PeerError if a peer is not reached by the deadline
   void launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline);
+  /// Splits off a communicator for the ranks with the same color, and returns its number for sum()
+  /// and all_gather(). That of all ranks is 0. @throws as launch()
+  int split(int color, int key, Deadline deadline);
   /// Puts ncclAllReduce or ncclReduceScatter on the stream. @throws as launch()
-  void sum(const PlainSum& sum, cudaStream_t stream, Deadline deadline);
+  void sum(int number, const PlainSum& sum, cudaStream_t stream, Deadline deadline);
   /// Puts ncclAllGather on the stream. @throws as launch()
-  void all_gather(const void* own, void* table, std::size_t row_bytes, cudaStream_t stream,
-                  Deadline deadline);
+  void all_gather(int number, const void* own, void* table, std::size_t row_bytes,
+                  cudaStream_t stream, Deadline deadline);
   /// Sets a callback that runs during waits for peers. It throws to end the wait.
   void interrupt_by(std::function<void()> check) { interrupt_ = std::move(check); }
   /// @throws PeerError after abort(), or for an asynchronous error of NCCL
@@ -67,15 +72,15 @@ class Comm {
   bool let_go() const noexcept { return ending_->over(); }
 
  private:
-  void launch_collective(const char* call, const std::function<ncclResult_t()>& enqueue,
-                         Deadline deadline);
+  void launch_collective(const char* call, int number,
+                         const std::function<ncclResult_t(ncclComm_t)>& enqueue, Deadline deadline);
   ncclResult_t state();
   void settle(const char* call, int peer, Deadline deadline);
   bool finalize() noexcept;
 
   const std::shared_ptr<Ending> ending_;
   std::mutex mutex_;
-  ncclComm_t comm_ = nullptr;  // null: aborted
+  std::vector<ncclComm_t> comms_;  // by number; empty: aborted
   std::function<void()> interrupt_;
 };
 

@@ -15,12 +15,12 @@
 
 namespace byzccl::nccl {
 
-/// Calls `end`, which is ncclCommDestroy or ncclCommAbort, on a separate thread, and waits for it
-/// for 2 seconds at most. Both can block until the other ranks of the node have ended their
-/// communicators too, which the thread then waits for. No work may be left on `comm`.
-void release(ncclComm_t comm, int device, ncclResult_t (*end)(ncclComm_t)) noexcept;
+/// Waits until NCCL has returned on all threads that end communicators, except for those that
+/// graphs may hold. Returns whether that took less than `limit`. It runs when the process exits,
+/// because NCCL must not be freeing its buffers while CUDA is unloaded.
+bool await_endings(std::chrono::milliseconds limit) noexcept;
 
-/// Aborts a communicator and waits for its streams, on a separate thread. Both ncclCommAbort(),
+/// Aborts communicators and waits for their streams, on a separate thread. Both ncclCommAbort(),
 /// even on a non-blocking communicator, and that wait block for as long as a kernel of another
 /// communicator stalls the device. The caller therefore waits only for a limited time, while the
 /// thread continues. The thread keeps the streams and the memory given to keep() alive until
@@ -30,19 +30,22 @@ class Ending : public std::enable_shared_from_this<Ending> {
   Ending(std::shared_ptr<cuda::StreamPair> streams, std::chrono::milliseconds patience)
       : streams_(std::move(streams)), patience_(patience) {}
 
-  int device() const { return streams_->device(); }
   /// Keeps `memory` alive for the work on the streams. Call it before begin().
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
   /// Marks the streams as aborted and starts the teardown. Call it once. No call may be using
-  /// `comm`, now or later.
-  void begin(ncclComm_t comm) noexcept;
+  /// `comms`, now or later.
+  void begin(std::vector<ncclComm_t> comms) noexcept;
+  /// Destroys finalized communicators instead. It waits for 2 seconds at most.
+  void destroy(const std::vector<ncclComm_t>& comms) noexcept;
   /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.
   void wait() noexcept;
   /// Whether the device has released every buffer. Thread-safe.
   bool over() const noexcept;
 
  private:
-  void end(ncclComm_t comm) noexcept;
+  void end(const std::vector<ncclComm_t>& comms) noexcept;
+  void release(const std::vector<ncclComm_t>& comms, ncclResult_t (*call)(ncclComm_t),
+               std::chrono::milliseconds limit) noexcept;
 
   const std::shared_ptr<cuda::StreamPair> streams_;
   const std::chrono::milliseconds patience_;

@@ -2,6 +2,7 @@
 #include "csrc/transport/nccl/nccl_transport.hpp"
 
 #include <functional>
+#include <map>
 #include <optional>
 #include <utility>
 
@@ -30,10 +31,60 @@ class BatchWork final : public Work {
   const std::shared_ptr<Batch> batch_;
 };
 
+/// The collectives of one of the link's NCCL communicators.
+class NcclCollectives final : public Collectives {
+ public:
+  /// @param number  as Comm::split() returns it
+  NcclCollectives(std::shared_ptr<Link> link, int number, int rank, int size)
+      : link_(std::move(link)), number_(number), rank_(rank), size_(size) {}
+
+  void sum(const PlainSum& sum) override {
+    const std::size_t bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
+    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
+      PlainSum staged = sum;
+      staged.x = x;
+      staged.out = out;
+      link_->comm->sum(number_, staged, stream, deadline);
+    };
+    run(sum.x, sum.scatters ? bytes * size_ : bytes, sum.out, bytes, launch);
+  }
+  void all_gather(void* table, std::size_t row_bytes) override {
+    const std::byte* const own = static_cast<std::byte*>(table) + rank_ * row_bytes;
+    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
+      link_->comm->all_gather(number_, x, out, row_bytes, stream, deadline);
+    };
+    run(own, row_bytes, table, row_bytes * size_, launch);
+  }
+
+ private:
+  template <class Launch>
+  void run(const void* x, std::size_t x_bytes, void* out, std::size_t out_bytes,
+           const Launch& launch) {
+    cuda::StreamPair& streams = *link_->streams;
+    const cuda::DeviceScope scope(streams.device());
+    const Transfer buffers[] = {{.sends = true, .data = const_cast<void*>(x), .bytes = x_bytes},
+                                {.data = out, .bytes = out_bytes}};
+    link_->graph_staging->run(buffers, [&](std::span<const Transfer> staged) {
+      launch(staged[0].data, staged[1].data, streams.comm(), Clock::now() + link_->timeout);
+    });
+    cuda::Event done;
+    done.record(streams.comm());
+    done.hold(streams.compute());
+  }
+
+  const std::shared_ptr<Link> link_;
+  const int number_;
+  const int rank_;
+  const int size_;
+};
+
 class NcclTransport final : public Transport {
  public:
   NcclTransport(std::shared_ptr<Link> link, std::shared_ptr<Transport> control)
-      : link_(std::move(link)), control_(std::move(control)), batches_(link_) {
+      : link_(std::move(link)),
+        control_(std::move(control)),
+        batches_(link_),
+        of_all_(link_, 0, control_->rank(), control_->size()) {
     link_->fused = cuda::make_fused(rank(), size(), link_->timeout, link_->streams);
     link_->streams->set_fused(link_->fused);
   }
@@ -50,22 +101,17 @@ class NcclTransport final : public Transport {
   void end_batch() override { batches_.end(); }
 
   bool has_sum() const override { return true; }
-  void sum(const PlainSum& sum) override {
-    const std::size_t bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
-    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
-      PlainSum staged = sum;
-      staged.x = x;
-      staged.out = out;
-      link_->comm->sum(staged, stream, deadline);
-    };
-    run_collective(sum.x, sum.scatters ? bytes * size() : bytes, sum.out, bytes, launch);
-  }
+  void sum(const PlainSum& sum) override { of_all_.sum(sum); }
   void all_gather(void* table, std::size_t row_bytes) override {
-    const std::byte* const own = static_cast<std::byte*>(table) + rank() * row_bytes;
-    const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
-      link_->comm->all_gather(x, out, row_bytes, stream, deadline);
-    };
-    run_collective(own, row_bytes, table, row_bytes * size(), launch);
+    of_all_.all_gather(table, row_bytes);
+  }
+  std::shared_ptr<Collectives> split(int first, int stride, int size) override {
+    std::shared_ptr<Collectives>& known = splits_[{stride, size}];
+    if (known) return known;
+    const cuda::DeviceScope scope(link_->streams->device());
+    const int number = link_->comm->split(first, rank(), Clock::now() + link_->timeout);
+    known = std::make_shared<NcclCollectives>(link_, number, (rank() - first) / stride, size);
+    return known;
   }
 
   Transport& control() override { return *control_; }
@@ -75,6 +121,9 @@ class NcclTransport final : public Transport {
 
   void poll() override {
     link_->comm->poll();
+    if (link_->streams->is_incomplete()) {
+      throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
+    }
     const auto kernels = link_->streams->peer_kernels();
     const auto fault = kernels ? kernels->fault() : std::nullopt;
     if (fault) throw PeerError(fault->rank, true, fault->text);
@@ -92,21 +141,6 @@ class NcclTransport final : public Transport {
  private:
   std::shared_ptr<Device> make_device() override { return cuda::make_device(link_->streams); }
 
-  template <class Launch>
-  void run_collective(const void* x, std::size_t x_bytes, void* out, std::size_t out_bytes,
-                      const Launch& launch) {
-    cuda::StreamPair& streams = *link_->streams;
-    const cuda::DeviceScope scope(streams.device());
-    const Transfer buffers[] = {{.sends = true, .data = const_cast<void*>(x), .bytes = x_bytes},
-                                {.data = out, .bytes = out_bytes}};
-    link_->graph_staging->run(buffers, [&](std::span<const Transfer> staged) {
-      launch(staged[0].data, staged[1].data, streams.comm(), Clock::now() + link_->timeout);
-    });
-    cuda::Event done;
-    done.record(streams.comm());
-    done.hold(streams.compute());
-  }
-
   std::unique_ptr<Work> post(const Transfer& message) {
     transport::check_peer(message.peer, rank(), size());
     if (message.bytes == 0) return std::make_unique<transport::NoMessage>();
@@ -116,6 +150,8 @@ class NcclTransport final : public Transport {
   const std::shared_ptr<Link> link_;
   const std::shared_ptr<Transport> control_;
   Batches batches_;
+  NcclCollectives of_all_;
+  std::map<std::pair<int, int>, std::shared_ptr<Collectives>> splits_;  // by stride and size
 };
 
 }  // namespace

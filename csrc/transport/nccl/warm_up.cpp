@@ -18,11 +18,13 @@ namespace {
 constexpr std::byte kWantsConnection{1};
 constexpr std::byte kWantsSelfTest{2};
 
-/// Whether a communicator with these options sends payload between the two ranks.
+/// Whether a communicator with these options sends point-to-point messages between the two ranks.
+/// Only checked messages are sent where NCCL has a collective.
 bool exchanges_payload(int rank, int peer, int size, const CommunicatorOptions& options) {
   const int stride = std::max({options.parts, options.ranks_per_voter, 1});
-  if (rank / stride == peer / stride) return true;
-  if (options.planned && options.algorithm == Algorithm::kSketched && stride == 1) return false;
+  const bool is_checked = options.integrity != Integrity::kNone;
+  if (rank / stride == peer / stride) return is_checked;
+  if (options.algorithm == Algorithm::kSketched && !is_checked) return false;
   const int distance = std::abs(rank - peer);
   if (options.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
   return distance % stride == 0;
@@ -46,20 +48,21 @@ void run_self_test(Transport& control, Link& link, const CommunicatorOptions& op
   });
 }
 
-/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection.
+/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection, and
+/// runs a sum like the one that ends each exchange.
 void connect(Link& link, const std::vector<int>& peers) {
-  if (peers.empty()) return;
   const cudaStream_t stream = link.streams->comm();
-  const std::shared_ptr<void> memory = cuda::allocate(peers.size() + 1, stream);
+  const std::shared_ptr<void> memory = cuda::allocate(sizeof(double) + peers.size(), stream);
   auto* const bytes = static_cast<std::byte*>(memory.get());
   std::vector<Transfer> messages;
   for (std::size_t i = 0; i < peers.size(); ++i) {
-    messages.push_back({false, peers[i], bytes + i + 1, 1});
+    messages.push_back({false, peers[i], bytes + sizeof(double) + i, 1});
     messages.push_back({true, peers[i], bytes, 1});
   }
   try {
-    cuda::check(cudaMemsetAsync(bytes, 0, 1, stream), "cudaMemsetAsync");
-    link.comm->launch(messages, stream, Clock::now() + link.timeout);
+    cuda::check(cudaMemsetAsync(bytes, 0, sizeof(double), stream), "cudaMemsetAsync");
+    if (!peers.empty()) link.comm->launch(messages, stream, Clock::now() + link.timeout);
+    link.comm->sum(0, {bytes, bytes, 1, DType::kFloat64}, stream, Clock::now() + link.timeout);
     cuda::Event done;
     done.record(stream);
     for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
@@ -110,7 +113,7 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
       if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
     }
     if (all_want_test) run_self_test(control, link, options);
-    connect(link, peers);
+    if (size > 1) connect(link, peers);
   } catch (...) {
     transport.abort();
     throw;

@@ -31,6 +31,9 @@ class PassingTransport : public Transport {
   bool reaches(int peer) const override { return inner_->reaches(peer); }
   bool has_sum() const override { return inner_->has_sum(); }
   void sum(const PlainSum& sum) override { inner_->sum(sum); }
+  std::shared_ptr<Collectives> split(int first, int stride, int size) override {
+    return inner_->split(first, stride, size);
+  }
   void all_gather(void* table, std::size_t row_bytes) override {
     inner_->all_gather(table, row_bytes);
   }

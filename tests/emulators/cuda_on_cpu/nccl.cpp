@@ -62,11 +62,6 @@ bool is_config(const ncclConfig_t& config) {
   return config.size == sizeof config && config.magic == 0xcafebeef;
 }
 
-bool has_room_for_communicator() {
-  const int most = cuda_on_cpu::nccl_world().most_communicators;
-  return most == 0 || cuda_on_cpu::nccl_communicators() < most;
-}
-
 }  // namespace
 
 void cuda_on_cpu::hang_aborts(bool hang_now) { hang().set(hang_now); }
@@ -133,7 +128,6 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
     if (clique->complete()) ids().cliques.erase(found);
   }
   const bool blocking = config == nullptr || config->blocking != 0;
-  if (!has_room_for_communicator()) clique->fail(rank, ncclUnhandledCudaError);
   *comm = new ncclComm(std::move(clique), rank, blocking);
   return blocking ? (*comm)->poll() : ncclInProgress;
 }
@@ -149,7 +143,6 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* part
   if (const ncclResult_t state = comm->ready("ncclCommSplit"); state != ncclSuccess) return state;
   const bool inherits = config == nullptr || config->blocking == NCCL_CONFIG_UNDEF_INT;
   *part = nullptr;
-  if (!has_room_for_communicator()) comm->clique->fail(comm->rank, ncclUnhandledCudaError);
   return comm->split(color, key, part, inherits ? comm->blocking : config->blocking != 0);
 }
 
@@ -172,6 +165,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (comm == nullptr) return ncclSuccess;
   hang().wait();
   comm->clique->abort(comm->rank);
+  if (cuda_on_cpu::nccl_world().abort_waits_for_peers) comm->clique->wait_closed(comm->rank);
   comm->captured->wait();
   delete comm;
   return ncclSuccess;

@@ -8,6 +8,9 @@
 // - ncclCommDestroy() waits until every connected peer has finalized, destroyed or aborted its
 //   communicator, as it does among the processes of a node.
 // - ncclCommDestroy() and ncclCommAbort() return only once no graph holds a call, as in NCCL.
+// - The messages that an aborted rank has enqueued end normally on its peers, which receive an
+// older
+//   message in their place. NCCL's aborted kernels also go on signaling their peers.
 // - A non-blocking communicator is in progress until it has been polled often enough. Enqueued work
 //   reaches the stream only then, so an event recorded too early misses it.
 // - Mismatched sizes, and using a communicator while it is in progress, after it was finalized, or
@@ -35,9 +38,9 @@ struct NcclWorld {
   /// unless the test orders the ranks.
   bool writes_late = false;
   int fails_at_launch = 0;  ///< the k-th group from now, over all ranks, fails to launch; 0: none
-  /// Once so many communicators exist over all ranks, new ones fail; 0: no limit. The error of a
-  /// split stays with its parent, as in NCCL.
-  int most_communicators = 0;
+  /// Whether ncclCommAbort() waits for the peers as ncclCommDestroy() does. NCCL's does so within a
+  /// node if it has no cuMem host memory, as in a container with Docker's defaults.
+  bool abort_waits_for_peers = false;
 };
 
 /// The emulator's settings. Change them only while no communicator exists.
@@ -61,8 +64,8 @@ struct WorldScope {
 /// Communicators that were neither destroyed nor aborted.
 int nccl_communicators();
 
-/// The connections that have been made so far, counting each direction of each pair of ranks. NCCL
-/// takes device memory for each.
+/// The connections that ncclSend() has made so far, counting each direction of each pair of ranks.
+/// NCCL takes device memory for each.
 int nccl_connections();
 
 }  // namespace cuda_on_cpu

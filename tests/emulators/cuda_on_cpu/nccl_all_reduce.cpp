@@ -64,8 +64,8 @@ ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, n
   cuda_on_cpu::Group group{stream, {}};
   for (int peer = 0; peer < comm->clique->size(); ++peer) {
     if (peer == comm->rank) continue;
-    group.messages.push_back({true, peer, row_for(peer), bytes});
-    group.messages.push_back({false, peer, received->data() + peer * bytes, bytes, to});
+    group.messages.push_back({true, peer, row_for(peer), bytes, nullptr, true});
+    group.messages.push_back({false, peer, received->data() + peer * bytes, bytes, to, true});
   }
   group.before = [=, rank = comm->rank] {
     if (bytes == 0) return;

@@ -56,8 +56,9 @@ void Clique::meet(int rank, const std::vector<Message>& messages) {
   const std::lock_guard lock(mutex_);
   End& end = ends_[rank];
   for (const Message& message : messages) {
-    const bool is_new = (message.sends ? end.sends_to : end.takes_from).insert(message.peer).second;
-    if (is_new && message.sends) ++connections;
+    auto& peers = message.sends ? end.sends_to : end.takes_from;
+    const bool is_new = peers.emplace(message.peer, message.is_collective).second;
+    if (is_new && message.sends && !message.is_collective) ++connections;
   }
   changed_.notify_all();
 }
@@ -72,8 +73,10 @@ void Clique::wait_closed(int rank) {
   std::unique_lock lock(mutex_);
   changed_.wait(lock, [&] {
     return std::all_of(ends_.begin(), ends_.end(), [&](const End& peer) {
-      return peer.closed || peer.aborted ||
-             !(peer.sends_to.contains(rank) || peer.takes_from.contains(rank));
+      const auto has_rank = [&](const auto& peers) {
+        return peers.contains({rank, false}) || peers.contains({rank, true});
+      };
+      return peer.closed || peer.aborted || !(has_rank(peer.sends_to) || has_rank(peer.takes_from));
     });
   });
 }
@@ -81,7 +84,8 @@ void Clique::wait_closed(int rank) {
 bool Clique::connected_locked(int rank, const std::vector<Message>& messages) const {
   return std::all_of(messages.begin(), messages.end(), [&](const Message& message) {
     const End& peer = ends_[message.peer];
-    return (message.sends ? peer.takes_from : peer.sends_to).contains(rank);
+    return (message.sends ? peer.takes_from : peer.sends_to)
+        .contains({rank, message.is_collective});
   });
 }
 

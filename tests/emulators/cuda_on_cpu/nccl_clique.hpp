@@ -24,7 +24,8 @@ struct Message {
   int peer = 0;
   void* data = nullptr;
   std::size_t bytes = 0;
-  void* output = nullptr;  ///< the buffer of a sum, whose `data` belongs to the emulator
+  void* output = nullptr;      ///< the buffer of a sum, whose `data` belongs to the emulator
+  bool is_collective = false;  ///< it is part of a sum or an all-gather
 };
 
 class Clique {
@@ -90,7 +91,8 @@ class Clique {
     ncclResult_t error = ncclSuccess;
     std::uint64_t random = 0;
     std::size_t splits = 0;
-    std::set<int> sends_to, takes_from;  // connected peers
+    // The connected peers. Collectives (true) have other connections than messages.
+    std::set<std::pair<int, bool>> sends_to, takes_from;
   };
 
   std::uint64_t draw_locked(int rank, std::uint64_t limit);
@@ -98,7 +100,10 @@ class Clique {
   void pause(std::unique_lock<std::mutex>& lock, int rank);
   void write_late(int rank, const Message& message);
   void post(int rank, std::vector<Place>& places);
-  void withdraw(int rank, std::vector<Place>& places);
+  void abandon(int rank, std::vector<Place>& places);
+  bool finish_abandoned(int rank, std::vector<Place>& places);
+  void keep_stale(Lane lane, const Message& message);
+  void write_stale(Lane lane, const Message& message);
   Place* find_arrival(int rank, std::vector<Place>& places);
   void take(std::unique_lock<std::mutex>& lock, int rank, Place& place);
   bool can_move(const Place& from, int sender, const Place& to, int receiver);
@@ -109,6 +114,8 @@ class Clique {
   std::vector<End> ends_;
   std::map<Lane, std::deque<Place*>> sends_, takes_;  // posted and not yet matched
   std::map<Lane, std::deque<Message>> abandoned_;     // registered receives that were aborted
+  std::vector<std::shared_ptr<Place>> of_aborted_;  // They stand in for messages of aborted ranks.
+  std::map<Lane, std::deque<std::vector<std::byte>>> stale_;  // the latest messages, newest first
   std::deque<Round> rounds_;
 };
 

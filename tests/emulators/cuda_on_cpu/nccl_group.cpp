@@ -97,8 +97,8 @@ ncclResult_t ncclAllGather(const void* from, void* to, std::size_t count, ncclDa
   ncclGroupStart();
   for (int peer = 0; peer < comm->clique->size(); ++peer) {
     if (peer == comm->rank) continue;
-    ncclSend(from, count, type, peer, comm, stream);
-    ncclRecv(row(peer), count, type, peer, comm, stream);
+    add(comm, {true, peer, row(comm->rank), count, nullptr, true}, stream);
+    add(comm, {false, peer, row(peer), count, nullptr, true}, stream);
   }
   return ncclGroupEnd();
 }

@@ -20,6 +20,7 @@ struct Clique::Place {
   bool busy = false;  // being copied
   bool done = false;
   bool failed = false;
+  bool is_abandoned = false;  // Its rank has aborted, and the buffer is gone.
 };
 
 void Clique::move(int rank, const std::vector<Message>& messages, bool is_registered) {
@@ -42,11 +43,11 @@ void Clique::move(int rank, const std::vector<Message>& messages, bool is_regist
   while (!end.aborted && !done()) {
     if (Place* const place = find_arrival(rank, places)) {
       take(lock, rank, *place);
-    } else {
+    } else if (!finish_abandoned(rank, places)) {
       changed_.wait(lock);
     }
   }
-  withdraw(rank, places);
+  abandon(rank, places);
   changed_.wait(lock, idle);
   for (const Place& place : places) {
     if (is_registered && !place.message.sends && !place.done)
@@ -85,12 +86,54 @@ void Clique::post(int rank, std::vector<Place>& places) {
   changed_.notify_all();
 }
 
-void Clique::withdraw(int rank, std::vector<Place>& places) {
+/// Replaces the messages that are still posted, so that the peers can end theirs.
+void Clique::abandon(int rank, std::vector<Place>& places) {
   for (Place& place : places) {
     const int peer = place.message.peer;
     auto& lane = place.message.sends ? sends_[{rank, peer}] : takes_[{peer, rank}];
-    std::erase(lane, &place);
+    const auto posted = std::ranges::find(lane, &place);
+    if (posted == lane.end()) continue;
+    *posted = of_aborted_.emplace_back(std::make_shared<Place>(place)).get();
+    (*posted)->is_abandoned = true;
   }
+  changed_.notify_all();
+}
+
+/// Ends one message whose counterpart is abandoned. Returns whether there was one.
+bool Clique::finish_abandoned(int rank, std::vector<Place>& places) {
+  for (Place& place : places) {
+    const bool sends = place.message.sends;
+    const Lane lane = sends ? Lane{rank, place.message.peer} : Lane{place.message.peer, rank};
+    std::deque<Place*>& own = sends ? sends_[lane] : takes_[lane];
+    std::deque<Place*>& other = sends ? takes_[lane] : sends_[lane];
+    if (own.empty() || own.front() != &place || other.empty() || !other.front()->is_abandoned)
+      continue;
+    own.pop_front();
+    other.pop_front();
+    if (!sends) write_stale(lane, place.message);
+    place.done = true;
+    return true;
+  }
+  return false;
+}
+
+void Clique::keep_stale(Lane lane, const Message& message) {
+  constexpr std::size_t kSlots = 8;
+  constexpr std::size_t kSlotBytes = 64 << 10;
+  const auto* const bytes = static_cast<const std::byte*>(message.data);
+  auto& slots = stale_[lane];
+  slots.emplace_front(bytes, bytes + std::min(message.bytes, kSlotBytes));
+  if (slots.size() > kSlots) slots.pop_back();
+}
+
+/// An older message of the same size is the hardest to tell from the right one.
+void Clique::write_stale(Lane lane, const Message& message) {
+  const auto& slots = stale_[lane];
+  if (slots.empty()) return;
+  const auto alike = std::ranges::find(slots, message.bytes, &std::vector<std::byte>::size);
+  const std::vector<std::byte>& slot = alike != slots.end() ? *alike : slots.front();
+  std::copy_n(slot.begin(), std::min(slot.size(), message.bytes),
+              static_cast<std::byte*>(message.data));
 }
 
 /// Picks a random receive that is first in its lane and whose matching send has been posted.
@@ -101,7 +144,8 @@ Clique::Place* Clique::find_arrival(int rank, std::vector<Place>& places) {
     Place& place = places[(first + i) % count];
     if (place.message.sends || place.done) continue;
     const Lane lane{place.message.peer, rank};
-    if (!sends_[lane].empty() && takes_[lane].front() == &place) return &place;
+    const bool is_sent = !sends_[lane].empty() && !sends_[lane].front()->is_abandoned;
+    if (is_sent && takes_[lane].front() == &place) return &place;
   }
   return nullptr;
 }
@@ -119,6 +163,7 @@ void Clique::take(std::unique_lock<std::mutex>& lock, int rank, Place& place) {
       std::memcpy(place.message.data, from.message.data, place.message.bytes);
     }
     lock.lock();
+    keep_stale({peer, rank}, place.message);
   } else {
     ends_[rank].error = ends_[peer].error = ncclInternalError;
     from.failed = place.failed = true;

@@ -264,6 +264,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   note("cudaEventRecord");
+  ++cuda_on_cpu::counts_of_thread().events;
   if (!is_of(stream, event->device)) return answer(cudaErrorInvalidResourceHandle);
   const auto state = event->state;
   std::size_t number = 0;
@@ -298,6 +299,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
         stream, [event](cudaStream_t on) { return cudaStreamWaitEvent(on, event); }));
   }
   note("cudaStreamWaitEvent");
+  ++cuda_on_cpu::counts_of_thread().events;
   const auto state = event->state;
   std::size_t recorded = 0;
   const bool captures = is_captured(stream);

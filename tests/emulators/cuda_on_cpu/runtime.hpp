@@ -31,6 +31,7 @@ struct Counts {
   int waits = 0;  ///< synchronizations with a stream or an event
   int kernels = 0;
   int copies = 0;       ///< calls of cudaMemcpyAsync and cudaMemsetAsync
+  int events = 0;       ///< calls of cudaEventRecord and cudaStreamWaitEvent
   int nccl_groups = 0;  ///< a collective is one
 };
 Counts& counts_of_thread();

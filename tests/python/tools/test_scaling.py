@@ -14,7 +14,14 @@ from pathlib import Path
 import pytest
 
 from benchmarks.scaling import tables, traffic
-from benchmarks.scaling.seconds import CLUSTERS, duration, nccl_default, through_card
+from benchmarks.scaling.seconds import (
+    CLUSTERS,
+    counted,
+    duration,
+    nccl_default,
+    nccl_groups,
+    through_card,
+)
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, Job
 
 TESTS = Path(__file__).parents[2]
@@ -22,29 +29,29 @@ PAGE = TESTS.parent / "docs" / "internals" / "scaling.md"
 COUNTED = json.loads((TESTS / "counted_traffic.json").read_text())
 
 
-@pytest.mark.parametrize("counted", COUNTED, ids=lambda c: f"{c['algorithm']}-{c['n']}-{c['d']}")
-def test_a_rank_sends_what_was_counted(counted: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("row", COUNTED, ids=lambda c: f"{c['algorithm']}-{c['n']}-{c['d']}")
+def test_a_rank_sends_what_was_counted(row: dict, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # The counts use the chunk size for CPU tensors.
-    n = counted["n"]
-    gpus = counted.get("ranks_per_voter", n)
-    job = Job(n, 4 * counted["d"], gpus, distances=counted["rule"] != "median", planned=False)
-    hops = ALGORITHMS[counted["algorithm"] + BY_NODE * (gpus < n)](job)
-    assert sum(hop.messages for hop in hops) == counted["messages"]
-    assert sum(hop.total for hop in hops) == counted["bytes"]
+    n = row["n"]
+    gpus = row.get("ranks_per_voter", n)
+    job = Job(n, 4 * row["d"], gpus, distances=row["rule"] != "median", planned=False)
+    hops = ALGORITHMS[row["algorithm"] + BY_NODE * (gpus < n)](job)
+    assert sum(hop.messages for hop in hops) == row["messages"]
+    assert sum(hop.total for hop in hops) == row["bytes"]
 
 
-def test_a_planned_call_has_the_nccl_groups_that_were_counted() -> None:
-    rows = json.loads((TESTS / "counted_launches.json").read_text())
-    counted = {r["path"]: r["nccl_groups"] for r in rows if r["buckets"] == 1 and r["nccl_groups"]}
-    jobs = {
-        name: Job(6, 4200 * 4, 2) if BY_NODE in name else Job(3, 2100 * 4, 3)
-        for name in tables.OVER_NODES
-    }
-    on_many_nodes = traffic.sketched(Job(6, 4200 * 4, 2))
-    assert counted.pop("sketched, on many nodes") == sum(hop.groups for hop in on_many_nodes)
-    assert counted == {
-        name: sum(hop.groups for hop in ALGORITHMS[name](job)) for name, job in jobs.items()
-    }
+@pytest.mark.parametrize("name", tables.OVER_NODES)
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_planned_call_has_the_nccl_groups_that_were_counted(name: str, ends: bool) -> None:
+    n, gpus = (6, 2) if BY_NODE in name else (3, 3)
+    job = Job(n, 700 * n * 4, gpus, ends=ends)
+    assert nccl_groups(name, job) == counted(name, job, "nccl_groups")
+
+
+def test_a_bucket_against_faults_takes_five_kernels_and_two_nccl_calls() -> None:
+    bucket = Job(8, 25e6, 8, ends=False)
+    kinds = ("kernels", "copies", "nccl_groups")
+    assert [counted("sketched", bucket, kind) for kind in kinds] == [5, 0, 2]
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
