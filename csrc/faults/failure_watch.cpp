@@ -59,6 +59,12 @@ bool FailureWatch::has_waited_long() {
   return all >= options_.timeout / 4 && now >= late_until_;
 }
 
+bool FailureWatch::admits_being_behind() {
+  const std::lock_guard lock(mutex_);
+  if (!admits_) admits_ = Clock::now() < behind_until_;
+  return *admits_;
+}
+
 std::optional<TransportError> FailureWatch::verdict_while_stopped() {
   was_stopped(Clock::now());
   std::unique_lock lock(mutex_);
@@ -98,6 +104,9 @@ void FailureWatch::look(Deadline now) {
   if (is_late) {
     const std::lock_guard lock(mutex_);
     late_until_ = now + options_.timeout / 2;
+    // Only here is the time conclusive, because a worker that waits does not poll its device.
+    if (now - state.device_kept_up.value_or(now) > options_.timeout / 2)
+      behind_until_ = late_until_;
   }
   // A new state may end in a moment, so skip this poll. Never skip two in a row: a busy rank must
   // answer too, or it would be mistaken for a suspended one.
@@ -107,10 +116,7 @@ void FailureWatch::look(Deadline now) {
   // A worker that hangs in a transport or a device is treated as suspended. On a device, no message
   // shows which rank is late, so only its silence can identify it.
   const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving);
-  // A worker that polls a stalled device is about to report which rank its kernel has missed. After
-  // an answer, the others would not wait for that report.
-  const bool will_report = state.saw_stall > now - pause_;
-  if (!is_silent && !hangs && !will_report) respond(state, now);
+  if (!is_silent && !hangs) respond(state, now);
 }
 
 void FailureWatch::warn(const Waits::State& state, Deadline now) {
@@ -138,17 +144,20 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
     return waits_now && now - state.since >= time ? state.peer : -1;
   };
   // The rank never retracts that it has waited, or for whom: that explains its own lateness.
-  const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long();
+  const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long() ||
+                     state.saw_stall > now - options_.timeout / 2;
   Answer own{.presence = waits ? Presence::kWaits : Presence::kHere,
              .awaited = before.awaited >= 0 ? before.awaited : awaited_for(options_.timeout / 2),
              .slowest = before.slowest,
-             .stuck_on = awaited_for(time_to_be_stuck(options_.timeout))};
+             .stuck_on = awaited_for(time_to_be_stuck(options_.timeout)),
+             .is_behind = before.is_behind};
   if (own == answered_ || store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
   store_is_lost_ = !failed;
   // The process may also be suspended in the middle of this poll.
   if (store_is_lost_ || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
   own.slowest = slowest_peer(waits_.seconds(), state, now);
+  own.is_behind = admits_being_behind();
   answered_ = own;
   said_ = answer(transport_, own, said_);
   if (verdict_while_stopped()) return withdraw_answer(transport_);  // answered too late

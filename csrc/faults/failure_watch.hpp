@@ -39,6 +39,10 @@ class FailureWatch {
   /// this call, and the worker has not been late on its own account since. Thread-safe.
   bool has_waited_long();
 
+  /// Whether this rank admits that its device is behind (Answer::is_behind). Call it only after a
+  /// failure: the first call decides, so that the rank's answers and its report agree. Thread-safe.
+  bool admits_being_behind();
+
   /// Returns the verdict if this process was just suspended for too long to answer, and other ranks
   /// have failed and blamed it. The rank then accepts the verdict and stays silent: if it answered,
   /// ranks that read the verdict later would contest it. Thread-safe.
@@ -70,7 +74,9 @@ class FailureWatch {
   int stops_ = 0;           // suspensions that were too long to answer in time
   int harmless_stops_ = 0;  // `stops_` when it was last seen that no rank had failed
   bool has_answered_ = false;
-  Deadline late_until_ = {};  // until then the worker is itself late; earlier waits are no excuse
+  Deadline late_until_ = {};    // until then the worker is itself late; earlier waits are no excuse
+  Deadline behind_until_ = {};  // a device that has just caught up has still kept others waiting
+  std::optional<bool> admits_;
   Condition changed_;
   bool stopping_ = false;
   Thread thread_;  // declared last, so that it starts after all members are initialized

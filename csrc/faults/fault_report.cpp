@@ -27,12 +27,14 @@ constexpr char kEverybody = '*';
 constexpr std::pair<char, bool FaultReport::*> kSigns[] = {{kEverybody, &FaultReport::everybody},
                                                            {'!', &FaultReport::after_verdict},
                                                            {'~', &FaultReport::has_waited},
-                                                           {'>', &FaultReport::was_stuck}};
+                                                           {'>', &FaultReport::was_stuck},
+                                                           {'<', &FaultReport::is_behind}};
 constexpr std::string_view kWaits = "waits";
 constexpr std::string_view kHere = "here";
 constexpr std::string_view kAwaited = " ";
 constexpr std::string_view kSlowest = ", longest for ";
 constexpr std::string_view kStuckOn = ", stuck on ";
+constexpr std::string_view kBehind = ", behind";
 
 /// Whether other ranks are still waiting for `rank`, which has written no report. If `rank` has
 /// answered, the claim of a single other rank that it disconnected or was late is not enough.
@@ -121,6 +123,7 @@ std::string to_text(const Answer& answer) {
   if (answer.awaited >= 0) text += concat(kAwaited, answer.awaited);
   if (answer.slowest >= 0) text += concat(kSlowest, answer.slowest);
   if (answer.stuck_on >= 0) text += concat(kStuckOn, answer.stuck_on);
+  if (answer.is_behind) text += kBehind;
   return text;
 }
 
@@ -136,8 +139,10 @@ std::optional<Answer> parse_answer(const std::string& text, int n) {
   const std::optional<int> awaited = waits && takes(kAwaited) ? take_rank(rest, n) : -1;
   const std::optional<int> slowest = takes(kSlowest) ? take_rank(rest, n) : -1;
   const std::optional<int> stuck_on = waits && takes(kStuckOn) ? take_rank(rest, n) : -1;
+  const bool is_behind = takes(kBehind);
   if (!awaited || !slowest || !stuck_on || !rest.empty()) return std::nullopt;
-  return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest, *stuck_on};
+  return Answer{waits ? Presence::kWaits : Presence::kHere, *awaited, *slowest, *stuck_on,
+                is_behind};
 }
 
 void Statements::add(int rank, const Answer& answer) {
@@ -145,6 +150,7 @@ void Statements::add(int rank, const Answer& answer) {
   if (answer.awaited >= 0) awaited[rank] = answer.awaited;
   if (answer.slowest >= 0) slowest[rank] = answer.slowest;
   stuck_on[rank] = answer.stuck_on;
+  if (answer.is_behind) behind.insert(rank);
 }
 
 int Statements::silent(int n) const {
@@ -170,6 +176,11 @@ std::vector<int> suspects_of(const Statements& words, int n) {
     }
   }
   if (suspects.empty()) suspects = woken_late(words, n);
+  if (suspects.empty()) {
+    for (int rank = 0; rank < n; ++rank) {
+      if (is_late_by_admission(rank, words)) suspects.insert(rank);
+    }
+  }
   if (!suspects.empty()) return {suspects.begin(), suspects.end()};
   const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
   if (!disputes.empty()) return disputes.front().suspects();
@@ -217,6 +228,7 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
     } else if (const bool gone = tells(Kind::kGone) != fault_reports.end();
                tells(Kind::kTimedOut) != fault_reports.end() || (all_waited && !gone)) {
       text += " did not answer within " + in_words(timeout);
+      if (is_late_by_admission(suspect, words)) text += ", and says that its device is behind";
     } else if (gone) {
       text += " closed the connection";
     } else {

@@ -7,6 +7,7 @@
 #include <chrono>
 #include <map>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -37,6 +38,7 @@ struct FaultReport {
   /// time_to_be_stuck(). Never set on a device or in a rendezvous, where a rank waits for several
   /// peers at once.
   bool was_stuck = false;
+  bool is_behind = false;  ///< as Answer::is_behind
 };
 
 inline bool misses_ranks(const FaultReport& report) {
@@ -62,6 +64,8 @@ struct Answer {
   int slowest = -1;  ///< the rank that this one has waited for longest in this call; -1: none
   /// Like `awaited`, but set only while that wait lasts. It is frozen once a verdict exists.
   int stuck_on = -1;
+  /// The rank admits that its device has not been seen to reach a call for half of the timeout.
+  bool is_behind = false;
 
   friend bool operator==(const Answer&, const Answer&) = default;
 };
@@ -78,6 +82,7 @@ struct Statements {
   std::map<int, int> awaited = {};   ///< Answer::awaited by rank, where it is set
   std::map<int, int> slowest = {};   ///< likewise; only displayed, and only if no rank is blamed
   std::map<int, int> stuck_on = {};  ///< from each rank's last answer; -1: not stuck
+  std::set<int> behind = {};         ///< the ranks with Answer::is_behind
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
@@ -95,9 +100,10 @@ struct Statements {
 ///    every silent rank. A rank that wrote a report or is waiting itself is only a victim.
 /// 4. Awaited ranks that did not time out themselves: a rank that wakes up late finds the
 ///    connections closed.
-/// 5. A rank that has answered and that only one other calls late, together with that accuser
+/// 5. Ranks that admit that their device is behind, and that another rank has timed out on.
+/// 6. A rank that has answered and that only one other calls late, together with that accuser
 ///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes two accusers.
-/// 6. Ranks that wait for each other in a cycle (circles.hpp).
+/// 7. Ranks that wait for each other in a cycle (circles.hpp).
 std::vector<int> suspects_of(const Statements& words, int n);
 
 /// "rank 3 did not answer within 300 s", for every suspect.

@@ -28,6 +28,11 @@ bool contradicts(const FaultReport& timed_out, int rank, const Statements& words
   return own->second.kind == Kind::kGone && timed_out.peers.front() == rank;
 }
 
+bool is_behind(int rank, const Statements& words) {
+  const auto own = words.fault_reports.find(rank);
+  return words.behind.contains(rank) || (own != words.fault_reports.end() && own->second.is_behind);
+}
+
 std::string account_of(int rank, const Statements& words) {
   const auto own = words.fault_reports.find(rank);
   if (own != words.fault_reports.end() && !own->second.peers.empty()) {
@@ -62,6 +67,15 @@ bool anyone_is_called_late(const Statements& words) {
         return std::any_of(report.peers.begin(), report.peers.end(),
                            [&](int peer) { return words.has(peer) && calls_late(report, peer); });
       });
+}
+
+bool is_late_by_admission(int rank, const Statements& words) {
+  const auto has_timed_out = [&](const auto& entry) {
+    const auto& [by, report] = entry;
+    return report.kind == Kind::kTimedOut && !report.after_verdict && !is_behind(by, words) &&
+           (report.everybody || contains(report.peers, rank));
+  };
+  return is_behind(rank, words) && std::ranges::any_of(words.fault_reports, has_timed_out);
 }
 
 int lost_by(int rank, const Statements& words) {

@@ -25,6 +25,11 @@ std::vector<int> kept_waiting_by(int rank, const Statements& words);
 /// Whether some report calls a rank late that has itself reported or answered.
 bool anyone_is_called_late(const Statements& words);
 
+/// Whether `rank` admits that its device is behind, and a rank that is not behind has timed out
+/// before any verdict, on it or on all ranks. The admission replaces a second accuser, which may
+/// never come: a host learns which rank its kernel has missed only once that kernel has ended.
+bool is_late_by_admission(int rank, const Statements& words);
+
 /// How many other ranks report that `rank` closed its connections before any verdict.
 int lost_by(int rank, const Statements& words);
 

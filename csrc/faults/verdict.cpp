@@ -64,6 +64,7 @@ bool may_be_silent(int rank, const Statements& words, int me, int n) {
 /// Whether there is a reason to blame `rank` together with `named`. The report of `me` is trusted.
 bool is_accused(int rank, const std::vector<int>& named, const Statements& words, int me, int n) {
   if (gave_up(rank, words) || may_lie(rank, named, words)) return true;
+  if (is_late_by_admission(rank, words)) return true;
   if (!words.has(rank)) return may_be_silent(rank, words, me, n);
   const auto presence = words.present.find(rank);
   if (presence != words.present.end() && presence->second == Presence::kWaits) return false;
@@ -120,6 +121,7 @@ bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
     if (may_lie(me, named, words)) {
       return own.kind != Kind::kLied || contains(named, own.peers.front());
     }
+    if (own.kind != Kind::kLied && is_late_by_admission(me, words)) return true;
     if (own.kind == Kind::kTimedOut) return may_slander(me, named, words);
     return own.kind != Kind::kLied && may_be_late(me, named, words, n);
   }

@@ -27,10 +27,11 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n);
 /// - blames a rank that nobody accuses or that is waiting as a victim, unless it blames exactly the
 ///   ranks of a wait-for cycle;
 /// - blames a rank on the claim of a single accuser (a protocol violation, or the lateness of a
-///   rank that has answered) without blaming that accuser too;
+///   rank that has answered and does not admit it) without blaming that accuser too;
 /// - spares a rank that `me` saw break the protocol;
 /// - blames no rank, although `me` misses a rank that is silent;
-/// - blames `me`, unless `me` gave up, or is accused as above and did not time out itself.
+/// - blames `me`, unless `me` gave up, admits that it is late, or is accused as above and did not
+///   time out itself.
 /// @param n  the number of ranks
 bool agrees(const Verdict& verdict, const Statements& words, int me, int n);
 

@@ -42,6 +42,9 @@ class Waits {
     Deadline begun_before = Deadline::min();
     /// When the worker last polled work on the device that had used up half of its timeout.
     Deadline saw_stall = Deadline::min();
+    /// When the device was last known not to be behind: it was given its first work, finished some,
+    /// or had reached a call. Unset while it has no work.
+    std::optional<Deadline> device_kept_up = std::nullopt;
   };
   State state() const {
     const std::lock_guard lock(mutex_);
@@ -62,6 +65,12 @@ class Waits {
   void set_device_wait(std::optional<DeviceWait> wait) {
     const std::lock_guard lock(mutex_);
     device_wait_ = wait;
+    if (state_.device_kept_up) state_.device_kept_up = Clock::now();
+  }
+
+  void note_device_keeps_up(bool has_work) {
+    const std::lock_guard lock(mutex_);
+    state_.device_kept_up = has_work ? std::optional(Clock::now()) : std::nullopt;
   }
 
   void note_stall() {

@@ -8,6 +8,7 @@
 #include <map>
 #include <vector>
 
+#include "csrc/faults/verdict.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::collective::missed_ranks_test {
@@ -28,6 +29,43 @@ TEST_CASE("a rank that answers is late if two say so, and is named with one that
   CHECK(suspects_of({fault_reports, present}, 4) == Ranks{1});
   const FaultReports of_two = {{0, {Kind::kTimedOut, {1}}}};
   CHECK(suspects_of({of_two, {{1, Presence::kHere}}}, 2) == Ranks{1});  // no other rank can confirm
+}
+
+TEST_CASE("a rank that admits being behind is named alone, whichever way it says so") {
+  const FaultReport on_all{.kind = Kind::kTimedOut, .peers = {}, .everybody = true};
+  const FaultReport accusation = GENERATE(false, true) ? on_all : FaultReport{Kind::kTimedOut, {1}};
+  const bool has_failed = GENERATE(false, true);
+  Statements words{{{0, accusation}, {2, {Kind::kGone, {0}}}}, {}};
+  if (has_failed) {
+    FaultReport own = on_all;
+    own.is_behind = true;
+    words.fault_reports[1] = parse_fault_report(to_text(own), 3).value();
+  } else {
+    words.add(1, parse_answer(to_text(Answer{.is_behind = true}), 3).value());
+  }
+  CHECK(suspects_of(words, 3) == Ranks{1});
+  CHECK(explain_suspects({1}, words, std::chrono::seconds(1)) ==
+        "rank 1 did not answer within 1 s, and says that its device is behind");
+  for (const auto& entry : words.fault_reports) CHECK(agrees({{1}, ""}, words, entry.first, 3));
+}
+
+TEST_CASE("being behind is no fault if it keeps nobody waiting, or another rank has failed") {
+  Statements words{{{0, {.kind = Kind::kTimedOut, .peers = {}, .everybody = true}}}, {}};
+  words.add(1, {.is_behind = true});
+  CHECK(suspects_of(words, 3) == Ranks{2});  // which is silent
+  words.add(2, {Presence::kHere});
+  FaultReport& report = words.fault_reports[0];
+  SECTION("the timeout follows a verdict") { report.after_verdict = true; }
+  SECTION("the rank that times out is behind too") { report.is_behind = true; }
+  SECTION("it is no timeout") { report.kind = Kind::kGone; }
+  CHECK(suspects_of(words, 3).empty());
+  CHECK_FALSE(agrees({{1}, ""}, words, 0, 3));
+}
+
+TEST_CASE("a rank cannot have another named by admitting that it is behind itself") {
+  Statements words{{{0, {.kind = Kind::kTimedOut, .peers = {1}, .is_behind = true}}}, {}};
+  for (const int rank : {1, 2}) words.add(rank, {Presence::kHere});
+  CHECK(suspects_of(words, 3) == Ranks{0, 1});
 }
 
 TEST_CASE("a rank that judges closes its connections, so one that is gone then may have") {

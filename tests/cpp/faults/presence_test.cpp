@@ -169,17 +169,53 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   CHECK(rank.answer().has_value() == !(for_long && is_at_work));
 }
 
-TEST_CASE("while the worker polls a stalled device, the answer is left to its report") {
+TEST_CASE("a rank whose device is stalled in a call answers that it waits") {
   const test::Simulation simulation(1);
-  Rank rank;
+  Rank rank(kTimeout, false);
   const FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   for (int poll = 0; poll < 100; ++poll) {
+    rank.waits.note_device_keeps_up(true);
     rank.waits.note_stall();
-    pause_for(kLooks / 100);
+    pause_for(kTimeout / 100);
   }
-  CHECK_FALSE(rank.answer().has_value());
-  pause_for(2 * look_pause(kTimeout));  // A worker that is blocked elsewhere would never report.
-  CHECK(rank.answer() == Answer{Presence::kHere});
+  announce(*rank.ends[2], "out of memory");
+  pause_for(time_to_answer(kTimeout));
+  CHECK(rank.answer() == Answer{Presence::kWaits});
+}
+
+TEST_CASE("a rank admits that its device is behind after half of the timeout, and never retracts") {
+  const auto [behind, since, admits] =  // in tenths of the timeout
+      GENERATE(table<int, int, bool>({{3, 0, false}, {7, 0, true}, {7, 3, true}, {7, 6, false}}));
+  CAPTURE(behind, since);
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  rank.waits.note_device_keeps_up(true);
+  pause_for(kTimeout * behind / 10);
+  rank.waits.note_device_keeps_up(false);
+  pause_for(kTimeout * since / 10);
+  announce(*rank.ends[2], "out of memory");
+  pause_for(2 * kTimeout);
+  CHECK(rank.answer() == Answer{.presence = Presence::kHere, .is_behind = admits});
+  CHECK(failure_watch.admits_being_behind() == admits);
+}
+
+TEST_CASE("a rank that another keeps waiting does not take its device to be behind") {
+  const bool on_device = GENERATE(false, true);
+  const test::Simulation simulation(1);
+  Rank rank(kTimeout, false);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  rank.waits.note_device_keeps_up(true);
+  if (on_device) {
+    rank.waits.set_device_wait({{0, Clock::now()}});
+    pause_for(kTimeout);
+    rank.waits.set_device_wait(std::nullopt);
+  } else {
+    const Waits::Scope waits(rank.waits, 0);
+    pause_for(kTimeout);
+  }
+  pause_for(kTimeout / 4);
+  CHECK_FALSE(failure_watch.admits_being_behind());
 }
 
 TEST_CASE("a store that is out of reach is left alone") {

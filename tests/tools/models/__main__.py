@@ -50,7 +50,7 @@ FATES = {
     "survival": ("none dies", "1 may die", "2 may die"),
     "rejoining": tuple(f"{deaths} may die" for deaths in range(5)),
     "checked": ("links alter 3 messages", "one lies", "one sends wrong bytes"),
-    "verdict": ("one dies", "one stops", "one gives up", "one lies"),
+    "verdict": ("one dies", "one stops", "one gives up", "one lies", "one is behind"),
 }
 MOST_MEMORY = 5000
 """The memory limit of one search, in MiB."""
@@ -102,7 +102,7 @@ QUICK = [
     Case("rejoining", 3, 2, calls=3),
     Case("rejoining", 5, 3, calls=3),
     *(Case("checked", 3, fate) for fate in range(3)),
-    *(Case("verdict", 3, fate) for fate in range(4)),
+    *(Case("verdict", 3, fate) for fate in range(5)),
 ]
 WHOLE = [
     Case("ring", 3, 2),
@@ -121,7 +121,7 @@ WHOLE = [
     Case("rejoining", 4, 3, calls=4),
     Case("rejoining", 5, 4, calls=4),
     *(Case("checked", 4, fate) for fate in range(3)),
-    *(Case("verdict", 4, fate) for fate in range(4)),
+    *(Case("verdict", 4, fate) for fate in range(5)),
 ]
 
 

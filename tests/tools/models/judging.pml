@@ -47,6 +47,10 @@ c_code {
     return !w[r].kind && !waits(r) && (enough(lost[r]) || enough(kept[r]));
   }
   static int woken_late(int r) { return w[r].kind > TIMED_OUT && enough(kept[r]) && THOSE(b, IN(w[b].first, r)); }
+  static int is_late_by_admission(int r) {
+    return w[r].behind && KEPT(ADMITS) &&
+           THOSE(b, w[b].kind == TIMED_OUT && !w[b].after_verdict && !w[b].behind && (all_there || IN(w[b].peers, r)));
+  }
   /* A rank is stuck on the peer that it timed out on or awaits, unless the malicious rank omits
    * it. */
   static int stuck_on(int r) { return w[r].kind && !w[r].after_verdict ? w[r].first : w[r].awaited; }
@@ -60,6 +64,7 @@ c_code {
     EACH(r) if (by[r] && COUNT(accused(r)) == 1) named |= accused(r);
     if (!named) named = accuser >= 0 ? accused(accuser) : THOSE(r, is_missed(r));
     if (!named) named = THOSE(r, woken_late(r));
+    if (!named) named = THOSE(r, is_late_by_admission(r));
     EACH(b) if (!named && disputed[b]) named = BIT(b) | (disputed[b] & w[b].first ?: disputed[b] & -disputed[b]);
     return named ?: circle();
   }
@@ -87,7 +92,7 @@ c_code {
     return IN(sure, me) || enough(sure) || (!early && (missing || all_there));
   }
   static int is_accused(int r, int named) {
-    if (w[r].kind == GAVE_UP || may_lie(r, named)) return 1;
+    if (w[r].kind == GAVE_UP || may_lie(r, named) || is_late_by_admission(r)) return 1;
     if (IN(mute, r)) return may_be_silent(r);
     return !waits(r) && (enough(lost[r]) || may_be_late(r, named) || IN(kept[r], me) || disputed[r] & named);
   }
@@ -143,9 +148,10 @@ c_code {
         EACH(first) if (kind == TIMED_OUT && peers ? IN(peers, first) : !first)
           for (int flag = 0; flag < (kind ? flags : 1); ++flag) /* after_verdict; everybody */
             for (int answer = kind && !(flag & 1) ? WAITS : 0; answer <= WAITS + ranks; ++answer) {
-              look((struct Word){kind, peers, kind == TIMED_OUT ? peers & BIT(first) : 0, flag & 1,
-                                 answer < WAITS ? answer : WAITS, BIT(answer) >> (WAITS + 1)},
-                   flag >> 1, slot->ends);
+              for (int behind = 0; behind <= (!COARSE && (kind || answer)); ++behind)
+                look((struct Word){kind, peers, kind == TIMED_OUT ? peers & BIT(first) : 0, flag & 1,
+                                   answer < WAITS ? answer : WAITS, BIT(answer) >> (WAITS + 1), behind},
+                     flag >> 1, slot->ends);
             }
     return slot->ends[rank];
   }

@@ -9,7 +9,8 @@
  * 1. A live honest rank has answered or failed before any rank's deadline for answers.
  * 2. An honest rank keeps another waiting for half of the timeout only if it is waiting itself.
  * 3. Without a malicious rank, an honest rank that another times out on fails before the deadline
- *    for reports. */
+ *    for reports.
+ * 4. The device of an honest rank is not behind. */
 
 #define MOST 4
 
@@ -26,6 +27,7 @@
 #define EXCUSES 10   /* mutant: a rank that fails before it answers is not excused for waiting */
 #define REJECTS 11   /* mutant: if the verdict is unreadable, each rank accepts its own */
 #define WHOLE 12     /* mutant: a verdict may blame only a part of a wait-for cycle */
+#define ADMITS 13    /* mutant: a rank's admission that it is behind is ignored */
 
 #define KEPT(what) (mutant != what)
 
@@ -34,9 +36,10 @@ byte ranks, fate, mutant;
 #define STOPS (fate == 1) /* with fate 0, the bad rank dies */
 #define GIVES_UP (fate == 2)
 #define LIES (fate == 3)  /* it may also close connections, stop or continue at will */
+#define LAGS (fate == 4)  /* its device is behind, which it admits in an answer or a report */
 /* Keeps the largest search small. Once a verdict stands, each rank may find any verdict that spares
  * the malicious rank. That rank does not report itself as missing. No honest rank reports a
- * contradiction, or that all ranks must be present. */
+ * contradiction, or that all ranks must be present. No rank admits that it is behind. */
 #define COARSE (LIES && ranks > 3)
 
 #define BIT(r) (1 << (r))
@@ -52,7 +55,7 @@ byte ranks, fate, mutant;
 #define WAITS 2
 
 /* A rank's report and its answer. `peers`, `first` and `awaited` are sets. */
-typedef Word { byte kind, peers, first, after_verdict, answer, awaited };
+typedef Word { byte kind, peers, first, after_verdict, answer, awaited, behind };
 Word said[MOST];
 bool everybody; /* an honest rank has reported that all ranks must be present */
 
@@ -101,6 +104,8 @@ proctype Rank(byte me) {
           options = (MINE.awaited -> MINE.awaited : SLOW_AHEAD); choose();
           MINE.kind = TIMED_OUT; MINE.first = BIT(one);
           if :: MINE.peers = BIT(one) :: MINE.peers = BIT(one) | SLOW fi
+       :: LAGS && !(MINE.awaited & HONEST) -> /* Its host times out before its kernel names a rank. */
+          MINE.kind = TIMED_OUT; everybody = true
        :: closed ->
           options = closed; choose();
           MINE.kind = GONE;
@@ -158,12 +163,17 @@ init {
       now.ranks = ranks = setting("RANKS"), now.fate = fate = setting("FATE");
       now.mutant = mutant = setting("MUTANT");
     };
-    closed = (STOPS -> 0 : BIT(BAD));
+    closed = (STOPS || LAGS -> 0 : BIT(BAD));
     if :: GIVES_UP -> said[BAD].kind = GAVE_UP; said[BAD].peers = BIT(BAD) :: else fi;
     for (r : 0 .. BAD - 1) { run Rank(r) }
   }
   do
   :: atomic { LIES && verdict == NONE -> if :: verdict = ANY :: !COARSE -> verdict = UNREADABLE fi }
+  :: atomic { LAGS && ALARM && !said[BAD].behind -> said[BAD].answer = HERE; said[BAD].behind = true }
+  :: atomic {
+       LAGS && ALARM && !said[BAD].kind ->
+       said[BAD].kind = TIMED_OUT; said[BAD].after_verdict = STANDS(verdict); said[BAD].behind = true
+     }
   :: timeout -> assert(ended == HONEST); break
   od
 }
