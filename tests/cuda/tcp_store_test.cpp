@@ -3,14 +3,19 @@
 
 #include "csrc/transport/nccl/tcp_store.hpp"
 
+#include <arpa/inet.h>
 #include <fcntl.h>
+#include <netdb.h>
+#include <unistd.h>
 
+#include <byzccl/control_address.hpp>
 #include <chrono>
 #include <string>
 #include <vector>
 
 #include "csrc/transport/nccl/store_connection.hpp"
 #include "support/catch.hpp"
+#include "tests/cuda/support/machine.hpp"
 
 namespace byzccl::nccl::tcp_store_test {
 namespace {
@@ -55,6 +60,7 @@ TEST_CASE("a rank gives up on a server that does not answer") {
 }
 
 TEST_CASE("the interface is chosen by the rules of NCCL_SOCKET_IFNAME") {
+  using transport::choose_interface;
   const std::vector<std::string> names{"lo", "docker0", "eth10", "eth1", "ib0"};
   CHECK(choose_interface(names, "") == 4);
   CHECK(choose_interface({"lo", "docker0", "eth0"}, "") == 2);
@@ -63,7 +69,21 @@ TEST_CASE("the interface is chosen by the rules of NCCL_SOCKET_IFNAME") {
   CHECK(choose_interface(names, "=eth1") == 3);
   CHECK(choose_interface(names, "^lo,docker") == 2);
   CHECK(choose_interface(names, "^=lo,docker") == 1);
+  CHECK(choose_interface(names, "^docker") == 0);
+  CHECK(choose_interface(names, "=ib0:1,,eth") == 4);
   CHECK_THROWS_AS(choose_interface(names, "=eth"), Error);
+}
+
+TEST_CASE("without a filter, only a job with NCCL leaves a host name that others cannot reach") {
+  const test::Variable filter("NCCL_SOCKET_IFNAME", "");
+  const test::Variable family("NCCL_SOCKET_FAMILY", "AF_INET");
+  CHECK(control_address(false) == std::nullopt);
+  char name[256] = {};
+  gethostname(name, sizeof name - 1);
+  const hostent* const host = gethostbyname(name);
+  const bool is_local = host == nullptr || host->h_addr_list[0][0] == IN_LOOPBACKNET;
+  const std::string of_nccl = inet_ntoa(host_address(false).v4.sin_addr);
+  CHECK(control_address(true) == (is_local ? std::optional(of_nccl) : std::nullopt));
 }
 
 }  // namespace

@@ -3,9 +3,11 @@
 
 #include <sched.h>
 #include <algorithm>
+#include <byzccl/control_address.hpp>
 #include <byzccl/error.hpp>
 #include <csignal>
 #include <cstdlib>
+#include <optional>
 #include <sstream>
 #include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
 #include <utility>
@@ -100,7 +102,8 @@ class VoterBackend final : public c10d::Backend {
 
 c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Store>& store, int rank,
                                              int size, std::chrono::milliseconds timeout,
-                                             const std::function<void()>& on_devices) {
+                                             const std::function<void()>& on_devices,
+                                             bool beside_nccl) {
   survive_closed_connections();
   const PoliteThreads polite;
   constexpr bool kLazy = false;
@@ -108,7 +111,11 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
   for (const std::string& name : gloo_interfaces()) {
     options->devices.push_back(Gloo::createDeviceForInterface(name, kLazy));
   }
-  if (options->devices.empty()) options->devices.push_back(Gloo::createDefaultDevice(kLazy));
+  if (options->devices.empty()) {
+    const std::optional<std::string> address = control_address(beside_nccl);
+    options->devices.push_back(address ? Gloo::createDeviceForHostname(*address, kLazy)
+                                       : Gloo::createDefaultDevice(kLazy));
+  }
   options->threads = 2 * static_cast<int>(options->devices.size());
   on_devices();
   return c10::make_intrusive<Gloo>(store, rank, size, std::move(options));

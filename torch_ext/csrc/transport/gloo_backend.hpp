@@ -13,20 +13,23 @@
 
 namespace byzccl::torch {
 
-/// The network interfaces in GLOO_SOCKET_IFNAME. If there are none, Gloo uses the host name's.
+/// The network interfaces in GLOO_SOCKET_IFNAME. If there are none, eager_gloo() chooses one.
 std::vector<std::string> gloo_interfaces();
 
 /// Connects to all other ranks before it returns, even under TORCH_GLOO_LAZY_INIT, because a lazy
-/// connection does not detect the death of a rank that has not sent anything yet. It uses the same
-/// addresses as torch's own Gloo groups.
+/// connection does not detect the death of a rank that has not sent anything yet. It uses the
+/// interfaces in GLOO_SOCKET_IFNAME, else control_address(), and else the
+/// address of the host name, as torch's own Gloo groups do.
 ///
 /// From then on the process ignores SIGPIPE, unless it has a handler for it.
 ///
 /// @param on_devices  called once the devices exist, before the first message; any exception before
 ///                    that is a local problem of this rank
+/// @param beside_nccl  as in control_address()
 c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Store>& store, int rank,
                                              int size, std::chrono::milliseconds timeout,
-                                             const std::function<void()>& on_devices);
+                                             const std::function<void()>& on_devices,
+                                             bool beside_nccl = false);
 
 /// Returns a backend that supports only send and recv, built from two smaller ones: one among the
 /// ranks of this rank's voter, and one among its counterparts in all voters.
