@@ -6,6 +6,7 @@
 
 #include <byzccl/byzccl.hpp>
 #include <byzccl/cuda.hpp>
+#include <chrono>
 #include <filesystem>
 #include <fstream>
 #include <functional>
@@ -264,6 +265,19 @@ TEST_CASE("fused kernels fit a device with few multiprocessors, and use the remo
     expect(exchange.finish().report().fused, "messages");
   });
   CHECK(cuda_on_cpu::cooperative_launches_in_default_domain() == before);
+}
+
+TEST_CASE("threads set up and enlarge their shared memory although cudaMalloc waits for all") {
+  constexpr std::chrono::seconds kTimeout{test::kInstrumented ? 60 : 10};
+  const Devices devices(2);
+  cuda_on_cpu::machine().malloc_waits = true;
+  const auto run = [&](NcclRank& rank) {
+    Communicator communicator(rank.transport, {.fused = Fused::kRequire, .timeout = kTimeout});
+    expect(fuses(communicator, 10), "messages");
+    expect(test::kInstrumented || fuses(communicator, 540'000), "messages");
+  };
+  // As in byzcclCommInit(), NCCL carries the control messages.
+  test::run_nccl(2, run, test::Way::kId, kTimeout, {.timeout = kTimeout});
 }
 
 TEST_CASE("vectors of the host are never reduced by kernels") {

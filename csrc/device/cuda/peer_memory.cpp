@@ -10,8 +10,10 @@
 #include <string_view>
 #include <utility>
 
+#include "csrc/device/cuda/nvlink.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/cuda/shared_blocks.hpp"
+#include "csrc/device/cuda/thread_barrier.hpp"
 
 namespace byzccl::cuda {
 namespace {
@@ -36,7 +38,8 @@ struct Text {
 struct Place {
   Text<160> failure;  ///< why the device cannot take part
   Text<40> machine;   ///< the boot id, which all processes of a machine share
-  char device[sizeof(cudaUUID_t)] = {};
+  cudaUUID_t device{};
+  ThreadBarrier::Name barrier{};
 };
 
 /// One rank's block, described to the others.
@@ -84,14 +87,15 @@ void check_peer_access_allowed() {
   }
 }
 
-Place find_place() {
+Place find_place(const ThreadBarrier::Name& barrier = {}) {
   Place place;
+  place.barrier = barrier;
   place.machine.write(machine());
   place.failure = failure_of([&] {
     check_peer_access_allowed();
     cudaDeviceProp properties{};
     check(cudaGetDeviceProperties(&properties, current_device()), "cudaGetDeviceProperties");
-    std::memcpy(place.device, &properties.uuid, sizeof place.device);
+    place.device = properties.uuid;
   });
   return place;
 }
@@ -113,7 +117,7 @@ std::string find_obstacle(const std::vector<Place>& places) {
     const std::string failure = places[rank].failure.read();
     if (!failure.empty()) return concat("rank ", rank, ": ", failure);
     for (std::size_t other = 0; other < rank; ++other) {
-      if (std::memcmp(places[rank].device, places[other].device, sizeof places[rank].device) == 0) {
+      if (std::memcmp(&places[rank].device, &places[other].device, sizeof(cudaUUID_t)) == 0) {
         return concat("ranks ", other, " and ", rank, " share a device");
       }
     }
@@ -199,8 +203,10 @@ PeerMemory open_by_handles(int rank, const std::shared_ptr<const SharedBlock>& o
 }  // namespace
 
 PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather& gather) {
+  ThreadBarrier barrier;
   // This gather goes first, because its wait for the device is the only one with a deadline.
-  const std::string obstacle = find_obstacle(gather_all(find_place(), gather));
+  const std::vector<Place> places = gather_all(find_place(barrier.name()), gather);
+  const std::string obstacle = find_obstacle(places);
   if (!obstacle.empty()) return {.of = {}, .bytes = 0, .obstacle = obstacle};
   std::shared_ptr<const SharedBlock> own;
   const auto failure = failure_of([&] {
@@ -208,7 +214,25 @@ PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather&
     clear(taken->memory, taken->bytes, group.stream);
     own = std::move(taken);
   });
-  return open_by_handles(group.rank, own, failure, gather);
+  // A gather may be a kernel of NCCL, and each one below follows an allocation or a mapping.
+  std::vector<ThreadBarrier::Name> ranks(places.size());
+  std::ranges::transform(places, ranks.begin(), &Place::barrier);
+  return open_by_handles(group.rank, own, failure, [&](std::span<const std::byte> part) {
+    barrier.pass(ranks, group.rest);
+    return gather(part);
+  });
+}
+
+std::string find_missing_nvlink(int rank, const Gather& gather) {
+  const std::vector<Place> places = gather_all(find_place(), gather);
+  const auto failure = failure_of([&] {
+    for (int peer = rank + 1; peer < std::ssize(places); ++peer) {
+      if (!has_nvlink(places[rank].device, places[peer].device)) {
+        throw Error(concat("its GPU has no NVLink to that of rank ", peer));
+      }
+    }
+  });
+  return gather_failures(failure, gather);
 }
 
 std::string first_failure(const std::string& own, const Gather& gather) {

@@ -36,6 +36,10 @@ struct PeerGroup {
 /// @throws any exception of `gather`
 PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather& gather);
 
+/// Returns "" if NVLink connects every pair of the ranks' devices, and otherwise a pair for which
+/// it does not or that is unknown. This is a collective call, with the same result on all ranks.
+std::string find_missing_nvlink(int rank, const Gather& gather);
+
 /// All-gathers each rank's failure, which may be empty. Returns the first one with its rank, or "".
 std::string first_failure(const std::string& own, const Gather& gather);
 

@@ -22,6 +22,9 @@ struct Machine {
   /// If it is not negative, an IPC handle opens, but only its first so many bytes (a multiple of
   /// the page size) reach the peer. This happens on PCIe with ACS or an IOMMU.
   std::ptrdiff_t working_ipc_bytes = -1;
+  int nvlink_island = 0;  ///< NVLink joins so many consecutive devices; 1: only PCIe; 0: all
+  /// cudaMalloc() is slow and waits for the work of all devices, as it may under peer access.
+  bool malloc_waits = false;
 };
 Machine& machine();
 

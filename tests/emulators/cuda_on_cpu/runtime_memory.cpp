@@ -169,6 +169,10 @@ bool reaches(int device, const void* memory) {
 cudaError_t cudaMalloc(void** memory, std::size_t bytes) {
   const cudaError_t error = check_unsafe();
   if (error != cudaSuccess) return answer(error);
+  if (machine().malloc_waits) {
+    usleep(50'000);
+    cudaFree(nullptr);
+  }
   const std::size_t largest = machine().largest_block;
   if (largest > 0 && bytes > largest) return answer(cudaErrorMemoryAllocation);
   return cuda_on_cpu::allocate(memory, bytes, bytes >= kLeastShared);
