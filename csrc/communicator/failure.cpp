@@ -143,6 +143,7 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   const collective::Waits::State state = messenger_.waits().state();
   seen.everybody = seen.peers.empty() || state.stage == Stage::kTogether;
   seen.has_waited = watch_.has_waited_long();
+  seen.is_behind = watch_.admits_being_behind();
   seen.was_stuck = seen.has_waited && !seen.peers.empty() && is_on_host(*transport_) &&
                    state.last_wait >= collective::time_to_be_stuck(messenger_.options().timeout);
   const bool late = seen.kind == Kind::kTimedOut;

@@ -15,6 +15,7 @@ void InFlights::watch(Transport& transport) {
   while (ended < in_order_.size() && in_order_[ended]->reached()) ++ended;
   transport.poll();  // Poll again, because an abort also completes the events.
   in_order_.erase(in_order_.begin(), in_order_.begin() + static_cast<std::ptrdiff_t>(ended));
+  if (ended > 0 || deadline_) waits_.note_device_keeps_up(!empty());
   if (ended > 0) deadline_.reset();
   if (empty()) return;
   if (!deadline_ && front().is_ready()) deadline_ = Clock::now() + timeout_;
@@ -53,7 +54,10 @@ std::shared_ptr<InFlight> InFlights::add_captured(std::shared_ptr<const DeviceEv
 }
 
 void InFlights::drop_finished() {
-  while (!empty() && front().reached()) in_order_.pop_front();
+  while (!empty() && front().reached()) {
+    in_order_.pop_front();
+    waits_.note_device_keeps_up(!empty());
+  }
 }
 
 std::vector<std::shared_ptr<InFlight>> InFlights::all() const {

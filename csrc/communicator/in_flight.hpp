@@ -114,6 +114,7 @@ class InFlights {
   /// Appends an entry. The arguments are those of InFlight.
   std::shared_ptr<InFlight> add(std::shared_ptr<const DeviceEvent> end,
                                 std::shared_ptr<const DeviceEvent> ready, std::string context) {
+    if (empty()) waits_.note_device_keeps_up(true);
     return in_order_.emplace_back(
         std::make_shared<InFlight>(std::move(end), std::move(ready), std::move(context), aborted_));
   }

@@ -3,7 +3,6 @@
 
 #include <cuda_runtime_api.h>
 
-#include <algorithm>
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
@@ -56,9 +55,15 @@ class StuckTransport final : public test::PassingTransport {
   using PassingTransport::PassingTransport;
   void poll() override {
     while (stuck) std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    PassingTransport::poll();
+    try {
+      PassingTransport::poll();
+    } catch (const PeerError& error) {
+      if (!hides_kernel_fault || !error.timed_out()) throw;
+    }
   }
   std::atomic<bool> stuck{false};
+  /// The host then times out by itself, as it does if its kernel has started late.
+  std::atomic<bool> hides_kernel_fault{false};
 };
 
 struct Way {
@@ -67,14 +72,13 @@ struct Way {
   int adds;
 };
 
-/// One of three ranks stops in its second call, together with its device. Returns whether both
-/// other ranks blame it alone. On a busy machine a host may time out before its emulated kernels
-/// have ended. If both do, no rank is blamed. If one does, the only accuser is blamed too.
-bool stop_a_rank(const Way& way) {
+/// The device of one of three ranks stops before the second call. All ranks must blame it alone.
+/// @param host_stops  its worker stops too
+/// @param witnesses   how many of the other hosts learn from their kernels which rank was missing
+void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
   constexpr int kLate = 1;
   const Devices devices(3);
   std::atomic<int> ended{0};
-  std::atomic<int> named{0};
   const auto run = [&](NcclRank& rank) {
     const auto transport = std::make_shared<StuckTransport>(rank.transport);
     Communicator communicator(transport, {.algorithm = way.algorithm,
@@ -94,29 +98,24 @@ bool stop_a_rank(const Way& way) {
     communicator.use_stream(stream.get());
     if (communicator.rank() == kLate) {
       test::Gate gate(stream.get());
-      transport->stuck = true;
       Pending pending = call();
-      const std::string said = test::message_of<TransportError>([&] {
-        while (ended < 2) std::this_thread::sleep_for(std::chrono::milliseconds(5));
-        gate.open();
-        transport->stuck = false;
-        pending.report();
-      });
-      return expect(!said.empty(), "the late rank learned nothing");
+      pending.wait();  // Its headers are sent, so that only the others' kernels can miss it.
+      transport->stuck = host_stops;
+      while (ended < 2) std::this_thread::sleep_for(std::chrono::milliseconds(5));
+      gate.open();
+      transport->stuck = false;
+      const auto [said, suspects] = fault_of(pending);
+      return expect(suspects == std::vector<int>{kLate}, "the late rank was told: " + said);
     }
+    transport->hides_kernel_fault = communicator.rank() / 2 >= witnesses;
     const auto since = std::chrono::steady_clock::now();
     const auto [said, suspects] = fault_of(call());
     const auto took = std::chrono::steady_clock::now() - since;
     ++ended;
     expect(test::kInstrumented || took < 3 * kTimeout, "the error came after three time limits");
-    const bool is_named = suspects == std::vector<int>{kLate};
-    const bool is_disputed = suspects.size() == 2 && std::ranges::count(suspects, kLate) == 1 &&
-                             said.find("rank 1 says that it is there") != std::string::npos;
-    named += is_named ? 1 : 0;
-    expect(!said.empty() && (is_named || is_disputed || suspects.empty()), said);
+    expect(suspects == std::vector<int>{kLate} && !said.starts_with("contested"), said);
   };
   test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), {.timeout = kTimeout});
-  return named == 2;
 }
 
 TEST_CASE("a rank that stops, and its device with it, is the only one that others name") {
@@ -127,9 +126,14 @@ TEST_CASE("a rank that stops, and its device with it, is the only one that other
                     Way{Algorithm::kSharded, shards, 1}, Way{Algorithm::kSharded, shards, several},
                     Way{Algorithm::kRing, "", 1});
   CAPTURE(to_text(way.algorithm), way.table, way.adds);
-  bool named = false;
-  for (int tries = 0; tries < 10 && !named; ++tries) named = stop_a_rank(way);
-  CHECK(named);
+  stop_a_rank(way);
+}
+
+TEST_CASE("a rank whose device stops is named alone, however few kernels have missed it in time") {
+  const bool host_stops = GENERATE(false, true);
+  const int witnesses = GENERATE(0, 1);
+  CAPTURE(host_stops, witnesses);
+  stop_a_rank({Algorithm::kSharded, "", 1}, host_stops, witnesses);
 }
 
 TEST_CASE("after a time-out, the next communicator fuses again") {
