@@ -11,11 +11,12 @@
 namespace byzccl::torch {
 
 Connecting::Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-                       std::chrono::milliseconds timeout, std::string prefix)
+                       std::chrono::milliseconds timeout, std::string prefix, bool beside_nccl)
     : store_(c10::make_intrusive<RendezvousStore>(std::move(timed), std::move(prefix))),
       rank_(rank),
       size_(size),
-      timeout_(timeout) {}
+      timeout_(timeout),
+      beside_nccl_(beside_nccl) {}
 
 void Connecting::start() {
   std::thread([self = shared_from_this()] { self->connect(); }).detach();
@@ -26,7 +27,8 @@ void Connecting::connect() noexcept {
   bool connected = false;
   c10::intrusive_ptr<c10d::Backend> backend;
   try {
-    backend = eager_gloo(store_, rank_, size_, timeout_, [this] { has_device_ = true; });
+    backend =
+        eager_gloo(store_, rank_, size_, timeout_, [this] { has_device_ = true; }, beside_nccl_);
     connected = true;
   } catch (const std::exception& error) {
     message = message_of(error);

@@ -24,9 +24,10 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
  public:
   enum class ConnectResult { kConnected, kNoDevice, kNotConnected };
 
-  /// @param prefix  as in RendezvousStore
+  /// @param prefix       as in RendezvousStore
+  /// @param beside_nccl  as in eager_gloo()
   Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-             std::chrono::milliseconds timeout, std::string prefix = "");
+             std::chrono::milliseconds timeout, std::string prefix = "", bool beside_nccl = false);
 
   void start();
   /// Waits until `moment` at the latest, and returns whether the attempt has ended.
@@ -52,6 +53,7 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
   const int rank_;
   const int size_;
   const std::chrono::milliseconds timeout_;
+  const bool beside_nccl_;
   std::mutex mutex_;
   std::condition_variable changed_;
   std::atomic<bool> has_device_ = false;

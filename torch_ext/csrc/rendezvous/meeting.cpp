@@ -333,8 +333,9 @@ class Meeting {
 
   c10::intrusive_ptr<c10d::Backend> connect(int rank, int size, std::string prefix) {
     const Deadline end = deadline_after(options_.timeout);
-    const auto connecting = std::make_shared<Connecting>(
-        timed_, rank, size, std::min(options_.timeout, kLongestOfGloo), std::move(prefix));
+    const auto connecting =
+        std::make_shared<Connecting>(timed_, rank, size, std::min(options_.timeout, kLongestOfGloo),
+                                     std::move(prefix), options_.device == "cuda");
     connecting_.push_back(connecting);
     connecting->start();
     Backoff pause;
