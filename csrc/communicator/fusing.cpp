@@ -106,6 +106,10 @@ std::string Fusing::self_test(const collective::Tools& tools) {
     tools.drain();
     return gather(own);
   });
+  // The kernels work over PCIe too, but unlike NCCL they ignore its topology.
+  if (failed_test_.empty() && messenger_.options().fused == Fused::kAuto) {
+    failed_test_ = reducer_->missing_nvlink();
+  }
   if (!failed_test_.empty()) log_fallback();
   return failed_test_;
 }

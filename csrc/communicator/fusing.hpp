@@ -47,7 +47,8 @@ class Fusing {
   /// that bucket, the exchange continues by messages. @throws as make_reduction()
   void prepare_add(Request& request, const collective::Bucket& bucket);
 
-  /// Returns why the devices cannot run fused kernels at all, or "" if they can.
+  /// Returns why the devices run no fused kernels at all, or "" if they do. Without NVLink they do
+  /// only if fusing is required.
   std::string self_test(const collective::Tools& tools);
 
  private:
@@ -66,7 +67,7 @@ class Fusing {
   const std::vector<collective::Header>& headers_;
   const PathTable table_;
   std::shared_ptr<FusedReducer> reducer_;
-  std::string failed_test_;  // the result of the reducer's self-test
+  std::string failed_test_;  // the result of self_test()
   std::vector<std::byte> gathered_;
 };
 

@@ -79,6 +79,9 @@ class FusedReducer {
   /// same on all ranks. Only the first call tests and calls `gather`. prepare() calls this too.
   /// @throws any exception of `gather`
   virtual std::string self_test(const Gather& gather) = 0;
+  /// After a self-test that has passed: which devices are not known to be connected by NVLink, or
+  /// "".
+  virtual std::string missing_nvlink() const = 0;
 
   /// Sets up the memory for a fused reduction of these vectors. Returns why that is impossible, or
   /// "" on success; the result is the same on all ranks. Calls `gather` only if it needs memory

@@ -12,8 +12,10 @@
 #include <functional>
 #include <memory>
 #include <string>
+#include <utility>
 #include <vector>
 
+#include "csrc/device/cuda/nvlink.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "kernels/fused/fused_memory.hpp"
 #include "support/catch.hpp"
@@ -235,6 +237,41 @@ TEST_CASE("the variables that turn off NCCL's peer access turn off the fused ker
   const test::Variable variable(name, value);
   expect_refusal(concat("all_reduce mean cannot be one kernel: rank 0: ", name, " is ", value),
                  [](Communicator& c, Bytes& x) { return reduce_all(c, x, "mean"); });
+}
+
+/// Returns the warnings of three ranks that make two calls each.
+std::vector<std::string> warnings_of(CommunicatorOptions options, bool is_fused) {
+  std::vector<std::string> warnings;  // Only rank 0 warns.
+  options.warn = [&](const std::string& text) {
+    if (text.find("fused") != std::string::npos) warnings.push_back(text);
+  };
+  test::run_nccl(3, [&](NcclRank& rank) {
+    Communicator communicator(rank.transport, options);
+    for (int call = 0; call < 2; ++call) expect(fuses(communicator, 10) == is_fused, "the path");
+  });
+  return warnings;
+}
+
+TEST_CASE("without NVLink between every pair of devices, kernels run only if they are required") {
+  const auto [island, pair] =
+      GENERATE(table<int, std::string>({{1, "rank 0: its GPU has no NVLink to that of rank 1"},
+                                        {2, "rank 0: its GPU has no NVLink to that of rank 2"}}));
+  const bool planned = island == 2;
+  const Devices devices(3);
+  cuda_on_cpu::machine().nvlink_island = island;
+  CHECK(warnings_of({.planned = planned}, false) ==
+        std::vector{"using NCCL messages instead of the fused kernels: " + pair});
+  CHECK(warnings_of({.fused = Fused::kRequire, .planned = planned}, true).empty());
+}
+
+TEST_CASE("without NVML, kernels run only if they are required") {
+  const Devices devices(3);
+  const cuda::Nvml emulated = std::exchange(cuda::nvml(), {});
+  const std::shared_ptr<void> restore(nullptr, [&](void*) { cuda::nvml() = emulated; });
+  CHECK(warnings_of({}, false) ==
+        std::vector<std::string>{"using NCCL messages instead of the fused kernels: rank 0: NVLink "
+                                 "cannot be detected without libnvidia-ml.so.1"});
+  CHECK(warnings_of({.fused = Fused::kRequire}, true).empty());
 }
 
 TEST_CASE("one rank may replace its communicator while the others keep theirs") {

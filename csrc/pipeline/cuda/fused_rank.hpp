@@ -31,6 +31,7 @@ class FusedRank final : public FusedReducer {
 
   void set_limit(std::chrono::milliseconds limit) override;
   std::string self_test(const Gather& gather) override;
+  std::string missing_nvlink() const override { return missing_nvlink_; }
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
   void check_plan(const kernels::PlanCheck& check, bool is_deferred) override;
   FusedDecision all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) override;
@@ -73,8 +74,9 @@ class FusedRank final : public FusedReducer {
   PeerGroup peers_;
   OpenVectors vectors_;
   PeerMemory memory_;
-  std::vector<PeerMemory> outgrown_;         // earlier memory that CUDA graphs may still use
-  std::optional<std::string> tested_;        // the result of self_test()
+  std::vector<PeerMemory> outgrown_;   // earlier memory that CUDA graphs may still use
+  std::optional<std::string> tested_;  // the result of self_test()
+  std::string missing_nvlink_;
   int most_blocks_ = kernels::kFusedBlocks;  // so many blocks fit on the device of every rank
   std::size_t refused_ = 0;                  // the size that could not be shared; 0: none so far
   std::string obstacle_;                     // the reason for that failure

@@ -92,7 +92,9 @@ std::string FusedRank::run_self_test(const Gather& gather) {
   // A failed test leaves a fault behind, which must not fail the calls that use messages.
   if (!own.empty()) signals_->set_control(nullptr);
   obstacle = first_failure(own, gather);
-  return obstacle.empty() ? "" : "the self-test failed on " + obstacle;
+  if (!obstacle.empty()) return "the self-test failed on " + obstacle;
+  missing_nvlink_ = find_missing_nvlink(group_.rank, gather);
+  return "";
 }
 
 std::string FusedRank::reduce_pattern(const Gather& gather) {
