@@ -101,6 +101,7 @@ nav:
       - reference/training.md
       - reference/watch.md
       - reference/recovery.md
+      - reference/gpu.md
       - reference/rules.md
       - rules.md
       - internals/threat_model.md

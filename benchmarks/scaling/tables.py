@@ -254,11 +254,16 @@ def page_tables(clusters: Sequence[Cluster]) -> list[str]:
     return [
         overview(clusters),
         *([in_a_node(first)] if first.gpus > 1 else []),
-        by_ranks(clusters),
-        where_it_pays(clusters),
         selection(first),
     ]
 
 
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:
-    return [*page_tables(clusters), by_size(clusters), where_time_goes(clusters), sent(clusters[0])]
+    return [
+        *page_tables(clusters),
+        by_ranks(clusters),
+        by_size(clusters),
+        where_it_pays(clusters),
+        where_time_goes(clusters),
+        sent(clusters[0]),
+    ]

@@ -227,7 +227,7 @@ TEST_CASE("what NCCL says of a peer that gave up is a PeerError") {
 
 TEST_CASE("a group that fails to launch is an error, not a hang") {
   const WorldScope scope;
-  nccl_world().fails_at_launch = 5;  // Each rank launches one group as it joins.
+  nccl_world().fails_at_launch = 7;  // Each rank launches two groups as it joins.
   std::atomic<int> errors{0};
   run_nccl(2, [&](NcclRank& rank) {
     connect(rank);  // two groups

@@ -179,9 +179,10 @@ class CudaPlannedDevice final : public PlannedDevice {
     if (fault != 0) streams_->peer_kernels()->note_fault(fault);
     const unsigned word = std::atomic_ref(*memory_.progress).load();
     auto stage = static_cast<PlanProgress::Stage>(word % kernels::kPlanStages);
-    if (stage == PlanProgress::Stage::kRunning && ends_by_event_ &&
-        streams_->last_call().reached()) {
-      stage = PlanProgress::Stage::kIdle;
+    if (stage == PlanProgress::Stage::kRunning && ends_by_event_) {
+      const BesideCaptures beside;
+      const bool has_ended = cudaEventQuery(streams_->last_call().get()) == cudaSuccess;
+      if (has_ended) stage = PlanProgress::Stage::kIdle;
     }
     return {stage, word / kernels::kPlanStages};
   }

@@ -256,7 +256,12 @@ TEST_CASE("a rank that tells one rank alone that it has another result makes nob
   const Outcome outcome = reduce_over(only_rank<FittingLies>(1, tell), Algorithm::kSharded, "mean");
   CHECK(outcome.fates[0].suspects == std::vector<int>{0, 1, 3});  // no rank confirms 0's report
   for (const int other : {2, 3}) {
-    CHECK(outcome.fates[static_cast<std::size_t>(other)].x == expected("mean"));
+    const Fate& fate = outcome.fates[static_cast<std::size_t>(other)];
+    if (outcome.is_on_device) {  // No device completes an exchange that rank 0 aborts.
+      CHECK(fate.suspects == outcome.fates[0].suspects);
+    } else {
+      CHECK(fate.x == expected("mean"));
+    }
   }
 }
 

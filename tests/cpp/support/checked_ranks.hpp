@@ -32,6 +32,7 @@ struct Fate {
 struct Outcome {
   std::vector<Fate> fates;  ///< by rank
   std::set<std::string> warnings;
+  bool is_on_device = false;
 };
 
 /// Wraps a rank's working transport `end`. `x` is the rank's vector.

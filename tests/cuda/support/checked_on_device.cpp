@@ -145,7 +145,9 @@ Outcome reduce_over(const Wrap& wrap, Algorithm algorithm, const std::string& ru
     };
     call.reduce(number, over, std::chrono::seconds(60));
   });
-  return std::move(call).outcome();
+  Outcome outcome = std::move(call).outcome();
+  outcome.is_on_device = true;
+  return outcome;
 }
 
 }  // namespace byzccl::test::checked

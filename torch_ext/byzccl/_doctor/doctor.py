@@ -33,7 +33,7 @@ ENVIRONMENT = {
     "LOCAL_WORLD_SIZE": 'ranks on each node, for ranks_per_voter="node"; torchrun sets it',
     "OMP_NUM_THREADS": "threads of torch; torchrun sets it to 1",
     "GLOO_SOCKET_IFNAME": "network interface that ranks talk over",
-    "NCCL_SOCKET_IFNAME": "the same for CUDA tensors",
+    "NCCL_SOCKET_IFNAME": "the same for NCCL, and for Gloo without its own",
     "TORCH_DISTRIBUTED_DEBUG": "what torch.distributed logs",
 }
 
