@@ -27,7 +27,7 @@ struct CompletionSum {
 void begin_completion_check(int ranks, const unsigned* aborted, unsigned* count, CompletionSum* sum,
                             cudaStream_t stream);
 
-/// What shows that an exchange has failed. The words are in pinned host memory.
+/// What shows that an exchange has failed.
 struct Failures {
   const unsigned* aborted = nullptr;
   const unsigned* faulted = nullptr;   ///< may be null

@@ -97,8 +97,7 @@ Worker::Worker(std::shared_ptr<Transport> transport, const CommunicatorOptions& 
 
 Worker::~Worker() { stop(); }
 
-/// Ballot::lowers_f announces that ranks may stay out. Under `sketched` their votes cost no
-/// message.
+/// It is true if Ballot::lowers_f announces that ranks may stay out, and if votes cost no message.
 bool Worker::always_votes(const Request& request) const {
   if (planned_ == nullptr || !request.ballot.lowers_f || options_.parts > 1 ||
       request.call.algorithm != Algorithm::kSketched) {
@@ -295,7 +294,7 @@ void Worker::finish(const Task& task) {
 }
 
 /// Enqueues the sum that shows whether any rank has aborted during the exchange. Fused kernels need
-/// none, because a rank that aborts passes no more of their barriers.
+/// none, because a rank signals their barriers only after it has done its part.
 std::shared_ptr<void> Worker::check_completion(Request& request) {
   if (!device_->enqueues() || request.fused != nullptr || everybody_.size() == 1) return nullptr;
   const auto& sum =

@@ -37,9 +37,8 @@ std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout,
                                           const CommunicatorOptions& options = {});
 
-/// Splits the new communicator from `comm`, which has the same ranks in the same order, on its
-/// device. `comm` must be idle until this returns, and is not used afterwards. If `comm` is
-/// blocking (NCCL's default), NCCL itself waits for all ranks here, and `timeout` does not apply.
+/// The same on the device of `comm`, which has the same ranks in the same order. The two
+/// communicators share nothing, so aborting one does not affect the other.
 /// @throws InvalidArgument if the ranks differ, and the errors of the overload above
 std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout,

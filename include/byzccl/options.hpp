@@ -117,9 +117,10 @@ struct CommunicatorOptions {
   /// If true, the hosts agree on each distinct call only once (docs/guide/cuda.md). On a CUDA
   /// device, a repeated call is then launched on the calling thread without a host message, and a
   /// CUDA graph can capture it. In return, the communicator ends if ranks differ in such a call,
-  /// and a rank can stay out of a reduction only if all ranks give weights. On the CPU it saves
-  /// `kSketched` one round of messages. With `kSharded`, guarded_mean and clipped_mean decide for
-  /// each bucket. It must be the same on all ranks, and cannot be combined with `integrity`.
+  /// and a rank can stay out of a reduction only with weights, or under `kSketched` with
+  /// Ballot::lowers_f. On the CPU it saves `kSketched` one round of messages. With `kSharded`,
+  /// guarded_mean and clipped_mean decide for each bucket. It must be the same on all ranks, and
+  /// cannot be combined with `integrity`.
   bool planned = false;
 };
 

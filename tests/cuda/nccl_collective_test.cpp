@@ -101,7 +101,7 @@ TEST_CASE("all_reduce over NCCL has the bits of cuda::aggregate on every rank") 
   }
 }
 
-TEST_CASE("from an id alone, and split from a communicator: the same bits") {
+TEST_CASE("from an id alone, and beside a communicator: the same bits") {
   const Way way = test::kTsan ? Way::kId : GENERATE(Way::kId, Way::kSplit);
   const int n = test::kTsan ? 3 : 8;
   const std::vector<Case> cases = [&] {

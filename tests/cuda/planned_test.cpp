@@ -553,17 +553,29 @@ TEST_CASE("with lowers_f, ranks stay out of a repeated call of sketched without 
   });
 }
 
-TEST_CASE("a pause between two buckets is no stall of the device") {
+TEST_CASE("a pause between two buckets, on the host or in the caller's stream, is no stall") {
   CommunicatorOptions options = options_of("sketched");
   options.timeout = kShortTimeout / 2;
+  const bool is_in_stream = GENERATE(false, true);
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(80);
     rank.reduce(x, "mean", 2).report();
     Exchange exchange = rank.communicator.begin(Rule());
     exchange.add(x.data(), 10, kFloat);
-    std::this_thread::sleep_for(options.timeout * 3 / 2);
+    std::optional<test::Gate> backward_pass;
+    const auto pause = [&] {
+      std::this_thread::sleep_for(std::min(options.timeout * 3 / 2, milliseconds(9000)));
+    };
+    if (is_in_stream) {
+      backward_pass.emplace(rank.stream);
+    } else {
+      pause();
+    }
     exchange.add(x.data() + 40, 10, kFloat);
-    expect(exchange.finish().report().planned, "the call has no plan");
+    Pending pending = exchange.finish();
+    if (is_in_stream) pause();
+    expect(!backward_pass || backward_pass->open(), "the stream was not held");
+    expect(pending.report().planned, "the call has no plan");
   });
 }
 

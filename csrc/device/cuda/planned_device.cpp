@@ -2,6 +2,8 @@
 // The PlannedDevice of a communicator's CUDA streams.
 
 #include <atomic>
+#include <deque>
+#include <mutex>
 #include <utility>
 
 #include "csrc/device/cuda/replay_log.hpp"
@@ -28,6 +30,37 @@ kernels::PlanTable table_of(const CheckTable& table) {
 kernels::CountedVotes votes_of(const VotesOnDevice& votes) {
   return {static_cast<const double*>(votes.weights.get()), votes.of_rule.plans};
 }
+
+/// The ends of buckets that no kernel reports. The host may be many buckets ahead of the device, so
+/// each has its own event. Thread-safe.
+class BucketEnds {
+ public:
+  /// Records the end of the work that follows so many checks.
+  void record(unsigned checks, cudaStream_t stream) {
+    const std::lock_guard lock(mutex_);
+    ends_.emplace_back(checks * kernels::kPlanStages).event.record(stream);
+  }
+
+  /// Whether the device has finished the work of its progress word. It forgets all earlier work.
+  bool has_ended(unsigned progress) noexcept {
+    const BesideCaptures beside;
+    const std::lock_guard lock(mutex_);
+    const unsigned now = progress - progress % kernels::kPlanStages;
+    while (!ends_.empty() && static_cast<int>(now - ends_.front().progress) > 0) ends_.pop_front();
+    return !ends_.empty() && ends_.front().progress == now &&
+           cudaEventQuery(ends_.front().event.get()) == cudaSuccess;
+  }
+
+ private:
+  struct End {
+    explicit End(unsigned word) : progress(word) {}
+    unsigned progress;
+    Event event;
+  };
+
+  std::mutex mutex_;
+  std::deque<End> ends_;
+};
 
 class CudaPlannedDevice final : public PlannedDevice {
  public:
@@ -164,10 +197,9 @@ class CudaPlannedDevice final : public PlannedDevice {
   }
   /// Only a kernel can pass on a fault of the fused kernels, or show the progress of a replay.
   void end_bucket() override {
-    const bool needs_kernel = is_fused_ || streams_->was_captured();
-    if (needs_kernel) end({}, nullptr, nullptr);
+    if (!is_fused_ && !streams_->was_captured()) return ends_.record(checks_, streams_->compute());
+    end({}, nullptr, nullptr);
     record_last_call();
-    ends_by_event_ = !needs_kernel;
   }
 
   const std::int64_t* step() const override { return &memory_.counters->step; }
@@ -179,11 +211,8 @@ class CudaPlannedDevice final : public PlannedDevice {
     if (fault != 0) streams_->peer_kernels()->note_fault(fault);
     const unsigned word = std::atomic_ref(*memory_.progress).load();
     auto stage = static_cast<PlanProgress::Stage>(word % kernels::kPlanStages);
-    if (stage == PlanProgress::Stage::kRunning && ends_by_event_) {
-      const BesideCaptures beside;
-      const bool has_ended = cudaEventQuery(streams_->last_call().get()) == cudaSuccess;
-      if (has_ended) stage = PlanProgress::Stage::kIdle;
-    }
+    if (ends_.has_ended(word) && stage == PlanProgress::Stage::kRunning)
+      stage = PlanProgress::Stage::kIdle;
     return {stage, word / kernels::kPlanStages};
   }
   std::vector<unsigned> numbers() const override {
@@ -200,7 +229,7 @@ class CudaPlannedDevice final : public PlannedDevice {
   }
 
   void begin(const LaunchedPlan& plan) {
-    ends_by_event_ = false;
+    ++checks_;
     if (plan.digest != nullptr) return;  // The check of the plan has begun this call.
     follow_last_call();
     if (plan.number != 0) {
@@ -243,7 +272,8 @@ class CudaPlannedDevice final : public PlannedDevice {
   kernels::PlanMemory memory_;
   std::uint64_t last_capture_ = 0;
   bool is_fused_ = false;
-  std::atomic<bool> ends_by_event_ = false;  // No kernel reports the end of the latest bucket.
+  unsigned checks_ = 0;  // It equals PlanCounters::checks until a graph is captured.
+  mutable BucketEnds ends_;
 };
 
 }  // namespace

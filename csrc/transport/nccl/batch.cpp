@@ -5,6 +5,13 @@
 
 namespace byzccl::nccl {
 
+void Link::poll() const {
+  comm->poll();
+  if (streams->is_incomplete()) {
+    throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
+  }
+}
+
 void Batches::start() {
   BYZCCL_CHECK(open_ == nullptr, "a batch of messages is open already");
   const cuda::DeviceScope scope(link_->streams->device());

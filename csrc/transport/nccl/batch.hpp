@@ -23,6 +23,9 @@ struct Link {
   std::unique_ptr<Comm> comm;
   /// Successive communicators share it, so that one rank can replace its communicator alone.
   std::shared_ptr<FusedReducer> fused;
+
+  /// @throws PeerError as Comm::poll(), or if a kernel has found messages incomplete
+  void poll() const;
 };
 
 /// A copy to the host once a message has arrived.

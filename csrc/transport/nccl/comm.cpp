@@ -119,22 +119,6 @@ Comm::Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> e
   }
 }
 
-Comm::Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Patience& patience)
-    : ending_(std::move(ending)) {
-  const cuda::BesideCaptures beside;
-  ncclConfig_t config = non_blocking();
-  ncclComm_t& part = lasting_place();
-  check(ncclCommSplit(parent, 0, rank, &part, &config), "ncclCommSplit", parent);
-  await(parent, "ncclCommSplit", patience);
-  comms_ = {part};
-  try {
-    await(part, "ncclCommSplit", patience);
-  } catch (...) {
-    abort();
-    throw;
-  }
-}
-
 Comm::~Comm() {
   if (comms_.empty()) return;
   const cuda::BesideCaptures beside;
@@ -188,7 +172,7 @@ int Comm::split(int color, int key, Deadline deadline) {
   launch_collective("ncclCommSplit", 0, enqueue, deadline);
   std::unique_lock lock(mutex_);
   if (comms_.empty()) {
-    ncclCommAbort(part);  // It has no work and no connections yet.
+    ending_->abandon(part);
     throw aborted();
   }
   const auto number = static_cast<int>(comms_.size());

@@ -41,11 +41,8 @@ class Comm {
   /// @throws NcclError, or PeerError if not all have joined by the deadline
   Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> ending,
        const Patience& patience);
-  /// Splits off a communicator with the ranks of `parent`, ordered by `rank`. `parent` must be
-  /// idle.
-  Comm(ncclComm_t parent, int rank, std::shared_ptr<Ending> ending, const Patience& patience);
   /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise. It
-  /// does not depend on the peers' destructors (see release()).
+  /// does not depend on the peers' destructors.
   ~Comm();
   Comm(const Comm&) = delete;
   Comm& operator=(const Comm&) = delete;

@@ -79,6 +79,8 @@ void Ending::destroy(const std::vector<ncclComm_t>& comms) noexcept {
   release(comms, ncclCommDestroy, kLongestRelease);
 }
 
+void Ending::abandon(ncclComm_t comm) noexcept { release({comm}, ncclCommAbort, {}); }
+
 void Ending::begin(std::vector<ncclComm_t> comms) noexcept {
   streams_->mark_aborted();  // first, because the abort lets the work behind the messages run
   {

@@ -35,6 +35,8 @@ class Ending : public std::enable_shared_from_this<Ending> {
   /// Marks the streams as aborted and starts the teardown. Call it once. No call may be using
   /// `comms`, now or later.
   void begin(std::vector<ncclComm_t> comms) noexcept;
+  /// Aborts a communicator that has come into being after begin(), without waiting.
+  void abandon(ncclComm_t comm) noexcept;
   /// Destroys finalized communicators instead. It waits for 2 seconds at most.
   void destroy(const std::vector<ncclComm_t>& comms) noexcept;
   /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.

@@ -87,6 +87,18 @@ std::shared_ptr<Transport> open_transport(const std::shared_ptr<Link>& link,
   return transport;
 }
 
+/// Creates the communicator on the current device, from an id that rank 0 sends over `control`.
+std::shared_ptr<Transport> join_by_id(const std::shared_ptr<Transport>& control,
+                                      milliseconds timeout, const CommunicatorOptions& options,
+                                      const Comm::Patience& patience) {
+  const std::shared_ptr<Link> link = make_link(timeout);
+  const UniqueId own = control->rank() == 0 ? unique_id() : UniqueId{};
+  const UniqueId id = greet(*control, own, patience.deadline);
+  link->comm =
+      std::make_unique<Comm>(to_nccl(id), control->rank(), control->size(), link->ending, patience);
+  return open_transport(link, control, options);
+}
+
 using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 
 /// Returns the transport that `join` creates. If that fails, the other ranks learn of it at once
@@ -138,12 +150,7 @@ std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control, mi
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
   return join_over(*control, timeout, [&](const Comm::Patience& patience) {
-    const std::shared_ptr<Link> link = make_link(timeout);
-    const UniqueId own = control->rank() == 0 ? unique_id() : UniqueId{};
-    const UniqueId id = greet(*control, own, patience.deadline);
-    link->comm = std::make_unique<Comm>(to_nccl(id), control->rank(), control->size(), link->ending,
-                                        patience);
-    return open_transport(link, control, options);
+    return join_by_id(control, timeout, options, patience);
   });
 }
 
@@ -154,10 +161,8 @@ std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transp
   BYZCCL_CHECK(comm != nullptr, "there is no communicator to split");
   return join_over(*control, timeout, [&](const Comm::Patience& patience) {
     const cuda::DeviceScope scope(device_of(comm, *control));
-    const std::shared_ptr<Link> link = make_link(timeout);
-    greet(*control, {}, patience.deadline);
-    link->comm = std::make_unique<Comm>(comm, control->rank(), link->ending, patience);
-    return open_transport(link, control, options);
+    // A split could share the abort flag of `comm`, and so be aborted without byzccl's knowledge.
+    return join_by_id(control, timeout, options, patience);
   });
 }
 

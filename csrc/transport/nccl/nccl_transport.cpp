@@ -120,10 +120,7 @@ class NcclTransport final : public Transport {
   void await_device() override { link_->streams->comm_after_compute(); }
 
   void poll() override {
-    link_->comm->poll();
-    if (link_->streams->is_incomplete()) {
-      throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
-    }
+    link_->poll();
     const auto kernels = link_->streams->peer_kernels();
     const auto fault = kernels ? kernels->fault() : std::nullopt;
     if (fault) throw PeerError(fault->rank, true, fault->text);
@@ -132,8 +129,9 @@ class NcclTransport final : public Transport {
     link_->comm->interrupt_by(std::move(check));
   }
   void abort() noexcept override {
-    control_->abort();  // first, to wake any thread that waits for a header
+    // The other two wait for the streams, which a fused kernel may be holding.
     if (const auto kernels = link_->streams->peer_kernels()) kernels->abort();
+    control_->abort();  // This wakes any thread that waits for a header.
     link_->comm->abort();
   }
   bool let_go() const noexcept override { return link_->comm->let_go(); }

@@ -54,7 +54,7 @@ class StagedWork final : public Work {
     // timeout, when the FailureWatch would name the batch's first peer as the awaited one.
     Deadline next_poll = Clock::now() + (deadline - Clock::now()) / 5 * 2;
     while (!batch_->done.reached()) {
-      link_->comm->poll();
+      link_->poll();
       if (Clock::now() > deadline) throw late();
       if (Clock::now() > next_poll) {
         interrupt_();
