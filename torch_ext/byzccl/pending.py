@@ -45,9 +45,13 @@ class Pending:
 
         Raises the reduction's error if it failed.
         """
+        return self._wait(records_stream=True)
+
+    def _wait(self, records_stream: bool) -> bool:
+        """Without `records_stream`, the caller protects tensors that other streams allocated."""
         check_process(self._maker)
         try:
-            self._core.wait()
+            self._core.wait(records_stream)
         except TransportError as error:
             owner = self._owner
             if owner is not None:

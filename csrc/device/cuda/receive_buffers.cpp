@@ -13,6 +13,10 @@ ReceiveBuffers::~ReceiveBuffers() {
 
 std::shared_ptr<void> ReceiveBuffers::take(std::size_t bytes) {
   free_unused();
+  {
+    const std::lock_guard lock(mutex_);
+    for (; retired_.size() > 1; retired_.pop_front()) retired_.front().read->hold(filled_);
+  }
   return allocate(bytes, filled_);
 }
 

@@ -15,7 +15,8 @@ namespace byzccl::cuda {
 /// Memory that is allocated in the order of one stream, `filled`, and last read by another, `read`.
 /// If it were freed on `filled` at once, the next message could overwrite it before it is read. If
 /// `filled` waited for the reader, messages would stall. It is therefore kept here until the reader
-/// has finished with it.
+/// has finished with it. A host that runs ahead of the device would thus keep a buffer for each
+/// call, so take() does make `filled` wait for all but the newest, and frees those.
 class ReceiveBuffers {
  public:
   ReceiveBuffers(cudaStream_t filled, cudaStream_t read) : filled_(filled), read_(read) {}

@@ -37,6 +37,11 @@ NEEDS_GPU = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 NEEDS_NCCL = pytest.mark.skipif(bool(MISSING_NCCL), reason=MISSING_NCCL)
 NEEDS_EMULATOR = pytest.mark.skipif(not EMULATED, reason="needs the emulator's trace of calls")
 
+PATHS = ("sketched", "sharded", "ring", "fused")
+
+DDP_WARM_UP = 11
+"""Until then DDP times its steps by events, for which it waits. A graph cannot capture those."""
+
 LIMIT = 120.0
 """The seconds after which the ranks of a test are killed."""
 
@@ -104,6 +109,17 @@ def held_stream() -> Iterator[None]:
         timer.cancel()
         process.sem_post(semaphore)
     assert not expired.is_set(), "the host has waited for the device"
+
+
+def use_path(path: str) -> dict[str, Any]:
+    """Returns the options for one of PATHS. Call it in a rank, before it makes a communicator."""
+    os.environ["BYZCCL_FUSED"] = "1" if path == "fused" else "0"
+    return {"algorithm": "sharded" if path == "fused" else path}
+
+
+def check_path(path: str, report: Any) -> None:
+    """Real GPUs may be unable to fuse."""
+    assert report.fused == (path == "fused") or not (EMULATED or report.fused)
 
 
 _semaphores: list[ctypes.Array[ctypes.c_char]] = []

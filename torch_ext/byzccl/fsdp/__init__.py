@@ -99,7 +99,9 @@ class RobustReduceScatter(ReduceScatter):
             unused = torch.empty_like(output_tensor)
             return self._communicator.reduce_scatter(unused, input_tensor, rule)
 
-        if selections.select(self._name, start, measure):
+        # FSDP frees the input behind an event on this stream, so that the next layer reuses it.
+        # After record_stream() each layer that the host is ahead would take a new one.
+        if selections.select(self._name, start, measure, records_stream=False):
             output_tensor.mul_(_factor(op, selections.n))
         else:
             output_tensor.fill_(torch.nan)

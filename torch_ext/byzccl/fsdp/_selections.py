@@ -145,12 +145,16 @@ class Selections:
         self._device = gradient.device
 
     def select(
-        self, name: str, start: Callable[[str], Pending], measure: Callable[[str], Pending]
+        self,
+        name: str,
+        start: Callable[[str], Pending],
+        measure: Callable[[str], Pending],
+        records_stream: bool = True,
     ) -> bool:
         """Runs the reduction `start(rule)`, waits for it, and returns whether it succeeded.
 
         If the watch needs distances in this step, `measure(rule)` runs a second reduction on
-        copies of the same gradients.
+        copies of the same gradients. `records_stream` is as in Pending._wait().
         """
         measured = None
         try:
@@ -158,10 +162,10 @@ class Selections:
             if captures:
                 self.before_capture()
             pending = start(self.rule)
-            pending.wait()
+            pending._wait(records_stream)
             if (rule := self.watched.measuring()) is not None:
                 measured = measure(rule)
-                measured.wait()
+                measured._wait(records_stream)
             self.tally.add(  # It may read earlier reports, and raise their errors.
                 pending._core,
                 None if measured is None else measured._core,

@@ -40,8 +40,27 @@ ReductionWork::ReductionWork(int rank, c10d::OpType type, const char* title,
   for (const auto* tensors : {&inputs, &results_}) {
     for (const at::Tensor& tensor : *tensors) {
       if (tensor.has_storage()) storages_.push_back(tensor.storage().unsafeGetStorageImpl());
+      if (tensor.is_cuda()) unawaited_.push_back(tensor);
     }
   }
+}
+
+ReductionWork::~ReductionWork() {
+  if (!stream_) return;
+  try {
+    const c10::impl::VirtualGuardImpl of_device(stream_->device_type());
+    for (const at::Tensor& tensor : unawaited_)
+      of_device.recordDataPtrOnStream(tensor.storage().data_ptr(), *stream_);
+  } catch (const std::exception&) {  // The memory is not from torch's allocator.
+  }
+}
+
+bool ReductionWork::wait(std::chrono::milliseconds timeout) {
+  const bool has_completed = Work::wait(timeout);
+  std::vector<at::Tensor> released;  // last to go, because dropping a tensor may take the GIL
+  const std::lock_guard lock(mutex_);
+  released.swap(unawaited_);
+  return has_completed;
 }
 
 bool ReductionWork::uses(const at::Tensor& tensor) const {
@@ -58,6 +77,8 @@ void ReductionWork::wait_until_enqueued() {
 /// As in torch's own Works, the future completes first, so it is always complete after wait().
 void ReductionWork::end(const std::exception_ptr& error) noexcept {
   try {
+    if (const at::Device device = results_.front().device(); device.is_cuda())
+      stream_ = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
     if (error) {
       future_->setError(for_torch(error));
     } else {
@@ -188,7 +209,7 @@ void ReductionQueue::run(const Task& task) {
   Communicator& communicator = this->communicator(task.timeout);
   Pending pending =
       refuse_on_error(communicator, [&] { return task.reduction->begin(communicator); });
-  pending.wait();
+  pending.wait_without_recording();  // The Work protects the caller's tensors.
   task.reduction->finish();
 }
 

@@ -32,6 +32,9 @@ namespace byzccl::torch {
 
 /// The Work of one robust reduction. wait() throws the library's own errors, while the future holds
 /// them as converted by for_torch().
+///
+/// As in torch's NCCL backend, it keeps its CUDA tensors until wait() has ordered the caller's
+/// stream after the reduction, so that their memory can then be used again at once.
 class ReductionWork final : public c10d::Work {
  public:
   /// @param title    the name shown in torch's profiler
@@ -40,6 +43,9 @@ class ReductionWork final : public c10d::Work {
   ReductionWork(int rank, c10d::OpType type, const char* title,
                 const std::vector<at::Tensor>& inputs, std::vector<at::Tensor> results,
                 std::uint64_t number);
+  ~ReductionWork() override;
+  ReductionWork(const ReductionWork&) = delete;
+  ReductionWork& operator=(const ReductionWork&) = delete;
 
   /// Completes the Work. Call it once. On a CUDA device the results must be ready in the order of
   /// this thread's current stream.
@@ -54,6 +60,7 @@ class ReductionWork final : public c10d::Work {
   /// stream, does not throw the reduction's error, and returns at once for the CPU.
   void wait_until_enqueued();
 
+  bool wait(std::chrono::milliseconds timeout = kNoTimeout) override;
   void synchronize() override { future_->wait(); }
   std::vector<at::Tensor> result() override { return results_; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override { return future_; }
@@ -61,6 +68,8 @@ class ReductionWork final : public c10d::Work {
 
  private:
   std::vector<const c10::StorageImpl*> storages_;  // only compared, so no input is kept alive
+  std::vector<at::Tensor> unawaited_;              // guarded by `mutex_`
+  std::optional<c10::Stream> stream_;              // the one that end() has found
   const std::vector<at::Tensor> results_;
   const std::uint64_t number_;
   const c10::intrusive_ptr<c10::ivalue::Future> future_;
