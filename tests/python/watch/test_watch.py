@@ -96,8 +96,7 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
             assert robust.suspects() == ()
             train(ddp, rank, 1)
             assert [(one.rank, one.bad_parameter) for one in robust.suspects()] == [(BAD, "")]
-            train(ddp, rank, 2)  # Only now does the rank look at its gradient.
-            torch.distributed.barrier()
+            train(ddp, rank, 3)  # The first takes the norms, and the last publishes their report.
         return robust.suspects(), heard.lines
 
     results = run(N, body, limit=60)
