@@ -1,0 +1,127 @@
+# SPDX-License-Identifier: MIT
+"""What a repeated step with `planned=True` asks of the host."""
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from bucket_cost import WAITS, traced
+from gpu import (
+    DDP_WARM_UP,
+    EMULATED,
+    NEEDS_EMULATOR,
+    NEEDS_NCCL,
+    PATHS,
+    check_path,
+    held_stream,
+    on_gpus,
+    use_path,
+)
+from ranks import await_events, mark
+from shards import batch, net, sharded
+
+pytestmark = NEEDS_NCCL
+
+N = 3
+RULE = "guarded_mean(f=1)"
+
+
+def only_launches(name, step, reads=False):
+    """Runs `step` while the device is held, and returns how many tensors it has allocated.
+
+    The ranks take turns, so a step that needs a message from another host never ends.
+    With `reads`, the step may read the report of an earlier one.
+    """
+    torch.cuda.synchronize()
+    rank = dist.get_rank()
+    with held_stream():
+        await_events(*(f"{name} on {earlier}" for earlier in range(rank)))
+        threads, before = set(os.listdir("/proc/self/task")), torch.cuda.memory_stats()
+        with traced(only_if=EMULATED) as calls:
+            step()
+        after = torch.cuda.memory_stats()
+        assert set(os.listdir("/proc/self/task")) <= threads
+        mark(f"{name} on {rank}")
+        await_events(f"{name} on {N - 1}")
+    assert after["num_device_alloc"] == before["num_device_alloc"]
+    if EMULATED:
+        assert any(call.startswith("kernel ") for call in calls), "nothing has been launched yet"
+        assert not calls["cudaMalloc"] and (reads or not any(calls[wait] for wait in WAITS)), calls
+    return after["allocation.all.allocated"] - before["allocation.all.allocated"]
+
+
+def step_of(model):
+    """Returns a training step in which rank 2 is an outlier."""
+    x, factor = batch(0, 0).cuda(), (1, 1.1, 1000)[dist.get_rank()]
+
+    def step():
+        model.zero_grad()
+        (model(x).square().mean() * factor).backward()
+
+    return step
+
+
+def small_buckets():
+    return DistributedDataParallel(net().cuda(), bucket_cap_mb=0.0002)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_a_repeated_call_or_step_only_launches(path):
+    def body(rank):
+        options = {"planned": True, **use_path(path)}
+        x = torch.full((48,), float(rank), device="cuda")
+        communicator = byzccl.Communicator(device="cuda", **options)
+        check_path(path, communicator.all_reduce(x, RULE).report())
+        assert only_launches("all_reduce", lambda: communicator.all_reduce(x, RULE).wait()) == 0
+
+        summed = byzccl.Options(RULE, assume_gradients=True, **options)
+        group = dist.new_group(backend="byzccl", pg_options=summed)
+        dist.all_reduce(x, group=group)
+        assert only_launches("backend", lambda: dist.all_reduce(x, group=group)) == 0
+
+        for kind, model, selections in (("DDP", small_buckets(), 1), ("FSDP2", sharded(), 3)):
+            robust, step = byzccl.robustify(model, RULE, **options), step_of(model)
+            steps = DDP_WARM_UP if kind == "DDP" else 4  # The watch names the suspect meanwhile.
+            for _ in range(steps):
+                step()
+            assert robust.excluded == (0, 0, steps * selections) and robust.report().planned
+            robust.suspects()
+            only_launches(f"{kind} without a report to read", step)
+            for number in range(2):
+                only_launches(f"{kind} {number}", step, reads=True)
+            assert robust.excluded == (0, 0, (steps + 3) * selections)
+
+    on_gpus(N, body, nccl=True)
+
+
+def test_a_ddp_step_with_a_previous_output_only_launches():
+    def body(rank):
+        model = small_buckets()
+        robust = byzccl.robustify(model, "centered_clipping(tau=1)", planned=True)
+        step = step_of(model)
+        for _ in range(DDP_WARM_UP):
+            step()
+        assert robust.report().planned
+        only_launches("DDP", step)
+
+    on_gpus(N, body, nccl=True)
+
+
+@NEEDS_EMULATOR
+def test_the_watch_reads_only_the_gradient_of_an_outlier():
+    def body(rank):
+        model = small_buckets()
+        robust, step = byzccl.robustify(model, RULE, planned=True), step_of(model)
+        with traced() as calls:
+            for _ in range(4):
+                step()
+        robust.watch.close()
+        (suspect,) = robust.suspects()
+        assert suspect.rank == 2 and suspect.deviating_parameter in dict(net().named_parameters())
+        return calls["aten::_foreach_norm"] > 0
+
+    assert on_gpus(N, body, nccl=True) == [False, False, True]
