@@ -445,8 +445,8 @@ class Watch:
     def _publish_own(self, step: int, own: Sight, reductions: Sequence[Reduction]) -> None:
         """Publishes what only this rank knows, before this rank waits for any other's report."""
         # A GPU can locate the values only in steps that begin after it has read a bad one.
-        if not own.finite and (found := next(filter(None, (r.own for r in reductions)), None)):
-            self._self_reports.give(_NOT_FINITE, found)
+        if not own.finite and (found := [one.own for one in reductions if one.own]):
+            self._self_reports.give(_NOT_FINITE, found[0])
         if self._suspicion.since(self.voters.own) == step:
             worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
             is_known = not own.zero and self.voters.own in self._suspicion.firm_suspects()
