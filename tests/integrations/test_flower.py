@@ -254,11 +254,11 @@ def test_a_client_cannot_hide_behind_the_statistics_of_a_pretrained_resnet():
             optimizer.step()
         honest[node] = {key: value.numpy().copy() for key, value in net.state_dict().items()}
 
-    def one_round(attacked, rule="guarded_mean(f=1)", **options):
-        wrong = {key: start[key] - 20 * (honest[BAD][key] - start[key]) for key in attacked}
+    def one_round(attacked, rule="guarded_mean(f=1)", bad=BAD, factor=-20, **options):
+        wrong = {key: start[key] + factor * (honest[bad][key] - start[key]) for key in attacked}
 
         def answer(node, _):  # The keys are those of a list, so no name can give BatchNorm away.
-            return sent(numbered(honest[node] | (wrong if node == BAD else {})))
+            return sent(numbered(honest[node] | (wrong if node == bad else {})))
 
         strategy = RobustStrategy(rule, fraction_evaluate=0, **options)
         got, metrics = rounds(strategy, 1, answer, numbered(start))
@@ -276,6 +276,21 @@ def test_a_client_cannot_hide_behind_the_statistics_of_a_pretrained_resnet():
         assert excluded == [BAD]
         for key, value in got.items():
             np.testing.assert_allclose(value, wanted[key], rtol=1e-5, atol=1e-6, err_msg=key)
+
+    # The statistics must not raise the tolerance: on the weights alone, the rule would flag these.
+    updates = torch.tensor(
+        np.stack(
+            [np.concatenate([(h[k] - start[k]).ravel() for k in weights]) for h in honest.values()]
+        )
+    )
+    flagged = []
+    for row, node in enumerate(NODES):
+        updates[row] *= -5
+        flagged += [node] * len(byzccl.explain(updates, "guarded_mean(f=1)").flagged)
+        updates[row] /= -5
+    assert len(flagged) > 1
+    for node in flagged:
+        assert one_round(weights, bad=node, factor=-5)[1] == [node]
 
 
 def test_arrays_that_start_infinite_are_updated():

@@ -456,6 +456,17 @@ def test_rescale_finds_a_client_that_hides_in_a_small_entry(has_decoy):
     assert excluded == ((1, 6) if has_decoy else (1,))
 
 
+@pytest.mark.parametrize("rule", ["guarded_mean(f=2)", "clipped_mean(f=2, centered=1)"])
+@pytest.mark.parametrize("has_decoy", [False, True])
+def test_rescale_flags_a_client_that_would_be_flagged_in_one_group_alone(rule, has_decoy):
+    x = torch.randn(4, 7, 1000, generator=torch.Generator().manual_seed(0))
+    x[0, 1] *= 5
+    x[3, 6] *= 100 if has_decoy else 1
+    stacks = {str(k): 100.0**k * part for k, part in enumerate(x)}
+    assert byzccl.explain(x[0], rule).flagged == (1,)
+    assert byzccl.explain(stacks, rule, rescale=True).flagged == ((1, 6) if has_decoy else (1,))
+
+
 def test_rescale_does_not_magnify_a_scalar_in_which_most_clients_happen_to_agree():
     """Adam moves a learnt scalar by almost exactly the learning rate, up or down."""
     body = torch.randn(5, 1000, generator=torch.Generator().manual_seed(0))

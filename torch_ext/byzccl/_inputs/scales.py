@@ -5,13 +5,14 @@ A distance is a sum over all entries. If honest clients differ a thousand times 
 running variance than in their weights, a rule does not see the weights. Entries are therefore
 grouped by how much the clients differ in them, and each group gets an equal share of the distances.
 An entry in which a client is far off, but which is still too small to show, gets a larger share.
+So does a group in which the rule's threshold would flag a client, if the other groups dilute that.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from operator import mul
+from operator import ge, mul
 from typing import NamedTuple
 
 from byzccl import _C
@@ -29,6 +30,10 @@ _FAR = 36.0
 """A client is far off if its reach is this many times the typical one: six times the distance."""
 _UNIT = 0.01
 """The finest group with this fraction of the elements keeps its units."""
+_THRESHOLD = 9.0
+"""The default of guarded_mean and clipped_mean."""
+_MARGIN = 1.5
+"""The sum of the entries' reaches only approximates a reach, so it must exceed a threshold well."""
 
 
 class _Group(NamedTuple):
@@ -55,6 +60,41 @@ def _groups(order: list[int], spreads: Sequence[float], sizes: Sequence[int]) ->
     if not cut:
         return [whole]
     return _groups(order[:cut], spreads, sizes) + _groups(order[cut:], spreads, sizes)
+
+
+def _undiluted(
+    found: list[float],
+    groups: Sequence[_Group],
+    spreads: Sequence[float],
+    reaches: Sequence[Sequence[float]],
+    threshold: float,
+) -> list[float]:
+    """Raises the factors `found` of the groups in which a client exceeds the rule's threshold.
+
+    With equal shares, the other groups would divide its excess by their number. Every client that
+    exceeded the threshold in the sum still does so afterwards.
+    """
+
+    def excesses(factors: Sequence[float]) -> list[float]:
+        """Returns each client's reach in thresholds: 0 up to 1, and at most _MARGIN."""
+        squares = [factor**2 for factor in factors]
+        limit = threshold * sum(squares[k] * spreads[k] for group in groups for k in group.entries)
+        sums = [sum(map(mul, squares, own)) for own in zip(*reaches, strict=True)]
+        return [min(reach / limit, _MARGIN) if reach > limit else 0 for reach in sums]
+
+    best = excesses(found)
+    unseen = [i for i, excess in enumerate(best) if excess < _MARGIN]
+    far: set[int] = set()
+    for entries, spread, size in groups:
+        limit = threshold * _padded(spread, size)
+        if size > _FEW and any(sum(reaches[k][i] for k in entries) > limit for i in unseen):
+            far.update(entries)
+    raised = found
+    for _ in range(4 if far else 0):  # Finally, these groups have almost the whole distance.
+        raised = [2 * factor if k in far else factor for k, factor in enumerate(raised)]
+        if (new := excesses(raised)) != best and all(map(ge, new, best)):
+            found, best = raised, new
+    return found
 
 
 def factors(
@@ -102,7 +142,11 @@ def factors(
     ]
     for k in hiding:  # Together they count as much as all entries did.
         squares[k] = max(squares[k], total / len(hiding) / spreads[k])
-    return [2.0 ** round(math.log2(min(max(square, 1e-60), 1e60)) / 2) for square in squares]
+    found = [2.0 ** round(math.log2(min(max(square, 1e-60), 1e60)) / 2) for square in squares]
+    name, given = rule.terms[-1]
+    if len(groups) > 1 and name in ("guarded_mean", "clipped_mean"):  # Other rules only rank.
+        return _undiluted(found, groups, spreads, reaches, given.get("threshold", _THRESHOLD))
+    return found
 
 
 def matter_to(rule: _C.Rule) -> bool:
