@@ -2,6 +2,7 @@
 """One small training job for each adapter and mode, which test_adapters.py runs."""
 
 import logging
+from argparse import Namespace
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -60,6 +61,8 @@ class Job:
     """Voter BAD multiplies its loss by this."""
     same_data: bool = False
     bypass: bool = False
+    is_universal: bool = False
+    """Whether the checkpoint is in DeepSpeed's universal format."""
 
     @property
     def resumes(self):
@@ -177,14 +180,33 @@ def with_lightning(mode, job, rank, n):
 STAGES = {"ZeRO-2": 2, "ZeRO-3": 3}
 
 
-def zero_config(mode):
+def zero_config(mode, job):
     """Also resets Accelerate, and returns None unless the mode is one of DeepSpeed."""
     AcceleratorState._reset_state(reset_partial_state=True)
     if mode not in STAGES:
         return None
     # Accelerate takes DeepSpeed only with cpu=False, and would then find no backend here.
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
-    return test_deepspeed.COMMON | zero(STAGES[mode]) | {"train_micro_batch_size_per_gpu": 1}
+    own = {"train_micro_batch_size_per_gpu": 1, "checkpoint": {"load_universal": job.is_universal}}
+    return test_deepspeed.COMMON | zero(STAGES[mode]) | own
+
+
+def optimizer_of(mode, net):
+    """A universal checkpoint needs Adam's state. With these settings, Adam is much like SGD."""
+    if mode in STAGES:
+        return torch.optim.Adam(net.parameters(), lr=0.1, betas=(0.0, 0.999), eps=1)
+    return torch.optim.SGD(net.parameters(), lr=0.1)
+
+
+def make_universal(checkpoint):
+    from deepspeed.checkpoint import ds_to_universal
+
+    (latest,) = checkpoint.rglob("latest")
+    folder = latest.with_name(latest.read_text())
+    options = {"num_extract_workers": 1, "num_merge_workers": 1, "keep_temp_folder": False}
+    # Accelerate loads only the folder of its own name.
+    options |= {"input_folder": str(folder.rename(f"{folder}_zero")), "output_folder": str(folder)}
+    ds_to_universal.main(Namespace(strict=True, inject_missing_state=True, **options))
 
 
 def let_accelerate_shard(accelerator, mode):
@@ -202,11 +224,11 @@ def let_accelerate_shard(accelerator, mode):
 
 
 def with_accelerate(mode, job, rank, n):
-    config = zero_config(mode)
+    config = zero_config(mode, job)
     accelerator = Accelerator(cpu=not config, deepspeed_plugin=config and DeepSpeedPlugin(config))
     let_accelerate_shard(accelerator, mode)
     net = layers()
-    model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = accelerator.prepare(net, optimizer_of(mode, net))
     assert isinstance(model, deepspeed.DeepSpeedEngine) == (mode in STAGES)
     robust = job.guard and accelerate.robustify(accelerator, model, **job.guard)
     if job.resumes:
@@ -233,7 +255,7 @@ class TrainerModel(torch.nn.Module):
 
 
 def with_trainer(mode, job, rank, n):
-    config = zero_config(mode)
+    config = zero_config(mode, job)
     args = TrainingArguments(
         job.checkpoint,
         use_cpu=not config,
@@ -243,7 +265,9 @@ def with_trainer(mode, job, rank, n):
         train_sampling_strategy="sequential",
         learning_rate=0.1,
         lr_scheduler_type="constant",
-        optim="sgd",
+        optim="adamw_torch" if config else "sgd",  # as in optimizer_of()
+        adam_beta1=0.0,
+        adam_epsilon=1,
         max_grad_norm=0,
         save_strategy="steps" if job.saves else "no",
         report_to="none",
@@ -374,8 +398,8 @@ class Adapter:
     is_rounded: bool = False
     """Whether the model has a 16-bit dtype."""
     keeps_momentum: bool = False
-    can_shrink: bool = True
-    """Whether the framework itself can resume on fewer ranks."""
+    has_zero_checkpoints: bool = False
+    """DeepSpeed loads them on fewer ranks only after a conversion."""
     is_variant: bool = False
     """Whether it differs from another mode only in how the gradients are summed."""
 
@@ -429,7 +453,7 @@ for mode in ("DDP", "FSDP2", "HSDP", "tensor parallelism"):
 for name, train in {"Accelerate": with_accelerate, "Trainer": with_trainer}.items():
     for mode in ("DDP", "FSDP2", "HSDP", *STAGES):
         ADAPTERS[f"{name}, {mode}"] = Adapter(
-            partial(train, mode), keeps_momentum=mode == "DDP", can_shrink=mode not in STAGES
+            partial(train, mode), keeps_momentum=mode == "DDP", has_zero_checkpoints=mode in STAGES
         )
 for mode, config in test_deepspeed.MODES.items():
     ADAPTERS[f"DeepSpeed, {mode}"] = Adapter(

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from adapters import ADAPTERS, BAD, STEPS, Job
+from adapters import ADAPTERS, BAD, STEPS, Job, make_universal
+from deepspeed.runtime.zero.utils import ZeRORuntimeException
 
 from torchrun import N
 
@@ -57,10 +58,19 @@ def test_an_adapter_equals_its_framework_and_guards_it(name, tmp_path):
 
     assert any("no rule" in said for said in got["bypass"].said)
 
-    if adapter.can_shrink:
-        (fewer,) = adapter.run(N - 1, [replace(second_half, factor=1)])
-        moved = (fewer.parameters - got["first half"].parameters).norm()
-        assert (fewer.parameters - got["whole"].parameters).norm() < moved
-        if fewer.counts is not None:
-            assert fewer.counts == (0,) * (N - 1)
-            assert any("byzccl restarts its state" in said for said in fewer.said)
+    resumed = replace(second_half, factor=1)
+    if adapter.has_zero_checkpoints:
+
+        def refused(rank):
+            with pytest.raises(ZeRORuntimeException, match="ds_to_universal"):
+                adapter.train(resumed, rank, N - 1)
+
+        adapter.launch(refused, n=N - 1)
+        make_universal(resumed.checkpoint)
+        resumed.is_universal = True
+    (fewer,) = adapter.run(N - 1, [resumed])
+    moved = (fewer.parameters - got["first half"].parameters).norm()
+    assert (fewer.parameters - got["whole"].parameters).norm() < moved
+    if fewer.counts is not None:
+        assert fewer.counts == (0,) * (N - 1)
+        assert any("byzccl restarts its state" in said for said in fewer.said)

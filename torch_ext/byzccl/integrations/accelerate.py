@@ -123,8 +123,9 @@ def robustify(
     """Calls byzccl.robustify on `model`, which `accelerator.prepare()` has returned.
 
     `accelerator.save_state()` and `load_state()` then include the state of the returned object,
-    with each rank's own momentum. A checkpoint that was saved without byzccl, or by another number
-    of ranks, loads with a warning.
+    with each rank's own momentum, in files `byzccl_*.pt`. A checkpoint that was saved without
+    byzccl, or by another number of ranks, loads with a warning. Under DeepSpeed, convert the latter
+    with ds_to_universal, and put the result in place of its folder `pytorch_model`.
     """
     robust = resumable(_robustify(model, rule, against=against, **options))
     if accelerator not in _checkpoints:
