@@ -15,6 +15,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from byzccl._training import capture
@@ -45,6 +46,13 @@ class _Guarded:
     """These include the copies that an optimizer steps in their place."""
     counter: weakref.WeakMethod[Callable[[], int | None]] | None
     has_warned: bool = False
+    stepped_at: int | None = 0
+    """The reductions that had begun when an optimizer last stepped these parameters."""
+    hooked_at: int | None = None
+    """The reductions that had begun when `hooks` were registered."""
+    hooks: list[RemovableHandle] = field(default_factory=list)
+    late_ids: set[int] = field(default_factory=set)
+    """The parameters whose gradients have grown since then."""
 
     def reductions(self) -> int | None:
         count = None if self.counter is None else self.counter()
@@ -97,6 +105,28 @@ def guard(
     counter = None if reductions is None else weakref.WeakMethod(reductions)
     _guarded[reducer] = _Guarded(ids, ids.union(map(id, copies)), counter)
     _watch_optimizers()
+
+
+def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -> None:
+    """Called before a forward pass of a guarded module that records a graph.
+
+    If a pass under no_sync() follows the reduction of a step, hooks note the gradients that it
+    changes. Other passes get no hooks, so their backward passes run no Python.
+    """
+    guarded = _guarded[reducer]
+    count = None if is_reduced or guarded.has_warned else guarded.reductions()
+    if count is not None and count in (guarded.stepped_at, guarded.hooked_at):
+        return
+    while guarded.hooks:
+        guarded.hooks.pop().remove()
+    if count is not None:
+        late: set[int] = set()
+        guarded.hooked_at, guarded.late_ids = count, late
+        guarded.hooks = [
+            parameter.register_post_accumulate_grad_hook(lambda p: late.add(id(p)))
+            for parameter in module.parameters()
+            if parameter.requires_grad and id(parameter) in guarded.ids
+        ]
 
 
 def _guarded_ids() -> list[set[int]]:
@@ -215,6 +245,10 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
         for each, count in counts.items():
             if count == stepped.counts.get(each, 0) and not each.has_warned:
                 _check_idle(optimizer, parameters, each, stepped)
+            elif each.late_ids and count == each.hooked_at and not each.has_warned:
+                _check_late(parameters, each)
+            if not each.stepped_ids.isdisjoint(stepped.ids):
+                each.stepped_at = count
     stepped.counts, stepped.is_stepping = counts, False
     for parameter in parameters:
         if (gradient := parameter.grad) is not None and not gradient.is_inference():
@@ -247,6 +281,14 @@ def _check_idle(
         warn_of_bypass(f"{type(optimizer).__name__} has applied gradients")
 
 
+def _check_late(parameters: list[torch.Tensor], guarded: _Guarded) -> None:
+    """Warns of gradients that have grown since the last reduction, unless they were zeroed."""
+    late = [p.grad for p in parameters if id(p) in guarded.late_ids and p.grad is not None]
+    if late and _has_peers() and _has_values(late):
+        guarded.has_warned = True
+        warn_of_late_pass()
+
+
 def _is_new(gradient: torch.Tensor) -> bool:
     if gradient.is_inference():  # It has no version counter.
         return False
@@ -268,6 +310,14 @@ def warn_of_bypass(event: str, advice: str = _BYPASS_ADVICE) -> None:
         "bad rank. %s",
         event,
         advice,
+    )
+
+
+def warn_of_late_pass() -> None:
+    _logger.warning(
+        "a backward pass under no_sync() has followed the last reduction of a step, so no rule has "
+        "seen its gradients, and the replicas will differ. Run the last backward pass of each step "
+        "outside no_sync()"
     )
 
 
