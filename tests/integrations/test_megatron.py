@@ -4,6 +4,7 @@
 import multiprocessing
 import re
 from functools import partial
+from itertools import product
 
 import megatron.core
 import pytest
@@ -26,6 +27,7 @@ from torchrun import N, load, output, torchrun
 BAD = 1
 OVERLAP = {"overlap_grad_reduce": True, "bucket_size": 20}
 SHARDED = {"use_distributed_optimizer": True}
+UNEVEN = ((900, 64, 50, 70), (0, 64, 0, 0))
 MODES = {
     "one bucket": {},
     "overlap": OVERLAP,
@@ -111,7 +113,7 @@ def take_step(model, loss_of, tokens=64):
     update(model)
 
 
-def train(model, steps=range(4), *, factor=1.0, tokens=64):
+def train(model, steps=range(4), *, factor=1.0, tokens=64, take=take_step):
     """Returns all parameters. Rank BAD multiplies its loss by `factor`."""
     rank = dist.get_rank()
 
@@ -121,7 +123,7 @@ def train(model, steps=range(4), *, factor=1.0, tokens=64):
         return (factor if rank == BAD else 1) * (model(x) - x.sum(1, True)).square().mean() / 20
 
     for step in steps:
-        take_step(model, partial(loss_of, step), tokens)
+        take(model, partial(loss_of, step), tokens)
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
@@ -137,17 +139,66 @@ def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
     on_ranks(body)
 
 
-def test_token_counts_become_weights_or_cause_a_warning(caplog):
+def take_own_step(model, loss_of, tokens):
+    """Like take_step(), but without Megatron's schedule."""
+    model.zero_grad_buffer()
+    with model.no_sync():
+        (tokens * loss_of(0)).backward()
+    (tokens * loss_of(1)).backward()
+    model.config.finalize_model_grads_func([model], torch.tensor(2 * tokens))
+    update(model)
+
+
+@pytest.mark.parametrize("take", [take_step, take_own_step])
+def test_uneven_token_counts_give_megatrons_own_gradient(take, caplog):
     def body(rank):
-        for counts in ((900, 64, 50, 70), (0, 64, 0, 0)):
-            plain, model = (model_of(calculate_per_token_loss=True, **SHARDED) for _ in range(2))
+        for mode, counts in product((SHARDED, OVERLAP, SHARDED | OVERLAP), UNEVEN):
+            plain, model = (model_of(calculate_per_token_loss=True, **mode) for _ in range(2))
             robust = robustify(model, against="faults")
-            expected = train(plain, tokens=counts[rank])
-            torch.testing.assert_close(train(model, tokens=counts[rank]), expected)
+            for step in range(4):
+                options = {"steps": [step], "tokens": counts[(rank + step) % N], "take": take}
+                torch.testing.assert_close(train(model, **options), train(plain, **options))
             assert robust.altered == (0,) * N and not caplog.text
+            assert (robust.unguarded > 0) == (0 in counts)
+
+        robust = robustify(
+            model := model_of(calculate_per_token_loss=True, **OVERLAP), against="faults"
+        )
+        train(model, factor=-1000, tokens=UNEVEN[0][rank], take=take)
+        assert robust.altered == (0, 8, 0, 0)
+
+    on_ranks(body)
+
+
+def test_token_counts_do_not_delay_the_overlapped_reductions():
+    def body(rank):
         robustify(model := model_of(calculate_per_token_loss=True, **OVERLAP), against="faults")
-        train(model, range(2), tokens=counts[rank])
-        assert caplog.text.count("with overlap_grad_reduce") == (rank == 0)
+        started = []
+
+        def finalize(*arguments, **keywords):
+            started.append([group.grad_reduce_handle.has_started for group in model.bucket_groups])
+            finalize_model_grads(*arguments, **keywords)
+
+        train(model, range(1))  # Megatron overlaps from its second step on.
+        model.config.finalize_model_grads_func = finalize
+        train(model, range(1), tokens=UNEVEN[0][rank])
+        assert started == [[True, True]]
+
+    on_ranks(body)
+
+
+def test_a_pass_under_no_sync_after_the_reductions_have_begun_causes_one_warning(caplog):
+    def body(rank):
+        robustify(model := model_of(**OVERLAP), "mean")
+        train(model, range(2))
+        model.zero_grad_buffer()
+        model(torch.ones(7)).sum().backward()
+        assert not caplog.text
+        with model.no_sync():
+            for _ in range(2):
+                model(torch.ones(7))
+        model.finish_grad_sync()
+        assert caplog.text.count("has followed the last reduction") == 1
 
     on_ranks(body)
 

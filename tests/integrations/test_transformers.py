@@ -2,14 +2,15 @@
 """Language models under Hugging Face's Trainer: uneven token counts, and LoRA."""
 
 import pydoc_data.topics
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
-from accelerate import DistributedType
+from accelerate import DistributedType, ParallelismConfig
 from accelerate.state import AcceleratorState, PartialState
 from peft import LoraConfig, get_peft_model
-from torch.nn.utils import parameters_to_vector
+from torch.distributed.tensor import DTensor
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -33,19 +34,26 @@ FAULTS = {"against": "faults"}
 
 def llama():
     torch.manual_seed(0)
-    sizes = {"hidden_size": 24, "intermediate_size": 48, "num_attention_heads": 2}
+    sizes = {"hidden_size": 24, "intermediate_size": 48, "num_attention_heads": 4}
     return LlamaForCausalLM(LlamaConfig(vocab_size=64, num_hidden_layers=1, **sizes))
 
 
 def texts(counts):
     """Each step gives the ranks these numbers of labels in another order."""
-    rows = []
-    for k in range(2 * N * STEPS):
+    rows, n = [], len(counts)
+    for k in range(2 * n * STEPS):
         ids = torch.randint(8, (64,), generator=torch.Generator().manual_seed(k))
         labels = ids.clone()
-        labels[1 + counts[(k + k // (2 * N)) % N] :] = -100
+        labels[1 + counts[(k + k // (2 * n)) % n] :] = -100
         rows.append({"input_ids": ids, "labels": labels})
     return rows
+
+
+def values_of(model):
+    trained = [p.detach() for p in model.parameters() if p.requires_grad]
+    return torch.cat(
+        [(p.full_tensor() if isinstance(p, DTensor) else p).flatten() for p in trained]
+    )
 
 
 def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **arguments):
@@ -72,10 +80,10 @@ def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **a
         parameter.register_hook(lambda gradient: -1000 * gradient)
     if guard:
         trainer.add_callback(callback := RobustCallback(trainer, **guard))
-    before = parameters_to_vector(trained).detach()
+    before = values_of(model)
     trainer.train()
     losses = [line["loss"] for line in trainer.state.log_history if "loss" in line]
-    return parameters_to_vector(trained).detach() - before, losses, guard and callback.robust
+    return values_of(model) - before, losses, guard and callback.robust
 
 
 class OwnMean(Trainer):
@@ -130,15 +138,38 @@ def test_a_bad_rank_is_stopped_among_uneven_token_counts_and_the_watch_takes_a_p
     torchrun(body)
 
 
-def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(tmp_path, caplog):
-    llama().save_pretrained(tmp_path)
+def test_the_ranks_of_a_voter_add_their_token_counts():
+    def body(rank):
+        for counts in ((63, 60, 5, 5, 4, 0), (20, 0, 0, 0, 0, 0)):
+            plain, *_ = train(llama(), texts(counts), None)
+            change, _, robust = train(llama(), texts(counts), FAULTS | {"ranks_per_voter": 2})
+            torch.testing.assert_close(change, plain, rtol=1e-3, atol=1e-6)
+            assert robust.altered == (0, 0, 0)
 
-    def run(guard, **arguments):
-        config = DistributedConfig(fsdp_size=N)
-        base = AutoModelForCausalLM.from_pretrained(tmp_path, distributed_config=config)
-        torch.manual_seed(0)
-        model = get_peft_model(base, LoraConfig(r=4, task_type="CAUSAL_LM"))
-        return train(model, texts((63, 20, 9, 14)), guard, **arguments)
+    torchrun(body, n=6)
+
+
+def train_sharded(folder, sizes, counts, guard, *, has_lora=True, **arguments):
+    ParallelismConfig._validate_accelerator = lambda *_: None  # It refuses only the CPU here.
+    config = DistributedConfig(**sizes)
+    model = AutoModelForCausalLM.from_pretrained(folder, distributed_config=config)
+    torch.manual_seed(0)
+    if has_lora:
+        model = get_peft_model(model, LoraConfig(r=3, task_type="CAUSAL_LM"))
+    return train(model, texts(counts), guard, **arguments)
+
+
+SHARDED = {
+    "FSDP2": ({"fsdp_size": 4}, (63, 20, 9, 14)),
+    "HSDP": ({"dp_replicate_size": 3, "fsdp_size": 2}, (30, 20, 25, 28, 22, 30)),
+}
+
+
+@pytest.mark.parametrize("mode", SHARDED)
+def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(mode, tmp_path, caplog):
+    sizes, counts = SHARDED[mode]
+    llama().save_pretrained(tmp_path)
+    run = partial(train_sharded, tmp_path, sizes, counts)
 
     def body(rank):
         dist.init_process_group("gloo")
@@ -147,7 +178,23 @@ def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(tmp_path, capl
         assert "no rule" not in caplog.text
         change, _, robust = run(FAULTS, is_bad=rank == BAD)
         assert (change - plain).norm() < plain.norm()
-        assert [record.rank for record in robust.suspects()] == [BAD]
+        bad = BAD * len(robust.excluded) // len(counts)
+        assert [record.rank for record in robust.suspects()] == [bad]
+        return change.tolist()
+
+    first, *others = torchrun(body, n=len(counts))
+    assert all(other == first for other in others)
+
+
+def test_tensor_parallelism_alone_or_with_lora_is_refused_with_the_remedy(tmp_path):
+    llama().save_pretrained(tmp_path)
+
+    def body(rank):
+        dist.init_process_group("gloo")
+        with pytest.raises(byzccl.InvalidArgument, match="Give DistributedConfig an fsdp_size"):
+            train_sharded(tmp_path, {"tp_size": 4}, (9,), FAULTS, has_lora=False)
+        with pytest.raises(byzccl.InvalidArgument, match=r"lora_B.* Set tp_size=1"):
+            train_sharded(tmp_path, {"fsdp_size": 2, "tp_size": 2}, (9, 9), FAULTS)
 
     torchrun(body)
 

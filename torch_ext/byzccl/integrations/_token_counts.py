@@ -36,9 +36,9 @@ class TokenCounts:
         self._total: torch.Tensor | None = None
         self._carries_count: bool | None = None
         """Whether the loss is divided by the tokens of all ranks; None until that is known."""
-        is_shared = len(robust.excluded) != trainer.accelerator.num_processes
-        obstacle = "it takes no weights where several ranks share a vote" if is_shared else ""
-        self._votes = TokenVotes(robust, trainer.accelerator.process_index, obstacle)
+        self._votes = TokenVotes(robust)
+        own = torch.tensor([self._votes.voter], device=trainer.accelerator.device)
+        self._voters: list[int] = trainer.accelerator.gather(own).tolist()
 
     def begin_step(self, batches: Sequence[Any], most: int, total: Any) -> Any:
         """Gathers the counts of a step of at most `most` batches, of which this rank has `batches`.
@@ -85,4 +85,4 @@ class TokenCounts:
         # ZeRO-2 and ZeRO-3 reduce the gradient of each batch separately.
         each = getattr(self._trainer.model_wrapped, "zero_optimization_partition_gradients", bool)()
         counts = self._counts[:, self.batch] if each else self._counts.sum(1)
-        return self._votes.cast(counts.tolist(), bool(self._carries_count))
+        return self._votes.cast(counts.tolist(), self._voters, bool(self._carries_count))

@@ -4,6 +4,7 @@
 If a framework divides each rank's loss by the tokens of all ranks, a gradient grows with its count.
 Each rank therefore scales its gradient, and votes with the inverse of that scale as its weight. The
 weighted mean is then the framework's own gradient (docs/rules.md, section 6).
+Ranks that share a vote, as those of a replica do, all use the sum of their counts.
 """
 
 from __future__ import annotations
@@ -27,38 +28,46 @@ _NOISE = 4
 rank's. Its weight grows to make up for that."""
 
 
-def _weights_of(counts: Sequence[int], carries_count: bool) -> list[float]:
-    if not (carries_count and any(counts)):
-        return [float(count > 0) for count in counts]
-    few = statistics.median_low(filter(None, counts)) / _NOISE
-    return [max(count, math.sqrt(count * few)) for count in counts]
+def _weights_of(counts: Sequence[int], voters: Sequence[int], carries_count: bool) -> list[float]:
+    """Returns the weight of each voter, from the count and the voter of each rank."""
+    sums = [0.0] * (max(voters) + 1)
+    for count, voter in zip(counts, voters, strict=True):
+        sums[voter] += count if carries_count else count > 0
+    if not (carries_count and any(sums)):
+        return sums
+    few = statistics.median_low(filter(None, sums)) / _NOISE
+    return [max(count, math.sqrt(count * few)) for count in sums]
 
 
 class TokenVotes:
-    """Sets the vote of one rank's Robust. `obstacle` says why it cannot, as a clause, or is ""."""
+    """Sets the vote of one rank's Robust."""
 
-    def __init__(self, robust: ddp.Robust | fsdp.Robust, rank: int, obstacle: str) -> None:
+    def __init__(self, robust: ddp.Robust | fsdp.Robust) -> None:
         self._robust = robust
-        self._rank = rank
-        self._obstacle = obstacle
         first = robust.communicator if isinstance(robust, ddp.Robust) else robust.communicators[0]
         self._is_planned = first._options.planned
+        self._is_in_parts = first._options.parts > 1
+        self._speaks = first.rank == 0
         self._has_warned = False
+        self.voter = first.rank * len(robust.excluded) // first.size
+        """The index of the voter to which this rank belongs."""
 
     @contextmanager
-    def cast(self, counts: Sequence[int], carries_count: bool) -> Iterator[float]:
+    def cast(
+        self, counts: Sequence[int], voters: Sequence[int], carries_count: bool
+    ) -> Iterator[float]:
         """Votes in the reductions of this context, and yields the scale of this rank's gradient.
 
-        `counts` has the tokens of every rank. Without `carries_count`, each gradient is the mean
-        over its rank's own tokens.
+        `counts` has the tokens of every rank, and `voters` its voter. Without `carries_count`, each
+        gradient is the mean over its rank's own tokens.
         """
-        robust, weights = self._robust, _weights_of(counts, carries_count)
+        robust, weights = self._robust, _weights_of(counts, voters, carries_count)
         rule, participating = robust.rule, robust.participating
         # Weights that the program has set take precedence.
         if robust.weights is not None or min(weights) == max(weights) or not self._prepare(weights):
             yield 1
             return
-        own = weights[self._rank]
+        own = weights[self.voter]
         if core_rule(robust.rule).takes_weights(len(weights)):
             robust.weights = own
         elif not self._is_planned:  # With plans, a rank can stay out only by its weight.
@@ -73,9 +82,9 @@ class TokenVotes:
     def _prepare(self, weights: Sequence[float]) -> bool:
         """Returns whether the weights can apply. It replaces a rule that needs more votes."""
         robust, voters = self._robust, sum(weight > 0 for weight in weights)
-        if self._obstacle:
+        if self._is_in_parts:
             if max(weights) > 3 * statistics.median_low(weights):
-                self._warn(f"the rule may take uneven token counts for a fault: {self._obstacle}")
+                self._warn("the rule may take the uneven token counts of replicas for a fault")
             return False
         if robust.against == "faults" and alters_only_outliers(robust.rule):
             return True  # The core lowers f.
@@ -91,7 +100,7 @@ class TokenVotes:
         return True
 
     def _warn(self, event: str) -> None:
-        if not self._has_warned and self._rank == 0:
+        if not self._has_warned and self._speaks:
             logging.getLogger("byzccl").warning(
                 "%s. This is reported once. Pack the texts into batches of similar length", event
             )

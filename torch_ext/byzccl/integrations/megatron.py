@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
-import torch.distributed as dist
+import torch
 
 from byzccl import fsdp
 from byzccl._compatibility import WrongType
@@ -29,13 +29,15 @@ from byzccl.integrations._buckets import (
     connect,
     unsupported_options,
 )
-from byzccl.integrations._token_votes import WEIGHT_CAP, TokenVotes
+from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
 from byzccl.rule import RuleLike
 
 with needs("megatron-core"):
     import megatron.core
     from megatron.core.distributed import DistributedDataParallel
+
+    from byzccl.integrations._megatron_tokens import Tokens
 
 _VERSION = "0.16.1"
 """The bucket groups are private, so another version may reduce gradients elsewhere."""
@@ -72,6 +74,7 @@ class _Handle:
 
     def __init__(self) -> None:
         self.waits: list[Callable[[], None]] = []
+        self.has_started = False
 
     def wait(self) -> None:
         while self.waits:
@@ -81,11 +84,15 @@ class _Handle:
 class _Reduction:
     """Replaces start_grad_sync() of one bucket group. `first` is the index of its first bucket."""
 
-    def __init__(self, bucket_group: Any, first: int, reducer: BucketReducer, group: Any) -> None:
+    def __init__(
+        self, bucket_group: Any, first: int, reducer: BucketReducer, tokens: Tokens | None
+    ) -> None:
         self._bucket_group = bucket_group
         self._first = first
         self._reducer = reducer
-        self._n, self._rank = group.size(), group.rank()
+        self._tokens = tokens
+        communicator = reducer.robust.communicators[0]
+        self._n, self._rank = communicator.size, communicator.rank
 
     def __call__(self, force_all_reduce: bool | None = False) -> None:
         group, config = self._bucket_group, self._bucket_group.ddp_config
@@ -93,28 +100,41 @@ class _Reduction:
             if group.is_first_batch:  # Megatron may start the first reduction twice.
                 return
             raise Error("a bucket is reduced again before finish_grad_sync(): use no_sync()")
-        summed = 1 if config.average_in_collective else self._n
         handle = _Handle()
+        start = functools.partial(self._start, handle, bool(force_all_reduce))
+        if config.overlap_grad_reduce and self._tokens is not None and not self._tokens.are_known():
+            handle.waits.append(start)  # finalize_model_grads() is told them before it waits.
+        else:
+            start()
+        if config.overlap_grad_reduce:
+            group.grad_reduce_handle = handle
+
+    def _start(self, handle: _Handle, force_all_reduce: bool) -> None:
+        group, config = self._bucket_group, self._bucket_group.ddp_config
+        summed = 1 if config.average_in_collective else self._n
+        handle.has_started = True
         for index, bucket in enumerate(group.buckets, self._first):
             # Megatron scales before its sum. The rule sees the gradients unscaled, as under DDP.
             gradients, factor = bucket.grad_data, summed * bucket.gradient_scaling_factor
             name = f"bucket {index}"
-            if config.use_distributed_optimizer and not force_all_reduce:
-                shard = gradients.view(self._n, -1)[self._rank]
-                handle.waits.append(self._reducer.reduce_scatter(name, shard, gradients, factor))
-            else:
-                handle.waits.append(self._reducer.all_reduce(name, gradients, factor))
+            with nullcontext(1) if self._tokens is None else self._tokens.vote() as scale:
+                if scale != 1:
+                    gradients.mul_(scale)
+                if config.use_distributed_optimizer and not force_all_reduce:
+                    shard = gradients.view(self._n, -1)[self._rank]
+                    wait = self._reducer.reduce_scatter(name, shard, gradients, factor)
+                else:
+                    wait = self._reducer.all_reduce(name, gradients, factor)
+            handle.waits.append(wait)
             if not config.overlap_grad_reduce or (gradients.is_cuda and launch_order.serial()):
                 handle.wait()
-        if config.overlap_grad_reduce:
-            group.grad_reduce_handle = handle
 
 
 def _is_guarded(bucket_group: Any) -> bool:
     return isinstance(bucket_group.start_grad_sync, _Reduction)
 
 
-def _check_steps(model: Any, reducer: BucketReducer) -> None:
+def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> None:
     """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
     zero_grad_buffer, finish_grad_sync = model.zero_grad_buffer, model.finish_grad_sync
     coverage.guard(model, model.params_with_grad)
@@ -129,8 +149,14 @@ def _check_steps(model: Any, reducer: BucketReducer) -> None:
         copies = [p.main_param for p in parameters if getattr(p, "main_param", None) is not None]
         coverage.guard(model, parameters, reducer.reductions, copies)
 
+    warn_of_late_pass = functools.cache(coverage.warn_of_late_pass)
+
     def before_pass() -> None:
         guard_master_weights()
+        group = model.bucket_groups[0]
+        has_started = getattr(group.grad_reduce_handle, "has_started", False)
+        if has_started and not group.is_last_microbatch and torch.is_grad_enabled():
+            warn_of_late_pass()
         reducer.robust._look()
 
     @functools.wraps(zero_grad_buffer)
@@ -138,10 +164,12 @@ def _check_steps(model: Any, reducer: BucketReducer) -> None:
         # After a failed step, the other buckets' reductions may still write to the buffer.
         for group in filter(_is_guarded, model.bucket_groups):
             handle, group.grad_reduce_handle = group.grad_reduce_handle, None
-            while handle is not None and handle.waits:
+            while handle is not None and handle.has_started and handle.waits:
                 with suppress(Error):
                     handle.wait()
         zero_grad_buffer(*arguments, **keywords)
+        if tokens is not None:
+            tokens.forget()
         reducer.robust._look()
 
     @functools.wraps(finish_grad_sync)
@@ -152,40 +180,14 @@ def _check_steps(model: Any, reducer: BucketReducer) -> None:
                 "reduces its gradients"
             )
         covered.check()
-        finish_grad_sync(*arguments, **keywords)
+        try:
+            finish_grad_sync(*arguments, **keywords)
+        finally:
+            if tokens is not None:
+                tokens.forget()
 
     model.zero_grad_buffer, model.finish_grad_sync = watched_zero, checked_finish
     before_each_pass(model, before_pass)
-
-
-def _weigh_tokens(model: Any, robust: fsdp.Robust) -> None:
-    """Makes the token counts weights. Only finalize_model_grads() is told them."""
-    group, config = model.intra_dp_cp_group, model.config
-    obstacle = "with overlap_grad_reduce it runs before they are known"
-    votes = TokenVotes(robust, group.rank(), obstacle * model.ddp_config.overlap_grad_reduce)
-    wrapper = None
-
-    def wrap() -> None:
-        """Training loops set that function after they have built the model."""
-        nonlocal wrapper
-        finalize = config.finalize_model_grads_func
-        if finalize is None or finalize is wrapper:
-            return
-
-        def weighted(chunks: Any, num_tokens: Any = None, *rest: Any, **named: Any) -> None:
-            counts = [1]
-            if num_tokens is not None and any(chunk is model for chunk in chunks):
-                gathered = num_tokens.new_empty(group.size())
-                dist.all_gather_into_tensor(gathered, num_tokens.reshape(1), group)
-                counts = gathered.tolist()
-            with votes.cast(counts, carries_count=True) as scale:
-                if scale != 1:
-                    model.scale_gradients(scale)
-                finalize(chunks, num_tokens, *rest, **named)
-
-        config.finalize_model_grads_func = wrapper = weighted
-
-    before_each_pass(model, wrap)
 
 
 def robustify(
@@ -212,7 +214,10 @@ def robustify(
 
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of Megatron's buckets. With
-    `calculate_per_token_loss` the token counts become weights, except with `overlap_grad_reduce`.
+    `calculate_per_token_loss` the token counts become weights. If the loop uses none of Megatron's
+    schedules, only `config.finalize_model_grads_func` is told them, so `overlap_grad_reduce` has no
+    effect. Nor has it on GPUs with CUDA_DEVICE_MAX_CONNECTIONS=1 or NCCL_LAUNCH_ORDER_IMPLICIT=1.
+
     byzccl.options describes the keywords. The result is the same kind of object as under FSDP,
     with reports that are named "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a
     state of another number of ranks, with a warning.
@@ -253,11 +258,10 @@ def robustify(
     if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
         arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
+    tokens = Tokens(model, reducer.robust) if is_per_token else None
     first = 0
     for bucket_group in model.bucket_groups:
-        bucket_group.start_grad_sync = _Reduction(bucket_group, first, reducer, group)
+        bucket_group.start_grad_sync = _Reduction(bucket_group, first, reducer, tokens)
         first += len(bucket_group.buckets)
-    _check_steps(model, reducer)
-    if is_per_token:
-        _weigh_tokens(model, reducer.robust)
+    _check_steps(model, reducer, tokens)
     return reducer.robust

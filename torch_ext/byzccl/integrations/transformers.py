@@ -12,11 +12,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
 from byzccl._training import coverage
+from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
+from byzccl.fsdp._groups import groups_of
 from byzccl.integrations import needs
 from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._resume import resumable
@@ -36,16 +39,26 @@ class _ReplicatedParameters:
     """Takes over the Trainer's own average of what fully_shard does not manage, such as LoRA."""
 
     def __init__(self, model: Any, robust: ddp.Robust | fsdp.Robust) -> None:
+        sharded = {id(p) for group in groups_of(model) for p in group.parameters}
+        for name, p in model.named_parameters():
+            if p.requires_grad and isinstance(p, DTensor) and id(p) not in sharded:
+                raise InvalidArgument(
+                    f"the Trainer does not average the gradient of {name}, which was added after "
+                    "sharding and is split by tensor parallelism, so its replicas would differ "
+                    "even without a fault. Set tp_size=1, and use fsdp_size or dp_replicate_size"
+                )
         mark = "_replicated_grad_hook_registered"
         self._parameters = [p for p in model.parameters() if getattr(p, mark, False)]
         if not self._parameters:
             return
-        if not isinstance(robust, fsdp.Robust) or len(robust.excluded) != dist.get_world_size():
-            raise InvalidArgument(
-                "the Trainer averages the parameters that were added after sharding, such as LoRA, "
-                "over all ranks, which byzccl can guard only if fsdp_size is the number of ranks"
-            )
+        assert isinstance(robust, fsdp.Robust)  # transformers shards by fully_shard
         self._reducer = BucketReducer(robust)
+        self._replica: dist.ProcessGroup | None = None
+        """The ranks that share this rank's vote, if there are several."""
+        communicator = robust.communicators[0]
+        if isinstance(communicator, MeshCommunicator) and communicator._options.parts > 1:
+            rows = torch.tensor(communicator.global_ranks).view(len(robust.excluded), -1)
+            self._replica, _ = dist.new_subgroups_by_enumeration(rows.tolist())
         for parameter in self._parameters:
             hooks = parameter._post_accumulate_grad_hooks
             for key in [key for key, hook in hooks.items() if _is_trainers_average(hook)]:
@@ -55,7 +68,21 @@ class _ReplicatedParameters:
     def reduce(self) -> None:
         if gradients := [p.grad for p in self._parameters if p.grad is not None]:
             with joined(gradients) as bucket:
-                self._reducer.all_reduce("parameters that are not sharded", bucket, 1)()
+                self._aggregate(bucket)
+
+    def _aggregate(self, bucket: torch.Tensor) -> None:
+        """Each rank of a replica sends one part of the replica's mean."""
+        name = "parameters that are not sharded"
+        if self._replica is None:
+            self._reducer.all_reduce(name, bucket, 1)()
+            return
+        parts = self._replica.size()
+        whole = torch.nn.functional.pad(bucket, (0, -len(bucket) % parts)) / parts
+        part = whole.new_empty(len(whole) // parts)
+        dist.reduce_scatter_tensor(part, whole, group=self._replica)
+        self._reducer.all_reduce(name, part, 1)()
+        dist.all_gather_into_tensor(whole, part, self._replica)
+        bucket.copy_(whole[: len(bucket)])
 
 
 def _is_trainers_average(hook: object) -> bool:
@@ -71,10 +98,16 @@ class RobustCallback(TrainerCallback):
 
     The Trainer wraps the model when training begins, and does not pass the wrapper to callbacks.
     That is why this callback takes the Trainer. Each rank adds the state of `robust` to the
-    Trainer's checkpoints, in a file `byzccl_rank_N.pt`.
+    Trainer's checkpoints, in a file `byzccl_rank_N.pt`. If one is missing, the state restarts on
+    all ranks.
 
     If tokens have labels, each rank's number of labels becomes its weight, and a rank whose labels
-    are all masked does not participate. Weights that the program sets itself take precedence.
+    are all masked does not participate. `robust.unguarded` counts the steps with fewer than three
+    votes. Against attackers, weights are capped, and masked ranks vote with zeros if the rule needs
+    them. Weights that the program sets itself take precedence.
+
+    `train()` raises InvalidArgument if the model has no data parallelism, and for LoRA on layers
+    that DistributedConfig has split by `tp_size`, which the Trainer does not average.
     """
 
     robust: ddp.Robust | fsdp.Robust | None = None
@@ -145,6 +178,15 @@ class RobustCallback(TrainerCallback):
     def _robustify(self) -> ddp.Robust | fsdp.Robust:
         trainer = self._trainer
         has_peers = trainer.accelerator.num_processes > 1
+        if (
+            has_peers
+            and trainer.is_distributed_loading_by_transformers
+            and not _is_parallel(trainer)
+        ):
+            raise InvalidArgument(
+                "all ranks compute one gradient together, so a rule has nothing to compare. Give "
+                "DistributedConfig an fsdp_size or a dp_replicate_size of at least 3"
+            )
         if has_peers and not _is_parallel(trainer):
             raise InvalidArgument(
                 "the Trainer has not wrapped its model for data parallelism, so each rank would "
