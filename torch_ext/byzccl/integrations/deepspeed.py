@@ -269,6 +269,12 @@ def robustify(
     "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a state of another number of
     ranks, with a warning.
 
+    DeepSpeed waits for each result. Stages 2 and 3 reduce every micro-batch separately, and stage 3
+    divides gradients by n first, so the radius of `clip` is n times larger there.
+
+    Naming the backend "byzccl" protects nothing, because DeepSpeed creates groups of its own. A
+    robust group that is passed through `mpu` works, but gives no reports.
+
     Raises InvalidArgument for
 
     - another version of DeepSpeed than 0.20, or an engine that is robust already

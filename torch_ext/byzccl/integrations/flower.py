@@ -50,7 +50,7 @@ class _Replies(NamedTuple):
 class RobustStrategy(FedAvg):
     """Flower's FedAvg with the robust aggregate of `rule` in place of the mean.
 
-        result = RobustStrategy("multi_krum(f=1)").start(grid, initial_arrays, num_rounds=10)
+        result = RobustStrategy(against="attackers").start(grid, initial_arrays, num_rounds=10)
 
     The rule combines the clients' differences from the global model, in float32 or wider, and the
     result is added to that model. Clients vote in the order of their node IDs. The result depends
@@ -62,9 +62,11 @@ class RobustStrategy(FedAvg):
     Each round samples at least as many clients as the rule needs. A client that fails, stays silent
     or sends a malformed reply is left out with a warning, and counts against f if too few remain.
     The training metric "excluded-node-ids" lists these clients and those that the rule gave no
-    weight. Rules that clip add "clipped-node-ids". The other metrics cover the clients that are not
-    excluded; no rule protects them. If more than f of the needed clients are missing, or the result
-    is not finite, the round logs a warning and leaves the model unchanged.
+    weight. Rules that clip add "clipped-node-ids", empty after bucketing. The other metrics
+    cover the clients that are not excluded; no rule protects them. If more than f of the needed
+    clients are missing, or the result is not finite, the round logs a warning and leaves the model
+    unchanged. Where the global model has no finite value, differences are taken from the clients'
+    median, so an array that starts infinite is updated once most clients send a number.
 
     For a server optimizer, derive from both classes, in this order:
 

@@ -27,7 +27,9 @@ class RobustModelAverager(ModelAverager):
         optimizer = PostLocalSGDOptimizer(optimizer, averager)
 
     Build it on every rank of `process_group`. Each rank is one vote, and the rule selects once over
-    all parameters. It sees only how the ranks' parameters differ, not how large they are.
+    all parameters. It sees only how the ranks' parameters differ, not how large they are. clip,
+    arc, cge and the uncentered clipped_mean therefore first find a center, with one more
+    all-reduce.
     """
 
     def __init__(

@@ -589,11 +589,15 @@ def robustify(
     the rule sees only how the groups' parameters differ, not how large they are.
 
     Counts are exact: a single number, and a ReduceOp.SUM of at most 64 elements, unless it is a
-    parameter's gradient or is reduced in a backward pass.
+    parameter's gradient or is reduced in a backward pass. Give larger counts an integer dtype.
+
+    Reports and the watch cover the committed steps, and restart when the quorum's members change.
+    If a group has several ranks, each selects and watches separately, and the first logs.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
     algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or
-    more have the threshold 2, also in the default watch.
+    more have the threshold 2, also in the default watch. Healthy groups with shuffled data stay
+    below that, but a group whose data differ may not.
 
     Without `algorithm`, each group gathers the tensors of all others, and combines those of one
     selection in the widest of their dtypes. BYZCCL_ALGORITHM does not apply.

@@ -19,7 +19,7 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     initial = ArrayRecord([np.zeros(8, np.float32)])
-    strategy = RobustStrategy("mda(f=1)", min_train_nodes=4, fraction_evaluate=0.0)
+    strategy = RobustStrategy(against="attackers", min_train_nodes=4, fraction_evaluate=0.0)
     result = strategy.start(grid, initial, num_rounds=2)
     for server_round, metrics in result.train_metrics_clientapp.items():
         print(f"round {server_round} excluded {metrics['excluded-node-ids']}")
