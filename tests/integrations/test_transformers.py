@@ -161,6 +161,7 @@ def train_sharded(folder, sizes, counts, guard, *, has_lora=True, **arguments):
 
 SHARDED = {
     "FSDP2": ({"fsdp_size": 4}, (63, 20, 9, 14)),
+    "FSDP2, without LoRA": ({"fsdp_size": 4}, (63, 20, 9, 14)),
     "HSDP": ({"dp_replicate_size": 3, "fsdp_size": 2}, (30, 20, 25, 28, 22, 30)),
 }
 
@@ -169,7 +170,7 @@ SHARDED = {
 def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(mode, tmp_path, caplog):
     sizes, counts = SHARDED[mode]
     llama().save_pretrained(tmp_path)
-    run = partial(train_sharded, tmp_path, sizes, counts)
+    run = partial(train_sharded, tmp_path, sizes, counts, has_lora="without" not in mode)
 
     def body(rank):
         dist.init_process_group("gloo")

@@ -39,7 +39,8 @@ class _ReplicatedParameters:
     """Takes over the Trainer's own average of what fully_shard does not manage, such as LoRA."""
 
     def __init__(self, model: Any, robust: ddp.Robust | fsdp.Robust) -> None:
-        sharded = {id(p) for group in groups_of(model) for p in group.parameters}
+        # FSDP's own list is outdated here, because transformers has loaded the weights since.
+        sharded = {id(getattr(*place)) for group in groups_of(model) for place in group.places()}
         for name, p in model.named_parameters():
             if p.requires_grad and isinstance(p, DTensor) and id(p) not in sharded:
                 raise InvalidArgument(
