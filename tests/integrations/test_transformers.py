@@ -56,6 +56,10 @@ def values_of(model):
     )
 
 
+def spoil(module, inputs, output):
+    output.loss.register_hook(lambda gradient: -1000 * gradient)
+
+
 def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **arguments):
     """Returns the change of the trainable parameters, the logged losses and the Robust."""
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -75,9 +79,8 @@ def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **a
         **arguments,
     )
     trainer = kind(model, args, train_dataset=data)
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    for parameter in trained if is_bad else ():
-        parameter.register_hook(lambda gradient: -1000 * gradient)
+    if is_bad:  # FSDP would not call a hook on a sharded parameter.
+        model.register_forward_hook(spoil)
     if guard:
         trainer.add_callback(callback := RobustCallback(trainer, **guard))
     before = values_of(model)
