@@ -10,8 +10,8 @@
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/ordered_sums.cuh"
 #include "kernels/device/participants.cuh"
-#include "kernels/distances/ordered_sums.cuh"
 #include "kernels/plan_check.cuh"
 
 namespace byzccl::kernels {

@@ -8,8 +8,8 @@
 
 #include "kernels/device/block_team.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/ordered_sums.cuh"
 #include "kernels/device/shared_memory.cuh"
-#include "kernels/distances/ordered_sums.cuh"
 #include "kernels/launch.hpp"
 
 namespace byzccl::kernels {

@@ -18,7 +18,7 @@
 #include "kernels/combine/mix_lists.cuh"
 #include "kernels/combine/weighted_sum.cuh"
 #include "kernels/device/block_team.cuh"
-#include "kernels/distances/ordered_sums.cuh"
+#include "kernels/device/ordered_sums.cuh"
 #include "kernels/distances/pairwise_registers.cuh"
 #include "kernels/fused/arrival.cuh"
 

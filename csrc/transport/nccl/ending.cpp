@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <byzccl/pause.hpp>
-#include <condition_variable>
 #include <cstdlib>
 #include <exception>
 
@@ -29,7 +28,7 @@ class Running {
 
  private:
   std::mutex mutex_;
-  std::condition_variable changed_;
+  Condition changed_;
   int count_ = 0;
 };
 

@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: MIT
 """What a repeated step with `planned=True` asks of the host."""
 
+import json
 import os
+from pathlib import Path
 
 import pytest
 import torch
@@ -9,7 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from bucket_cost import WAITS, traced
+from bucket_cost import KINDS, WAITS, costs, traced
 from gpu import (
     DDP_WARM_UP,
     EMULATED,
@@ -125,3 +127,48 @@ def test_the_watch_reads_only_the_gradient_of_an_outlier():
         return calls["aten::_foreach_norm"] > 0
 
     assert on_gpus(N, body, nccl=True) == [False, False, True]
+
+
+@NEEDS_EMULATOR
+def test_a_bucket_of_the_recipe_launches_what_the_cost_model_assumes():
+    rows = json.loads((Path(__file__).parents[2] / "counted_launches.json").read_text())
+    (model,) = (row for row in rows if row["path"] == "sketched")
+    calls = costs(N, against="faults")["byzccl"]
+
+    def per_bucket(kind):
+        return sum(each for call, (each, _) in calls.items() if call.startswith(KINDS[kind]))
+
+    for kind, name in (("kernels", "kernels"), ("NCCL calls", "nccl_groups")):
+        assert per_bucket(kind) == model[name][2] - model[name][1], calls
+    assert per_bucket("blocking reads") == 0, calls
+
+
+def test_a_peers_abort_gives_nan_and_an_error_and_prevents_a_checkpoint():
+    def body(rank):
+        model = DistributedDataParallel(net().cuda())
+        robust = byzccl.robustify(model, against="faults", timeout=60)
+        x = batch(rank, 0).cuda()
+
+        def step():
+            model.zero_grad()
+            model(x).square().mean().backward()
+
+        for _ in range(DDP_WARM_UP):
+            step()
+        torch.cuda.synchronize()
+        if rank == N - 1:
+            step()
+            await_events(*(f"{other} has launched" for other in range(rank)))
+            robust.communicator.abort("it was preempted")
+            return mark("aborted")
+        with held_stream():
+            step()
+            mark(f"{rank} has launched")
+            await_events("aborted")
+        assert all(parameter.grad.isnan().all() for parameter in model.parameters())
+        torch.optim.SGD(model.parameters(), lr=0.1).step()
+        with pytest.raises(byzccl.Error, match=f"rank {N - 1} gave up: it was preempted"):
+            model.state_dict()
+        return None
+
+    on_gpus(N, body)
