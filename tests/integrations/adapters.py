@@ -447,6 +447,7 @@ ADAPTERS = {}
 for mode in ("DDP", "FSDP2", "HSDP", "tensor parallelism"):
     ADAPTERS[f"Lightning, {mode}"] = Adapter(
         partial(with_lightning, mode),
+        partial(torchrun, limit=400),
         parts=2 if mode == "tensor parallelism" else 1,
         keeps_momentum=mode == "DDP",
     )
