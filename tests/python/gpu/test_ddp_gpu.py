@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """robustify of a model on a GPU."""
 
+import contextlib
 from datetime import timedelta
 
 import pytest
@@ -8,7 +9,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import NEEDS_NCCL, held_stream, on_gpus, sized
+from gpu import DDP_WARM_UP, NEEDS_NCCL, held_stream, on_gpus, sized
+from ranks import await_events, mark
 from replicas import SMALL_BUCKETS, Net, batch, gradients
 
 pytestmark = NEEDS_NCCL
@@ -127,3 +129,37 @@ def test_an_error_comes_out_of_the_backward_pass():
         assert robust.error is None
 
     on_gpus(2, body)
+
+
+@pytest.mark.parametrize("planned", [False, True])
+def test_after_the_abort_of_a_peer_no_rank_keeps_or_saves_an_incomplete_gradient(planned):
+    """Rank 3 aborts while its kernels wait for rank 0, so its later sends carry no data."""
+
+    def body(rank):
+        ddp = DistributedDataParallel(torch.nn.Linear(64, 64).cuda())
+        robust = byzccl.robustify(ddp, against="faults", planned=planned, timeout=SECONDS)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+        x = torch.full((4, 64), 1 + rank / 10, device="cuda")
+
+        def step():
+            optimizer.zero_grad()
+            ddp(x).mean().backward()
+            optimizer.step()
+
+        for _ in range(DDP_WARM_UP):
+            step()
+        torch.cuda.synchronize()
+        with held_stream() if rank == 0 else contextlib.nullcontext():
+            step()
+            mark(f"enqueued{rank}")
+            await_events(*(f"enqueued{peer}" for peer in range(4)))
+            if rank == 3:
+                robust.communicator.abort("preempted")
+                mark("aborted")
+            await_events("aborted")
+        assert ddp.module.weight.grad.isnan().all()
+        with pytest.raises(byzccl.Error):
+            ddp.module.state_dict()
+        assert "preempted" in str(robust.error)
+
+    on_gpus(4, body)
