@@ -122,9 +122,12 @@ ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int
 ReductionQueue::~ReductionQueue() {
   meeting_ends_ = std::min(meeting_ends_.load(), Clock::now() + kTimeToMeet);
   if (getpid() == maker_) return;
+  // A forked process lacks the threads that these would wait for, so it leaks them.
+  // NOLINTBEGIN(bugprone-unused-return-value,bugprone-unhandled-exception-at-new)
   (void)thread_.release();
   (void)communicator_.release();
   (void)new std::shared_ptr(std::move(transport_));
+  // NOLINTEND(bugprone-unused-return-value,bugprone-unhandled-exception-at-new)
 }
 
 void ReductionQueue::push(std::unique_ptr<Reduction> reduction,

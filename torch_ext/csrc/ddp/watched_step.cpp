@@ -207,7 +207,7 @@ void Watching::watch(bool on) {
 void Watching::measure(std::int64_t every, Rule rule, std::int64_t begun) {
   const std::lock_guard lock(mutex_);
   schedule_ = WatchSchedule(every, begun);
-  rule_ = std::move(rule);
+  rule_ = rule;
 }
 
 bool Watching::ever_measures() {
