@@ -127,7 +127,7 @@ def test_optimizers_that_cause_no_warning(case, caplog):
 
 
 def bypasses(caplog) -> int:
-    count = caplog.text.count("although no rule has run")
+    count = len(re.findall("although no rule has run|followed the last reduction", caplog.text))
     caplog.clear()
     return count
 
@@ -186,6 +186,23 @@ def test_a_step_without_a_reduction_causes_one_warning(caplog):
     run(2, body)
 
 
+def test_a_last_pass_under_no_sync_causes_one_warning(caplog):
+    def body(rank):
+        for healthy_steps, is_view, discards in product((0, 2), (False, True), (False, True)):
+            model, optimizer = guarded(gradient_as_bucket_view=is_view)
+            train(model, optimizer, healthy_steps)
+            for step in range(2):
+                optimizer.zero_grad()
+                loss_of(model).backward()
+                if discards:
+                    optimizer.zero_grad()
+                under_no_sync(model)
+                optimizer.step()
+                assert bypasses(caplog) == (step == 0)
+
+    run(2, body)
+
+
 class Rescaling(torch.optim.SGD):
     """It changes the gradients before and after the step of its base class."""
 
@@ -238,6 +255,22 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
         optimizer.step()
         get_optimizer_state_dict(model, torch.optim.Adam(model.parameters()))  # It takes a step.
 
+    def passes_after_a_reduction(model, optimizer):
+        loss_of(model).backward()
+        under_no_sync(model)
+        loss_of(model).backward()
+        assert not any(p._post_accumulate_grad_hooks for p in model.parameters())
+        with model.no_sync():  # These gradients are only logged.
+            torch.autograd.grad(loss_of(model), list(model.parameters()))
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        loss_of(model).backward()
+        loss = loss_of(model)
+        with model.no_sync():
+            loss = loss + loss_of(model)
+        loss.backward()
+        optimizer.step()
+
     def closures(model, _):
         optimizer = torch.optim.LBFGS(model.parameters(), max_iter=2, tolerance_change=0)
         for _ in range(2):
@@ -270,6 +303,7 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
         for loop in (
             several_optimizers, gan, skipped_and_repeated_steps, closures, uneven_inputs,
             other_models, frozen_and_unused, subclass, one_parameter_at_a_time,
+            passes_after_a_reduction,
         ):  # fmt: skip
             loop(*guarded())
             assert bypasses(caplog) == 0, loop.__name__

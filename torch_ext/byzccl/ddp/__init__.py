@@ -332,6 +332,8 @@ class Robust:
             check_start(self.lost, self._hook.begun, model)
         if torch.is_grad_enabled():
             self._coverage.check()
+            is_reduced = model.require_backward_grad_sync
+            coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
