@@ -18,7 +18,8 @@ bool can_vote_on_device(const std::vector<Header>& headers) {
 
 Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
                              std::shared_ptr<void> weights) {
-  const int members = everybody_.options().ranks_per_voter;
+  // The parts of a vector have equal weights, so their sums keep the ratios.
+  const int members = everybody_.options().ranks_per_voter * everybody_.options().parts;
   Votes votes = plain_votes(everybody_.size() / members);
   votes.lowers_f = ballot.lowers_f;
   for (const int voter : ballot.ignored) std::erase(votes.voters, voter);

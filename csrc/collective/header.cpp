@@ -46,8 +46,17 @@ std::vector<Vote> own_votes_of(const std::vector<Header>& headers) {
 }
 
 std::vector<Vote> votes_of(const std::vector<Header>& headers) {
-  std::vector<Vote> votes = own_votes_of(headers);
-  for (const int rank : ignored_by(headers.front())) votes.at(rank).participates = false;
+  const std::vector<Vote> own = own_votes_of(headers);
+  const std::size_t parts = std::size_t{headers.front().more_parts} + 1;
+  std::vector<Vote> votes;
+  for (std::size_t rank = 0; rank < own.size(); ++rank) {
+    if (rank % parts == 0) votes.push_back(own[rank]);
+    const Vote& first = votes.back();
+    BYZCCL_CHECK(own[rank].participates == first.participates && own[rank].weight == first.weight,
+                 "the ranks that hold vector ", rank / parts,
+                 " must give the same weight and participation");
+  }
+  for (const int vector : ignored_by(headers.front())) votes.at(vector).participates = false;
   return votes;
 }
 

@@ -85,7 +85,8 @@ void write_text(char (&to)[size], std::string_view text) {
 void write_ballot(const Ballot& ballot, Header& header);
 /// The vote that each rank cast for its own vector.
 std::vector<Vote> own_votes_of(const std::vector<Header>& headers);
-/// Like own_votes_of(), but ignored ranks do not participate.
+/// The vote of each vector. Ignored vectors do not participate.
+/// @throws InvalidArgument  the ranks that hold the parts of a vector have cast different votes
 std::vector<Vote> votes_of(const std::vector<Header>& headers);
 double weight_cap_of(const Header& header);
 std::vector<int> ignored_by(const Header& header);

@@ -32,8 +32,6 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
                    " needs its previous output, which vectors in parts do not have");
       const Ballot& ballot = request.ballot;
       check_ballot(ballot, request.call.rule, voters);
-      BYZCCL_CHECK(options.parts == 1 || (ballot.vote.participates && !ballot.vote.weight),
-                   "vectors in parts have no weights, and all participate");
       collective::write_ballot(ballot, header);
     }
   } catch (const InvalidArgument& error) {

@@ -568,11 +568,6 @@ void Worker::prepare_budget(const Task& task, const Plan& plan, bool whole) {
 }
 
 Votes Worker::count_votes_of(Request& request, const std::vector<int>& ignored) {
-  if (options_.parts > 1) {
-    Votes votes = plain_votes(vectors_.size());
-    for (const int vector : ignored) std::erase(votes.voters, vector);
-    return votes;
-  }
   Votes votes =
       count_votes(collective::votes_of(headers_), collective::weight_cap_of(headers_.front()));
   votes.lowers_f = request.ballot.lowers_f;

@@ -165,7 +165,7 @@ def train_sharded(folder, sizes, counts, guard, *, has_lora=True, **arguments):
 SHARDED = {
     "FSDP2": ({"fsdp_size": 4}, (63, 20, 9, 14)),
     "FSDP2, without LoRA": ({"fsdp_size": 4}, (63, 20, 9, 14)),
-    "HSDP": ({"dp_replicate_size": 3, "fsdp_size": 2}, (30, 20, 25, 28, 22, 30)),
+    "HSDP": ({"dp_replicate_size": 3, "fsdp_size": 2}, (63, 60, 9, 14, 12, 0)),
 }
 
 
@@ -188,6 +188,30 @@ def test_lora_on_a_model_that_transformers_has_sharded_is_guarded(mode, tmp_path
 
     first, *others = torchrun(body, n=len(counts))
     assert all(other == first for other in others)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "uneven"),
+    [
+        ({"dp_replicate_size": 3, "fsdp_size": 2}, [(63, 60, 5, 5, 4, 0), (20, 0, 0, 0, 0, 0)]),
+        ({"fsdp_size": 3, "tp_size": 2}, [(63, 5, 5), (20, 0, 0)]),
+    ],
+    ids=["HSDP", "tensor parallelism"],
+)
+def test_uneven_token_counts_of_replicas_give_the_trainers_own_gradient(sizes, uneven, tmp_path):
+    llama().save_pretrained(tmp_path)
+
+    def body(rank):
+        dist.init_process_group("gloo")
+        for counts in uneven:
+            run = partial(train_sharded, tmp_path, sizes, counts, has_lora=False)
+            (plain, *_), (change, _, robust) = run(None), run(FAULTS)
+            assert plain.norm() > 0.01
+            torch.testing.assert_close(change, plain, rtol=1e-3, atol=1e-6)
+            assert robust.altered == (0, 0, 0) and robust.suspects() == ()
+            assert (robust.unguarded > 0) == (counts.count(0) > 1)
+
+    torchrun(body, n=6, limit=400)
 
 
 def test_tensor_parallelism_alone_or_with_lora_is_refused_with_the_remedy(tmp_path):

@@ -108,6 +108,30 @@ TEST_CASE("An ignored vector is left out with all its parts") {
   });
 }
 
+TEST_CASE("Vectors in parts have weights, on which their ranks must agree") {
+  std::vector<Bytes> repeated;  // Vector i has the weight i.
+  for (int i = 0; i < kVectors; ++i) {
+    repeated.insert(repeated.end(), static_cast<std::size_t>(i), vector(i));
+  }
+  const Bytes mean = test::expected_of(repeated, kPart * kParts, kF32, Rule::parse("mean")).out;
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
+  const CommunicatorOptions options{.algorithm = algorithm, .parts = kParts};
+  test::run(kRanks, options, [&](Communicator& communicator) {
+    const int index = communicator.rank() / kParts;
+    const int part = communicator.rank() % kParts;
+    Bytes own = part_of(vector(index), part);
+    const auto reduce = [&](double weight) {
+      return communicator.all_reduce(own.data(), kPart, kF32, Rule::parse("guarded_mean(f=1)"),
+                                     nullptr, {.vote = {.weight = weight}, .weight_cap = 4});
+    };
+    expect(test::message_of<InvalidArgument>([&] { reduce(communicator.rank() + 1).wait(); }) ==
+               "the ranks that hold vector 0 must give the same weight and participation",
+           "different votes");
+    expect(reduce(index).report().participating == std::vector{1, 2, 3, 4}, "participating");
+    expect(near(own, part_of(mean, part)), "the weighted mean");
+  });
+}
+
 TEST_CASE("A rank that holds a part and does not come is named by all") {
   std::vector<std::vector<int>> suspects(6);
   auto ends = local_transports(6);

@@ -276,13 +276,17 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
     run(n, body, limit=60)
 
 
-def test_hsdp_takes_a_mesh_sketches_and_enforce_and_refuses_weights():
+def test_hsdp_takes_a_mesh_sketches_enforce_and_weights():
     def body(rank):
         mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard"))
-        for given in ({"weights": 2}, {"participating": False}):
-            with pytest.raises(byzccl.InvalidArgument, match="under HSDP the gradient of a repl"):
-                byzccl.robustify(shards.sharded(mesh=mesh), **given)
         x = unsharded_gradients(6).view(3, 2, -1).mean(1)
+        for given, wanted in (
+            ({"weights": rank // 2}, (x[1] + 2 * x[2]) / 3),
+            ({"participating": rank < 2}, x[0]),
+        ):
+            byzccl.robustify(net := shards.sharded(mesh=mesh), against="faults", **given)
+            shards.once(net, rank, 0)
+            torch.testing.assert_close(shards.gradients(net), wanted)
         x[2] *= 64
         for algorithm, enforce in (("sharded", False), ("sketched", False), ("sketched", True)):
             net = shards.sharded(mesh=mesh["shard"])

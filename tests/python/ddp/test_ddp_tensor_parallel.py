@@ -92,6 +92,20 @@ def frozen_and_checkpointed(module, device_mesh):
     return DistributedDataParallel(module, process_group=device_mesh.get_group())
 
 
+def test_replicas_have_weights():
+    def body(rank):
+        mesh, weight = mesh_of(2), 3 if rank < 2 else 1
+        plain, job = Job(mesh), Job(mesh)
+        byzccl.robustify(job.model, "mean", weights=weight, weight_cap=3)
+
+        def weighted(model, seed, step):
+            (weight / 2 * model(batch(seed, step)).square().mean()).backward()
+
+        torch.testing.assert_close(job.train(range(2)), plain.train(range(2), weighted))
+
+    run(4, body)
+
+
 def test_with_mean_a_step_equals_torchs_own():
     def body(rank):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))
@@ -211,14 +225,12 @@ def test_refusals_and_a_failed_step():
         refused(Job(mesh, module=experts), "the same one-dimensional mesh")
         job = Job(mesh)
         refused(job, "needs its previous output", "centered_clipping(tau=1)")
-        for option in ({"weights": 2}, {"survive": True}, {"ranks_per_voter": 2}):
+        for option in ({"survive": True}, {"ranks_per_voter": 2}):
             refused(job, "cannot apply with tensor parallelism", **option)
 
         robust = byzccl.robustify(job.model, "median" if rank else "mean")
-        changes = {"weights": 2, "participating": False, "rule": "centered_clipping(tau=1)"}
-        for name, value in changes.items():
-            with pytest.raises(byzccl.InvalidArgument, match="with tensor parallelism"):
-                setattr(robust, name, value)
+        with pytest.raises(byzccl.InvalidArgument, match="with tensor parallelism"):
+            robust.rule = "centered_clipping(tau=1)"
         with pytest.raises(RuntimeError, match="MismatchError"):
             job.train([0])
         robust.rule = "mean"

@@ -203,7 +203,6 @@ def test_refusals():
             with pytest.raises(byzccl.InvalidArgument, match=says):
                 byzccl.robustify(model, "mean", **options)
 
-        refused(model_on(mesh), "same holds with tensor parallelism", weights=2.0)
         refused(model_on(mesh), "mesh cannot be combined with tensor parallelism", mesh=mesh)
         experts = split(mesh)
         for layer in (experts[0], experts[2]):

@@ -178,8 +178,6 @@ class Robust:
 
     @weights.setter
     def weights(self, weights: float | None) -> None:
-        if self._split is not None:
-            _tensor_parallel.check_options(weights=weights)
         number = None if weights is None else votes.number_of(weights, "weights")
         self._hook.use_vote(self._participating, number)
         self._weights = number
@@ -191,8 +189,6 @@ class Robust:
 
     @participating.setter
     def participating(self, participating: bool) -> None:
-        if self._split is not None:
-            _tensor_parallel.check_options(participating=participating)
         flag = votes.flag_of(participating, "participating")
         self._hook.use_vote(flag, self._weights)
         self._participating = flag
@@ -463,8 +459,8 @@ def robustify(
       precision, an optimizer in the backward pass
     - a gradient is sparse, complex or on another device
     - the model has another hook
-    - tensor parallelism has uneven shards or several meshes, or is combined with `weights`,
-      `participating`, `survive`, `ranks_per_voter` or centered_clipping
+    - tensor parallelism has uneven shards or several meshes, or is combined with `survive`,
+      `ranks_per_voter` or centered_clipping
     - `robust_buffers` is set and a buffer is sparse or quantized
     - `survive` is set and the rule has no f, or DDP needs all ranks in every step: it broadcasts
       buffers, or looks for unused parameters

@@ -27,8 +27,6 @@ from byzccl.errors import InvalidArgument
 from byzccl.options import refuse
 
 _REASONS = {
-    "weights": "all replicas count alike",
-    "participating": "all replicas count alike",
     "survive": "a lost rank takes its part of the model along",
     "ranks_per_voter": "the ranks of a replica vote as one already",
 }

@@ -196,7 +196,8 @@ class Robust:
     def weights(self) -> float | None:
         """The number of samples or tokens that this rank's gradient averages, or None.
 
-        With None all ranks count equally. Set it before each backward pass. HSDP rejects weights.
+        With None all ranks count equally. Set it before each backward pass. The ranks that share a
+        vote, under HSDP or tensor parallelism, must set the same `weights` and `participating`.
         """
         return self._selections.step.weights
 
@@ -206,7 +207,7 @@ class Robust:
 
     @property
     def participating(self) -> bool:
-        """Whether the rule sees this rank's gradient, from the next step on. HSDP rejects False."""
+        """Whether the rule sees this rank's gradient, from the next step on."""
         return self._selections.step.participating
 
     @participating.setter
@@ -520,7 +521,6 @@ def robustify(
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
-    - `weights` or `participating` is given under HSDP or tensor parallelism
     - `probe_every` is given, and parameters are sharded over different groups of ranks
 
     Args:

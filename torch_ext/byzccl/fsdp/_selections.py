@@ -76,12 +76,6 @@ class Selections:
 
     def use_step(self, step: StepOptions) -> None:
         """Sets the options for later selections. Raises InvalidArgument if they cannot apply."""
-        if self._options.parts > 1 and (step.weights is not None or not step.participating):
-            raise InvalidArgument(
-                "weights and participating are for DDP and FSDP: under HSDP the gradient of a "
-                "replica lies on several ranks, and all replicas count alike. The same holds with "
-                "tensor parallelism"
-            )
         if self._is_captured and step != self.step:
             raise capture.unchangeable("weights and participating")
         self.step: StepOptions = step

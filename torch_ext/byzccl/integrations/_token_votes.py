@@ -46,7 +46,6 @@ class TokenVotes:
         self._robust = robust
         first = robust.communicator if isinstance(robust, ddp.Robust) else robust.communicators[0]
         self._is_planned = first._options.planned
-        self._is_in_parts = first._options.parts > 1
         self._speaks = first.rank == 0
         self._has_warned = False
         self.voter = first.rank * len(robust.excluded) // first.size
@@ -82,10 +81,6 @@ class TokenVotes:
     def _prepare(self, weights: Sequence[float]) -> bool:
         """Returns whether the weights can apply. It replaces a rule that needs more votes."""
         robust, voters = self._robust, sum(weight > 0 for weight in weights)
-        if self._is_in_parts:
-            if max(weights) > 3 * statistics.median_low(weights):
-                self._warn("the rule may take the uneven token counts of replicas for a fault")
-            return False
         if robust.against == "faults" and alters_only_outliers(robust.rule):
             return True  # The core lowers f.
         try:
