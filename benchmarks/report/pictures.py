@@ -114,5 +114,5 @@ def draw_faults(rows: list[Row], path: Path) -> None:
             axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)
         axes.spines[["top", "right", "left"]].set_visible(False)
         axes.tick_params(left=False)
-    figure.suptitle(f"A small GPT in which one of four ranks is faulty from step {steps // 2} on")
+    figure.suptitle(f"A small GPT in which one of four ranks is faulty after step {steps // 2}")
     figure.savefig(path, dpi=100)

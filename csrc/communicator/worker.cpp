@@ -99,7 +99,7 @@ Worker::~Worker() { stop(); }
 
 /// It is true if Ballot::lowers_f announces that ranks may stay out, and if votes cost no message.
 bool Worker::always_votes(const Request& request) const {
-  if (planned_ == nullptr || !request.ballot.lowers_f || options_.parts > 1 ||
+  if (planned_ == nullptr || !request.ballot.lowers_f ||
       request.call.algorithm != Algorithm::kSketched) {
     return false;
   }

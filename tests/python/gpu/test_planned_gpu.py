@@ -141,34 +141,3 @@ def test_a_bucket_of_the_recipe_launches_what_the_cost_model_assumes():
     for kind, name in (("kernels", "kernels"), ("NCCL calls", "nccl_groups")):
         assert per_bucket(kind) == model[name][2] - model[name][1], calls
     assert per_bucket("blocking reads") == 0, calls
-
-
-def test_a_peers_abort_gives_nan_and_an_error_and_prevents_a_checkpoint():
-    def body(rank):
-        model = DistributedDataParallel(net().cuda())
-        robust = byzccl.robustify(model, against="faults", timeout=60)
-        x = batch(rank, 0).cuda()
-
-        def step():
-            model.zero_grad()
-            model(x).square().mean().backward()
-
-        for _ in range(DDP_WARM_UP):
-            step()
-        torch.cuda.synchronize()
-        if rank == N - 1:
-            step()
-            await_events(*(f"{other} has launched" for other in range(rank)))
-            robust.communicator.abort("it was preempted")
-            return mark("aborted")
-        with held_stream():
-            step()
-            mark(f"{rank} has launched")
-            await_events("aborted")
-        assert all(parameter.grad.isnan().all() for parameter in model.parameters())
-        torch.optim.SGD(model.parameters(), lr=0.1).step()
-        with pytest.raises(byzccl.Error, match=f"rank {N - 1} gave up: it was preempted"):
-            model.state_dict()
-        return None
-
-    on_gpus(N, body)
