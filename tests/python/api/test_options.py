@@ -38,9 +38,9 @@ TAKEN = {
     byzccl.Communicator.begin: {*VOTE, "enforce"},
     byzccl.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive", "enforce"},
     functional.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive"},
-    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against"},
-    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against"},
-    byzccl.fsdp.robustify: {*SHARED, *VOTE, "timeout", "enforce", "against"},
+    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against", "fused"},
+    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against", "fused"},
+    byzccl.fsdp.robustify: {*SHARED, *VOTE, "timeout", "enforce", "against", "fused"},
     byzccl.Options: {*SHARED, "ranks_per_voter"},
 }
 
