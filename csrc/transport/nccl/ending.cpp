@@ -54,8 +54,8 @@ void Ending::release(const std::vector<ncclComm_t>& comms, ncclResult_t (*call)(
                      std::chrono::milliseconds limit) noexcept {
   const auto running = std::make_shared<Running>();
   const auto count = [running, is_awaited = !streams_->was_captured()](int threads) {
-    running->add(threads);
     if (is_awaited) awaited_at_exit().add(threads);
+    running->add(threads);  // This is last, because the caller may then destroy its Scheduler.
   };
   for (const ncclComm_t comm : comms) {
     const auto run = [=, device = streams_->device()] {
