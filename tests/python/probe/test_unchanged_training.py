@@ -197,13 +197,13 @@ def test_a_compiled_model_is_probed_without_recompiling(outer):
         robust = byzccl.robustify(model, probe_every=1)
         with logged() as said:
             train(model, 3, lambda step: model(batch(step, 16 + rank)).square().mean())
-        assert len(graphs) == (rank != 1) and len(said) == (rank == 0)
-        assert all("on rank 1 " in line and "it runs eagerly" in line for line in said)
+        assert len(graphs) == (rank != 1) and len(said) == 1
+        assert "on rank 1 " in said[0] and "it runs eagerly" in said[0]
         assert outcomes(robust.probe()) == only("software", 1)
         corrupt(net.net[2], slightly)
         return outcomes(robust.probe())
 
-    assert on_all(body) == only("device")
+    assert on_all(body) == ["healthy", "software", "device", "healthy"]
 
 
 @pytest.mark.slow
