@@ -285,8 +285,8 @@ Table make_table() {
   add_half_conversions<BrainHalf>(table, "bf16");
   add_exchanges(table);
   // Every address is a host address, so it is the same in every state space.
-  for (const char* name :
-       {"cvta.to.global.u64", "cvta.to.shared.u64", "cvta.shared.u64", "cvta.global.u64"}) {
+  for (const char* name : {"cvta.to.global.u64", "cvta.to.shared.u64", "cvta.shared.u64",
+                           "cvta.global.u64", "cvta.param.u64"}) {
     table[name] = table["mov.u64"];
   }
   table["globaltimer"] = [](const Instruction& in, Warp& warp, Lanes lanes) {
