@@ -3,7 +3,8 @@
 
 The ranks train the example's model on the CPU. A fault begins halfway through a training, so
 the runs of one seed and rule share their first half, which is computed once. A resumed run counts
-`probe_every` anew, so its probes are those of the example if that number divides half of the steps.
+the steps to its next probe from 0. It therefore probes at the same steps as the example only if
+`probe_every` divides half of the steps.
 """
 
 from __future__ import annotations

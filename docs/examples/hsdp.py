@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 
 import byzccl
 
-FAULTY = 5  # of the last replica
+FAULTY = 5  # This rank belongs to the last replica.
 
 
 def corrupt_gradient(module: torch.nn.Module, inputs: object, output: torch.Tensor) -> None:

@@ -98,7 +98,7 @@ class Lane {
 
   std::deque<Message> messages_;
   std::uint64_t header_ = 0;
-  std::size_t moved_ = 0;  // of the first message, with its header
+  std::size_t moved_ = 0;  // It counts the first message's bytes, header included.
   bool has_lost_peer_ = false;
 };
 
