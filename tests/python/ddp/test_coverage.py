@@ -20,6 +20,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl._training import coverage
 from ranks import run
 from shards import net, once, sharded
 
@@ -307,6 +308,36 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
         ):  # fmt: skip
             loop(*guarded())
             assert bypasses(caplog) == 0, loop.__name__
+
+    run(2, body)
+
+
+def test_a_model_may_be_collected_during_the_step_of_another(caplog, monkeypatch):
+    reductions = coverage._Guarded.reductions
+    dropped, countdown = [], [0]
+
+    def collects_afterwards(self):
+        count = reductions(self)
+        countdown[0] -= 1
+        if countdown[0] == 0:
+            dropped.clear()
+            gc.collect()
+        return count
+
+    monkeypatch.setattr(coverage._Guarded, "reductions", collects_afterwards)
+
+    def body(rank):
+        model, optimizer = guarded()
+        gc.collect()
+        for calls in (1, 2, 3):
+            dropped.append(guarded())
+            reducer = weakref.ref(dropped[0][0].reducer)
+            loss_of(model).backward()
+            countdown[0] = calls
+            optimizer.step()
+            train(model, optimizer, steps=1)
+            assert reducer() is None
+        assert bypasses(caplog) == 0
 
     run(2, body)
 

@@ -244,7 +244,7 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
     if stepped.is_stepping:
         for each, count in counts.items():
             if count == stepped.counts.get(each, 0) and not each.has_warned:
-                _check_idle(optimizer, parameters, each, stepped)
+                _check_idle(optimizer, parameters, each, stepped, counts)
             elif each.late_ids and count == each.hooked_at and not each.has_warned:
                 _check_late(parameters, each)
             if not each.stepped_ids.isdisjoint(stepped.ids):
@@ -257,13 +257,18 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
 
 
 def _check_idle(
-    optimizer: object, parameters: list[torch.Tensor], idle: _Guarded, stepped: _Stepped
+    optimizer: object,
+    parameters: list[torch.Tensor],
+    idle: _Guarded,
+    stepped: _Stepped,
+    counts: _Counts,
 ) -> None:
     """Warns of new gradients under a reducer that has not run since the optimizer's last step.
 
     Gradients that were applied before or are zero are what a skipped backward pass leaves behind.
+    It reads the reducers from `counts`, as the garbage collector may change `_guarded` at any time.
     """
-    count, reducers = idle.reductions(), list(_guarded.values())
+    count, reducers = counts[idle], list(counts)
     if count is None:
         return
     newer = [each.ids for each in reducers[reducers.index(idle) + 1 :]]  # It was wrapped again.
