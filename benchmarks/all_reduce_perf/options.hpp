@@ -31,7 +31,7 @@ struct Options {
   Fused fused = std::getenv("BYZCCL_FUSED") == nullptr ? Fused::kNever : Fused::kAuto;
   std::string fused_table;  ///< as in CommunicatorOptions
   Integrity integrity = Integrity::kNone;
-  std::string tune;   ///< output file for a PathTable; empty: no tuning
+  std::string tune;   ///< output file for a FusedTable; empty: no tuning
   int byzantine = 0;  ///< the number of malicious ranks, which come last
   std::string attack = "sign_flip";
   bool registered = false;  ///< vectors are allocated with Communicator::allocate()

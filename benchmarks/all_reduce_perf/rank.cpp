@@ -214,20 +214,20 @@ std::vector<Meeting::Note> measure_sizes(const Options& options, Meeting& meetin
 }
 
 /// Returns an empty table if the file does not exist.
-PathTable read_table(const std::string& name) {
+FusedTable read_table(const std::string& name) {
   std::ifstream file(name);
-  return PathTable::parse(std::string(std::istreambuf_iterator<char>(file), {}), name);
+  return FusedTable::parse(std::string(std::istreambuf_iterator<char>(file), {}), name);
 }
 
 void tune(const Options& options, Meeting& meeting, int rank) {
-  PathTable table = read_table(options.tune);
+  FusedTable table = read_table(options.tune);
   std::vector<TimedPaths> sizes;
   for (const std::int64_t bytes : options.sizes()) sizes.push_back({bytes, {}});
-  for (const Path path : {Path::kMessages, Path::kOneShot, Path::kKernel}) {
-    const bool one_shot = path == Path::kOneShot;
+  for (const FusedPath path : {FusedPath::kMessages, FusedPath::kOneShot, FusedPath::kKernel}) {
+    const bool one_shot = path == FusedPath::kOneShot;
     if (one_shot && options.algorithm == Algorithm::kRing) continue;
     Options way = options;
-    way.fused = path == Path::kMessages ? Fused::kNever : Fused::kRequire;
+    way.fused = path == FusedPath::kMessages ? Fused::kNever : Fused::kRequire;
     way.fused_table =
         concat(options.ranks(), " ", to_text(options.algorithm), " 0 ", to_text(path));
     const auto most = static_cast<std::int64_t>(kernels::kOneShotBytes);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Turns measured times into the entries of a PathTable.
+// Turns measured times into the entries of a FusedTable.
 
 #pragma once
 
@@ -8,21 +8,21 @@
 #include <map>
 #include <vector>
 
-#include "csrc/communicator/path_table.hpp"
+#include "csrc/path/fused_table.hpp"
 
 namespace byzccl::bench {
 
 /// The times for one size. Unavailable paths are omitted.
 struct TimedPaths {
   std::int64_t bytes = 0;
-  std::map<Path, double> seconds;
+  std::map<FusedPath, double> seconds;
 };
 
 /// Switches to another path only if it is at least 5 % faster, because a smaller gain may be noise.
-inline std::vector<PathTable::Line> fastest_paths(int ranks, Algorithm algorithm,
-                                                  const std::vector<TimedPaths>& sizes) {
+inline std::vector<FusedTable::Line> fastest_paths(int ranks, Algorithm algorithm,
+                                                   const std::vector<TimedPaths>& sizes) {
   constexpr double kNoise = 1.05;
-  std::vector<PathTable::Line> lines;
+  std::vector<FusedTable::Line> lines;
   for (const auto& [bytes, seconds] : sizes) {
     const auto fastest = std::min_element(seconds.begin(), seconds.end(),
                                           [](auto& a, auto& b) { return a.second < b.second; });

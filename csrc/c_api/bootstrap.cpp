@@ -2,7 +2,6 @@
 #include "csrc/c_api/bootstrap.hpp"
 
 #include <algorithm>
-#include <byzccl/communicator.hpp>
 #include <byzccl/threat.hpp>
 #include <chrono>
 #include <cstddef>
@@ -15,8 +14,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/communicator/arguments.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/path/resolve.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/nccl/comm.hpp"
 
@@ -56,13 +55,12 @@ void read_config(const byzcclConfig_t* config, Setup& setup) {
   if (config->timeoutMs > 0) options.timeout = std::chrono::milliseconds(config->timeoutMs);
   if (config->algorithm != nullptr) options.algorithm = parse_algorithm(config->algorithm);
   if (config->planned == 0) options.planned = false;
-  check_options(options, setup.size);
+  setup.path = resolve(options, {.ranks = setup.size, .on_device = true});
   BYZCCL_CHECK(config->rule != nullptr || against != nullptr,
                R"-(config has no rule, such as "guarded_mean(f=1)", and `against` is NULL)-");
   if (config->rule != nullptr) setup.rule = Rule::parse(config->rule);
-  const int voters = setup.size / options.ranks_per_voter;
-  check_algorithm(setup.rule, voters, options.algorithm);
-  BYZCCL_CHECK(!plan(setup.rule, voters).needs_previous, to_text(setup.rule),
+  check(setup.path, {.rule = &setup.rule});
+  BYZCCL_CHECK(!plan(setup.rule, setup.path.voters).needs_previous, to_text(setup.rule),
                " needs the previous result, for which the C API has no argument");
 }
 

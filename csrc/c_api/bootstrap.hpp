@@ -9,6 +9,8 @@
 #include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
 
+#include "csrc/path/path.hpp"
+
 namespace byzccl::c_api {
 
 /// A call that is not allowed in the current state. It is reported as ncclInvalidUsage.
@@ -24,6 +26,7 @@ struct Setup {
   int device = 0;
   Rule rule;
   CommunicatorOptions options;
+  Path path;
   UniqueId id = {};  ///< of the new NCCL communicator
 };
 

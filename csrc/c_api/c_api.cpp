@@ -13,13 +13,11 @@
 #include <string>
 
 #include "csrc/c_api/bootstrap.hpp"
-#include "csrc/collective/call.hpp"
 #include "csrc/device/cuda/multiplier.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/path/combinations.hpp"
 
 namespace byzccl::c_api {
-
-using collective::Operation;
 
 namespace {
 
@@ -94,8 +92,8 @@ class Rank {
     const DType dtype = check(call);
     const cuda::DeviceScope scope(device());
     const bool captured = cuda::capture_of(call.stream) != 0;
-    if (captured && !setup_.options.planned)
-      throw InvalidUsage("a CUDA graph cannot capture a call if planned is 0");
+    const std::string refusal = find_refusal(setup_.path, {.is_captured = captured});
+    if (!refusal.empty()) throw InvalidUsage(refusal);
     const bool has_output = receives(call) && call.count > 0;
     const auto launch = [&] {
       Pending pending = enqueue(call, dtype);
@@ -161,8 +159,7 @@ class Rank {
                  static_cast<int>(call.op));
     BYZCCL_CHECK(call.root >= 0 && call.root < setup_.size, "root must be in [0, ", setup_.size,
                  "), got ", call.root);
-    BYZCCL_CHECK(call.operation == Operation::kAllReduce || setup_.options.ranks_per_voter == 1,
-                 "with ranksPerVoter only byzcclAllReduce is supported");
+    byzccl::check(setup_.path, {.operation = call.operation, .root = call.root});
     BYZCCL_CHECK(call.count < std::size_t{1} << 40, "count must be below 2^40, got ", call.count);
     if (call.count == 0) return dtype;
 
@@ -333,13 +330,13 @@ ncclResult_t byzcclAllReduce(const void* sendbuff, void* recvbuff, size_t count,
                              ncclDataType_t datatype, ncclRedOp_t op, byzcclComm_t comm,
                              cudaStream_t stream) {
   return c_api::run_reduction(
-      comm, {c_api::Operation::kAllReduce, sendbuff, recvbuff, count, datatype, op, 0, stream});
+      comm, {byzccl::Operation::kAllReduce, sendbuff, recvbuff, count, datatype, op, 0, stream});
 }
 
 ncclResult_t byzcclReduceScatter(const void* sendbuff, void* recvbuff, size_t recvcount,
                                  ncclDataType_t datatype, ncclRedOp_t op, byzcclComm_t comm,
                                  cudaStream_t stream) {
-  return c_api::run_reduction(comm, {c_api::Operation::kReduceScatter, sendbuff, recvbuff,
+  return c_api::run_reduction(comm, {byzccl::Operation::kReduceScatter, sendbuff, recvbuff,
                                      recvcount, datatype, op, 0, stream});
 }
 
@@ -347,5 +344,5 @@ ncclResult_t byzcclReduce(const void* sendbuff, void* recvbuff, size_t count,
                           ncclDataType_t datatype, ncclRedOp_t op, int root, byzcclComm_t comm,
                           cudaStream_t stream) {
   return c_api::run_reduction(
-      comm, {c_api::Operation::kReduce, sendbuff, recvbuff, count, datatype, op, root, stream});
+      comm, {byzccl::Operation::kReduce, sendbuff, recvbuff, count, datatype, op, root, stream});
 }

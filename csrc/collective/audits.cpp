@@ -14,7 +14,7 @@ namespace byzccl::collective {
 Audits::Audits(Subgroup& among, const Call& call, const Plan& plan, Device& device,
                const MessageReader& reader)
     : among_(among), call_(call), device_(device), reader_(reader) {
-  if (among.options().integrity != Integrity::kAudited || among.size() == 1) return;
+  if (among.path().integrity != Integrity::kAudited || among.size() == 1) return;
   Scheduler& scheduler = Scheduler::current();
   for (int owner = 0; owner < among.size(); ++owner) keys_.push_back(scheduler.draw_secret());
   digest_.emplace(scheduler.draw_secret());
@@ -113,7 +113,7 @@ std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
   const Beacon::Numbers drawn = work.compare_and_draw();
   doubted = doubted || work.repaired();  // The witnesses have not seen the repaired data.
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
-  if (!doubted && below_one >= among_.options().audit_rate) return std::nullopt;
+  if (!doubted && below_one >= among_.path().audit_rate) return std::nullopt;
   const int n = among_.size();
   const int drawn_distance = 1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1));
   // A witness audits the owner that it checked.

@@ -10,9 +10,9 @@
 #include <cstdint>
 #include <string>
 
-namespace byzccl::collective {
+#include "csrc/path/operation.hpp"
 
-enum class Operation : std::uint8_t { kAllReduce, kReduce, kReduceScatter };
+namespace byzccl::collective {
 
 struct Call {
   Rule rule;
@@ -22,9 +22,6 @@ struct Call {
   Algorithm algorithm = Algorithm::kSharded;
   bool enforces = true;  ///< as Ballot::enforce
 };
-
-/// "all_reduce", "reduce(root=1)" or "reduce_scatter".
-std::string to_text(Operation operation, int root);
 
 /// Columns [begin, end) of a bucket.
 struct Range {

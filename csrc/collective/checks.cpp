@@ -20,10 +20,10 @@ using integrity::Digest;
 Checks::Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& headers,
                const MessageReader& reader)
     : among_(among), headers_(headers), reader_(reader) {
-  if (among.options().integrity == Integrity::kNone) return;
+  if (!among.path().is_checked()) return;
   digest_.emplace(static_cast<std::uint64_t>(step));
   broadcasts_.resize(static_cast<std::size_t>(among.size()));
-  if (among.options().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
+  if (among.path().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
 }
 
 /// A number that is unique among the messages of an exchange, except for copies of the same bytes.
@@ -51,7 +51,7 @@ void Checks::post(const ContentTag& tag, std::span<const Outgoing> out,
   const auto moves = [](const auto& parcel) { return parcel.bytes > 0; };
   std::copy_if(out.begin(), out.end(), std::back_inserter(delivery.out), moves);
   std::copy_if(in.begin(), in.end(), std::back_inserter(delivery.in), moves);
-  if (among_.options().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
+  if (among_.path().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
     delivery.secret.emplace(Scheduler::current().draw_secret());
   }
   take_digests(delivery);
@@ -251,16 +251,12 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
 /// Warns about a corrupted message. In a ring, the faulty link is the one that leads to the first
 /// rank that received corrupted data.
 void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) const {
-  const auto& callback = among_.options().warn;
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
-  if (!callback || lost == arrived.end()) return;
+  if (lost == arrived.end()) return;
   const int to = delivery.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   const int from = delivery.secret ? (to + among_.size() - 1) % among_.size() : among_.rank();
-  try {
-    callback(concat(describe_link(from, to), " has altered a message; rank ",
-                    among_.rank_of(among_.rank()), " sends it again"));
-  } catch (const std::exception&) {  // Exceptions from the callback are ignored.
-  }
+  among_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
+                            among_.rank_of(among_.rank()), " sends it again"));
 }
 
 std::string Checks::describe_link(int from, int to) const {

@@ -47,7 +47,7 @@ void Comparison::run(bool draws) {
     }
     if (!split) {
       split = split_of(results);
-      if (among_.options().algorithm == Algorithm::kRing) add_helpers(*split, satisfied);
+      if (among_.path().algorithm == Algorithm::kRing) add_helpers(*split, satisfied);
     }
     fail(*split);
   }
@@ -151,7 +151,7 @@ std::vector<Held> Comparison::vectors() const {
 /// vector. A rank computes the sum of its own part itself; in a ring it uses data that its left
 /// neighbour relayed.
 std::vector<Held> Comparison::totals_received() const {
-  const bool ring = among_.options().algorithm == Algorithm::kRing;
+  const bool ring = among_.path().algorithm == Algorithm::kRing;
   const int n = among_.size();
   std::vector<Held> columns;
   for (int part = 0; part < totals(); ++part) {
@@ -180,7 +180,7 @@ std::optional<Split> Comparison::split_before_results() const {
 }
 
 std::vector<Held> Comparison::results() const {
-  const bool ring = among_.options().algorithm == Algorithm::kRing;
+  const bool ring = among_.path().algorithm == Algorithm::kRing;
   std::vector<Held> results;
   for (std::size_t i = 0; i < results_.size(); ++i) {
     const int owner = ring ? Held::kNobody : static_cast<int>(i);
@@ -247,13 +247,9 @@ void Comparison::note(int owner, int rank) {
 }
 
 void Comparison::warn(int owner, int from) const {
-  const auto& callback = among_.options().warn;
-  if (!callback) return;
-  try {
-    callback(concat(describe(owner), " was not the same on rank ", among_.rank_of(among_.rank()),
-                    " as on others; rank ", among_.rank_of(from), " sends it again"));
-  } catch (const std::exception&) {  // Exceptions from the callback are ignored.
-  }
+  among_.path().warn(concat(describe(owner), " was not the same on rank ",
+                            among_.rank_of(among_.rank()), " as on others; rank ",
+                            among_.rank_of(from), " sends it again"));
 }
 
 /// In a ring, ranks whose result differs from the majority's may have been denied the correct one

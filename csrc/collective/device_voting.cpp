@@ -19,7 +19,7 @@ bool can_vote_on_device(const std::vector<Header>& headers) {
 Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
                              std::shared_ptr<void> weights) {
   // The parts of a vector have equal weights, so their sums keep the ratios.
-  const int members = everybody_.options().ranks_per_voter * everybody_.options().parts;
+  const int members = everybody_.path().ranks_per_vector();
   Votes votes = plain_votes(everybody_.size() / members);
   votes.lowers_f = ballot.lowers_f;
   for (const int voter : ballot.ignored) std::erase(votes.voters, voter);
@@ -43,7 +43,7 @@ Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
 }
 
 Votes DeviceVoting::of_members(double weight_cap) {
-  const int members = everybody_.options().ranks_per_voter;
+  const int members = everybody_.path().ranks_per_voter;
   const int first = everybody_.rank() / members * members;
   Votes votes = plain_votes(members);
   votes.on_device = {.device = &planned_,

@@ -17,7 +17,7 @@ FusedReduction::FusedReduction(const Tools& tools, const Call& call, const Plan&
                                FusedReducer& reducer, bool whole)
     : Reduction(tools, call, plan, plain_votes(plan.ranks)), reducer_(reducer), whole_(whole) {}
 
-std::string FusedReduction::prepare(const Bucket& bucket, Path path,
+std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
                                     std::vector<std::uint64_t> places, const Gather& gather) {
   const bool scatters = call_.operation == Operation::kReduceScatter;
   const bool all = !scatters && std::count(places.begin(), places.end(), 0) == 0;
@@ -32,7 +32,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, Path path,
            .places = all ? std::move(places) : std::vector<std::uint64_t>(),
            .part = scatters ? bucket.d / plan_.ranks : 0,
            .out = bucket.out};
-  if (tools_.vectors.options().fused != Fused::kRequire) next_.most_shared = kMostSharedBytes;
+  if (tools_.vectors.path().fused != Fused::kRequire) next_.most_shared = kMostSharedBytes;
   return reducer_.prepare(next_, [&](std::span<const std::byte> own) {
     tools_.drain();
     return gather(own);

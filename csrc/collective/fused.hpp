@@ -28,7 +28,7 @@ class FusedReduction final : public Reduction {
   /// device cannot reduce the bucket, or "" if it can. All ranks get the same answer.
   /// @param gather  as Gather, except that the device may still be busy when it is called
   /// @throws what `gather` throws
-  std::string prepare(const Bucket& bucket, Path path, std::vector<std::uint64_t> places,
+  std::string prepare(const Bucket& bucket, FusedPath path, std::vector<std::uint64_t> places,
                       const Gather& gather);
   void add(const Bucket& bucket) override;
   void finish() override;

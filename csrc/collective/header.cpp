@@ -78,8 +78,8 @@ std::string find_fault(const Header& header, int peer) {
       header.operation > Operation::kReduceScatter || header.dtype > DType::kFloat64 ||
       header.refused > 1 || header.last > 1 || header.fused > Fused::kRequire ||
       header.integrity > Integrity::kAudited || header.abstains > 1 || header.weighs > 1 ||
-      header.path > Path::kKernel || header.observes > 1 || header.zero > 1 || header.planned > 1 ||
-      header.lowers_f > 1 ||
+      header.path > FusedPath::kKernel || header.observes > 1 || header.zero > 1 ||
+      header.planned > 1 || header.lowers_f > 1 ||
       (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }
@@ -93,18 +93,6 @@ std::string find_fault(const Header& header, int peer) {
     return "a header with text that is not text";
   }
   return "";
-}
-
-std::string to_text(Operation operation, int root) {
-  switch (operation) {
-    case Operation::kReduce:
-      return concat("reduce(root=", root, ")");
-    case Operation::kReduceScatter:
-      return "reduce_scatter";
-    case Operation::kAllReduce:
-      break;
-  }
-  return "all_reduce";
 }
 
 }  // namespace byzccl::collective

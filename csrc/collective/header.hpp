@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "csrc/collective/call.hpp"
-#include "csrc/device/path.hpp"
+#include "csrc/device/fused_path.hpp"
 
 namespace byzccl::collective {
 
@@ -51,16 +51,16 @@ struct Header {
   std::uint8_t abstains = 0;    ///< 1: the sender's vector does not participate
   std::uint8_t weighs = 0;      ///< 1: the sender's vector has a weight
   Integrity integrity = Integrity::kNone;
-  Path path = Path::kMessages;    ///< the bucket's fastest path by the sender's table
-  std::uint8_t ignored[32] = {};  ///< Ballot::ignored as one bit per rank, lowest first
-  char kind[32] = {};             ///< Device::kind
-  char rule[192] = {};            ///< canonical text
-  char reason[138] = {};          ///< truncated to fit
-  std::uint8_t lowers_f = 0;      ///< Ballot::lowers_f
-  std::uint8_t planned = 0;       ///< CommunicatorOptions::planned
-  std::uint16_t more_ranks = 0;   ///< CommunicatorOptions::ranks_per_voter - 1
-  std::uint8_t observes = 0;      ///< 1: the rule is not enforced
-  std::uint8_t zero = 0;          ///< 1: the sender's vector is zero in all buckets so far
+  FusedPath path = FusedPath::kMessages;  ///< the bucket's fastest path by the sender's table
+  std::uint8_t ignored[32] = {};          ///< Ballot::ignored as one bit per rank, lowest first
+  char kind[32] = {};                     ///< Device::kind
+  char rule[192] = {};                    ///< canonical text
+  char reason[138] = {};                  ///< truncated to fit
+  std::uint8_t lowers_f = 0;              ///< Ballot::lowers_f
+  std::uint8_t planned = 0;               ///< CommunicatorOptions::planned
+  std::uint16_t more_ranks = 0;           ///< CommunicatorOptions::ranks_per_voter - 1
+  std::uint8_t observes = 0;              ///< 1: the rule is not enforced
+  std::uint8_t zero = 0;                  ///< 1: the sender's vector is zero in all buckets so far
   std::uint64_t nonce = 0;  ///< the nonce of the sender's communicator, for checks and sketches
   std::uint64_t place =
       0;  ///< the bucket's Device::place_for_peers(); for `sketched`, a hash of node_of()

@@ -72,7 +72,7 @@ void Messenger::post_cut(Transport& over, Channel channel, const ContentTag& tag
 std::size_t Messenger::post(const ContentTag& tag, std::span<const Outgoing> out,
                             std::span<const Incoming> in) {
   Transport& over = is_of_host(tag) ? transport_.control() : transport_;
-  post_cut(over, Channel::kPayload, tag, out, in, options_.chunk_bytes);
+  post_cut(over, Channel::kPayload, tag, out, in, path_.chunk_bytes);
   return posted_.size();
 }
 

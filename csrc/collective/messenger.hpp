@@ -4,7 +4,6 @@
 #pragma once
 
 #include <atomic>
-#include <byzccl/options.hpp>
 #include <byzccl/transport.hpp>
 #include <cstddef>
 #include <cstdint>
@@ -14,6 +13,7 @@
 
 #include "csrc/device/device.hpp"
 #include "csrc/faults/waits.hpp"
+#include "csrc/path/path.hpp"
 
 namespace byzccl::collective {
 
@@ -22,12 +22,6 @@ struct Traffic {
   std::atomic<std::int64_t> sent{0};
   std::atomic<std::int64_t> received{0};
 };
-
-/// The message size at which the transfer takes longer than its launch: 4 MiB, or 32 MiB between
-/// devices, where a launch costs the host 30 to 60 us and NVLink moves 13 to 27 MB in that time.
-inline std::size_t worthwhile_bytes(const Device& device) {
-  return std::size_t{device.enqueues() ? 32u : 4u} << 20;
-}
 
 /// Whether payload with this tag is always in host memory.
 inline bool is_of_host(const ContentTag& tag) { return tag.content == Content::kHeld; }
@@ -55,13 +49,13 @@ struct Parcels {
 /// access their buffers until then, so the buffers must outlive a failure too.
 class Messenger {
  public:
-  Messenger(Transport& transport, const CommunicatorOptions& options, Traffic& traffic)
-      : transport_(transport), options_(options), traffic_(traffic), waits_(transport.size()) {}
+  Messenger(Transport& transport, const Path& path, Traffic& traffic)
+      : transport_(transport), path_(path), traffic_(traffic), waits_(transport.size()) {}
 
   int rank() const { return transport_.rank(); }
   int size() const { return transport_.size(); }
   Transport& transport() { return transport_; }
-  const CommunicatorOptions& options() const { return options_; }
+  const Path& path() const { return path_; }
   const Traffic& traffic() const { return traffic_; }
   Waits& waits() { return waits_; }
 
@@ -88,9 +82,9 @@ class Messenger {
   void wait_received(Parcels parcels, Deadline deadline);
   void wait_sent(Parcels parcels, Deadline deadline);
   /// The deadline of a wait that begins now.
-  Deadline deadline() const { return Clock::now() + options_.timeout; }
+  Deadline deadline() const { return Clock::now() + path_.timeout; }
   /// A doubled timeout, for peers that may first have to wait for other messages.
-  Deadline late_deadline() const { return Clock::now() + 2 * options_.timeout; }
+  Deadline late_deadline() const { return Clock::now() + 2 * path_.timeout; }
 
   struct PostedPair {
     std::size_t in;
@@ -132,7 +126,7 @@ class Messenger {
                    std::atomic<std::int64_t>& as);
 
   Transport& transport_;
-  const CommunicatorOptions& options_;
+  const Path& path_;
   Traffic& traffic_;
   Waits waits_;
   std::vector<Posted> posted_;

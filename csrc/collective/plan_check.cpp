@@ -8,14 +8,11 @@
 namespace byzccl::collective {
 
 PlanCheck::PlanCheck(Subgroup& everybody, Device& device) : everybody_(everybody), device_(device) {
-  const CommunicatorOptions& options = everybody.options();
-  if (!options.planned) return;
-  BYZCCL_CHECK(!device.enqueues() || everybody.has_sum(),
-               "planned calls on a device need a transport with a sum of its own");
-  on_device_ = device.make_planned(everybody.rank(), everybody.size());
-  if (options.algorithm == Algorithm::kSketched && options.parts * options.ranks_per_voter == 1) {
-    summary_bytes_ = rules::kSummaryValues * sizeof(float);
+  const Path& path = everybody.path();
+  if (path.executor == ExecutorKind::kPlanned) {
+    on_device_ = device.make_planned(everybody.rank(), everybody.size());
   }
+  if (path.plan_check_has_summaries) summary_bytes_ = rules::kSummaryValues * sizeof(float);
 }
 
 void PlanCheck::start(bool fused) {
@@ -28,6 +25,7 @@ bool PlanCheck::run(const LaunchedPlan& plan, const std::optional<rules::Sketche
   everybody_.clear();
   table_ = {};
   if (!on_device_) return run_on_host(plan.number, summarized);
+  is_open_ = true;
   if (is_fused_) {
     on_device_->check_fused(plan);
   } else {

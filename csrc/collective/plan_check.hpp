@@ -7,8 +7,10 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <memory>
 #include <optional>
+#include <utility>
 
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/device/planned.hpp"
@@ -20,10 +22,10 @@ class PlanCheck {
  public:
   PlanCheck(Subgroup& everybody, Device& device);
 
-  /// Whether the communicator uses plans. On the host it does only if that saves a round.
-  bool is_used() const { return on_device_ != nullptr || summary_bytes_ > 0; }
   /// Null if plans are not used or the vectors are on the host.
   PlannedDevice* on_device() const { return on_device_.get(); }
+  /// PlannedDevice::step(), or null on the host.
+  const std::int64_t* device_step() const { return on_device_ ? on_device_->step() : nullptr; }
 
   /// Checks begin once the ranks have compared their options in a first agreement.
   /// @param fused  whether the self-test of the fused kernels has passed
@@ -37,6 +39,9 @@ class PlanCheck {
   /// @throws PeerError
   bool run(const LaunchedPlan& plan, const std::optional<rules::SketchedView>& summarized,
            bool measures = false);
+  /// Returns whether run() has enqueued a check since the last call. The caller must then enqueue
+  /// PlannedDevice::end() or end_bucket().
+  bool close() { return std::exchange(is_open_, false); }
   /// CheckTable::weights of the last run(), if that began an exchange and used messages; or null.
   std::shared_ptr<void> weights() const { return table_.weights; }
   /// The table of the last run(), whose rows begin with the summaries.
@@ -53,6 +58,7 @@ class PlanCheck {
   std::size_t summary_bytes_ = 0;
   bool has_started_ = false;
   bool is_fused_ = false;
+  bool is_open_ = false;
   CheckTable table_;
 };
 

@@ -8,9 +8,10 @@
 
 namespace byzccl::collective {
 
-bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const CommunicatorOptions& options) {
+bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path) {
   if (!plan.separable) return false;
-  return algorithm == Algorithm::kSketched || (algorithm == Algorithm::kSharded && options.planned);
+  return algorithm == Algorithm::kSketched ||
+         (algorithm == Algorithm::kSharded && path.sharded_decides_per_bucket);
 }
 
 Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Votes votes)

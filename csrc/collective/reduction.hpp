@@ -46,7 +46,7 @@ struct Tools {
 };
 
 /// Whether each bucket of an exchange has its own decision, so that its result need not wait.
-bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const CommunicatorOptions& options);
+bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path);
 
 /// Before each add() and finish(), this rank has received matching headers from all ranks and has
 /// echoed them; both functions settle the echoes before they write a result. A reduction that
@@ -87,7 +87,7 @@ class Reduction {
   /// Whether the rule needs norms or distances, so that the vectors are kept until finish().
   bool keeps_vectors() const { return plan_.needs_norms || plan_.needs_distances; }
   bool decides_per_bucket() const {
-    return collective::decides_per_bucket(plan_, call_.algorithm, tools_.vectors.options());
+    return collective::decides_per_bucket(plan_, call_.algorithm, tools_.vectors.path());
   }
   /// Adds the latest decision, which was for one bucket of so many columns, to the report.
   void keep_bucket_decision(std::int64_t columns);

@@ -90,7 +90,7 @@ class Ring final : public Reduction {
   /// Returns the end of the segment that starts at shard `first`. Each segment costs n - 1
   /// sequential messages, so small shards are grouped.
   int segment_end(const Add& add, int first) const {
-    const std::size_t least = worthwhile_bytes(tools_.device);
+    const std::size_t least = worthwhile_bytes(tools_.device.enqueues());
     int end = first + 1;
     while (end < add.grid.n &&
            add.bytes(add.grid.first_column(end) - add.grid.first_column(first)) < least) {
@@ -104,7 +104,7 @@ class Ring final : public Reduction {
     const int left = among.peer(-1);
     const int right = among.peer(1);
     const std::size_t bytes = add.bytes(columns.size());
-    const std::size_t chunk = among.options().chunk_bytes;
+    const std::size_t chunk = among.path().chunk_bytes;
     std::vector<std::size_t> sent;
     std::vector<std::size_t> arriving;  // messages of the previous round
     for (int round = 1; round < among.size(); ++round) {

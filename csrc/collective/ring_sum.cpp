@@ -62,7 +62,7 @@ class RingSum::Pass {
 
  private:
   std::int64_t piece_columns() const {
-    const std::size_t bytes = std::min(among_.options().chunk_bytes, kHostPieceBytes);
+    const std::size_t bytes = std::min(among_.path().chunk_bytes, kHostPieceBytes);
     const auto most = static_cast<std::int64_t>(bytes / size_of(bucket_.dtype));
     return std::max<std::int64_t>(1, std::min(most, longest_));
   }
@@ -215,7 +215,7 @@ void RingSum::add_term(void* share, const Bucket& bucket, Range columns, const v
 /// A long vector is summed in two calls, so that most of it is weighted while the first is in
 /// flight.
 void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
-  const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.options().chunk_bytes;
+  const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.path().chunk_bytes;
   const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;
   std::byte* const tail = column_of(bucket, out, head);
   add_term(own_share(), bucket, {0, head}, nullptr, out);

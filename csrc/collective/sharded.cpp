@@ -209,10 +209,9 @@ class Sharded final : public Reduction {
   /// messages need no digests of their own.
   bool all_compare() const { return call_.operation == Operation::kAllReduce; }
 
-  /// An all-gather sends each shard into a node once, and not once for each of its ranks. But other
-  /// ranks relay the shards, and could alter them, so it is limited to planned communicators.
+  /// An all-gather sends each shard into a node once, and not once for each of its ranks.
   bool uses_all_gather(const Add& add) const {
-    return tools_.vectors.options().planned && tools_.vectors.has_sum() && all_compare() &&
+    return tools_.vectors.path().trusts_relays && tools_.vectors.has_sum() && all_compare() &&
            add.bucket.d > 0;
   }
 
@@ -221,7 +220,7 @@ class Sharded final : public Reduction {
     const rules::Grid& grid = add.grid;
     const std::size_t row_bytes = add.bytes((grid.tiles + grid.n - 1) / grid.n * grid.tile);
     const bool pads = row_bytes * grid.n != add.bytes(grid.d);
-    const std::size_t most = kGatheredChunks * among.options().chunk_bytes / grid.n;
+    const std::size_t most = kGatheredChunks * among.path().chunk_bytes / grid.n;
     if (pads && row_bytes > most) {
       const auto tiles = static_cast<std::int64_t>(most / add.bytes(grid.tile));
       return all_gather_pieces(add, std::max<std::int64_t>(1, tiles) * grid.tile);

@@ -32,7 +32,7 @@ class Subgroup {
   int rank() const { return rank_; }
   int size() const { return size_; }
   Transport& transport() { return messenger_.transport(); }
-  const CommunicatorOptions& options() const { return messenger_.options(); }
+  const Path& path() const { return messenger_.path(); }
 
   /// Converts a subgroup rank to its rank in the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }

@@ -12,7 +12,7 @@ namespace byzccl {
 namespace {
 
 /// This bounds the memory of a program whose sizes never repeat.
-constexpr std::size_t kMostPlans = 4096;
+constexpr std::size_t kMaxPlans = 4096;
 
 bool holds_for_later_steps(const collective::Header& header) {
   // Without weights, a voter's weight is the number of its ranks that participate.
@@ -37,7 +37,7 @@ const CallPlan* CallPlans::find(Position position, const collective::Header& own
 
 CallPlans::Position CallPlans::add(Position position, const collective::Header& own,
                                    CallPlan plan) {
-  if (!position || plans_.size() == kMostPlans) return std::nullopt;
+  if (!position || plans_.size() == kMaxPlans) return std::nullopt;
   if (!plan.has_device_data &&
       !std::all_of(plan.headers.begin(), plan.headers.end(), holds_for_later_steps))
     return std::nullopt;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The caller's side of a communicator: it checks arguments, queues the work, and returns. A usage
+// The caller's side of a communicator: it checks arguments, submits the work, and returns. A usage
 // error is thrown immediately and also sent to the other ranks, so that they do not wait for this
 // one.
 
@@ -14,7 +14,9 @@
 #include <utility>
 
 #include "csrc/communicator/arguments.hpp"
-#include "csrc/communicator/worker.hpp"
+#include "csrc/communicator/device_of.hpp"
+#include "csrc/communicator/executor.hpp"
+#include "csrc/path/resolve.hpp"
 #include "csrc/rule/table.hpp"
 
 namespace byzccl {
@@ -22,12 +24,24 @@ namespace byzccl {
 using collective::Bucket;
 using collective::Call;
 using collective::MessageKind;
-using collective::Operation;
 
 namespace {
 
 /// The longest interval between two polls of whether the device has finished.
-constexpr std::chrono::microseconds kLongestPause{1000};
+constexpr std::chrono::microseconds kMaxPollInterval{1000};
+
+std::shared_ptr<Executor> make_executor(std::shared_ptr<Transport> transport,
+                                        const CommunicatorOptions& options) {
+  std::shared_ptr<Device> device = device_of(*transport);
+  Path path = resolve(options, {transport->size(), device->enqueues(), transport->has_sum()});
+  switch (path.executor) {
+    case ExecutorKind::kPlanned:
+      return make_planned_executor(std::move(transport), std::move(device), std::move(path));
+    case ExecutorKind::kQueued:
+      break;
+  }
+  return make_queued_executor(std::move(transport), std::move(device), std::move(path));
+}
 
 }  // namespace
 
@@ -100,19 +114,19 @@ class Pending::State {
     }
   }
 
-  /// Waits until the device finishes or the worker reports a failure. @throws as check()
+  /// Waits until the device finishes or the executor reports a failure. @throws as check()
   static void await_end(const Result& result) {
     std::chrono::microseconds pause{20};
     while (result.in_flight && !result.in_flight->is_reached()) {
       check(result);
       pause_for(pause);
-      pause = std::min(2 * pause, kLongestPause);
+      pause = std::min(2 * pause, kMaxPollInterval);
     }
     check(result);
   }
 
   /// Runs `call` and rethrows a copy of its error, so that the catcher shares no exception object
-  /// with the worker.
+  /// with the executor.
   template <class Call>
   static std::invoke_result_t<Call> raise(const Call& call) {
     try {
@@ -132,11 +146,10 @@ class Pending::State {
 
 class Exchange::State {
  public:
-  State(std::shared_ptr<Worker> worker, Call call, Ballot ballot)
-      : worker_(std::move(worker)),
-        request_(std::make_shared<Request>(std::move(call), std::move(ballot))) {
-    request_->always_votes = worker_->always_votes(*request_);
-    worker_->open();
+  State(std::shared_ptr<Executor> executor, Call call, Ballot ballot)
+      : executor_(std::move(executor)),
+        request_(std::make_shared<Request>(executor_->path(), std::move(call), std::move(ballot))) {
+    executor_->open();
     open_ = true;
   }
 
@@ -151,29 +164,30 @@ class Exchange::State {
   State(const State&) = delete;
   State& operator=(const State&) = delete;
 
-  /// @param mistake   a usage error that the caller found, or ""
+  /// @param usage_error   a usage error that the caller found, or ""
   /// @param finishes  whether finish() is included, in the same message
-  void add(Bucket bucket, std::string mistake = "", bool finishes = false) {
+  void add(Bucket bucket, std::string usage_error = "", bool finishes = false) {
     check_open();
     if (!row_of(request_->call.rule.kind).needs_previous) bucket.previous = nullptr;
-    if (mistake.empty()) mistake = find_mistake(bucket);
-    if (mistake.empty() && worker_->device().enqueues()) mistake = find_misaligned(bucket);
-    capture_ = worker_->device().capture_of(worker_->stream());
-    if (mistake.empty()) mistake = find_plan_mistake();
-    if (!mistake.empty()) {
-      refuse(MessageKind::kAdd, bucket, mistake);
-      throw InvalidArgument(mistake);
+    if (usage_error.empty()) usage_error = find_bucket_error(bucket);
+    if (usage_error.empty() && executor_->device().enqueues())
+      usage_error = find_misaligned(bucket);
+    capture_ = executor_->device().capture_of(executor_->stream());
+    if (usage_error.empty()) usage_error = find_path_refusal();
+    if (!usage_error.empty()) {
+      refuse(MessageKind::kAdd, bucket, usage_error);
+      throw InvalidArgument(usage_error);
     }
     dtype_ = bucket.dtype;
-    auto ready = worker_->device().record_caller_event(worker_->stream());
+    auto ready = executor_->device().record_caller_event(executor_->stream());
     open_ = !finishes;
-    worker_->enqueue(
+    executor_->submit(
         {request_, MessageKind::kAdd, bucket, {}, finishes, std::move(ready), *capture_});
   }
 
-  Pending add_and_finish(const Bucket& bucket, std::string mistake) {
+  Pending add_and_finish(const Bucket& bucket, std::string usage_error) {
     Pending result = pending();
-    add(bucket, std::move(mistake), true);
+    add(bucket, std::move(usage_error), true);
     return result;
   }
 
@@ -181,47 +195,43 @@ class Exchange::State {
     check_open();
     open_ = false;
     Pending result = pending();
-    worker_->enqueue({.request = request_, .bucket = {.dtype = dtype_}, .capture = capture()});
+    executor_->submit({.request = request_, .bucket = {.dtype = dtype_}, .capture = capture()});
     return result;
   }
 
-  void refuse(const std::string& mistake) {
+  void refuse(const std::string& usage_error) {
     check_open();
-    refuse(MessageKind::kFinish, {.dtype = dtype_}, mistake);
+    refuse(MessageKind::kFinish, {.dtype = dtype_}, usage_error);
   }
 
  private:
   Pending pending() {
-    return Pending(std::make_shared<Pending::State>(request_->outcome, worker_->stream()));
+    return Pending(std::make_shared<Pending::State>(request_->outcome, executor_->stream()));
   }
 
   std::uint64_t capture() const {
-    return capture_ ? *capture_ : worker_->device().capture_of(worker_->stream());
+    return capture_ ? *capture_ : executor_->device().capture_of(executor_->stream());
   }
 
-  std::string find_plan_mistake() const {
-    if (!worker_->options().planned) {
-      return capture_ == 0 ? "" : "a CUDA graph can capture a call only with the option planned";
-    }
+  std::string find_path_refusal() const {
     const Vote& vote = request_->ballot.vote;
-    if (vote.participates || vote.weight || request_->always_votes) return "";
-    if (!worker_->device().enqueues()) return "";
-    return "with the option planned, a GPU can stay out of a reduction only if all ranks give "
-           "weights, because the others launch without asking";
+    const bool abstains = !vote.participates && !vote.weight && !request_->always_votes;
+    return find_refusal(executor_->path(),
+                        {.abstains_unannounced = abstains, .is_captured = capture_ != 0});
   }
 
   void check_open() const {
-    BYZCCL_CHECK(open_, "the exchange is over: it was finished, or a mistake ended it");
+    BYZCCL_CHECK(open_, "the exchange is over: it was finished, or an error ended it");
   }
 
-  void refuse(MessageKind message, Bucket bucket, const std::string& mistake) {
+  void refuse(MessageKind message, Bucket bucket, const std::string& usage_error) {
     open_ = false;
     // A header cannot carry an invalid dtype.
     if (bucket.dtype > DType::kFloat64) bucket.dtype = dtype_;
-    worker_->enqueue({request_, message, bucket, mistake, false, nullptr, capture()});
+    executor_->submit({request_, message, bucket, usage_error, false, nullptr, capture()});
   }
 
-  const std::shared_ptr<Worker> worker_;
+  const std::shared_ptr<Executor> executor_;
   const std::shared_ptr<Request> request_;
   bool open_ = false;
   std::optional<std::uint64_t> capture_;  // that of the latest bucket
@@ -244,37 +254,39 @@ void Exchange::add(void* x, std::int64_t d, DType dtype, const void* previous) {
 Pending Exchange::finish() { return state_->finish(); }
 void Exchange::refuse(std::string_view mistake) { state_->refuse(std::string(mistake)); }
 
+void check_algorithm(const Rule& rule, int n, Algorithm algorithm) {
+  // Such a rule suits no algorithm, but only a call refuses it.
+  if (plan(rule, n).needs_own) return;
+  check({.algorithm = algorithm, .voters = n}, {.rule = &rule});
+}
+
 class Communicator::Impl {
  public:
   Impl(std::shared_ptr<Transport> transport, const CommunicatorOptions& options)
-      : worker(std::make_shared<Worker>(std::move(transport), options)) {}
+      : executor(make_executor(std::move(transport), options)) {}
 
   std::shared_ptr<Exchange::State> begin(const Rule& rule, Operation operation, int root,
                                          const Ballot& ballot = {}) const {
-    BYZCCL_CHECK(operation == Operation::kAllReduce || worker->options().parts == 1,
-                 "of vectors in parts there is only all_reduce, got ", to_text(operation, root));
-    BYZCCL_CHECK(operation == Operation::kAllReduce || worker->options().ranks_per_voter == 1,
-                 "with ranks_per_voter there is only all_reduce, got ", to_text(operation, root));
-    Algorithm algorithm = worker->options().algorithm;
+    check(executor->path(), {.operation = operation, .root = root});
+    Algorithm algorithm = executor->path().algorithm;
     if (ballot.exact && algorithm == Algorithm::kSketched) algorithm = Algorithm::kSharded;
     return std::make_shared<Exchange::State>(
-        worker, Call{rule, to_text(rule), operation, root, algorithm, ballot.enforce}, ballot);
+        executor, Call{rule, to_text(rule), operation, root, algorithm, ballot.enforce}, ballot);
   }
 
-  const std::shared_ptr<Worker> worker;
+  const std::shared_ptr<Executor> executor;
 };
 
 Communicator::Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options) {
   BYZCCL_CHECK(transport != nullptr, "a communicator needs a transport");
-  options = check_options(std::move(options), transport->size());
-  impl_ = std::make_shared<Impl>(std::move(transport), std::move(options));
+  impl_ = std::make_shared<Impl>(std::move(transport), options);
 }
 
-Communicator::~Communicator() { impl_->worker->stop(); }
+Communicator::~Communicator() { impl_->executor->stop(); }
 
-int Communicator::rank() const { return impl_->worker->transport().rank(); }
-int Communicator::size() const { return impl_->worker->transport().size(); }
-Algorithm Communicator::algorithm() const { return impl_->worker->options().algorithm; }
+int Communicator::rank() const { return impl_->executor->transport().rank(); }
+int Communicator::size() const { return impl_->executor->transport().size(); }
+Algorithm Communicator::algorithm() const { return impl_->executor->path().algorithm; }
 
 Pending Communicator::all_reduce(void* x, std::int64_t d, DType dtype, const Rule& rule,
                                  const void* previous, const Ballot& ballot) {
@@ -293,7 +305,7 @@ Pending Communicator::reduce_scatter(const void* x, void* out, std::int64_t d, D
                                      const Rule& rule, const Ballot& ballot) {
   const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
   const Bucket bucket{x, out, d, dtype};
-  return state->add_and_finish(bucket, find_scatter_mistake(bucket, rank(), size()));
+  return state->add_and_finish(bucket, find_scatter_error(bucket, rank(), size()));
 }
 
 Exchange Communicator::begin(const Rule& rule, const Ballot& ballot) {
@@ -301,18 +313,18 @@ Exchange Communicator::begin(const Rule& rule, const Ballot& ballot) {
 }
 
 std::shared_ptr<void> Communicator::allocate(std::size_t bytes) {
-  const Worker& worker = *impl_->worker;
-  return worker.device().allocate_for_peers(bytes, 2 * worker.options().timeout);
+  const Executor& executor = *impl_->executor;
+  return executor.device().allocate_for_peers(bytes, 2 * executor.path().timeout);
 }
 
-void Communicator::use_stream(CUstream_st* stream) { impl_->worker->use_stream(stream); }
+void Communicator::use_stream(CUstream_st* stream) { impl_->executor->use_stream(stream); }
 
-std::int64_t Communicator::bytes_received() const { return impl_->worker->traffic().received; }
-std::int64_t Communicator::bytes_sent() const { return impl_->worker->traffic().sent; }
-std::int64_t Communicator::calls() const { return impl_->worker->opened(); }
+std::int64_t Communicator::bytes_received() const { return impl_->executor->traffic().received; }
+std::int64_t Communicator::bytes_sent() const { return impl_->executor->traffic().sent; }
+std::int64_t Communicator::calls() const { return impl_->executor->opened(); }
 
-void Communicator::poll() const { impl_->worker->poll(); }
+void Communicator::poll() const { impl_->executor->poll(); }
 
-void Communicator::abort(std::string_view reason) noexcept { impl_->worker->abort(reason); }
+void Communicator::abort(std::string_view reason) noexcept { impl_->executor->abort(reason); }
 
 }  // namespace byzccl

@@ -122,7 +122,7 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
     seen.close = [this] { transport_->abort(); };
   }
   return std::make_exception_ptr(
-      collective::judge(*transport_, seen, messenger_.options().timeout, context));
+      collective::judge(*transport_, seen, messenger_.path().timeout, context));
 }
 
 /// Describes the failure as this rank observed it, and the ranks that it is missing. Until all
@@ -145,7 +145,7 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   seen.has_waited = watch_.has_waited_long();
   seen.is_behind = watch_.admits_being_behind();
   seen.was_stuck = seen.has_waited && !seen.peers.empty() && is_on_host(*transport_) &&
-                   state.last_wait >= collective::time_to_be_stuck(messenger_.options().timeout);
+                   state.last_wait >= collective::time_to_be_stuck(messenger_.path().timeout);
   const bool late = seen.kind == Kind::kTimedOut;
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);

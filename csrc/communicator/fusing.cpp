@@ -5,94 +5,89 @@
 #include <byzccl/error.hpp>
 #include <utility>
 
-namespace byzccl {
+#include "csrc/path/combinations.hpp"
 
-using collective::Operation;
+namespace byzccl {
 
 Fusing::Fusing(collective::Messenger& messenger, const std::vector<collective::Header>& headers)
     : messenger_(messenger),
+      path_(messenger.path()),
       headers_(headers),
-      table_(PathTable::parse(messenger.options().fused_table, "fused_table")) {}
+      table_(FusedTable::parse(path_.fused_table, "fused_table")) {}
 
 void Fusing::declare(const collective::Bucket& bucket, Device& device,
                      collective::Header& header) const {
   header.path = fastest(bucket);
-  if (header.path == Path::kMessages) return;
-  if (header.operation != Operation::kAllReduce || !declares_places()) return;
+  if (header.path == FusedPath::kMessages) return;
+  if (header.operation != Operation::kAllReduce || !path_.fuses_in_place) return;
+  if (header.algorithm == Algorithm::kSketched) return;  // Its place is the sender's node.
   header.place =
       device.place_for_peers(bucket.x, static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype));
 }
 
-bool Fusing::declares_places() const {
-  return !messenger_.options().planned || messenger_.options().algorithm != Algorithm::kSketched;
+FusedPath Fusing::fastest(const collective::Bucket& bucket) const {
+  const Fused wish = path_.fused;
+  if (wish == Fused::kNever) return FusedPath::kMessages;
+  const FusedPath path = look_up(table_, bucket);
+  return path == FusedPath::kMessages && wish == Fused::kRequire ? look_up({}, bucket) : path;
 }
 
-Path Fusing::fastest(const collective::Bucket& bucket) const {
-  const Fused wish = messenger_.options().fused;
-  if (wish == Fused::kNever) return Path::kMessages;
-  const Path path = look_up(table_, bucket);
-  return path == Path::kMessages && wish == Fused::kRequire ? look_up({}, bucket) : path;
-}
-
-Path Fusing::look_up(const PathTable& table, const collective::Bucket& bucket) const {
-  constexpr std::int64_t kMost = std::int64_t{1} << 57;  // keeps the byte count from overflowing
+FusedPath Fusing::look_up(const FusedTable& table, const collective::Bucket& bucket) const {
+  constexpr std::int64_t kMaxElements = std::int64_t{1}
+                                        << 57;  // keeps the byte count from overflowing
   const std::int64_t bytes =
-      std::min(bucket.d, kMost) * static_cast<std::int64_t>(size_of(bucket.dtype));
-  return table.at(messenger_.size(), messenger_.options().algorithm, bytes);
+      std::min(bucket.d, kMaxElements) * static_cast<std::int64_t>(size_of(bucket.dtype));
+  return table.at(messenger_.size(), path_.algorithm, bytes);
 }
 
 std::unique_ptr<collective::FusedReduction> Fusing::make_reduction(const collective::Tools& tools,
                                                                    const Asked& asked) {
-  if (fastest(asked.bucket) == Path::kMessages) return nullptr;
-  std::string obstacle = find_obstacle(tools, asked);
+  if (fastest(asked.bucket) == FusedPath::kMessages) return nullptr;
+  std::string reason = why_not_fusable(tools, asked);
   std::unique_ptr<collective::FusedReduction> exchange;
-  if (obstacle.empty()) {
+  if (reason.empty()) {
     exchange = std::make_unique<collective::FusedReduction>(tools, asked.call, asked.plan,
                                                             *reducer_, asked.whole);
-    obstacle = prepare(*exchange, asked.bucket);
+    reason = prepare(*exchange, asked.bucket);
   }
-  if (obstacle.empty()) return exchange;
-  refuse_messages(asked.call, obstacle);
+  if (reason.empty()) return exchange;
+  refuse_messages(asked.call, reason);
   return nullptr;
 }
 
 void Fusing::prepare_add(Request& request, const collective::Bucket& bucket) {
-  const std::string obstacle = prepare(*request.fused, bucket);
-  if (obstacle.empty()) return;
-  refuse_messages(request.call, obstacle);
-  const auto so_far = std::exchange(request.exchange, request.fused->by_messages());
-  std::exchange(request.fused, nullptr)->repeat(*request.exchange);
+  const std::string reason = prepare(*request.fused, bucket);
+  if (reason.empty()) return;
+  refuse_messages(request.call, reason);
+  const auto so_far = std::exchange(request.reduction, request.fused->by_messages());
+  std::exchange(request.fused, nullptr)->repeat(*request.reduction);
 }
 
 std::string Fusing::prepare(collective::FusedReduction& exchange,
                             const collective::Bucket& bucket) {
-  const Path path = fastest(bucket);
+  const FusedPath path = fastest(bucket);
   std::vector<std::uint64_t> places;
   places.reserve(headers_.size());
   for (const collective::Header& header : headers_)
-    places.push_back(declares_places() ? header.place : 0);
-  return exchange.prepare(bucket, path == Path::kMessages ? look_up({}, bucket) : path,
+    places.push_back(path_.fuses_in_place ? header.place : 0);
+  return exchange.prepare(bucket, path == FusedPath::kMessages ? look_up({}, bucket) : path,
                           std::move(places),
                           [&](std::span<const std::byte> own) { return gather(own); });
 }
 
-void Fusing::refuse_messages(const collective::Call& call, const std::string& obstacle) const {
-  BYZCCL_CHECK(messenger_.options().fused != Fused::kRequire, "fused is \"require\", but ",
+void Fusing::refuse_messages(const collective::Call& call, const std::string& reason) const {
+  BYZCCL_CHECK(path_.fused != Fused::kRequire, "fused is \"require\", but ",
                to_text(call.operation, call.root), " ", call.rule_text,
-               " cannot be one kernel: ", obstacle);
+               " cannot be one kernel: ", reason);
 }
 
-std::string Fusing::find_obstacle(const collective::Tools& tools, const Asked& asked) {
-  if (asked.call.operation == Operation::kReduce) return "only all_reduce and reduce_scatter can";
-  if (asked.call.algorithm == Algorithm::kSketched) return "the algorithm is sketched";
-  if (!asked.call.enforces) return "the rule is not enforced";
-  if (messenger_.options().ranks_per_voter > 1) return "several ranks vote as one";
-  if (tools.parts.size() > 1) return "vectors lie in parts";
-  if (!asked.votes.are_plain()) return "not all vectors count alike";
-  if (messenger_.options().integrity != Integrity::kNone) {
-    return concat("integrity is \"", to_text(messenger_.options().integrity), "\"");
-  }
-  return self_test(tools);
+std::string Fusing::why_not_fusable(const collective::Tools& tools, const Asked& asked) {
+  std::string reason = why_not_fused(path_, {.operation = asked.call.operation,
+                                             .algorithm = asked.call.algorithm,
+                                             .enforces = asked.call.enforces,
+                                             .has_unequal_votes = !asked.votes.are_plain()});
+  if (reason.empty()) reason = self_test(tools);
+  return reason;
 }
 
 std::string Fusing::self_test(const collective::Tools& tools) {
@@ -100,14 +95,14 @@ std::string Fusing::self_test(const collective::Tools& tools) {
   reducer_ = tools.device.fused();
   if (!reducer_) return "the vectors are not on CUDA devices";
   // The kernel must time out before the host, whose timeout does not identify the missing rank.
-  reducer_->set_limit(messenger_.options().timeout * 7 / 8);
+  reducer_->set_limit(path_.timeout * 7 / 8);
   // The transport has usually run the test already.
   failed_test_ = reducer_->self_test([&](std::span<const std::byte> own) {
     tools.drain();
     return gather(own);
   });
   // The kernels work over PCIe too, but unlike NCCL they ignore its topology.
-  if (failed_test_.empty() && messenger_.options().fused == Fused::kAuto) {
+  if (failed_test_.empty() && path_.fused == Fused::kAuto) {
     failed_test_ = reducer_->missing_nvlink();
   }
   if (!failed_test_.empty()) log_fallback();
@@ -115,12 +110,8 @@ std::string Fusing::self_test(const collective::Tools& tools) {
 }
 
 void Fusing::log_fallback() const {
-  const CommunicatorOptions& options = messenger_.options();
-  if (!options.warn || options.fused != Fused::kAuto || messenger_.rank() != 0) return;
-  try {
-    options.warn("using NCCL messages instead of the fused kernels: " + failed_test_);
-  } catch (const std::exception&) {  // CommunicatorOptions::warn says that exceptions are ignored.
-  }
+  if (path_.fused != Fused::kAuto || messenger_.rank() != 0) return;
+  path_.warn("using NCCL messages instead of the fused kernels: " + failed_test_);
 }
 
 std::span<const std::byte> Fusing::gather(std::span<const std::byte> own) {

@@ -10,9 +10,9 @@
 #include <vector>
 
 #include "csrc/collective/fused.hpp"
-#include "csrc/communicator/path_table.hpp"
 #include "csrc/communicator/request.hpp"
 #include "csrc/device/fused.hpp"
+#include "csrc/path/fused_table.hpp"
 
 namespace byzccl {
 
@@ -52,20 +52,19 @@ class Fusing {
   std::string self_test(const collective::Tools& tools);
 
  private:
-  /// Whether Header::place is a place in peer memory, and not the sender's node.
-  bool declares_places() const;
-  Path fastest(const collective::Bucket& bucket) const;
+  FusedPath fastest(const collective::Bucket& bucket) const;
   /// The fastest path for a bucket according to `table`.
-  Path look_up(const PathTable& table, const collective::Bucket& bucket) const;
-  std::string find_obstacle(const collective::Tools& tools, const Asked& asked);
+  FusedPath look_up(const FusedTable& table, const collective::Bucket& bucket) const;
+  std::string why_not_fusable(const collective::Tools& tools, const Asked& asked);
   std::string prepare(collective::FusedReduction& exchange, const collective::Bucket& bucket);
-  void refuse_messages(const collective::Call& call, const std::string& obstacle) const;
+  void refuse_messages(const collective::Call& call, const std::string& reason) const;
   void log_fallback() const;
   std::span<const std::byte> gather(std::span<const std::byte> own);
 
   collective::Messenger& messenger_;
+  const Path& path_;
   const std::vector<collective::Header>& headers_;
-  const PathTable table_;
+  const FusedTable table_;
   std::shared_ptr<FusedReducer> reducer_;
   std::string failed_test_;  // the result of self_test()
   std::vector<std::byte> gathered_;

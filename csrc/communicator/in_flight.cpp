@@ -25,7 +25,7 @@ void InFlights::watch(Transport& transport) {
   const bool is_stalled = deadline_ && *deadline_ - Clock::now() < timeout_ / 2;
   if (is_stalled) waits_.note_stall();
   try {
-    poller_.look(transport);
+    poller_.poll(transport);
   } catch (const PeerError&) {
     // The kernels of all ranks end on the first timeout, but their hosts see that at different
     // times. This rank's kernel gets until the next poll to confirm which rank was missing, because

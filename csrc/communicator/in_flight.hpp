@@ -22,7 +22,7 @@
 
 namespace byzccl {
 
-/// One such exchange. It is shared by the worker, which monitors it, and the caller.
+/// One such exchange. It is shared by the executor, which monitors it, and the caller.
 class InFlight {
  public:
   /// @param end    the event after all of its work; null if it already failed, and fail() follows
@@ -41,7 +41,7 @@ class InFlight {
 
   const DeviceEvent& end() const { return *end_; }
   /// Whether the device has finished the work. Once true, it stays true. An abort also completes
-  /// end(), so it does not become true after one, and the caller waits for the worker's error.
+  /// end(), so it does not become true after one, and the caller waits for the executor's error.
   /// @throws CudaError if the device cannot be queried
   bool reached() const {
     if (captured_) return !*aborted_;
@@ -120,7 +120,7 @@ class InFlights {
   }
   /// Returns an entry that is never watched, but fails with the communicator while it is held.
   std::shared_ptr<InFlight> add_captured(std::shared_ptr<const DeviceEvent> end);
-  /// Call it before another thread than the worker aborts the transport.
+  /// Call it before another thread than the executor aborts the transport.
   void mark_aborted() noexcept { *aborted_ = true; }
   bool empty() const { return in_order_.empty(); }
   /// The oldest entry. The queue must not be empty.

@@ -9,12 +9,12 @@
 namespace byzccl {
 
 PlanWatch::PlanWatch(const PlannedDevice& device, Transport& transport, collective::Waits& waits,
-                     const CommunicatorOptions& options)
-    : device_(device), transport_(transport), waits_(waits), options_(options) {}
+                     const Path& path)
+    : device_(device), transport_(transport), waits_(waits), path_(path) {}
 
-void PlanWatch::look() {
+void PlanWatch::poll() {
   try {
-    look_at_device();
+    poll_device();
   } catch (const PeerError&) {
     // A straggler cannot tell from its own device that it was late.
     if (!collective::somebody_failed(transport_)) throw;
@@ -24,7 +24,7 @@ void PlanWatch::look() {
   }
 }
 
-void PlanWatch::look_at_device() {
+void PlanWatch::poll_device() {
   const PlanProgress progress = device_.progress();
   if (progress.stage == PlanProgress::Stage::kMismatch) {
     throw PeerError(PeerError::kAny, false, "the ranks have launched different plans");
@@ -35,28 +35,28 @@ void PlanWatch::look_at_device() {
     since_ = Clock::now();
     awaited_ = 0;
     waits_.set_device_wait(std::nullopt);
-  } else if (!is_idle() && Clock::now() >= next_look_) {
-    look_at_stall();
+  } else if (!is_idle() && Clock::now() >= next_poll_) {
+    poll_stall();
   } else {
     return;
   }
-  next_look_ = Clock::now() + collective::look_pause(options_.timeout);
+  next_poll_ = Clock::now() + collective::look_pause(path_.timeout);
 }
 
-void PlanWatch::look_at_stall() {
+void PlanWatch::poll_stall() {
   try {
     transport_.store().put(key_of(transport_.rank()), std::to_string(seen_.checks));
   } catch (const std::exception&) {  // Without a store the timeout still applies.
   }
   const Clock::duration stalled = Clock::now() - since_;
   int peer = PeerError::kAny;
-  if (stalled >= collective::patience(options_.timeout)) {
+  if (stalled >= collective::patience(path_.timeout)) {
     for (const int rank : find_missing(awaited_, 1)) peer = awaited_ = rank;
   }
   waits_.set_device_wait({{peer, since_}});
-  if (stalled < options_.timeout && !collective::somebody_failed(transport_)) return;
+  if (stalled < path_.timeout && !collective::somebody_failed(transport_)) return;
   // After a shorter stall, a rank that has written nothing may just be about to call.
-  if (stalled >= options_.timeout / 2) {
+  if (stalled >= path_.timeout / 2) {
     std::vector<int> missing = find_missing(awaited_, transport_.size());
     if (!missing.empty()) throw MissingRanksError(std::move(missing));
   }
@@ -65,14 +65,14 @@ void PlanWatch::look_at_stall() {
 
 /// Successive communicators over one transport differ in their first step.
 std::string PlanWatch::key_of(int rank) const {
-  return concat("byzccl/checks/", options_.first_step, "/", rank);
+  return concat("byzccl/checks/", path_.first_step, "/", rank);
 }
 
-std::vector<int> PlanWatch::find_missing(int first, int most) {
+std::vector<int> PlanWatch::find_missing(int first, int limit) {
   std::vector<int> missing;
   if (seen_.stage != PlanProgress::Stage::kChecking) return missing;
   try {
-    for (int rank = first; rank < transport_.size() && std::ssize(missing) < most; ++rank) {
+    for (int rank = first; rank < transport_.size() && std::ssize(missing) < limit; ++rank) {
       if (rank == transport_.rank()) continue;
       if (transport_.store().get(key_of(rank)) != std::to_string(seen_.checks))
         missing.push_back(rank);

@@ -7,7 +7,6 @@
 
 #pragma once
 
-#include <byzccl/options.hpp>
 #include <byzccl/transport.hpp>
 #include <string>
 #include <utility>
@@ -15,6 +14,7 @@
 
 #include "csrc/device/planned.hpp"
 #include "csrc/faults/waits.hpp"
+#include "csrc/path/path.hpp"
 
 namespace byzccl {
 
@@ -33,30 +33,29 @@ class MissingRanksError : public PeerError {
 class PlanWatch {
  public:
   PlanWatch(const PlannedDevice& device, Transport& transport, collective::Waits& waits,
-            const CommunicatorOptions& options);
+            const Path& path);
 
   /// @throws PeerError  if the plans differ, the transport has failed, or the device has stalled
-  /// for
-  ///     the timeout or while another rank has failed
+  ///     for the timeout or while another rank has failed
   /// @throws TransportError  if the other ranks have already blamed this one
-  void look();
-  /// Whether the last look() found the device between two calls.
+  void poll();
+  /// Whether the last poll() found the device between two calls.
   bool is_idle() const { return seen_.stage == PlanProgress::Stage::kIdle; }
 
  private:
-  void look_at_device();
-  void look_at_stall();
+  void poll_device();
+  void poll_stall();
   std::string key_of(int rank) const;
-  /// Returns at most `most` missing ranks from `first` on, and none if there is no store.
-  std::vector<int> find_missing(int first, int most);
+  /// Returns at most `limit` missing ranks from `first` on, and none if there is no store.
+  std::vector<int> find_missing(int first, int limit);
 
   const PlannedDevice& device_;
   Transport& transport_;
   collective::Waits& waits_;
-  const CommunicatorOptions& options_;
+  const Path& path_;
   PlanProgress seen_;
   Deadline since_;      // when the device made its last progress
-  Deadline next_look_;  // when the store is accessed next
+  Deadline next_poll_;  // when the store is accessed next
   int awaited_ = 0;     // All ranks before this one have begun the check.
 };
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The outcome of an exchange, which the worker sets once and the caller reads.
+// The outcome of an exchange, which the executor sets once and the caller reads.
 
 #pragma once
 

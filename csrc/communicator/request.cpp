@@ -4,16 +4,40 @@
 #include <bit>
 #include <cmath>
 
+#include "csrc/path/combinations.hpp"
+
 namespace byzccl {
 
 using collective::MessageKind;
+
+namespace {
+
+/// It is true if Ballot::lowers_f announces that ranks may stay out, and if votes cost no message.
+bool devices_always_vote(const Path& path, const collective::Call& call, const Ballot& ballot) {
+  if (path.executor != ExecutorKind::kPlanned || !ballot.lowers_f ||
+      call.algorithm != Algorithm::kSketched) {
+    return false;
+  }
+  try {
+    return takes_weights(plan(call.rule, path.voters));
+  } catch (const InvalidArgument&) {  // The header reports that to all ranks.
+    return false;
+  }
+}
+
+}  // namespace
+
+Request::Request(const Path& path, collective::Call made, Ballot cast)
+    : call(std::move(made)),
+      ballot(std::move(cast)),
+      always_votes(devices_always_vote(path, call, ballot)),
+      budget(ballot.budget) {}
 
 std::string Request::context() const {
   return concat("step ", step, ", ", to_text(call.operation, call.root), " ", call.rule_text);
 }
 
-Declaration declare(const Task& task, MessageKind message, const CommunicatorOptions& options,
-                    int n) {
+Declaration declare(const Task& task, MessageKind message, const Path& path) {
   const Request& request = *task.request;
   Declaration mine;
   collective::Header& header = mine.header;
@@ -22,17 +46,10 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
     BYZCCL_CHECK(request.call.rule_text.size() < sizeof(header.rule), "a rule's text has at most ",
                  sizeof(header.rule) - 1, " characters, this one has ",
                  request.call.rule_text.size());
-    if (!request.exchange) {
-      const int voters = n / options.parts / options.ranks_per_voter;
-      check_algorithm(request.call.rule, voters, request.call.algorithm);
-      const Plan plan = byzccl::plan(request.call.rule, voters);
-      BYZCCL_CHECK(!plan.needs_own, request.call.rule_text,
-                   " gives every rank another result: it is for aggregate() alone");
-      BYZCCL_CHECK(!plan.needs_previous || options.parts == 1, request.call.rule_text,
-                   " needs its previous output, which vectors in parts do not have");
-      const Ballot& ballot = request.ballot;
-      check_ballot(ballot, request.call.rule, voters);
-      collective::write_ballot(ballot, header);
+    if (!request.reduction) {
+      check(path, {.rule = &request.call.rule, .algorithm = request.call.algorithm});
+      check_ballot(request.ballot, request.call.rule, path.voters);
+      collective::write_ballot(request.ballot, header);
     }
   } catch (const InvalidArgument& error) {
     mine.refusal = std::current_exception();
@@ -42,22 +59,20 @@ Declaration declare(const Task& task, MessageKind message, const CommunicatorOpt
   header.step = request.step;
   header.index = request.adds;
   header.count = task.bucket.d;
-  header.chunk_bytes = static_cast<std::int64_t>(options.chunk_bytes);
-  header.size = n;
+  header.chunk_bytes = static_cast<std::int64_t>(path.chunk_bytes);
+  header.size = path.voters * path.ranks_per_vector();
   header.root = request.call.root;
   header.message = message;
   header.algorithm = request.call.algorithm;
   header.observes = request.call.enforces ? 0 : 1;
   header.operation = request.call.operation;
   header.dtype = task.bucket.dtype;
-  header.fused = options.fused;
-  header.planned = options.planned ? 1 : 0;
-  header.integrity = options.integrity;
-  if (options.integrity == Integrity::kAudited) {
-    header.audit_rate = std::bit_cast<std::uint64_t>(options.audit_rate);
-  }
-  header.more_parts = static_cast<std::uint8_t>(options.parts - 1);
-  header.more_ranks = static_cast<std::uint16_t>(options.ranks_per_voter - 1);
+  header.fused = path.fused;
+  header.planned = path.planned ? 1 : 0;
+  header.integrity = path.integrity;
+  header.audit_rate = std::bit_cast<std::uint64_t>(path.audit_rate);
+  header.more_parts = static_cast<std::uint8_t>(path.parts - 1);
+  header.more_ranks = static_cast<std::uint16_t>(path.ranks_per_voter - 1);
   header.last = task.finishes && message == MessageKind::kAdd ? 1 : 0;
   collective::write_text(header.rule, request.call.rule_text);
   return mine;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The state of one exchange, shared by the caller, who describes it, and the worker, who runs it.
+// The state of one exchange, shared by the caller, who describes it, and the executor, who runs it.
 
 #pragma once
 
@@ -20,34 +20,33 @@
 namespace byzccl {
 
 struct Request {
-  explicit Request(collective::Call made, Ballot cast = {})
-      : call(std::move(made)), ballot(std::move(cast)), budget(ballot.budget) {}
+  Request(const Path& path, collective::Call made, Ballot cast = {});
 
   /// The step and the call, for error messages.
   std::string context() const;
   void free_scratch() noexcept {
-    exchange.reset();
+    reduction.reset();
     scratch.clear();
   }
 
   const collective::Call call;
   const Ballot ballot;
   /// Whether the devices count the votes even without weights, so that a rank may stay out of a
-  /// repeated call. It is set before the first task.
-  bool always_votes = false;
+  /// repeated call.
+  const bool always_votes;
 
-  // Only the worker accesses the members below until it has set the outcome.
+  // Only the executor accesses the members below until it has set the outcome.
   BudgetUse budget;
   Phases phases;
-  std::unique_ptr<collective::Reduction> exchange;
-  /// Once it is set, the rest of the exchange is skipped. At the end the worker gives it to the
+  std::unique_ptr<collective::Reduction> reduction;
+  /// Once it is set, the rest of the exchange is skipped. At the end the executor gives it to the
   /// outcome and keeps no copy, because the waiting thread reads it.
   std::exception_ptr error;
   std::int64_t step = -1;  ///< set when the exchange begins
   std::int64_t adds = 0;
   CallPlans::Position position = 0;
   bool planned = true;                          ///< no headers have been exchanged so far
-  collective::FusedReduction* fused = nullptr;  ///< `exchange`, while it is fused
+  collective::FusedReduction* fused = nullptr;  ///< `reduction`, while it is fused
   std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
   std::vector<std::span<std::byte>> outputs;    ///< the memory of this rank's results
   std::vector<std::shared_ptr<void>> scratch;  ///< device memory that messages or kernels still use
@@ -81,8 +80,7 @@ struct Declaration {
   collective::Header header;   ///< without rank, kind and the digest of the previous output
   std::exception_ptr refusal;  ///< why this rank cannot take part, as in the header; or null
 };
-Declaration declare(const Task& task, collective::MessageKind message,
-                    const CommunicatorOptions& options, int n);
+Declaration declare(const Task& task, collective::MessageKind message, const Path& path);
 
 /// Builds the announcement of a whole voter, which each of its ranks sends to the other voters. It
 /// carries the combined vote of these ranks, and is a refusal if they disagree.

@@ -19,7 +19,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/device/path.hpp"
+#include "csrc/device/fused_path.hpp"
 
 namespace byzccl {
 
@@ -44,7 +44,7 @@ struct FusedGroup {
 struct FusedVector {
   Plan plan;
   Algorithm algorithm = Algorithm::kSharded;
-  Path path = Path::kOneShot;  ///< kOneShot falls back to kKernel where it does not apply
+  FusedPath path = FusedPath::kOneShot;  ///< kOneShot falls back to kKernel where it does not apply
   void* x = nullptr;
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;

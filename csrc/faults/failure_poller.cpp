@@ -8,7 +8,7 @@ namespace byzccl::collective {
 FailurePoller::FailurePoller(std::chrono::milliseconds timeout)
     : pause_(look_pause(timeout)), next_(Clock::now() + pause_) {}
 
-void FailurePoller::look(Transport& transport) {
+void FailurePoller::poll(Transport& transport) {
   if (Clock::now() < next_) return;
   if (somebody_failed(transport)) {
     throw PeerError(PeerError::kAny, true, "another rank has given up");

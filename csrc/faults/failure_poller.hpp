@@ -13,8 +13,8 @@ class FailurePoller {
   explicit FailurePoller(std::chrono::milliseconds timeout);
   /// Does nothing if the last poll was less than look_pause() ago.
   /// @throws PeerError if some rank has reported a failure
-  void look(Transport& transport);
-  /// Makes look() do nothing for the next look_pause().
+  void poll(Transport& transport);
+  /// Makes poll() do nothing for the next look_pause().
   void pause();
 
  private:

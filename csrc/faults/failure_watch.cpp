@@ -33,12 +33,11 @@ int slowest_peer(std::vector<double> seconds, const Waits::State& state, Deadlin
 
 }  // namespace
 
-FailureWatch::FailureWatch(Transport& transport, const Waits& waits,
-                           const CommunicatorOptions& options)
+FailureWatch::FailureWatch(Transport& transport, const Waits& waits, const Path& path)
     : transport_(transport),
       waits_(waits),
-      options_(options),
-      pause_(look_pause(options.timeout)),
+      path_(path),
+      pause_(look_pause(path.timeout)),
       thread_([this] { loop(); }) {}
 
 void FailureWatch::stop() noexcept {
@@ -56,7 +55,7 @@ bool FailureWatch::has_waited_long() {
   const std::vector<double> seconds = waits_.seconds();
   const std::chrono::duration<double> all(std::accumulate(seconds.begin(), seconds.end(), 0.0));
   const std::lock_guard lock(mutex_);
-  return all >= options_.timeout / 4 && now >= late_until_;
+  return all >= path_.timeout / 4 && now >= late_until_;
 }
 
 bool FailureWatch::admits_being_behind() {
@@ -82,8 +81,8 @@ std::optional<TransportError> FailureWatch::verdict_while_stopped() {
 /// worker reports now. When it resumes, either thread may be the first to notice.
 bool FailureWatch::was_stopped(Deadline now) {
   const std::lock_guard lock(mutex_);
-  if (now - looked_ > options_.timeout / 2) silent_until_ = now + options_.timeout / 2;
-  if (now - looked_ > time_to_answer(options_.timeout)) ++stops_;
+  if (now - looked_ > path_.timeout / 2) silent_until_ = now + path_.timeout / 2;
+  if (now - looked_ > time_to_answer(path_.timeout)) ++stops_;
   looked_ = now;
   return now < silent_until_;
 }
@@ -100,13 +99,12 @@ void FailureWatch::loop() {
 void FailureWatch::look(Deadline now) {
   const bool is_silent = was_stopped(now);
   const Waits::State state = waits_.state();
-  const bool is_late = state.doing != Doing::kWaits && now - state.since > options_.timeout / 2;
+  const bool is_late = state.doing != Doing::kWaits && now - state.since > path_.timeout / 2;
   if (is_late) {
     const std::lock_guard lock(mutex_);
-    late_until_ = now + options_.timeout / 2;
+    late_until_ = now + path_.timeout / 2;
     // Only here is the time conclusive, because a worker that waits does not poll its device.
-    if (now - state.device_kept_up.value_or(now) > options_.timeout / 2)
-      behind_until_ = late_until_;
+    if (now - state.device_kept_up.value_or(now) > path_.timeout / 2) behind_until_ = late_until_;
   }
   // A new state may end in a moment, so skip this poll. Never skip two in a row: a busy rank must
   // answer too, or it would be mistaken for a suspended one.
@@ -120,21 +118,18 @@ void FailureWatch::look(Deadline now) {
 }
 
 void FailureWatch::warn(const Waits::State& state, Deadline now) {
-  if (!options_.warn || now - state.since < patience(options_.timeout)) return;
+  if (now - state.since < patience(path_.timeout)) return;
   if (call_ != state.calls) warned_.clear();
   call_ = state.calls;
   if (!warned_.insert(state.peer).second) return;
   auto late = std::chrono::duration_cast<milliseconds>(now - state.since);
   if (late >= std::chrono::seconds(1)) late = std::chrono::floor<std::chrono::seconds>(late);
   // A rank of another voter may itself be waiting for one that this rank does not talk to.
-  const int size = options_.ranks_per_voter;
+  const int size = path_.ranks_per_voter;
   const bool of_other_voter = size > 1 && state.peer / size != transport_.rank() / size;
-  try {
-    options_.warn(concat("rank ", state.peer, of_other_voter ? " or another rank of its voter" : "",
-                         " is ", in_words(late), " late (", state.call, "); rank ",
-                         transport_.rank(), " gives it ", in_words(options_.timeout)));
-  } catch (const std::exception&) {  // a failing callback is ignored
-  }
+  path_.warn(concat("rank ", state.peer, of_other_voter ? " or another rank of its voter" : "",
+                    " is ", in_words(late), " late (", state.call, "); rank ", transport_.rank(),
+                    " gives it ", in_words(path_.timeout)));
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {
@@ -145,11 +140,11 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   };
   // The rank never retracts that it has waited, or for whom: that explains its own lateness.
   const bool waits = waits_now || before.presence == Presence::kWaits || has_waited_long() ||
-                     state.saw_stall > now - options_.timeout / 2;
+                     state.saw_stall > now - path_.timeout / 2;
   Answer own{.presence = waits ? Presence::kWaits : Presence::kHere,
-             .awaited = before.awaited >= 0 ? before.awaited : awaited_for(options_.timeout / 2),
+             .awaited = before.awaited >= 0 ? before.awaited : awaited_for(path_.timeout / 2),
              .slowest = before.slowest,
-             .stuck_on = awaited_for(time_to_be_stuck(options_.timeout)),
+             .stuck_on = awaited_for(time_to_be_stuck(path_.timeout)),
              .is_behind = before.is_behind};
   if (own == answered_ || store_is_lost_) return;
   const std::optional<bool> failed = look_for_failure(transport_);

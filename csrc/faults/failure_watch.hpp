@@ -4,7 +4,6 @@
 
 #pragma once
 
-#include <byzccl/options.hpp>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <cstdint>
@@ -15,6 +14,7 @@
 
 #include "csrc/faults/fault_report.hpp"
 #include "csrc/faults/waits.hpp"
+#include "csrc/path/path.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl::collective {
@@ -27,7 +27,7 @@ std::chrono::milliseconds patience(std::chrono::milliseconds timeout);
 class FailureWatch {
  public:
   /// All arguments must outlive this object.
-  FailureWatch(Transport& transport, const Waits& waits, const CommunicatorOptions& options);
+  FailureWatch(Transport& transport, const Waits& waits, const Path& path);
   ~FailureWatch() { stop(); }
   FailureWatch(const FailureWatch&) = delete;
   FailureWatch& operator=(const FailureWatch&) = delete;
@@ -57,7 +57,7 @@ class FailureWatch {
 
   Transport& transport_;
   const Waits& waits_;
-  const CommunicatorOptions& options_;
+  const Path& path_;
   const std::chrono::milliseconds pause_;
 
   // Only the watchdog thread uses these.

@@ -60,12 +60,12 @@ Report await_result(byzccl::Pending& pending, std::chrono::milliseconds patience
 }
 
 Survival::Survival(std::unique_ptr<Survivors> survivors, const Members& all, int rank, int job_size,
-                   CommunicatorOptions options)
+                   const Path& path)
     : survivors_(std::move(survivors)),
       rank_(rank),
       size_(all.size),
       job_size_(job_size),
-      options_(std::move(options)),
+      path_(path),
       left_(all.ranks) {}
 
 void Survival::end() noexcept {
@@ -145,8 +145,9 @@ void Survival::settle(const Rule& rule, int begun,
   const std::vector<int> lost = Members{size_, left}.lost();
   if (left.size() == before || !rule.f || std::ssize(lost) <= *rule.f) return;
   // The verdict does not show whether the lost ranks crashed or were malicious.
-  warn(concat(are_lost(lost), ", more than ", to_text(rule), " tolerates at a time. If they lied, ",
-              "what they sent before may have got through: go back to a checkpoint"));
+  path_.warn(concat(are_lost(lost), ", more than ", to_text(rule),
+                    " tolerates at a time. If they lied, ",
+                    "what they sent before may have got through: go back to a checkpoint"));
 }
 
 /// Reconnects the surviving ranks.
@@ -193,7 +194,7 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
 bool Survival::meet(const std::vector<int>& left, const std::vector<int>& dropped,
                     bool has_result) {
   const Progress mine{settled_, has_result};
-  const auto store = survivors_->store(options_.timeout);
+  const auto store = survivors_->store(path_.timeout);
   write_progress(*store, left, rank_, mine);
   Deadline next_look{};
   Ends ends = Ends::kNone;
@@ -247,17 +248,9 @@ void Survival::keep_result() {
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
   const std::vector<int> gone = Members{size_, left}.lost();
-  warn(concat(are_lost(gone), ": ", named(left), " go on without ",
-              gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step", " (",
-              loss.what(), ")"));
-}
-
-void Survival::warn(const std::string& text) const {
-  if (!options_.warn) return;
-  try {
-    options_.warn(text);
-  } catch (const std::exception&) {  // a failing callback is ignored
-  }
+  path_.warn(concat(are_lost(gone), ": ", named(left), " go on without ",
+                    gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
+                    " (", loss.what(), ")"));
 }
 
 }  // namespace byzccl::recovery

@@ -13,8 +13,8 @@
 #include <vector>
 
 #include "byzccl/error.hpp"
-#include "byzccl/options.hpp"
 #include "byzccl/rule.hpp"
+#include "csrc/path/path.hpp"
 #include "csrc/recovery/survivors.hpp"
 
 namespace byzccl::recovery {
@@ -44,7 +44,7 @@ class Survival {
   /// @param rank      this rank among `all`, the initial ranks
   /// @param job_size  the number of processes in the whole job, including lost ones
   Survival(std::unique_ptr<Survivors> survivors, const Members& all, int rank, int job_size,
-           CommunicatorOptions options);
+           const Path& path);
   ~Survival() { end(); }
   Survival(const Survival&) = delete;
   Survival& operator=(const Survival&) = delete;
@@ -83,14 +83,13 @@ class Survival {
   void keep_result();
   void warn_of_loss(const std::vector<int>& left, bool result_stands,
                     const TransportError& loss) const;
-  void warn(const std::string& text) const;
   std::vector<int> left() const;
 
   const std::unique_ptr<Survivors> survivors_;
   const int rank_;
   const int size_;
   const int job_size_;
-  const CommunicatorOptions options_;
+  const Path path_;
   std::atomic<std::int64_t> settled_ = 0;
   std::atomic<std::int64_t> calls_settled_ = 0;  ///< Survivors::calls() that need no repeat
   std::atomic<bool> has_ended_ = false;

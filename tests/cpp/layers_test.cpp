@@ -37,26 +37,28 @@ const std::map<std::string, Names> kMayInclude{
     {"device", {"base", "rule"}},
     {"device/cpu", {"base", "rule", "device"}},
     {"device/cuda", {"base", "rule", "device", "kernels", "kernels/integrity"}},
+    {"path", {"base", "rule", "device"}},
     {"pipeline", {"base", "rule", "device", "device/cpu"}},
     {"pipeline/cuda",
      {"base", "rule", "device", "device/cuda", "kernels", "kernels/distances", "kernels/fused",
       "pipeline"}},
     {"integrity", {"base", "rule", "device/cpu"}},
     {"transport", {"base", "scheduler"}},
-    {"transport/nccl", {"base", "scheduler", "transport", "faults", "device/cuda"}},
-    {"faults", {"base", "scheduler", "transport"}},
+    {"transport/nccl", {"base", "scheduler", "path", "transport", "faults", "device/cuda"}},
+    {"faults", {"base", "scheduler", "path", "transport"}},
     {"collective",
-     {"base", "scheduler", "rule", "device", "pipeline", "transport", "faults", "integrity"}},
+     {"base", "scheduler", "rule", "device", "path", "pipeline", "transport", "faults",
+      "integrity"}},
     {"communicator",
-     {"base", "scheduler", "rule", "device", "pipeline", "transport", "faults", "integrity",
+     {"base", "scheduler", "rule", "device", "path", "pipeline", "transport", "faults", "integrity",
       "collective"}},
     {"c_api",
-     {"base", "scheduler", "rule", "device", "device/cuda", "transport", "transport/nccl",
-      "collective", "communicator"}},
+     {"base", "scheduler", "rule", "device", "device/cuda", "path", "transport", "transport/nccl",
+      "communicator"}},
     {"watch", {"base"}},
     {"attack", {"base", "rule", "device/cpu", "pipeline", "transport"}},
     {"node", {"base", "scheduler", "transport", "device/cpu"}},
-    {"recovery", {"base", "scheduler", "rule", "transport", "communicator"}},
+    {"recovery", {"base", "scheduler", "rule", "path", "transport", "communicator"}},
 };
 
 /// The folders of torch_ext/csrc that each of them may include directly.
@@ -276,15 +278,30 @@ TEST_CASE("Code that talks to other ranks has time, waits and threads from the s
   }
 }
 
-TEST_CASE("The extension includes only the core's public headers and its recovery protocol") {
+TEST_CASE(
+    "The extension includes only the core's public headers, its paths and its recovery protocol") {
   const Includes includes({"torch_ext"});
   REQUIRE(includes.by_file().size() > 10);
   for (const auto& [file, direct] : includes.by_file()) {
     for (const std::string& header : direct) {
       CAPTURE(file, header);
-      CHECK((!starts_with_any(header, {"csrc/", "kernels/"}) || module_of(header) == "recovery"));
+      CHECK((!starts_with_any(header, {"csrc/", "kernels/"}) || module_of(header) == "path" ||
+             module_of(header) == "recovery"));
     }
   }
+}
+
+TEST_CASE("The code below a Path reads no option") {
+  static const std::regex kOptions(R"(^[^/]*\bCommunicatorOptions\b)");
+  const Includes includes({"csrc/collective", "csrc/communicator", "csrc/faults", "csrc/recovery"});
+  Names readers;
+  for (const auto& [name, direct] : includes.by_file()) {
+    std::ifstream file(kRoot / name);
+    for (std::string line; std::getline(file, line);) {
+      if (std::regex_search(line, kOptions)) readers.insert(name);
+    }
+  }
+  CHECK(readers == Names{"csrc/communicator/communicator.cpp"});  // It calls resolve().
 }
 
 TEST_CASE("Each folder of the extension includes only the folders below it") {

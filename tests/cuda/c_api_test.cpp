@@ -276,7 +276,7 @@ TEST_CASE("With ranksPerVoter a sum still counts all ranks") {
     c.init("guarded_mean(f=1)");
     Floats x(9, c.rank == 5 ? 1e6f : static_cast<float>(1 + 2 * (c.rank % 2)));
     c.fails(byzcclReduce(x.data(), x.data(), 9, ncclFloat32, ncclSum, 0, c.comm, c.stream),
-            ncclInvalidArgument, "only byzcclAllReduce");
+            ncclInvalidArgument, "supports only all_reduce");
     c.succeeds(byzcclAllReduce(x.data(), x.data(), 9, ncclFloat32, ncclSum, c.comm, c.stream));
     expect(x == Floats(9, 12), "six times the average of 1 and 3");
     expect(c.report().nVoters == 3 && c.report().flagged[0] == 2, "the report counts voters");

@@ -24,7 +24,7 @@ std::size_t bytes_of(const FusedVector& vector) {
 FusedShape shape_of(const FusedVector& vector) {
   if (vector.algorithm == Algorithm::kRing) return FusedShape::kRing;
   const bool fits = bytes_of(vector) <= kernels::kOneShotBytes;
-  return fits && vector.path == Path::kOneShot ? FusedShape::kOneShot : FusedShape::kSharded;
+  return fits && vector.path == FusedPath::kOneShot ? FusedShape::kOneShot : FusedShape::kSharded;
 }
 
 /// Whether the streams finish within 10 seconds.

@@ -129,7 +129,8 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
   const auto limit = std::exchange(group_.limit, self_test_limit());
   try {
     decision = all_reduce(
-        {.plan = plan(rule, n), .path = Path::kKernel, .x = row(group_.rank), .d = d}, nullptr);
+        {.plan = plan(rule, n), .path = FusedPath::kKernel, .x = row(group_.rank), .d = d},
+        nullptr);
     if (!ends_by(stream, deadline)) failure = late;
   } catch (const CudaError& error) {
     failure = error.what();

@@ -107,7 +107,7 @@ using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, const Join& join) {
   try {
     collective::FailurePoller poller(timeout);
-    return join({Clock::now() + timeout, [&] { poller.look(control); }});
+    return join({Clock::now() + timeout, [&] { poller.poll(control); }});
   } catch (const PeerError& error) {
     control.abort();
     const TransportError verdict =

@@ -1,14 +1,13 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/transport/nccl/warm_up.hpp"
 
-#include <algorithm>
 #include <cstdlib>
 #include <memory>
 #include <span>
 #include <string_view>
 #include <vector>
 
-#include "csrc/may_fuse.hpp"
+#include "csrc/path/resolve.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"
 
 namespace byzccl::nccl {
@@ -18,29 +17,37 @@ namespace {
 constexpr std::byte kWantsConnection{1};
 constexpr std::byte kWantsSelfTest{2};
 
-/// Whether a communicator with these options sends point-to-point messages between the two ranks.
-/// Only checked messages are sent where NCCL has a collective.
-bool exchanges_payload(int rank, int peer, int size, const CommunicatorOptions& options) {
-  const int stride = std::max({options.parts, options.ranks_per_voter, 1});
-  const bool is_checked = options.integrity != Integrity::kNone;
-  if (rank / stride == peer / stride) return is_checked;
-  if (options.algorithm == Algorithm::kSketched && !is_checked) return false;
+/// Invalid options get any path, because the communicator's constructor refuses them.
+Path path_of(const CommunicatorOptions& options, int ranks) {
+  try {
+    return resolve(options, {.ranks = ranks, .on_device = true});
+  } catch (const InvalidArgument&) {
+    return {};
+  }
+}
+
+/// Whether a communicator on this path sends point-to-point messages between the two ranks. Only
+/// checked messages are sent where NCCL has a collective.
+bool exchanges_payload(int rank, int peer, int size, const Path& path) {
+  const int stride = path.ranks_per_vector();
+  if (rank / stride == peer / stride) return path.is_checked();
+  if (path.algorithm == Algorithm::kSketched && !path.is_checked()) return false;
   const int distance = std::abs(rank - peer);
-  if (options.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
+  if (path.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
   return distance % stride == 0;
 }
 
-bool wants_self_test(const Transport& control, const CommunicatorOptions& options) {
+bool wants_self_test(const Transport& control, const Path& path) {
   for (int peer = 0; peer < control.size(); ++peer) {
     if (peer != control.rank() && !control.reaches(peer)) return false;
   }
-  return may_fuse(options);
+  return path.may_fuse;
 }
 
 /// The FusedReducer keeps the outcome, which is the same on all ranks.
-void run_self_test(Transport& control, Link& link, const CommunicatorOptions& options) {
+void run_self_test(Transport& control, Link& link, const Path& path) {
   std::vector<std::byte> gathered;
-  cuda::self_test(*link.fused, options.timeout, [&](std::span<const std::byte> own) {
+  cuda::self_test(*link.fused, path.timeout, [&](std::span<const std::byte> own) {
     std::vector<std::byte> out;
     for (int rank = 0; rank < control.size(); ++rank) out.insert(out.end(), own.begin(), own.end());
     gathered = all_to_all(control, out, Clock::now() + link.timeout + cuda::self_test_limit());
@@ -78,15 +85,12 @@ void connect(Link& link, const std::vector<int>& peers) {
   }
 }
 
-void warn_if_blocking(const CommunicatorOptions& options) {
+void warn_if_blocking(const Path& path) {
   const char* const blocking = std::getenv("NCCL_COMM_BLOCKING");
-  if (blocking == nullptr || std::string_view(blocking) != "1" || !options.warn) return;
-  try {
-    options.warn(
-        "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does not apply while "
-        "ranks connect, and a lost rank can hang the others: unset it");
-  } catch (const std::exception&) {  // CommunicatorOptions::warn says that exceptions are ignored.
-  }
+  if (blocking == nullptr || std::string_view(blocking) != "1") return;
+  path.warn(
+      "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does not apply while "
+      "ranks connect, and a lost rank can hang the others: unset it");
 }
 
 }  // namespace
@@ -95,12 +99,13 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
   Transport& control = transport.control();
   const int rank = control.rank();
   const int size = control.size();
-  if (rank == 0) warn_if_blocking(options);
+  const Path path = path_of(options, size);
+  if (rank == 0) warn_if_blocking(path);
   try {
     std::vector<std::byte> own(static_cast<std::size_t>(size),
-                               wants_self_test(control, options) ? kWantsSelfTest : std::byte{});
+                               wants_self_test(control, path) ? kWantsSelfTest : std::byte{});
     for (int peer = 0; peer < size; ++peer) {
-      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, size, options)) {
+      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, size, path)) {
         own[peer] |= kWantsConnection;
       }
     }
@@ -112,7 +117,7 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
       all_want_test = all_want_test && (both & kWantsSelfTest) != std::byte{};
       if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
     }
-    if (all_want_test) run_self_test(control, link, options);
+    if (all_want_test) run_self_test(control, link, path);
     if (size > 1) connect(link, peers);
   } catch (...) {
     transport.abort();

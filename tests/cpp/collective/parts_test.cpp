@@ -160,7 +160,7 @@ TEST_CASE("What vectors in parts cannot do is refused on every rank, and the res
     };
     const Rule mean = Rule::parse("mean");
     expect(refusal([&] { return communicator.reduce(x.data(), 8, kF32, mean, 0); }) ==
-               "of vectors in parts there is only all_reduce, got reduce(root=0)",
+               "parts > 1 supports only all_reduce, got reduce(root=0)",
            "reduce");
     const Rule clipping = Rule::parse("centered_clipping(tau=1,f=0)");
     expect(refusal([&] { return communicator.all_reduce(x.data(), 8, kF32, clipping); }) ==

@@ -3,8 +3,6 @@
 
 #include <byzccl/error.hpp>
 #include <byzccl/rules/grid.hpp>
-#include <chrono>
-#include <cmath>
 #include <cstddef>
 #include <string>
 #include <vector>
@@ -17,59 +15,15 @@ namespace byzccl::arguments_test {
 namespace {
 
 using collective::Bucket;
-using std::chrono::hours;
-using std::chrono::milliseconds;
 
 constexpr DType kF32 = DType::kFloat32;
 constexpr DType kF64 = DType::kFloat64;
-
-bool accepts(const CommunicatorOptions& options, int ranks = 6) {
-  try {
-    check_options(options, ranks);
-    return true;
-  } catch (const InvalidArgument&) {
-    return false;
-  }
-}
-
-TEST_CASE("options are taken up to their bounds") {
-  CHECK(accepts({.timeout = milliseconds(1)}));
-  CHECK_FALSE(accepts({.timeout = milliseconds(0)}));
-  CHECK(accepts({.timeout = hours(24 * 366)}));
-  CHECK_FALSE(accepts({.timeout = hours(24 * 366) + milliseconds(1)}));
-  CHECK(accepts({.chunk_bytes = 1}));
-  CHECK(accepts({.chunk_bytes = 0}));
-  CHECK(accepts({.chunk_bytes = std::size_t{1} << 30}));
-  CHECK_FALSE(accepts({.chunk_bytes = (std::size_t{1} << 30) + 1}));
-  CHECK(accepts({.algorithm = Algorithm::kRing}));
-  CHECK_FALSE(accepts({.algorithm = static_cast<Algorithm>(3)}));
-  CHECK(accepts({.parts = 6}));
-  for (const int parts : {-1, 0, 4, 12}) CHECK_FALSE(accepts({.parts = parts}));
-  CHECK(accepts({.parts = 256}, 256));
-  CHECK_FALSE(accepts({.parts = 257}, 257));
-  CHECK(accepts({.fused = Fused::kRequire}));
-  CHECK_FALSE(accepts({.fused = static_cast<Fused>(3)}));
-  CHECK(accepts({.integrity = Integrity::kAudited}));
-  CHECK_FALSE(accepts({.integrity = static_cast<Integrity>(3)}));
-  CHECK(accepts({.integrity = Integrity::kChecked, .parts = 2}));
-  CHECK(accepts({.first_step = (std::int64_t{1} << 53) - 1}));
-  for (const std::int64_t step : {std::int64_t{-1}, std::int64_t{1} << 53}) {
-    CHECK_FALSE(accepts({.first_step = step}));
-  }
-  for (const double rate : {0.0, 1.0}) CHECK(accepts({.audit_rate = rate}));
-  for (const double rate : {-0.1, 1.1, std::nan("")}) CHECK_FALSE(accepts({.audit_rate = rate}));
-}
-
-TEST_CASE("without a function for warnings there is none to call") {
-  CHECK_FALSE(check_options({}, 2).warn);
-  CHECK(check_options({.warn = [](const std::string&) {}}, 2).warn);
-}
 
 TEST_CASE("vectors may touch, and may not overlap") {
   std::vector<float> memory(30);
   float* const x = memory.data() + 10;
   const auto mistake = [&](const float* previous) {
-    return find_mistake({x, x, 10, kF32, previous});
+    return find_bucket_error({x, x, 10, kF32, previous});
   };
   CHECK(mistake(x - 10).empty());
   CHECK(mistake(x + 10).empty());
@@ -78,7 +32,7 @@ TEST_CASE("vectors may touch, and may not overlap") {
   }
   // Rank 1 of 3 has columns [2, 4) of 6.
   const auto scatter = [&](const float* out) {
-    return find_scatter_mistake({x, const_cast<float*>(out), 6, kF32}, 1, 3);
+    return find_scatter_error({x, const_cast<float*>(out), 6, kF32}, 1, 3);
   };
   for (const int free : {-2, 2, 6}) CHECK(scatter(x + free).empty());
   for (const int taken : {-1, 0, 1, 3, 4, 5}) {
@@ -88,10 +42,10 @@ TEST_CASE("vectors may touch, and may not overlap") {
 
 TEST_CASE("a scatter has as many columns for each rank, and none need no memory") {
   float x = 0;
-  CHECK(find_scatter_mistake({&x, &x, 7, kF32}, 0, 3) == "d = 7 is no multiple of n = 3");
-  CHECK(find_scatter_mistake({&x, nullptr, 6, kF32}, 0, 3) == "out is null, but d = 6");
-  CHECK(find_scatter_mistake({&x, nullptr, 0, kF32}, 0, 3).empty());
-  CHECK(find_mistake({nullptr, nullptr, 0, kF32}).empty());
+  CHECK(find_scatter_error({&x, &x, 7, kF32}, 0, 3) == "d = 7 is no multiple of n = 3");
+  CHECK(find_scatter_error({&x, nullptr, 6, kF32}, 0, 3) == "out is null, but d = 6");
+  CHECK(find_scatter_error({&x, nullptr, 0, kF32}, 0, 3).empty());
+  CHECK(find_bucket_error({nullptr, nullptr, 0, kF32}).empty());
 }
 
 TEST_CASE("on a device every vector of an add is aligned to its elements") {
@@ -108,10 +62,11 @@ TEST_CASE("on a device every vector of an add is aligned to its elements") {
 
 TEST_CASE("a rule's text fits its place in a header, or is refused") {
   constexpr std::size_t kRoom = sizeof(collective::Header::rule);
+  const Path path{.voters = 3};
   for (const std::size_t length : {kRoom - 1, kRoom}) {
     const collective::Call call{.rule = Rule::parse("mean"), .rule_text = std::string(length, 'm')};
-    const Task task{.request = std::make_shared<Request>(call)};
-    const Declaration mine = declare(task, collective::MessageKind::kFinish, {}, 3);
+    const Task task{.request = std::make_shared<Request>(path, call)};
+    const Declaration mine = declare(task, collective::MessageKind::kFinish, path);
     CHECK((mine.refusal != nullptr) == (length == kRoom));
     CHECK((mine.header.refused == 1) == (length == kRoom));
   }

@@ -11,15 +11,15 @@ namespace byzccl::bench::tuning_test {
 namespace {
 
 std::string table(const std::vector<TimedPaths>& sizes) {
-  PathTable table;
+  FusedTable table;
   table.replace(fastest_paths(4, Algorithm::kSharded, sizes));
   return table.text().substr(std::string("# ranks algorithm bytes path\n").size());
 }
 
 TEST_CASE("a line begins where another path is clearly faster") {
-  constexpr Path kMessages = Path::kMessages;
-  constexpr Path kOneShot = Path::kOneShot;
-  constexpr Path kKernel = Path::kKernel;
+  constexpr FusedPath kMessages = FusedPath::kMessages;
+  constexpr FusedPath kOneShot = FusedPath::kOneShot;
+  constexpr FusedPath kKernel = FusedPath::kKernel;
   CHECK(table({{8, {{kMessages, 3}, {kOneShot, 1}, {kKernel, 2}}},
                {16, {{kMessages, 3}, {kOneShot, 2.0}, {kKernel, 1.95}}},  // noise
                {32, {{kMessages, 3}, {kOneShot, 2.2}, {kKernel, 2.0}}},

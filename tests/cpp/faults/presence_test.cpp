@@ -63,7 +63,7 @@ class CountingTransport final : public test::PassingTransport {
 
 /// Rank 1 of a group in which rank 2 has failed.
 struct Rank {
-  explicit Rank(milliseconds timeout = kTimeout, bool alarm = true) : options{.timeout = timeout} {
+  explicit Rank(milliseconds timeout = kTimeout, bool alarm = true) : path{.timeout = timeout} {
     if (alarm) announce(*ends[2], "out of memory");
   }
 
@@ -74,13 +74,13 @@ struct Rank {
   std::vector<std::shared_ptr<Transport>> ends = local_transports(3);
   CountingTransport transport{ends[1]};
   Waits waits{3};
-  CommunicatorOptions options;
+  Path path;
 };
 
 TEST_CASE("a rank answers what it is at, once, and takes back that it waits never") {
   const test::Simulation simulation(1);
   Rank rank;
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   pause_for(kLooks);
   CHECK(rank.answer() == Answer{Presence::kHere});
   {
@@ -99,7 +99,7 @@ TEST_CASE("a rank says for which one it has waited for half of the timeout") {
     Rank rank;
     // After a verdict, the awaited rank may be late because it is handling the failure.
     if (judged) rank.ends[2]->store().put("byzccl/verdict", "2 \nrank 2 gave up");
-    FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+    FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
     const Waits::Scope waits(rank.waits, 0);
     pause_for(kLooks / 2);
     CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
@@ -115,7 +115,7 @@ TEST_CASE("a rank that could not answer accepts a verdict only if another failed
     const test::Simulation simulation(1);
     Rank rank(kTimeout, false);
     rank.transport.counted.hiccup = kTimeout / 4;
-    FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+    FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
     pause_for(kTimeout / 8);
     rank.ends[2]->store().put("byzccl/verdict", "1 \nrank 1 did not answer");
     if (has_failed) announce(*rank.ends[0], "out of memory");
@@ -159,7 +159,7 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   std::optional<Waits::Scope> scope;
   if (doing == Doing::kPosts) scope.emplace(rank.waits);
   if (doing == Doing::kWaits) scope.emplace(rank.waits, 0);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   pause_for(for_long ? kTimeout * 6 / 10 : kTimeout * 4 / 10);
   CHECK_FALSE(rank.answer().has_value());
   announce(*rank.ends[2], "out of memory");
@@ -172,7 +172,7 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
 TEST_CASE("a rank whose device is stalled in a call answers that it waits") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  const FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  const FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   for (int poll = 0; poll < 100; ++poll) {
     rank.waits.note_device_keeps_up(true);
     rank.waits.note_stall();
@@ -189,7 +189,7 @@ TEST_CASE("a rank admits that its device is behind after half of the timeout, an
   CAPTURE(behind, since);
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   rank.waits.note_device_keeps_up(true);
   pause_for(kTimeout * behind / 10);
   rank.waits.note_device_keeps_up(false);
@@ -204,7 +204,7 @@ TEST_CASE("a rank that another keeps waiting does not take its device to be behi
   const bool on_device = GENERATE(false, true);
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   rank.waits.note_device_keeps_up(true);
   if (on_device) {
     rank.waits.set_device_wait({{0, Clock::now()}});
@@ -222,7 +222,7 @@ TEST_CASE("a store that is out of reach is left alone") {
   const test::Simulation simulation(1);
   Rank rank;
   rank.transport.counted.is_lost = true;
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   pause_for(kLooks);
   rank.transport.counted.is_lost = false;
   pause_for(kLooks);
@@ -242,7 +242,7 @@ void get_on(Rank& rank, milliseconds wait, Clock::duration time) {
 TEST_CASE("short waits for a rank add up, in one call") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   get_on(rank, kTimeout / 10, kTimeout * 2 / 10);
   CHECK_FALSE(failure_watch.has_waited_long());
   get_on(rank, kTimeout / 10, kTimeout / 10);
@@ -261,7 +261,7 @@ TEST_CASE("long waits excuse a rank that computes after them, until it is late b
   const bool is_late = GENERATE(false, true);
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   get_on(rank, kTimeout, kTimeout * 6 / 10);
   pause_for(is_late ? kTimeout : kTimeout / 10);
   announce(*rank.ends[2], "out of memory");
@@ -274,7 +274,7 @@ TEST_CASE("long waits excuse a rank that computes after them, until it is late b
 TEST_CASE("the time in which a process was stopped is no waiting") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   failure_watch.stop();  // the monitor does not poll from here on
   get_on(rank, kTimeout, kTimeout);
   CHECK_FALSE(failure_watch.has_waited_long());
@@ -284,7 +284,7 @@ TEST_CASE("the time in which a process was stopped is no waiting") {
 TEST_CASE("while nobody fails, a rank asks the store once a look at most, and writes nothing") {
   const test::Simulation simulation(1);
   Rank rank(kTimeout, false);
-  FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+  FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   get_on(rank, milliseconds(10), 10 * kTimeout);
   CHECK(rank.transport.counted.gets <= 10 * kTimeout / look_pause(kTimeout));
   CHECK(rank.transport.counted.puts == 0);
@@ -297,7 +297,7 @@ TEST_CASE("a rank answers in time, however often its worker turns to something e
       CAPTURE(wait.count(), before);
       const test::Simulation simulation(1);
       Rank rank(kTimeout, false);
-      FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
+      FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
       get_on(rank, wait, before * wait);
       announce(*rank.ends[2], "out of memory");
       get_on(rank, wait, 3 * look);  // the time that failed ranks allow for an answer

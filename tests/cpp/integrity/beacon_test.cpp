@@ -29,14 +29,14 @@ struct Draws {
 /// @param parrot  a rank that repeats rank 0's messages instead of its own; -1: none
 Draws draw(int parrot) {
   Draws draws;
-  const CommunicatorOptions options;
+  const Path path;
   auto ends = local_transports(kRanks);
   std::vector<const void*> said(kRanks);
   std::barrier together(kRanks);
   test::run(kRanks, [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);
     collective::Traffic traffic;
-    collective::Messenger messenger(*ends[index], options, traffic);
+    collective::Messenger messenger(*ends[index], path, traffic);
     const collective::Subgroup among(messenger, 0, 1, kRanks);
     const auto gather = [&](const Gathering& gathering) {
       said[index] = gathering.out.front().data;

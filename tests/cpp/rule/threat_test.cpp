@@ -3,7 +3,7 @@
 
 #include <byzccl/byzccl.hpp>
 
-#include "csrc/communicator/arguments.hpp"
+#include "csrc/path/resolve.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::threat_test {
@@ -14,8 +14,7 @@ TEST_CASE("The setting of each threat is valid for every number of ranks that it
     for (int ranks = threat == Threat::kFaults ? 1 : 3; ranks <= kMaxVectors; ++ranks) {
       CAPTURE(to_text(threat), ranks);
       const Setting setting = setting_against(threat, {.ranks = ranks, .has_gpus = ranks % 2 == 0});
-      REQUIRE_NOTHROW(check_options(setting.options, ranks));
-      REQUIRE_NOTHROW(check_algorithm(setting.rule, ranks, setting.options.algorithm));
+      REQUIRE_NOTHROW(resolve(setting.options, {ranks, ranks % 2 == 0}, {.rule = &setting.rule}));
       REQUIRE(takes_weights(plan(setting.rule, ranks)));
       REQUIRE(setting.rule.f.value_or(0) == (ranks < 3 ? 0 : std::max(1, ranks / 4)));
     }

@@ -18,6 +18,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/path/resolve.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "support/ranks.hpp"
 
@@ -140,8 +141,8 @@ class SurvivingRank {
     own_ = survivors.get();
     const recovery::Members all = recovery::Members::all(size);
     own_->go_on(all, own_->connect({"first", rank, size, nullptr}), 0);
-    survival_ =
-        std::make_unique<recovery::Survival>(std::move(survivors), all, rank, size, options);
+    survival_ = std::make_unique<recovery::Survival>(std::move(survivors), all, rank, size,
+                                                     resolve(options, {size}));
   }
 
   /// Replaces x with the aggregate of the surviving ranks.

@@ -9,6 +9,7 @@ import doctest
 import inspect
 import io
 import re
+import runpy
 import shlex
 import sys
 from collections.abc import Iterator
@@ -128,3 +129,8 @@ def test_the_table_of_options_has_every_option():
     taken = {name for entry in entry_points for name in inspect.signature(entry).parameters}
     deprecated = {"tamper", "delay_ms", "deceit"}
     assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"} | deprecated
+
+
+def test_the_table_of_combinations_is_that_of_the_core():
+    script = runpy.run_path(ROOT / "docs" / "pictures" / "combinations.py")
+    assert script["PAGE"].read_text() == script["updated_page"](), f"run {script['__file__']}"

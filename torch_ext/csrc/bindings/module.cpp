@@ -19,6 +19,7 @@
 #include "csrc/recovery/survival.hpp"
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
+#include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
@@ -259,6 +260,11 @@ void bind_communicator(py::module_& m) {
             return refuse_on_error(c, [&] { return c.begin(rule, ballot); });
           },
           py::arg("rule"), py::arg("ballot") = byzccl::Ballot(), NoGil())
+      .def("check_capture",
+           [](const Communicator& c) {
+             const std::string refusal = byzccl::torch::find_capture_refusal(c.options(), c.size());
+             BYZCCL_CHECK(refusal.empty(), refusal);
+           })
       .def("poll", &Communicator::poll, NoGil())
       .def("empty_like", &Communicator::empty_like, py::arg("tensor"), NoGil())
       .def(

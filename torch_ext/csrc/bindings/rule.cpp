@@ -109,6 +109,7 @@ void bind_rule(py::module_& m) {
         return to_text(rule_against(parse_threat(threat), voters));
       },
       py::arg("threat"), py::arg("voters"));
+  m.def("excluded_combinations", &excluded_combinations);
   m.def("rule_table", [] { return table_of(rule_table()); });
   m.def("pre_aggregation_table", [] { return table_of(pre_aggregation_table()); });
 }

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: MIT
-// Checks of a rule and of the conditions of survive(), which C++ and Python callers share.
+// The core's refusals (csrc/path/), for C++ and Python callers that check before their first call.
 
 #pragma once
 
-#include <byzccl/communicator.hpp>
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
+#include <string>
+
+#include "csrc/path/resolve.hpp"
 
 namespace byzccl::torch {
 
@@ -14,25 +16,17 @@ namespace byzccl::torch {
 /// @throws InvalidArgument if this number of ranks cannot use `rule` with these options
 inline void check_ranks(const Rule& rule, int ranks, const CommunicatorOptions& options) {
   const int together = options.ranks_per_voter * options.parts;
-  if (together < 1 || ranks % together != 0) return;
-  const int n = ranks / together;
-  BYZCCL_CHECK(!plan(rule, n).needs_own, to_text(rule),
-               " needs to know the own vector, and its result differs by rank");
-  check_algorithm(rule, n, options.algorithm);
-}
-
-/// Two malicious ranks can get an honest rank evicted. A bound on n stops such evictions before the
-/// malicious ranks become too many for the rule.
-/// @throws InvalidArgument if the rule has no f, and therefore no such bound
-inline void check_surviving_rule(const Rule& rule) {
-  BYZCCL_CHECK(rule.f, "survive=True needs a rule with f, such as trimmed_mean(f=1), and not ",
-               to_text(rule), ": the rule's bound on n says how many ranks must be left");
+  if (together >= 1 && ranks % together == 0) resolve(options, {ranks}, {.rule = &rule});
 }
 
 /// @throws InvalidArgument if an all_reduce with these arguments cannot survive lost ranks
-inline void check_surviving_call(const Rule& rule, bool has_previous) {
-  check_surviving_rule(rule);
-  BYZCCL_CHECK(!has_previous, "survive=True needs an all_reduce without previous");
+inline void check_surviving_call(const Rule& rule, bool has_previous = false) {
+  check({}, {.rule = &rule, .has_previous = has_previous, .survives = true});
+}
+
+/// Returns why a CUDA graph cannot capture the calls of such a communicator, or "" if it can.
+inline std::string find_capture_refusal(const CommunicatorOptions& options, int ranks) {
+  return find_refusal(resolve(options, {ranks}), {.is_captured = true});
 }
 
 /// @throws InvalidArgument if the Reducer's own collectives need every rank in every step

@@ -56,7 +56,7 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
                                                const DataParallelOptions& options,
                                                at::Device device) {
   if (options.survive) {
-    check_surviving_rule(options.rule);
+    check_surviving_call(options.rule);
     check_surviving_reducer(options.find_unused_parameters);
   }
   const std::shared_ptr communicator = make_communicator(group, options.communicator, device);

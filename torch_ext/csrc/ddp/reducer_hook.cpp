@@ -57,7 +57,7 @@ class StepChoices {
   StepBudget& budget() const { return *budget_; }
 
   void use_rule(Rule rule) {
-    if (survives_) check_surviving_rule(rule);
+    if (survives_) check_surviving_call(rule);
     if (options_.algorithm == Algorithm::kSketched) check_ranks(rule, ranks_, options_);
     const std::lock_guard lock(mutex_);
     if (rule != rule_) check_changeable("the rule");
@@ -220,13 +220,13 @@ class ReducerHook::Impl {
   /// Returns whether a CUDA graph captures the step. @throws InvalidArgument if it cannot
   bool check_capture() {
     if (!is_capturing(device_)) return false;
-    const char* const obstacle = !is_planned_ ? "without the option planned"
-                                 : tamper_    ? "with tamper, which runs on the host"
-                                 : watching_.ever_measures()
-                                     ? "with measure_every, whose steps the host chooses"
-                                     : nullptr;
-    if (obstacle == nullptr) return true;
-    const std::string reason = concat("a CUDA graph cannot capture a backward pass ", obstacle);
+    std::string reason = find_capture_refusal(open()->options(), open()->size());
+    if (reason.empty() && (tamper_ || watching_.ever_measures())) {
+      reason = concat("a CUDA graph cannot capture a backward pass with ",
+                      tamper_ ? "tamper, which runs on the host"
+                              : "measure_every, whose steps the host chooses");
+    }
+    if (reason.empty()) return true;
     // Planned ranks do not wait for each other in a capture.
     if (!is_planned_) open()->refuse(reason);
     throw InvalidArgument(reason);

@@ -11,6 +11,7 @@
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
 
+#include "csrc/path/resolve.hpp"
 #include "csrc/recovery/progress.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
@@ -82,11 +83,7 @@ class MetSurvivors final : public recovery::Survivors {
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::Store>& store, std::optional<Job> job) {
-  BYZCCL_CHECK(communicator->options().ranks_per_voter == 1,
-               "survive cannot be combined with ranks_per_voter: a voter that has lost a rank has "
-               "nobody to carry that rank's part");
-  BYZCCL_CHECK(!communicator->options().planned,
-               "survive cannot be combined with planned: the hosts confirm every reduction");
+  const Path path = resolve(communicator->options(), {communicator->size()}, {.survives = true});
   // An earlier run on this store may have left this key, and the others do not wait for a rank that
   // is marked as ended.
   TimedStore(store, communicator->options().timeout)
@@ -94,7 +91,7 @@ void survive(const std::shared_ptr<Communicator>& communicator,
   const int job_size = job ? job->size : communicator->size();
   communicator->set_survival(std::make_shared<recovery::Survival>(
       std::make_unique<MetSurvivors>(communicator, store, std::move(job)), *communicator->members(),
-      communicator->rank(), job_size, communicator->options()));
+      communicator->rank(), job_size, path));
 }
 
 }  // namespace byzccl::torch

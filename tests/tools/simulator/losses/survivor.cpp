@@ -9,6 +9,7 @@
 
 #include "byzccl/recovery_errors.hpp"
 #include "c10d_on_threads/c10d.hpp"
+#include "csrc/path/resolve.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "support/passing_transport.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
@@ -170,7 +171,8 @@ std::vector<Ending> Survivor::run() {
       all,
       with_faults(std::make_shared<StoredTransport>(std::move(first_), store_->within("first"))),
       0);
-  recovery::Survival survival(std::move(others), all, rank_, scenario_.job_size(), options);
+  recovery::Survival survival(std::move(others), all, rank_, scenario_.job_size(),
+                              resolve(options, {all.size}));
   for (std::size_t step = 0; step < scenario_.group.calls.size(); ++step) {
     const auto latest = static_cast<std::uint64_t>(scenario_.group.latest.count());
     pause_for(std::chrono::milliseconds(random() % (latest + 1)));

@@ -14,28 +14,28 @@
 #include <string_view>
 #include <vector>
 
-#include "csrc/device/path.hpp"
+#include "csrc/device/fused_path.hpp"
 
 namespace byzccl {
 
-class PathTable {
+class FusedTable {
  public:
   /// Vectors of `bytes` and more take `path`, up to the next line for these ranks and algorithm.
   struct Line {
     int ranks = 0;
     Algorithm algorithm = Algorithm::kSharded;
     std::int64_t bytes = 0;
-    Path path = Path::kMessages;
+    FusedPath path = FusedPath::kMessages;
   };
 
   /// An empty table.
-  PathTable() = default;
+  FusedTable() = default;
   /// @param name  what error messages call the text. @throws InvalidArgument with the line number
-  static PathTable parse(std::string_view text, std::string_view name);
+  static FusedTable parse(std::string_view text, std::string_view name);
 
   /// Returns the path for a vector of `bytes`. Without a line for these ranks and algorithm, it
   /// returns a fused path: one-shot, except for `ring`, which has none.
-  Path at(int ranks, Algorithm algorithm, std::int64_t bytes) const;
+  FusedPath at(int ranks, Algorithm algorithm, std::int64_t bytes) const;
 
   /// Replaces the lines that have the same ranks and algorithm as any of `lines`.
   void replace(const std::vector<Line>& lines);

@@ -8,13 +8,13 @@
 
 namespace byzccl {
 
-enum class Path : std::uint8_t {
+enum class FusedPath : std::uint8_t {
   kMessages,
   kOneShot,  ///< one kernel per rank, which receives all vectors; for small vectors
   kKernel,   ///< one kernel per rank, which runs the communicator's algorithm
 };
 
-constexpr std::string_view to_text(Path path) {
+constexpr std::string_view to_text(FusedPath path) {
   constexpr std::string_view kNames[] = {"messages", "one-shot", "kernel"};
   return kNames[static_cast<std::uint8_t>(path)];
 }

@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/communicator/fused_environment.hpp"
+#include "csrc/path/fused_environment.hpp"
 
 #include <byzccl/error.hpp>
 #include <cstdlib>
 #include <fstream>
 #include <string_view>
 
-#include "csrc/communicator/path_table.hpp"
-#include "csrc/may_fuse.hpp"
+#include "csrc/path/fused_table.hpp"
 
 namespace byzccl {
 namespace {
@@ -19,7 +18,7 @@ std::string value() {
 
 /// The file's text without a byte order mark, and with "\n" for every line end.
 std::string table_in(const std::string& path) {
-  constexpr std::size_t kMostRead = std::size_t{1} << 20;  // PathTable enforces the exact limit.
+  constexpr std::size_t kMostRead = std::size_t{1} << 20;  // FusedTable enforces the exact limit.
   constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";
   const char* const home = std::getenv("HOME");
   std::ifstream file(home != nullptr && path.starts_with("~/") ? home + path.substr(1) : path);
@@ -50,15 +49,8 @@ FusedEnvironment read_fused_environment() {
   if (wish.empty() || wish == "1") return {};
   if (wish == "0") return {.automatic = Fused::kNever, .table = ""};
   FusedEnvironment found{Fused::kAuto, table_in(wish)};
-  PathTable::parse(found.table, wish);
+  FusedTable::parse(found.table, wish);
   return found;
-}
-
-bool may_fuse(const CommunicatorOptions& options) {
-  if (options.fused == Fused::kNever) return false;
-  if (options.fused == Fused::kAuto && options.fused_table.empty() && value() == "0") return false;
-  return options.algorithm != Algorithm::kSketched && options.integrity == Integrity::kNone &&
-         options.parts == 1 && options.ranks_per_voter == 1;
 }
 
 std::string describe_automatic_fused() {
@@ -66,7 +58,7 @@ std::string describe_automatic_fused() {
   if (found.automatic == Fused::kNever) return "not used: BYZCCL_FUSED is 0";
   if (found.table.empty()) return "one kernel on each GPU where it can be";
   std::string ranks;
-  for (const int count : PathTable::parse(found.table, value()).ranks()) {
+  for (const int count : FusedTable::parse(found.table, value()).ranks()) {
     ranks += concat(ranks.empty() ? "" : ", ", count);
   }
   return concat("as ", value(), " says for ", ranks.empty() ? "no number of" : ranks,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The environment variable BYZCCL_FUSED: 0, 1, or the path of a PathTable file.
+// The environment variable BYZCCL_FUSED: 0, 1, or the path of a FusedTable file.
 
 #pragma once
 
@@ -10,7 +10,7 @@ namespace byzccl {
 
 struct FusedEnvironment {
   Fused automatic = Fused::kAuto;  ///< what Fused::kAuto means
-  std::string table;               ///< the text of a PathTable, or empty
+  std::string table;               ///< the text of a FusedTable, or empty
 };
 
 /// @throws InvalidArgument if the variable or the table is invalid

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/communicator/path_table.hpp"
+#include "csrc/path/fused_table.hpp"
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -10,7 +10,7 @@
 namespace byzccl {
 namespace {
 
-using Line = PathTable::Line;
+using Line = FusedTable::Line;
 
 constexpr std::size_t kMostText = std::size_t{1} << 16;
 
@@ -49,8 +49,8 @@ Number parse_number(std::string_view word, std::string_view what, Number least, 
   return number;
 }
 
-Path parse_path(std::string_view word) {
-  for (const Path path : {Path::kMessages, Path::kOneShot, Path::kKernel}) {
+FusedPath parse_path(std::string_view word) {
+  for (const FusedPath path : {FusedPath::kMessages, FusedPath::kOneShot, FusedPath::kKernel}) {
     if (word == to_text(path)) return path;
   }
   throw InvalidArgument(concat("a path is messages, one-shot or kernel, got ", quoted(word)));
@@ -62,7 +62,7 @@ Line parse_line(const std::vector<std::string_view>& words) {
   const Line line{parse_number(words[0], "ranks", 1, kMaxVectors), parse_algorithm(words[1]),
                   parse_number(words[2], "bytes", std::int64_t{0}, std::int64_t{1} << 60),
                   parse_path(words[3])};
-  BYZCCL_CHECK(line.algorithm != Algorithm::kRing || line.path != Path::kOneShot,
+  BYZCCL_CHECK(line.algorithm != Algorithm::kRing || line.path != FusedPath::kOneShot,
                "a ring has no path one-shot");
   BYZCCL_CHECK(line.algorithm != Algorithm::kSketched, "the algorithm sketched has no fused path");
   return line;
@@ -70,10 +70,10 @@ Line parse_line(const std::vector<std::string_view>& words) {
 
 }  // namespace
 
-PathTable PathTable::parse(std::string_view text, std::string_view name) {
+FusedTable FusedTable::parse(std::string_view text, std::string_view name) {
   BYZCCL_CHECK(text.size() <= kMostText, name, " has at most ", kMostText, " bytes, got ",
                text.size());
-  PathTable table;
+  FusedTable table;
   for (int number = 1; !text.empty(); ++number) {
     const std::size_t end = std::min(text.find('\n'), text.size());
     const std::vector<std::string_view> words = words_of(text.substr(0, end));
@@ -88,7 +88,7 @@ PathTable PathTable::parse(std::string_view text, std::string_view name) {
   return table;
 }
 
-void PathTable::add(const Line& line) {
+void FusedTable::add(const Line& line) {
   const auto behind = std::upper_bound(lines_.begin(), lines_.end(), line, is_before);
   const bool is_first = behind == lines_.begin() || key_of(behind[-1]) != key_of(line);
   BYZCCL_CHECK(!is_first || line.bytes == 0, "the first line for ", line.ranks, " ranks and ",
@@ -99,14 +99,14 @@ void PathTable::add(const Line& line) {
   lines_.insert(behind, line);
 }
 
-Path PathTable::at(int ranks, Algorithm algorithm, std::int64_t bytes) const {
+FusedPath FusedTable::at(int ranks, Algorithm algorithm, std::int64_t bytes) const {
   const Line wanted{ranks, algorithm, bytes};
   const auto behind = std::upper_bound(lines_.begin(), lines_.end(), wanted, is_before);
   if (behind != lines_.begin() && key_of(behind[-1]) == key_of(wanted)) return behind[-1].path;
-  return algorithm == Algorithm::kRing ? Path::kKernel : Path::kOneShot;
+  return algorithm == Algorithm::kRing ? FusedPath::kKernel : FusedPath::kOneShot;
 }
 
-void PathTable::replace(const std::vector<Line>& lines) {
+void FusedTable::replace(const std::vector<Line>& lines) {
   std::erase_if(lines_, [&](const Line& old) {
     return std::any_of(lines.begin(), lines.end(),
                        [&](const Line& line) { return key_of(line) == key_of(old); });
@@ -114,7 +114,7 @@ void PathTable::replace(const std::vector<Line>& lines) {
   for (const Line& line : lines) add(line);
 }
 
-std::string PathTable::text() const {
+std::string FusedTable::text() const {
   std::string text = "# ranks algorithm bytes path\n";
   for (const Line& line : lines_) {
     text += concat(line.ranks, " ", to_text(line.algorithm), " ", line.bytes, " ",
@@ -123,7 +123,7 @@ std::string PathTable::text() const {
   return text;
 }
 
-std::vector<int> PathTable::ranks() const {
+std::vector<int> FusedTable::ranks() const {
   std::vector<int> ranks;
   for (const Line& line : lines_) {
     if (ranks.empty() || ranks.back() != line.ranks) ranks.push_back(line.ranks);

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: MIT
 // Tests path tables: the path for each size, and parse errors with their line numbers.
 
-#include "csrc/communicator/path_table.hpp"
+#include "csrc/path/fused_table.hpp"
 
 #include <byzccl/error.hpp>
 #include <string>
 
 #include "support/catch.hpp"
 
-namespace byzccl::path_table_test {
+namespace byzccl::fused_table_test {
 namespace {
 
 constexpr Algorithm kSharded = Algorithm::kSharded;
 constexpr Algorithm kRing = Algorithm::kRing;
 
 TEST_CASE("each size takes the path of the last line that begins at or below it") {
-  const PathTable table = PathTable::parse(
+  const FusedTable table = FusedTable::parse(
       "# 8 GPUs\n\n"
       "8 sharded 0 one-shot  # the smallest\n"
       "\t8   sharded 1000 kernel\r\n"
@@ -23,24 +23,25 @@ TEST_CASE("each size takes the path of the last line that begins at or below it"
       "2 sharded 0 messages\n"
       "8 sharded 5000 messages",
       "t");
-  for (const auto& [bytes, path] : {std::pair{0, Path::kOneShot}, std::pair{999, Path::kOneShot},
-                                    std::pair{1000, Path::kKernel}, std::pair{4999, Path::kKernel},
-                                    std::pair{5000, Path::kMessages}}) {
+  for (const auto& [bytes, path] :
+       {std::pair{0, FusedPath::kOneShot}, std::pair{999, FusedPath::kOneShot},
+        std::pair{1000, FusedPath::kKernel}, std::pair{4999, FusedPath::kKernel},
+        std::pair{5000, FusedPath::kMessages}}) {
     CAPTURE(bytes);
     CHECK(table.at(8, kSharded, bytes) == path);
-    CHECK(table.at(8, kRing, bytes) == Path::kMessages);
+    CHECK(table.at(8, kRing, bytes) == FusedPath::kMessages);
   }
-  CHECK(table.at(2, kSharded, 1000) == Path::kMessages);
+  CHECK(table.at(2, kSharded, 1000) == FusedPath::kMessages);
   // Configurations that are not in the table get the defaults.
-  CHECK(table.at(4, kSharded, 1000) == Path::kOneShot);
-  CHECK(table.at(2, kRing, 1000) == Path::kKernel);
+  CHECK(table.at(4, kSharded, 1000) == FusedPath::kOneShot);
+  CHECK(table.at(2, kRing, 1000) == FusedPath::kKernel);
   CHECK(table.ranks() == std::vector<int>{2, 8});
 }
 
 TEST_CASE("new lines replace those for the same ranks and algorithm, and the text is read again") {
-  PathTable table = PathTable::parse(
+  FusedTable table = FusedTable::parse(
       "2 sharded 0 kernel\n2 sharded 9 messages\n2 ring 0 kernel\n4 sharded 0 kernel", "t");
-  table.replace({{2, kSharded, 0, Path::kOneShot}, {2, kSharded, 7, Path::kKernel}});
+  table.replace({{2, kSharded, 0, FusedPath::kOneShot}, {2, kSharded, 7, FusedPath::kKernel}});
   const std::string text =
       "# ranks algorithm bytes path\n"
       "2 sharded 0 one-shot\n"
@@ -48,12 +49,12 @@ TEST_CASE("new lines replace those for the same ranks and algorithm, and the tex
       "2 ring 0 kernel\n"
       "4 sharded 0 kernel\n";
   CHECK(table.text() == text);
-  CHECK(PathTable::parse(text, "t").text() == text);
+  CHECK(FusedTable::parse(text, "t").text() == text);
 }
 
 std::string mistake(const std::string& text) {
   try {
-    PathTable::parse(text, "t");
+    FusedTable::parse(text, "t");
   } catch (const InvalidArgument& error) {
     return error.what();
   }
@@ -90,4 +91,4 @@ TEST_CASE("a mistake is reported with its line") {
 }
 
 }  // namespace
-}  // namespace byzccl::path_table_test
+}  // namespace byzccl::fused_table_test

@@ -1,0 +1,176 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/communicator/call_agreement.hpp"
+
+#include <algorithm>
+#include <byzccl/nodes.hpp>
+#include <optional>
+#include <string>
+#include <utility>
+
+#include "csrc/collective/device_voting.hpp"
+#include "csrc/scheduler/scheduler.hpp"
+
+namespace byzccl {
+using collective::Header;
+using collective::MessageKind;
+
+namespace {
+
+/// Only speed depends on it, so an environment that cannot be read is no error here.
+std::uint64_t hash_of_node(int rank) {
+  try {
+    return std::hash<std::string>()(node_of(rank));
+  } catch (const InvalidArgument&) {
+    return 0;
+  }
+}
+
+std::uint64_t draw_nonce(const Path& path) {
+  if (!collective::has_nonce(path.algorithm, path.integrity)) return 0;
+  return path.sketch_seed ? *path.sketch_seed : Scheduler::current().draw_secret();
+}
+
+/// A plan does not depend on what the devices tell each other in every step.
+Header as_planned(const Request& request, Header own) {
+  if (request.always_votes) own.abstains = 0;
+  return own;
+}
+
+}  // namespace
+
+CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> drain)
+    : group_(group),
+      drain_(std::move(drain)),
+      peers_(group.path.has_voters() ? group.vectors : group.everybody),
+      headers_(static_cast<std::size_t>(peers_.size())),
+      echoes_(peers_),
+      member_headers_(static_cast<std::size_t>(group.path.ranks_per_voter)),
+      member_echoes_(group.parts),
+      plan_check_(group.everybody, *group.device),
+      step_(group.path.first_step),
+      nonce_(draw_nonce(group.path)),
+      node_(group.path.algorithm == Algorithm::kSketched ? hash_of_node(group.transport->rank())
+                                                         : 0) {}
+
+Declaration CallAgreement::declare(const Task& task, MessageKind message,
+                                   std::uint64_t previous) const {
+  Request& request = *task.request;
+  Declaration mine = byzccl::declare(task, message, group_.path);
+  Header& header = mine.header;
+  header.rank = group_.messenger.rank();
+  header.previous = previous;
+  if (collective::has_nonce(header.algorithm, header.integrity)) header.nonce = nonce_;
+  collective::write_text(header.kind, group_.device->kind());
+  if (message != MessageKind::kAdd) return mine;
+  if (header.algorithm == Algorithm::kSketched) header.place = node_;
+  request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
+                    !mine.refusal && !group_.device->enqueues() &&
+                    is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);
+  header.zero = request.is_zero ? 1 : 0;
+  return mine;
+}
+
+const CallPlan* CallAgreement::find_plan(const Request& request, const Header& own) const {
+  return plans_.find(request.position, as_planned(request, own));
+}
+
+CallAgreement::Outcome CallAgreement::agree(const Task& task, const Declaration& mine) {
+  Request& request = *task.request;
+  const CallPlan* const plan =
+      plan_check_.has_started() ? check_plan(task, find_plan(request, mine.header)) : nullptr;
+  Outcome outcome{plan != nullptr ? recall(*plan, request) : exchange_headers(mine), plan};
+  request.planned = request.planned && plan != nullptr;
+  // The device counts the replays of a captured call.
+  if (plan == nullptr || task.capture == 0) step_ = outcome.agreement.next_step;
+  return outcome;
+}
+
+void CallAgreement::start_plans(const Task& task, bool fused) {
+  plan_check_.start(fused);
+  // This connects and allocates for later checks, and sets the step on the device.
+  if (plan_check_.on_device() != nullptr) check_plan(task, nullptr);
+}
+
+void CallAgreement::conclude(const Task& task, const Header& own, const Outcome& outcome) {
+  if (outcome.plan == nullptr) {
+    if (group_.path.uses_plans) keep_plan(task, own, outcome.agreement.last);
+  } else if (outcome.plan->takes_summaries) {
+    task.request->reduction->use_summaries(plan_check_.take_summaries());
+  }
+}
+
+std::vector<int> CallAgreement::declared_zeros() const {
+  const int parts = group_.path.parts;
+  std::vector<int> zeros;
+  auto part = headers_.begin();
+  for (int vector = 0; vector < group_.path.voters; ++vector, part += parts) {
+    const auto says_zero = [](const Header& header) { return header.zero != 0; };
+    if (std::all_of(part, part + parts, says_zero)) zeros.push_back(vector);
+  }
+  return zeros;
+}
+
+/// Every group of counterparts has one rank of each voter, and so learns of any voter whose ranks
+/// disagree. All ranks thus reach the same outcome, although most pairs of them exchange nothing.
+collective::Agreement CallAgreement::exchange_headers(Declaration mine) {
+  std::exception_ptr inner_mismatch;
+  if (group_.path.has_voters()) {
+    member_headers_[group_.parts.rank()] = mine.header;
+    const collective::Agreement inside =
+        collective::agree(group_.parts, member_echoes_, member_headers_, mine.refusal);
+    member_echoes_.settle();
+    if (inside.error != mine.refusal) inner_mismatch = inside.error;
+    mine = declare_for_voter(std::move(mine), member_headers_, inside);
+  }
+  headers_[peers_.rank()] = mine.header;
+  collective::Agreement agreement = collective::agree(peers_, echoes_, headers_, mine.refusal);
+  // A header carries only the beginning of the error text.
+  if (inner_mismatch) agreement.error = inner_mismatch;
+  return agreement;
+}
+
+/// Returns `plan` if the call may continue with it, and null if all ranks exchange headers.
+const CallPlan* CallAgreement::check_plan(const Task& task, const CallPlan* plan) {
+  Request& request = *task.request;
+  std::optional<rules::SketchedView> summarized;
+  if (plan != nullptr && plan->takes_summaries) {
+    summarized =
+        collective::sketched_view(task.bucket, static_cast<int>(request.adds), plan->headers,
+                                  group_.parts.rank(), request.step, plan_check_.device_step());
+  }
+  const LaunchedPlan launched{.number = plan != nullptr ? plan->number : 0,
+                              .step = request.step,
+                              .begins_step = request.adds == 0,
+                              .is_deferred = plan != nullptr && plan->defers_check,
+                              .weight = collective::weight_of(request.ballot.vote)};
+  if (!plan_check_.run(launched, summarized, summarized && plan->takes_measures)) return nullptr;
+  if (plan == nullptr) drain_(request);  // Ranks with a plan would not answer a header.
+  return plan;
+}
+
+collective::Agreement CallAgreement::recall(const CallPlan& plan, Request& request) {
+  headers_ = plan.headers;
+  member_headers_ = plan.member_headers;
+  request.position = plan.number;
+  return {.next_step = std::min(request.step + 1, collective::kMaxStep),
+          .error = nullptr,
+          .last = plan.last};
+}
+
+void CallAgreement::keep_plan(const Task& task, const Header& own, bool last) {
+  Request& request = *task.request;
+  const bool adds = own.message == MessageKind::kAdd;
+  const bool takes_summaries = adds && request.reduction->takes_summaries(task.bucket);
+  // A previous output is compared, and buckets are drawn from the step, before the fused kernel.
+  const bool defers_check = adds && request.fused != nullptr &&
+                            own.algorithm == Algorithm::kSharded && own.previous == 0 &&
+                            !request.call.rule.before.bucketing;
+  const bool has_device_data =
+      request.votes_on_device || (plan_check_.on_device() != nullptr && own.previous != 0);
+  request.position =
+      plans_.add(request.position, as_planned(request, own),
+                 {headers_, member_headers_, last, takes_summaries,
+                  request.reduction->takes_measures(), has_device_data, defers_check});
+}
+
+}  // namespace byzccl

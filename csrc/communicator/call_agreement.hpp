@@ -1,0 +1,81 @@
+// SPDX-License-Identifier: MIT
+// How the ranks agree on each task before any payload moves: they exchange headers, or they check
+// that all of them repeat a call whose headers a plan has kept. Both executors use it.
+
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <vector>
+
+#include "csrc/collective/agreement.hpp"
+#include "csrc/collective/echoes.hpp"
+#include "csrc/collective/plan_check.hpp"
+#include "csrc/communicator/call_plans.hpp"
+#include "csrc/communicator/group.hpp"
+#include "csrc/communicator/request.hpp"
+
+namespace byzccl {
+
+/// After a PeerError the object must live until the transport has been aborted.
+class CallAgreement {
+ public:
+  /// @param drain  waits until the device has finished all enqueued work
+  CallAgreement(Group& group, std::function<void(const Request&)> drain);
+
+  /// Returns this rank's announcement of the task, without the fields that Fusing::declare() sets.
+  /// @param previous  Header::previous
+  Declaration declare(const Task& task, collective::MessageKind message,
+                      std::uint64_t previous) const;
+  /// Returns the plan of the call that this rank declares by `own`, or null.
+  const CallPlan* find_plan(const Request& request, const collective::Header& own) const;
+
+  struct Outcome {
+    collective::Agreement agreement;
+    const CallPlan* plan = nullptr;  ///< null if the ranks have exchanged headers
+  };
+  /// Either all ranks continue, or the outcome has an error on all of them. @throws PeerError
+  Outcome agree(const Task& task, const Declaration& mine);
+  /// Call it after the first agreement without an error, in which the ranks compared their options.
+  /// @param fused  whether the self-test of the fused kernels has passed
+  void start_plans(const Task& task, bool fused);
+  bool must_start_plans() const { return group_.path.uses_plans && !plan_check_.has_started(); }
+  /// Call it once the request has its reduction. It keeps a new agreement as a plan, or gives the
+  /// reduction what has traveled with the check of an old one.
+  void conclude(const Task& task, const collective::Header& own, const Outcome& outcome);
+
+  /// The step of the next exchange.
+  std::int64_t step() const { return step_; }
+  /// The latest header of each rank, or of each voter.
+  const std::vector<collective::Header>& headers() const { return headers_; }
+  /// The latest header of each rank in this rank's voter.
+  const std::vector<collective::Header>& member_headers() const { return member_headers_; }
+  /// Returns the vectors whose parts are all zero according to the latest headers.
+  std::vector<int> declared_zeros() const;
+  collective::Echoes& echoes() { return echoes_; }
+  collective::PlanCheck& plan_check() { return plan_check_; }
+  const CallPlans& plans() const { return plans_; }
+
+ private:
+  collective::Agreement exchange_headers(Declaration mine);
+  const CallPlan* check_plan(const Task& task, const CallPlan* plan);
+  collective::Agreement recall(const CallPlan& plan, Request& request);
+  void keep_plan(const Task& task, const collective::Header& own, bool last);
+
+  Group& group_;
+  const std::function<void(const Request&)> drain_;
+  // Headers go to all ranks. With `ranks_per_voter` they go to the ranks of this voter, and then
+  // from each of these to its counterpart in the other voters.
+  collective::Subgroup& peers_;
+  std::vector<collective::Header> headers_;
+  collective::Echoes echoes_;
+  std::vector<collective::Header> member_headers_;
+  collective::Echoes member_echoes_;
+  CallPlans plans_;
+  collective::PlanCheck plan_check_;
+  std::int64_t step_;
+  const std::uint64_t nonce_;
+  const std::uint64_t node_;  // the Header::place under `sketched`, and otherwise 0
+};
+
+}  // namespace byzccl

@@ -1,0 +1,260 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/communicator/executor.hpp"
+
+#include <utility>
+
+namespace byzccl {
+using collective::MessageKind;
+using collective::Stage;
+
+namespace {
+
+void set_outcome(Request& request) noexcept {
+  request.free_scratch();
+  if (request.error && !request.result.in_flight) {
+    request.outcome->fail(std::move(request.error));
+  } else {
+    request.outcome->succeed(std::move(request.result));
+  }
+}
+
+}  // namespace
+
+Executor::Executor(std::shared_ptr<Transport> transport, std::shared_ptr<Device> device, Path path)
+    : group_(std::move(transport), std::move(device), std::move(path)),
+      agreement_(group_, [this](const Request& request) { drain_device(request); }),
+      in_flights_(group_.path.timeout, group_.messenger.waits()),
+      failure_watch_(*group_.transport, group_.messenger.waits(), group_.path),
+      failure_(group_.transport, group_.messenger, in_flights_, failure_watch_),
+      fusing_(group_.messenger, agreement_.headers()),
+      reductions_(group_, agreement_, fusing_),
+      lifetime_(in_flights_.add_captured(nullptr)) {}
+
+void Executor::open() {
+  const std::lock_guard lock(mutex_);
+  BYZCCL_CHECK(!open_, "an exchange is open: finish() it before the next one begins");
+  open_ = true;
+  ++opened_;
+}
+
+void Executor::poll() const {
+  if (const std::exception_ptr error = lifetime_->error()) std::rethrow_exception(error);
+}
+
+void Executor::stop() noexcept {
+  bool pending = false;
+  {
+    const std::lock_guard lock(mutex_);
+    pending = open_ || busy_ || unfinished_ > 0;
+    stopping_ = true;
+    changed_.notify_all();
+  }
+  if (pending) failure_.give_up("its communicator was destroyed while an exchange was under way");
+  failure_watch_.stop();
+  if (!thread_.joinable()) return;
+  thread_.join();
+  group_.transport->interrupt_by(nullptr);
+  failure_.wait_for_readers();
+}
+
+bool Executor::accept(const Task& task) {
+  if (task.last()) open_ = false;
+  if (!finished_) {
+    ++unfinished_;
+    return true;
+  }
+  fail(*task.request, std::make_exception_ptr(TransportError("the communicator was destroyed")));
+  if (task.last()) set_outcome(*task.request);
+  return false;
+}
+
+void Executor::run_as_busy(std::unique_lock<std::mutex>& lock, Task task) {
+  busy_ = true;
+  lock.unlock();
+  run(task);
+  lock.lock();
+  busy_ = false;
+  if (--unfinished_ == 0) idle_.notify_all();
+  lock.unlock();
+  // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,
+  // which must find nothing pending.
+  if (task.last()) set_outcome(*task.request);
+  task = {};
+  lock.lock();
+}
+
+void Executor::carry_out(const Task& task) {
+  Request& request = *task.request;
+  collective::Waits& waits = group_.messenger.waits();
+  if (const std::exception_ptr error = failure_.error()) return fail(request, error);
+  if (request.step < 0) {
+    request.step = agreement_.step();
+    request.bytes_sent_before = group_.traffic.sent;
+    waits.begin(request.context());
+    waits.enter(Stage::kMeeting);
+  }
+  if (task.ready) {
+    device().wait_event(*task.ready);
+    request.ready = task.ready;
+  }
+  const bool has_previous = task.bucket.previous != nullptr && task.refusal.empty();
+  const Digest previous = has_previous ? digest_previous(task) : Digest{};
+  const bool all_finish = agree(task, task.message, previous.value);
+  if (request.error) return;
+  waits.enter(all_finish ? Stage::kLeaving : Stage::kTogether);
+  if (task.adds()) {
+    if (!previous.finite) request.reduction->forget_previous();
+    collective::Bucket bucket = task.bucket;
+    if (has_previous) bucket.previous = take_previous(task);
+    request.reduction->add(bucket);
+    ++request.adds;
+    if (device().enqueues()) request.outputs.push_back(output_of(task));
+    if (!task.finishes) return;
+    if (!all_finish) agree(task, MessageKind::kFinish, 0);
+    if (request.error) return;
+  }
+  finish(task);
+}
+
+Declaration Executor::declare(const Task& task, MessageKind message, std::uint64_t previous) {
+  Declaration mine = agreement_.declare(task, message, previous);
+  if (message == MessageKind::kAdd) fusing_.declare(task.bucket, device(), mine.header);
+  return mine;
+}
+
+/// Either all ranks continue, with Request::reduction set, or the request fails on all. Returns
+/// whether every rank finishes with this bucket, without another header.
+bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previous) {
+  Request& request = *task.request;
+  const bool adds = message == MessageKind::kAdd;
+  const Timed timed(request.phases.headers, adds ? static_cast<int>(request.adds) : -1);
+  const Declaration mine = declare(task, message, previous);
+  const CallAgreement::Outcome outcome = agreement_.agree(task, mine);
+  if (outcome.agreement.error) {
+    if (request.reduction) drain_device(request);  // Earlier buckets may still be in flight.
+    fail(request, outcome.agreement.error);
+    return false;
+  }
+  if (adds) request.zeros = agreement_.declared_zeros();
+  // These collective steps of the first call must wait until the ranks have compared their options.
+  if (device().enqueues()) {
+    group_.parts.split();
+    if (path().splits_transport) group_.vectors.split();
+  }
+  if (agreement_.must_start_plans()) {
+    agreement_.start_plans(task, path().may_fuse && fusing_.self_test(tools_for(request)).empty());
+  }
+  if (adds || !request.reduction) prepare_reduction(task, outcome.agreement.last);
+  if (request.error) return false;
+  // A voter is declared zero if only one of its ranks is.
+  if (!path().has_voters()) request.budget.count_zeros(static_cast<int>(request.zeros.size()));
+  agreement_.conclude(task, mine.header, outcome);
+  return outcome.agreement.last && (request.fused != nullptr || !path().confirms_finish);
+}
+
+/// Creates or prepares the Reduction for the task. If that is impossible, which all ranks find
+/// alike, the request fails.
+void Executor::prepare_reduction(const Task& task, bool whole) {
+  Request& request = *task.request;
+  try {
+    if (!request.reduction) {
+      request.reduction = reductions_.make(tools_for(request), task, whole);
+    } else if (request.fused != nullptr && task.adds()) {
+      fusing_.prepare_add(request, task.bucket);
+    }
+  } catch (const InvalidArgument&) {
+    agreement_.echoes().settle();  // Otherwise the Reduction would have done this.
+    if (request.reduction) drain_device(request);
+    fail(request, std::current_exception());
+  }
+}
+
+void Executor::finish(const Task& task) {
+  Request& request = *task.request;
+  group_.messenger.waits().enter(Stage::kLeaving);
+  request.reduction->finish();
+  const std::shared_ptr<void> completion = check_completion(request);
+  Result result{group_.device, nullptr, request.reduction->pending_report(), report_of(request),
+                task.capture};
+  end_exchange(task, completion.get(), result);
+  request.result = std::move(result);
+  group_.messenger.waits().enter(Stage::kMeeting);
+}
+
+/// Enqueues the sum that shows whether any rank has aborted during the exchange. Fused kernels need
+/// none, because a rank signals their barriers only after it has done its part.
+std::shared_ptr<void> Executor::check_completion(Request& request) {
+  const int ranks = group_.everybody.size();
+  if (!device().enqueues() || request.fused != nullptr || ranks == 1) return nullptr;
+  const auto& sum = request.scratch.emplace_back(device().begin_completion_check(ranks));
+  const collective::Waits::Scope scope(group_.messenger.waits());
+  group_.transport->sum({sum.get(), sum.get(), 1, DType::kFloat64});
+  return sum;
+}
+
+std::span<std::byte> Executor::output_of(const Task& task) const {
+  const collective::Bucket& bucket = task.bucket;
+  const collective::Range columns = collective::wanted(
+      task.request->call, rules::grid(bucket.d, group_.vectors.size()), group_.vectors.rank());
+  return {static_cast<std::byte*>(bucket.out),
+          static_cast<std::size_t>(columns.size()) * size_of(bucket.dtype)};
+}
+
+std::shared_ptr<InFlight> Executor::track(const Request& request) {
+  std::shared_ptr<const DeviceEvent> end = device().record_event();
+  if (!end) return nullptr;
+  return in_flights_.add(std::move(end), request.ready, request.context());
+}
+
+void Executor::drain_device(const Request& request) {
+  if (track(request)) await_in_flights();
+}
+
+/// Destroys the Reduction first, so that nothing reads the vectors once the caller sees the error.
+void Executor::fail(Request& request, std::exception_ptr error) noexcept {
+  group_.messenger.waits().enter(Stage::kMeeting);
+  request.reduction.reset();
+  request.error = std::move(error);
+}
+
+/// The Reduction's buffers are freed once the transport has released them. If it cannot, they are
+/// leaked, and the result tells the caller to keep the vectors alive.
+void Executor::abandon(Request& request) noexcept {
+  const std::exception_ptr error = failure_.error();
+  if (!group_.transport->let_go()) {
+    collective::keep_forever(std::move(request.reduction));
+    const auto in_flight = std::make_shared<InFlight>(nullptr, nullptr, request.context());
+    in_flight->fail(error, group_.transport);
+    request.result = {group_.device, in_flight, {}, {}};
+  }
+  fail(request, error);
+}
+
+collective::Tools Executor::tools_for(Request& request) {
+  return {.vectors = group_.vectors,
+          .parts = group_.parts,
+          .everybody = group_.everybody,
+          .headers = agreement_.headers(),
+          .echoes = agreement_.echoes(),
+          .device = device(),
+          .phases = request.phases,
+          .budget = request.budget,
+          .drain = [this, &request] { drain_device(request); },
+          .device_step = agreement_.plan_check().device_step()};
+}
+
+Report Executor::report_of(const Request& request) {
+  Report report;
+  report.algorithm = to_text(request.call.algorithm);
+  report.enforced = request.call.enforces;
+  report.zeros = request.zeros;
+  report.fused = request.fused != nullptr;
+  report.planned = request.planned;
+  report.step = request.step;
+  report.bytes_sent = group_.traffic.sent - request.bytes_sent_before;
+  report.waits = group_.messenger.waits().seconds();
+  request.phases.describe(report);
+  return report;
+}
+
+}  // namespace byzccl

@@ -1,0 +1,226 @@
+// SPDX-License-Identifier: MIT
+// The executor of planned calls on a device: the calling thread runs each task, and the executor's
+// own thread watches the device. Whichever of them has set `busy_` owns the state.
+
+#include <optional>
+#include <string>
+#include <utility>
+
+#include "csrc/communicator/executor.hpp"
+#include "csrc/communicator/plan_watch.hpp"
+
+namespace byzccl {
+namespace {
+
+/// The interval between two polls while a call waits for the device.
+constexpr std::chrono::microseconds kDrainInterval{50};
+/// After a failure, a calling thread that has not returned within this time is blocked in CUDA.
+constexpr std::chrono::milliseconds kMaxLaunchTime{100};
+/// The Header::previous of any previous output. The devices compare the outputs themselves.
+constexpr std::uint64_t kHasPrevious = 1;
+
+class PlannedExecutor final : public Executor {
+ public:
+  PlannedExecutor(std::shared_ptr<Transport> transport, std::shared_ptr<Device> device, Path path)
+      : Executor(std::move(transport), std::move(device), std::move(path)),
+        check_(agreement_.plan_check()),
+        planned_(*check_.on_device()) {
+    group_.transport->interrupt_by([this] { throw_if_interrupted(); });
+    thread_ = Thread([this] { watch(); });
+  }
+  ~PlannedExecutor() override { stop(); }
+
+  void submit(Task task) override {
+    std::unique_lock lock(mutex_);
+    idle_.wait(lock, [&] { return !busy_; });
+    if (accept(task)) run_as_busy(lock, std::move(task));
+  }
+
+ private:
+  // The calling thread runs the functions from here to watch().
+
+  void run(const Task& task) noexcept override {
+    Request& request = *task.request;
+    if (request.error && !failure_.has_ended()) return;
+    std::shared_ptr<void> scope;
+    try {
+      scope = planned_.use_this_thread(task.capture);
+      throw_if_interrupted();
+      if (const std::exception_ptr error = failure_.error()) std::rethrow_exception(error);
+      if (task.capture != 0) {
+        const std::string reason = why_not_capturable(task);
+        if (!reason.empty()) return fail(request, std::make_exception_ptr(InvalidArgument(reason)));
+      }
+      in_flights_.drop_finished();
+      carry_out(task);
+      if (check_.close()) planned_.end_bucket();
+      throw_if_interrupted();                   // An abort may have released this thread.
+      if (task.last()) request.free_scratch();  // It returns before the cache is trimmed.
+    } catch (const std::exception&) {
+      if (!failure_.has_ended()) fail_communicator(std::current_exception(), request.context());
+      request.result = {};
+      if (task.capture == 0) fill_with_nan(task);
+      abandon(request);
+    }
+  }
+
+  /// Returns "" if the task can be captured. Nothing has been enqueued or sent in either case.
+  std::string why_not_capturable(const Task& task) {
+    const Declaration mine =
+        declare(task, task.message, task.bucket.previous != nullptr ? kHasPrevious : 0);
+    if (mine.refusal) return mine.header.reason;
+    if (agreement_.find_plan(*task.request, mine.header) != nullptr) return "";
+    return "a CUDA graph cannot capture a call without a plan: make the same call once before the "
+           "capture";
+  }
+
+  /// Leaves no stale or partial result in an exchange that could not be enqueued completely.
+  void fill_with_nan(const Task& task) noexcept {
+    try {
+      Request& request = *task.request;
+      if (task.ready) {
+        device().wait_event(*task.ready);
+        request.outputs.push_back(output_of(task));
+      }
+      device().fill_nan_if_aborted(std::exchange(request.outputs, {}), nullptr);
+      group_.transport->abort();       // It waits for the device.
+    } catch (const std::exception&) {  // The device itself has failed.
+    }
+  }
+
+  /// The other thread enforces the timeout.
+  void await_in_flights() override {
+    for (in_flights_.drop_finished(); !in_flights_.empty(); in_flights_.drop_finished()) {
+      throw_if_interrupted();
+      pause_for(kDrainInterval);
+    }
+  }
+
+  Digest digest_previous(const Task& /*task*/) override { return {.value = kHasPrevious}; }
+
+  /// The devices compare the previous output in a second check. The result is a copy that is
+  /// finite.
+  const void* take_previous(const Task& task) override {
+    const collective::Bucket& bucket = task.bucket;
+    const PreviousOnDevice previous =
+        planned_.take_previous(bucket.previous, bucket.d, bucket.dtype);
+    task.request->scratch.push_back(previous.copy);
+    check_.run({.number = LaunchedPlan::kFirstDigest, .digest = previous.digest.get()}, {});
+    return previous.copy.get();
+  }
+
+  void end_exchange(const Task& task, const void* completion, Result& result) override {
+    const Request& request = *task.request;
+    check_.close();
+    const auto step = result.pending_report.step = device().allocate(sizeof(std::int64_t));
+    planned_.end(request.outputs, completion, static_cast<std::int64_t*>(step.get()));
+    if (task.capture != 0) result.pending_report.log_replays(planned_);
+    auto end = planned_.record_end();
+    result.in_flight = task.capture != 0
+                           ? in_flights_.add_captured(std::move(end))
+                           : in_flights_.add(std::move(end), nullptr, request.context());
+  }
+
+  void throw_if_interrupted() {
+    const std::lock_guard lock(mutex_);
+    if (interruption_) std::rethrow_exception(interruption_);
+  }
+
+  /// It polls even while no call is known to be in flight, because a graph may be replayed.
+  void watch() {
+    device().use_device();
+    PlanWatch watch(planned_, *group_.transport, group_.messenger.waits(), path());
+    std::unique_lock lock(mutex_);
+    std::optional<Deadline> end;
+    while (busy_ || !failure_.has_ended()) {
+      changed_.wait_for(lock, kPollInterval, [&] { return stopping_ && !end; });
+      if (stopping_ && !end) end = Clock::now() + kShutdownTimeout;
+      try {
+        lock.unlock();
+        watch.poll();
+        if (end && Clock::now() >= *end) throw TransportError("the communicator was destroyed");
+        lock.lock();
+        if (busy_) continue;
+        in_flights_.drop_finished();
+        if (end && in_flights_.empty() && watch.is_idle()) break;
+      } catch (const std::exception&) {
+        if (!lock) lock.lock();
+        interrupt(lock, std::current_exception());
+      }
+    }
+    if (!stopping_) {
+      lock.unlock();
+      warn_of_failure();
+      lock.lock();
+    }
+    changed_.wait(lock, [&] { return stopping_; });
+    idle_.wait(lock, [&] { return !busy_; });
+    finished_ = true;
+  }
+
+  /// Fails the communicator while the calling thread may be running a call. A launch blocks once
+  /// the queue of a stalled device is full, and then only an abort releases that thread.
+  void interrupt(std::unique_lock<std::mutex>& lock, const std::exception_ptr& error) {
+    interruption_ = error;
+    const auto is_idle = [&] { return !busy_; };
+    if (!idle_.wait_for(lock, kMaxLaunchTime, [&] { return is_idle() || is_failing_; })) {
+      lock.unlock();
+      in_flights_.mark_aborted();
+      group_.transport->abort();
+      lock.lock();
+    }
+    idle_.wait(lock, is_idle);
+    if (failure_.has_ended()) return;
+    busy_ = true;
+    lock.unlock();
+    fail_communicator(error, "a planned call or the replay of a CUDA graph");
+    lock.lock();
+    busy_ = false;
+    idle_.notify_all();
+  }
+
+  /// A program that only replays graphs makes no call that could raise the error.
+  void warn_of_failure() const {
+    try {
+      poll();
+    } catch (const std::exception& error) {
+      path().warn(concat("all further results are NaN: ", error.what()));
+    }
+  }
+
+  /// `error` may be only a consequence of what the device or the watch has found, in an earlier
+  /// call than `context`. The thread that owns the state calls it.
+  void fail_communicator(std::exception_ptr error, const std::string& context) noexcept {
+    {
+      const std::lock_guard lock(mutex_);
+      is_failing_ = true;
+      if (interruption_) error = interruption_;
+    }
+    try {
+      in_flights_.drop_finished();
+    } catch (const CudaError&) {  // The calls in flight then fail too.
+    }
+    if (planned_.progress().stage == PlanProgress::Stage::kMismatch) {
+      error = std::make_exception_ptr(
+          MismatchError(agreement_.plans().describe_mismatch(planned_.numbers())));
+      pause_for(kMaxLaunchTime);  // The abort must not keep the other devices from finding it too.
+    }
+    failure_.fail(error, in_flights_.empty() ? context : in_flights_.front().context());
+  }
+
+  collective::PlanCheck& check_;
+  PlannedDevice& planned_;
+  // The mutex guards these.
+  std::exception_ptr interruption_;  // the failure that watch() has found
+  bool is_failing_ = false;          // fail_communicator() has begun.
+};
+
+}  // namespace
+
+std::shared_ptr<Executor> make_planned_executor(std::shared_ptr<Transport> transport,
+                                                std::shared_ptr<Device> device, Path path) {
+  return std::make_shared<PlannedExecutor>(std::move(transport), std::move(device),
+                                           std::move(path));
+}
+
+}  // namespace byzccl

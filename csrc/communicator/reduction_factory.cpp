@@ -1,0 +1,107 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/communicator/reduction_factory.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <cstddef>
+#include <limits>
+
+namespace byzccl {
+namespace {
+
+/// Returns [voters] the number of participating ranks in each voter. Used as weights, these make
+/// all ranks count equally.
+std::vector<double> participating_ranks(const Votes& votes,
+                                        const std::vector<collective::Header>& headers, int max) {
+  std::vector<double> counts;
+  counts.reserve(votes.voters.size());
+  for (const int voter : votes.voters) {
+    counts.push_back(std::clamp<double>(std::bit_cast<double>(headers[voter].weight), 1, max));
+  }
+  return counts;
+}
+
+}  // namespace
+
+ReductionFactory::ReductionFactory(Group& group, CallAgreement& agreement, Fusing& fusing)
+    : group_(group), agreement_(agreement), fusing_(fusing) {
+  if (PlannedDevice* const planned = agreement.plan_check().on_device()) {
+    voting_.emplace(group.everybody, *group.device, *planned);
+  }
+}
+
+std::unique_ptr<collective::Reduction> ReductionFactory::make(const collective::Tools& tools,
+                                                              const Task& task, bool whole) {
+  Request& request = *task.request;
+  const std::vector<int> ignored = collective::ignored_by(agreement_.headers().front());
+  Votes votes = count_votes_of(request, ignored);
+  Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
+  plan.step = request.step;
+  plan.device_step = tools.device_step;
+  prepare_budget(task, plan, whole);
+  if (task.adds()) {
+    auto fused = fusing_.make_reduction(tools, {request.call, plan, votes, task.bucket, whole});
+    request.fused = fused.get();
+    if (fused) return fused;
+  }
+  if (group_.path.has_voters()) return make_for_voters(tools, request, plan, std::move(votes));
+  return collective::make_reduction(tools, request.call, plan, std::move(votes));
+}
+
+Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>& ignored) {
+  const std::vector<collective::Header>& headers = agreement_.headers();
+  Votes votes =
+      count_votes(collective::votes_of(headers), collective::weight_cap_of(headers.front()));
+  votes.lowers_f = request.ballot.lowers_f;
+  const Rule& rule = request.call.rule;
+  if (!voting_ || !(request.always_votes || collective::can_vote_on_device(headers))) return votes;
+  // Only a first call has this step's headers, and it reports too few voters as other calls do.
+  if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
+  request.votes_on_device = true;
+  return voting_->exchange(rule, request.ballot, agreement_.plan_check().weights());
+}
+
+/// Exchanges of other tensors must not share a history, so each layout has its own budget.
+void ReductionFactory::prepare_budget(const Task& task, const Plan& plan, bool whole) {
+  constexpr std::size_t kMaxBudgets = 64;
+  Request& request = *task.request;
+  if (!request.ballot.budget && !whole &&
+      collective::decides_per_bucket(plan, request.call.algorithm, group_.path)) {
+    const std::pair key(request.call.rule_text, task.bucket.d);
+    const auto found = budgets_.find(key);
+    const auto budget = found != budgets_.end() ? found->second : std::make_shared<StepBudget>();
+    if (budgets_.size() < kMaxBudgets) budgets_.emplace(key, budget);
+    budget->begin_step();
+    request.budget = BudgetUse(budget);
+  }
+  request.budget.use_device(group_.device, task.capture != 0);
+  if (task.capture != 0) captured_budgets_.insert(request.budget.budget());
+}
+
+std::unique_ptr<collective::Reduction> ReductionFactory::make_for_voters(
+    const collective::Tools& tools, const Request& request, const Plan& plan, Votes votes) {
+  if (!votes.on_device && votes.weights.empty() &&
+      (takes_weights(plan) || !request.call.enforces)) {
+    votes.weights = participating_ranks(votes, agreement_.headers(), group_.path.ranks_per_voter);
+  }
+  warn_if_unprotected(request.call, plan);
+  // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
+  constexpr double kNoCap = std::numeric_limits<double>::max();
+  const Votes members =
+      voting_ && votes.on_device
+          ? voting_->of_members(kNoCap)
+          : count_votes(collective::own_votes_of(agreement_.member_headers()), kNoCap);
+  return collective::make_voters(tools, request.call, plan, votes, members,
+                                 request.ballot.vote.counts());
+}
+
+/// A rule without an f takes the largest that its voters allow, which is 0 on one or two nodes.
+void ReductionFactory::warn_if_unprotected(const collective::Call& call, const Plan& plan) {
+  const bool is_mean = call.rule.kind == Rule().kind;
+  if (call.rule.f || is_mean || plan.f > 0 || std::exchange(has_warned_, true)) return;
+  if (group_.messenger.rank() != 0) return;
+  group_.path.warn(concat(call.rule_text, " tolerates no bad rank here: with ranks_per_voter = ",
+                          group_.path.ranks_per_voter, " it has only ", plan.ranks, " voters"));
+}
+
+}  // namespace byzccl

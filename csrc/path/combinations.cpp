@@ -1,0 +1,182 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/path/combinations.hpp"
+
+#include <byzccl/error.hpp>
+#include <byzccl/rule.hpp>
+
+namespace byzccl {
+namespace {
+
+struct Query {
+  const Path& path;
+  const Use& use;
+  std::optional<Plan> plan = std::nullopt;  ///< It is set if the rule and the voters are known.
+};
+
+struct Feature {
+  std::string_view name;  ///< in the manual, as Markdown
+  bool (*is_used)(const Query& query);
+  std::string (*value)(const Query& query) = nullptr;  ///< for messages
+};
+
+std::string rule_of(const Query& query) { return to_text(*query.use.rule); }
+std::string operation_of(const Query& query) {
+  return to_text(query.use.operation, query.use.root);
+}
+std::string integrity_of(const Query& query) { return std::string(to_text(query.path.integrity)); }
+
+// clang-format off
+// These features are options.
+constexpr Feature kAnyPath{"any options",
+    [](const Query&) { return true; }};
+constexpr Feature kSketched{R"(`algorithm="sketched"`)",
+    [](const Query& q) { return q.use.algorithm.value_or(q.path.algorithm) == Algorithm::kSketched; }};
+constexpr Feature kIntegrity{"`integrity`",
+    [](const Query& q) { return q.path.is_checked(); }, integrity_of};
+constexpr Feature kAudited{R"(`integrity="audited"`)",
+    [](const Query& q) { return q.path.integrity == Integrity::kAudited; }};
+constexpr Feature kPlanned{"`planned`",
+    [](const Query& q) { return q.path.planned; }};
+constexpr Feature kUnplanned{"`planned=False`",
+    [](const Query& q) { return !q.path.planned; }};
+constexpr Feature kPlannedOnDevice{"`planned` on GPUs",
+    [](const Query& q) { return q.path.executor == ExecutorKind::kPlanned; }};
+constexpr Feature kVoters{"`ranks_per_voter`",
+    [](const Query& q) { return q.path.has_voters(); }};
+constexpr Feature kParts{"`parts`",
+    [](const Query& q) { return q.path.parts > 1; }};
+constexpr Feature kSurvive{"`survive`",
+    [](const Query& q) { return q.use.survives; }};
+// Only why_not_fused() reads its rows, because Fused::kAuto sends messages instead of refusing.
+constexpr Feature kFused{R"(`fused="require"`)",
+    [](const Query&) { return false; }};
+
+// These belong to the rule.
+constexpr Feature kCoordinateWise{"coordinate-wise rules, `bulyan`, `multi_bulyan`, `aksel`",
+    [](const Query& q) {
+      return q.plan && (q.plan->combiner != Combiner::kWeightedSum || q.plan->needs_centre);
+    }, rule_of};
+constexpr Feature kNeedsOwn{"`monna`",
+    [](const Query& q) { return q.plan && q.plan->needs_own; }, rule_of};
+constexpr Feature kNeedsPrevious{"`centered_clipping`",
+    [](const Query& q) { return q.plan && q.plan->needs_previous; }, rule_of};
+constexpr Feature kWithoutF{"a rule without f",
+    [](const Query& q) { return q.use.rule != nullptr && !q.use.rule->f; }, rule_of};
+
+// These belong to a call.
+constexpr Feature kReduce{"`reduce`",
+    [](const Query& q) { return q.use.operation == Operation::kReduce; }};
+constexpr Feature kOtherOperation{"`reduce`, `reduce_scatter`",
+    [](const Query& q) { return q.use.operation != Operation::kAllReduce; }, operation_of};
+constexpr Feature kNotEnforced{"`enforce=False`",
+    [](const Query& q) { return !q.use.enforces; }};
+constexpr Feature kPrevious{"`previous`",
+    [](const Query& q) { return q.use.has_previous; }};
+constexpr Feature kUnequalVotes{"unequal `weights`, absent ranks",
+    [](const Query& q) { return q.use.has_unequal_votes; }};
+constexpr Feature kAbstains{"`participating=False` without `weights`, except against faults",
+    [](const Query& q) { return q.use.abstains_unannounced; }};
+constexpr Feature kCapture{"a CUDA graph",
+    [](const Query& q) { return q.use.is_captured; }};
+constexpr Feature kNoSum{"a C++ transport without a sum",
+    [](const Query& q) { return q.use.lacks_sum; }};
+// clang-format on
+
+struct Conflict {
+  const Feature* feature;
+  const Feature* excluded;
+  std::string_view message;  ///< "{}" stands for the value of `excluded`
+};
+
+/// The rows of one feature are adjacent. The first row that applies gives the message.
+constexpr Conflict kConflicts[] = {
+    {&kSketched, &kCoordinateWise,
+     "the algorithm sketched cannot run {}, which compares each coordinate: use sharded, and "
+     "ranks_per_voter to save traffic"},
+    {&kSketched, &kAudited,
+     "the algorithm sketched cannot be audited, because no rank holds the vectors of others: use "
+     "integrity \"checked\", or the algorithm sharded"},
+    {&kAnyPath, &kNeedsOwn, "{} gives every rank another result: it is for aggregate() alone"},
+    {&kPlanned, &kIntegrity,
+     "planned cannot be combined with integrity \"{}\": the hosts compare checksums in every call"},
+    {&kPlannedOnDevice, &kAbstains,
+     "with the option planned, a GPU can stay out of a reduction only if all ranks give weights, "
+     "because the others launch without asking"},
+    {&kPlannedOnDevice, &kNoSum,
+     "planned calls on a device need a transport with a sum of its own"},
+    {&kCapture, &kUnplanned, "a CUDA graph cannot capture a call without the option planned"},
+    {&kParts, &kOtherOperation, "parts > 1 supports only all_reduce, got {}"},
+    {&kParts, &kNeedsPrevious, "{} needs its previous output, which vectors in parts do not have"},
+    {&kVoters, &kParts,
+     "ranks_per_voter cannot be combined with parts: the ranks that hold the parts of a vector "
+     "vote as one already"},
+    {&kVoters, &kIntegrity,
+     "ranks_per_voter cannot be combined with integrity \"{}\": the sums inside a voter would stay "
+     "unchecked"},
+    {&kVoters, &kOtherOperation, "ranks_per_voter > 1 supports only all_reduce, got {}"},
+    {&kSurvive, &kVoters,
+     "survive cannot be combined with ranks_per_voter: no other rank can carry the part of a "
+     "voter's lost rank"},
+    {&kSurvive, &kPlanned,
+     "survive cannot be combined with planned: the hosts confirm every reduction"},
+    // Two malicious ranks can get an honest rank evicted. A bound on n stops such evictions before
+    // the malicious ranks become too many for the rule.
+    {&kSurvive, &kWithoutF,
+     "survive=True needs a rule with f, such as trimmed_mean(f=1), and not {}: the rule's bound on "
+     "n says how many ranks must be left"},
+    {&kSurvive, &kPrevious, "survive=True needs an all_reduce without previous"},
+    {&kFused, &kReduce, "only all_reduce and reduce_scatter can"},
+    {&kFused, &kSketched, "the algorithm is sketched"},
+    {&kFused, &kNotEnforced, "the rule is not enforced"},
+    {&kFused, &kVoters, "several ranks vote as one"},
+    {&kFused, &kParts, "vectors lie in parts"},
+    {&kFused, &kUnequalVotes, "not all vectors count alike"},
+    {&kFused, &kIntegrity, "integrity is \"{}\""},
+};
+
+std::string message_of(const Conflict& conflict, const Query& query) {
+  std::string message(conflict.message);
+  const std::size_t at = message.find("{}");
+  if (at != std::string::npos) message.replace(at, 2, conflict.excluded->value(query));
+  return message;
+}
+
+}  // namespace
+
+std::string find_refusal(const Path& path, const Use& use) {
+  Query query{path, use};
+  if (use.rule != nullptr && path.voters > 0) query.plan = plan(*use.rule, path.voters);
+  for (const Conflict& conflict : kConflicts) {
+    if (conflict.feature->is_used(query) && conflict.excluded->is_used(query)) {
+      return message_of(conflict, query);
+    }
+  }
+  return "";
+}
+
+void check(const Path& path, const Use& use) {
+  const std::string refusal = find_refusal(path, use);
+  BYZCCL_CHECK(refusal.empty(), refusal);
+}
+
+std::string why_not_fused(const Path& path, const Use& use) {
+  const Query query{path, use};
+  for (const Conflict& conflict : kConflicts) {
+    if (conflict.feature == &kFused && conflict.excluded->is_used(query)) {
+      return message_of(conflict, query);
+    }
+  }
+  return "";
+}
+
+std::vector<std::pair<std::string_view, std::vector<std::string_view>>> excluded_combinations() {
+  std::vector<std::pair<std::string_view, std::vector<std::string_view>>> rows;
+  for (const Conflict& conflict : kConflicts) {
+    const std::string_view name = conflict.feature->name;
+    if (rows.empty() || rows.back().first != name) rows.push_back({name, {}});
+    rows.back().second.push_back(conflict.excluded->name);
+  }
+  return rows;
+}
+
+}  // namespace byzccl

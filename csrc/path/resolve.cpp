@@ -1,0 +1,103 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/path/resolve.hpp"
+
+#include <byzccl/error.hpp>
+#include <chrono>
+#include <cstddef>
+#include <cstdint>
+#include <exception>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <utility>
+
+#include "csrc/path/fused_environment.hpp"
+#include "csrc/path/fused_table.hpp"
+
+namespace byzccl {
+namespace {
+
+void check_ranges(const CommunicatorOptions& options, int ranks) {
+  using std::chrono::hours;
+  BYZCCL_CHECK(options.timeout.count() > 0 && options.timeout <= hours(24 * 366),
+               "timeout must be between 1 ms and 366 days, got ", options.timeout.count(), " ms");
+  BYZCCL_CHECK(options.chunk_bytes <= std::size_t{1} << 30,
+               "chunk_bytes must be at most 2^30, got ", options.chunk_bytes);
+  BYZCCL_CHECK(options.algorithm <= Algorithm::kSketched, "unknown algorithm");
+  BYZCCL_CHECK(options.parts >= 1 && options.parts <= 256 && ranks % options.parts == 0,
+               "parts must be between 1 and 256 and divide the number of ranks, got ",
+               options.parts, " parts, ", ranks, " ranks");
+  BYZCCL_CHECK(options.fused <= Fused::kRequire, "unknown value of fused");
+  BYZCCL_CHECK(options.integrity <= Integrity::kAudited, "unknown value of integrity");
+  BYZCCL_CHECK(options.ranks_per_voter != kRanksOfNode,
+               "a transport does not know its nodes: give ranks_per_voter as a number");
+  check_ranks_per_voter(options.ranks_per_voter, ranks);
+  BYZCCL_CHECK(options.audit_rate >= 0 && options.audit_rate <= 1,
+               "audit_rate must be between 0 and 1, got ", options.audit_rate);
+  BYZCCL_CHECK(options.first_step >= 0 && options.first_step < std::int64_t{1} << 53,
+               "first_step must be between 0 and 2^53, got ", options.first_step);
+  FusedTable::parse(options.fused_table, "fused_table");
+}
+
+/// Several threads of a communicator warn, so the calls are serialized.
+std::function<void(const std::string&)> guarded_warn(std::function<void(const std::string&)> warn) {
+  return [warn = std::move(warn), mutex = std::make_shared<std::mutex>()](const std::string& text) {
+    const std::lock_guard lock(*mutex);
+    try {
+      if (warn) warn(text);
+    } catch (const std::exception&) {  // CommunicatorOptions::warn says that they are ignored.
+    }
+  };
+}
+
+/// On the host, only a table or Fused::kRequire makes a call try to fuse.
+void resolve_fused(Path& path, bool on_device) {
+  if (path.fused == Fused::kNever || !path.fused_table.empty()) return;
+  FusedEnvironment environment = read_fused_environment();
+  path.fused_table = std::move(environment.table);
+  if (path.fused != Fused::kAuto) return;
+  path.fused = on_device || !path.fused_table.empty() ? environment.automatic : Fused::kNever;
+}
+
+}  // namespace
+
+Path resolve(const CommunicatorOptions& options, const Platform& platform, const Use& use) {
+  check_ranges(options, platform.ranks);
+  const bool is_sketched = options.algorithm == Algorithm::kSketched;
+  Path path{.algorithm = options.algorithm,
+            .integrity = options.integrity,
+            .audit_rate = options.integrity == Integrity::kAudited ? options.audit_rate : 0,
+            .fused = options.fused,
+            .planned = options.planned,
+            .parts = options.parts,
+            .ranks_per_voter = options.ranks_per_voter,
+            .chunk_bytes = options.chunk_bytes != 0 ? options.chunk_bytes
+                                                    : worthwhile_bytes(platform.on_device),
+            .first_step = options.first_step,
+            .timeout = options.timeout,
+            .fused_table = options.fused_table,
+            .sketch_seed = is_sketched ? options.sketch_seed : std::nullopt,
+            .warn = guarded_warn(options.warn)};
+  resolve_fused(path, platform.on_device);
+
+  const bool launches_plans = options.planned && platform.on_device;
+  path.voters = platform.ranks / path.ranks_per_vector();
+  path.executor = launches_plans ? ExecutorKind::kPlanned : ExecutorKind::kQueued;
+  path.plan_check_has_summaries = options.planned && is_sketched && path.ranks_per_vector() == 1;
+  path.uses_plans = launches_plans || path.plan_check_has_summaries;
+  path.sharded_decides_per_bucket = options.planned;
+  path.trusts_relays = options.planned;
+  path.splits_transport = options.planned || is_sketched;
+  path.may_fuse = path.fused != Fused::kNever && why_not_fused(path, {}).empty();
+  // The plans of `sketched` do not depend on addresses.
+  path.fuses_in_place = !(options.planned && is_sketched);
+  path.confirms_finish = options.algorithm == Algorithm::kRing && !launches_plans;
+
+  Use whole = use;
+  whole.lacks_sum = !platform.has_sum;
+  check(path, whole);
+  return path;
+}
+
+}  // namespace byzccl
