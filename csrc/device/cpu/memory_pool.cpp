@@ -8,6 +8,9 @@
 namespace byzccl::cpu {
 namespace {
 
+/// A program whose sizes never repeat counts as alternating after so many.
+constexpr std::size_t kMaxFreedSizes = 64;
+
 void* take_new(std::size_t bytes) {
   return ::operator new(bytes, std::align_val_t{MemoryPool::kAlignment});
 }
@@ -34,9 +37,14 @@ std::shared_ptr<void> MemoryPool::allocate(std::size_t bytes) {
       idle_bytes_ -= bytes;
       idle_.erase(fit);
     }
+    if (block == nullptr) {
+      sizes_alternate_ =
+          sizes_alternate_ || freed_sizes_.contains(bytes) || freed_sizes_.size() > kMaxFreedSizes;
+      const std::size_t used = used_bytes_ + bytes;
+      drop_idle((sizes_alternate_ ? 2 : 1) * std::max(most_used_, used) - used);
+    }
     used_bytes_ += bytes;
     most_used_ = std::max(most_used_, used_bytes_);
-    if (block == nullptr) drop_idle(2 * most_used_ - used_bytes_);
   }
   try {
     if (block == nullptr) block = take_new(bytes);
@@ -68,6 +76,7 @@ void MemoryPool::give_back(void* block, std::size_t bytes) noexcept {
 void MemoryPool::drop_idle(std::size_t most) {
   while (idle_bytes_ > most) {
     const auto largest = std::prev(idle_.end());
+    if (!sizes_alternate_) freed_sizes_.insert(largest->first);
     idle_bytes_ -= largest->first;
     release(largest->second);
     idle_.erase(largest);

@@ -7,11 +7,13 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 
 namespace byzccl::cpu {
 
-/// The pool never holds more than twice the peak of memory in use; if all steps allocate alike, it
-/// holds only the peak. Thread-safe.
+/// At first the pool holds no more than the peak of memory in use, so it frees the large block of
+/// DDP's first step, which has a single bucket. Once a program asks again for a size that was
+/// freed, its sizes alternate, and the pool holds up to twice the peak. Thread-safe.
 class MemoryPool : public std::enable_shared_from_this<MemoryPool> {
  public:
   static constexpr std::size_t kAlignment = 64;
@@ -42,6 +44,8 @@ class MemoryPool : public std::enable_shared_from_this<MemoryPool> {
   std::size_t idle_bytes_ = 0;
   std::size_t used_bytes_ = 0;
   std::size_t most_used_ = 0;
+  std::set<std::size_t> freed_sizes_;
+  bool sizes_alternate_ = false;
 };
 
 }  // namespace byzccl::cpu

@@ -28,8 +28,29 @@ TEST_CASE("a block that was given back is handed out again") {
   CHECK(pool->kept() == 0);
 }
 
+TEST_CASE("MemoryPool: the block of a first step is freed when smaller ones replace it") {
+  const auto pool = MemoryPool::make();
+  pool->allocate(16 * kBlock);
+  for (int step = 0; step < 3; ++step) {
+    std::vector<std::shared_ptr<void>> buckets(4);
+    for (auto& bucket : buckets) bucket = pool->allocate(4 * kBlock);
+    CHECK(pool->kept() == 0);
+  }
+  CHECK(pool->kept() == 16 * kBlock);
+}
+
+TEST_CASE("MemoryPool: sizes that alternate are both kept") {
+  const auto pool = MemoryPool::make();
+  for (int step = 0; step < 2; ++step) {
+    pool->allocate(16 * kBlock);
+    pool->allocate(4 * kBlock);
+  }
+  CHECK(pool->kept() == 20 * kBlock);
+}
+
 TEST_CASE("an idle block serves whoever needs at least half of it") {
   const auto pool = MemoryPool::make();
+  pool->allocate(8 * kBlock);  // The peak leaves room for an idle block beside a new one.
   pool->allocate(4 * kBlock);
   const std::shared_ptr<void> less = pool->allocate(2 * kBlock - 1);
   CHECK(pool->kept() == 4 * kBlock);
