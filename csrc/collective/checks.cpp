@@ -30,7 +30,8 @@ Checks::Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& he
 /// The receipt for a message includes it too, so the sender detects a receipt from another
 /// communicator.
 std::uint64_t Checks::number_of(const Delivery& delivery, int sender) const {
-  return headers_[static_cast<std::size_t>(among_.rank_of(sender))].nonce +
+  const int index = among_.path().has_voters() ? sender : among_.rank_of(sender);
+  return headers_[static_cast<std::size_t>(index)].nonce +
          delivery.number * static_cast<std::uint64_t>(among_.size()) +
          static_cast<std::uint64_t>(sender);
 }

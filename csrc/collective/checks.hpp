@@ -46,7 +46,8 @@ class Checks {
   /// Digests from another exchange or another communicator do not match.
   ///
   /// @param step     the step of the exchange
-  /// @param headers  the headers of the communicator's ranks, whose nonces enter the digests
+  /// @param headers  the headers of the communicator's ranks, or with voters those of `among`.
+  ///     Their nonces enter the digests
   Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& headers,
          const MessageReader& reader);
 

@@ -22,7 +22,7 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
       first_squares_(plan.needs_norms ? Squares::kNorms : Squares::kDistances),
       reader_(tools.device, tools.drain),
       checks_(tools.vectors, plan.step, tools.headers, reader_),
-      checks_of_parts_(tools.parts, plan.step, tools.headers, reader_),
+      checks_of_parts_(tools.parts, plan.step, tools.headers_of_parts, reader_),
       comparison_(tools.vectors, checks_, tools.parts, checks_of_parts_, reader_) {
   if (!keeps_vectors()) decide(nullptr);
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
@@ -143,7 +143,8 @@ void Reduction::combine(const BucketState& state, Range columns, void* out) {
 void Reduction::await_other_parts() {
   if (!checks_.on() || tools_.parts.size() == 1) return;
   const Timed timed(tools_.phases.gather);
-  Subgroup& all = tools_.everybody;
+  // Voters then gather their norms, which completes the barrier among all ranks.
+  Subgroup& all = tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody;
   done_.resize(static_cast<std::size_t>(all.size()));
   const Gathering barrier = all.gathering(done_.data(), 1);
   // The other parts may still be auditing.

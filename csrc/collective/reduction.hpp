@@ -35,6 +35,7 @@ struct Tools {
   Subgroup& parts;      ///< the ranks that hold the parts of one vector; usually only this rank
   Subgroup& everybody;  ///< all ranks of the communicator
   const std::vector<Header>& headers;  ///< the latest header of each rank, or of each voter
+  const std::vector<Header>& headers_of_parts;  ///< the same, or those of this rank's voter
   Echoes& echoes;
   Device& device;
   Phases& phases;
@@ -100,6 +101,9 @@ class Reduction {
                 bool shared) {
     exchange(tools_.vectors, checks_, tag, out, in, shared);
   }
+  /// The same among other ranks, or with other checks.
+  void exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
+                std::span<const Outgoing> out, std::span<const Incoming> in, bool shared);
   /// Completes `table` [among.size() rows], in which the device has written this rank's row.
   void gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
               std::size_t row_bytes);
@@ -148,8 +152,6 @@ class Reduction {
   std::vector<PendingReport::OfAdd> of_adds_;
 
  private:
-  void exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
-                std::span<const Outgoing> out, std::span<const Incoming> in, bool shared);
   /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
   Rows rows_of(const BucketState& state, Range columns, std::vector<const void*>& x) const;
 

@@ -292,6 +292,24 @@ void RingSum::scatter_in_place(const Bucket& bucket) {
   partial_.reset();
 }
 
+void RingSum::scatter_in_place(const Bucket& bucket, const Step& step) {
+  if (bucket.d == 0) return;
+  const int n = among_.size();
+  const auto place = [&](Range columns) { return column_of(bucket, bucket.out, columns.begin); };
+  arriving_ = device_.allocate(bytes_of(bucket, ring_shard(bucket.d, n, 0).size()));
+  Range sent = ring_shard(bucket.d, n, among_.peer(-1));
+  add_term(own_share(), bucket, sent, nullptr, place(sent));
+  for (int back = 2; back <= n; ++back) {
+    const Range received = ring_shard(bucket.d, n, among_.peer(-back));
+    among_.transport().await_device();
+    step({among_.peer(1), place(sent), bytes_of(bucket, sent.size())},
+         {among_.peer(-1), arriving_.get(), bytes_of(bucket, received.size())});
+    add_term(own_share(), bucket, received, arriving_.get(), place(received));
+    sent = received;
+  }
+  arriving_.reset();
+}
+
 void RingSum::all_gather(const Bucket& bucket) {
   if (!among_.has_sum()) return Pass(*this, among_, nullptr, bucket, bucket.out).gather();
   if (bucket.d == 0) return;

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 
 #include "csrc/collective/call.hpp"
@@ -46,6 +47,11 @@ class RingSum {
   /// The first half of all_reduce() in place: this rank's ring_shard() of x gets the sum, and the
   /// rest of x may be overwritten.
   void scatter_in_place(const Bucket& bucket);
+  /// Posts the transfer of one whole shard in each direction, and waits for both.
+  using Step = std::function<void(const Outgoing& out, const Incoming& in)>;
+  /// Like the overload above, with the order of additions that it has on the host, but `step` moves
+  /// the partial sums.
+  void scatter_in_place(const Bucket& bucket, const Step& step);
   /// The second half of all_reduce(): completes out [d], of which each rank has its ring_shard().
   void all_gather(const Bucket& bucket);
 

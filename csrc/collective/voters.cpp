@@ -3,8 +3,7 @@
 // voter is sent to the other voters, and each of its ranks sends one part of that vector.
 //
 //   add, for each bucket:
-//     1. Norm.      Each rank computes the norm of its own vector, so that a report can identify
-//     it.
+//     1. Norm.      Each rank computes the norm of its own vector, for the report.
 //     2. Average.   A reduce-scatter inside the voter leaves part k of its mean on its k-th rank.
 //     3. Vote.      The k-th ranks of all voters run the call's algorithm on part k. Distances are
 //                   added over the parts, as with CommunicatorOptions::parts, so there is one
@@ -14,6 +13,9 @@
 //     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
 //
 // If the algorithm does not defer its results, 4 follows 3 in each add.
+//
+// With `integrity`, 3 is checked and audited as it is with parts. The ranks of a voter trust each
+// other, so the messages of 2 and 4 only have checksums. 4 then waits until all parts are repaired.
 
 #include <utility>
 #include <vector>
@@ -45,8 +47,8 @@ class Voters final : public Reduction {
     const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
     {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
-      add_norm(bucket);                                                          // 1.
-      inside_.scatter_in_place({bucket.x, bucket.out, bucket.d, bucket.dtype});  // 2.
+      add_norm(bucket);                                         // 1.
+      average({bucket.x, bucket.out, bucket.d, bucket.dtype});  // 2.
     }
     adds_.push_back(bucket);
     const std::size_t offset = static_cast<std::size_t>(own.begin) * size_of(bucket.dtype);
@@ -59,7 +61,7 @@ class Voters final : public Reduction {
   }
 
   void forget_previous() override { across_->forget_previous(); }
-  bool defers_results() const override { return across_->defers_results(); }
+  bool defers_results() const override { return checks_.on() || across_->defers_results(); }
 
   void finish() override {
     across_->finish();
@@ -93,9 +95,33 @@ class Voters final : public Reduction {
                       norm_of(tools_.everybody.rank()));
   }
 
+  void average(const Bucket& bucket) {
+    if (!checks_.on()) return inside_.scatter_in_place(bucket);
+    inside_.scatter_in_place(bucket, [&](const Outgoing& out, const Incoming& in) {
+      exchange(members_, checks_of_parts_, {Content::kOwn, bucket.dtype}, {&out, 1}, {&in, 1},
+               false);
+    });
+  }
+
   void spread(int add) {
     const Timed timed(tools_.phases.gather, add);
-    inside_.all_gather(adds_[static_cast<std::size_t>(add)]);
+    const Bucket& bucket = adds_[static_cast<std::size_t>(add)];
+    if (!checks_.on()) return inside_.all_gather(bucket);
+    const auto part_of = [&](int member) -> Incoming {
+      const Range columns = ring_shard(bucket.d, members_.size(), member);
+      const std::size_t size = size_of(bucket.dtype);
+      return {member, static_cast<std::byte*>(bucket.out) + columns.begin * size,
+              columns.size() * size};
+    };
+    const Incoming own = part_of(members_.rank());
+    Gathering parts;
+    for (int offset = 1; offset < members_.size(); ++offset) {
+      parts.in.push_back(part_of(members_.peer(-offset)));
+      parts.out.push_back({members_.peer(offset), own.data, own.bytes});
+    }
+    members_.transport().await_device();
+    exchange(members_, checks_of_parts_, {Content::kCombined, bucket.dtype}, parts.out, parts.in,
+             false);
   }
 
   void gather_norms() {

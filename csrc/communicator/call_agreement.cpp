@@ -46,6 +46,7 @@ CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> d
       echoes_(peers_),
       member_headers_(static_cast<std::size_t>(group.path.ranks_per_voter)),
       member_echoes_(group.parts),
+      voter_headers_(group.parts),
       plan_check_(group.everybody, *group.device),
       step_(group.path.first_step),
       nonce_(draw_nonce(group.path)),
@@ -114,16 +115,20 @@ std::vector<int> CallAgreement::declared_zeros() const {
 /// disagree. All ranks thus reach the same outcome, although most pairs of them exchange nothing.
 collective::Agreement CallAgreement::exchange_headers(Declaration mine) {
   std::exception_ptr inner_mismatch;
+  bool compares_voters = false;
   if (group_.path.has_voters()) {
     member_headers_[group_.parts.rank()] = mine.header;
     const collective::Agreement inside =
         collective::agree(group_.parts, member_echoes_, member_headers_, mine.refusal);
     member_echoes_.settle();
     if (inside.error != mine.refusal) inner_mismatch = inside.error;
+    // After an error the ranks of this voter may differ in the option itself.
+    compares_voters = group_.path.is_checked() && !inside.error;
     mine = declare_for_voter(std::move(mine), member_headers_, inside);
   }
   headers_[peers_.rank()] = mine.header;
   collective::Agreement agreement = collective::agree(peers_, echoes_, headers_, mine.refusal);
+  if (compares_voters) voter_headers_.compare(headers_);
   // A header carries only the beginning of the error text.
   if (inner_mismatch) agreement.error = inner_mismatch;
   return agreement;

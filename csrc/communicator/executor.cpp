@@ -231,16 +231,18 @@ void Executor::abandon(Request& request) noexcept {
 }
 
 collective::Tools Executor::tools_for(Request& request) {
-  return {.vectors = group_.vectors,
-          .parts = group_.parts,
-          .everybody = group_.everybody,
-          .headers = agreement_.headers(),
-          .echoes = agreement_.echoes(),
-          .device = device(),
-          .phases = request.phases,
-          .budget = request.budget,
-          .drain = [this, &request] { drain_device(request); },
-          .device_step = agreement_.plan_check().device_step()};
+  return {
+      .vectors = group_.vectors,
+      .parts = group_.parts,
+      .everybody = group_.everybody,
+      .headers = agreement_.headers(),
+      .headers_of_parts = path().has_voters() ? agreement_.member_headers() : agreement_.headers(),
+      .echoes = agreement_.echoes(),
+      .device = device(),
+      .phases = request.phases,
+      .budget = request.budget,
+      .drain = [this, &request] { drain_device(request); },
+      .device_step = agreement_.plan_check().device_step()};
 }
 
 Report Executor::report_of(const Request& request) {

@@ -110,13 +110,7 @@ constexpr Conflict kConflicts[] = {
     {&kVoters, &kParts,
      "ranks_per_voter cannot be combined with parts: the ranks that hold the parts of a vector "
      "vote as one already"},
-    {&kVoters, &kIntegrity,
-     "ranks_per_voter cannot be combined with integrity \"{}\": the sums inside a voter would stay "
-     "unchecked"},
     {&kVoters, &kOtherOperation, "ranks_per_voter > 1 supports only all_reduce, got {}"},
-    {&kSurvive, &kVoters,
-     "survive cannot be combined with ranks_per_voter: no other rank can carry the part of a "
-     "voter's lost rank"},
     {&kSurvive, &kPlanned,
      "survive cannot be combined with planned: the hosts confirm every reduction"},
     // Two malicious ranks can get an honest rank evicted. A bound on n stops such evictions before

@@ -35,12 +35,30 @@ std::vector<int> Members::named(std::vector<int> numbers) const {
   return numbers;
 }
 
+Members Members::voters() const {
+  Members voters{size / ranks_per_voter, {}};
+  for (const int rank : ranks) {
+    if (rank % ranks_per_voter == 0) voters.ranks.push_back(rank / ranks_per_voter);
+  }
+  return voters;
+}
+
+void Members::spread(std::vector<double>& values, double lost) const {
+  if (values.empty()) return;
+  std::vector<double> all(static_cast<std::size_t>(size), lost);
+  for (std::size_t i = 0; i < ranks.size(); ++i)
+    all[static_cast<std::size_t>(ranks[i])] = values[i];
+  values = std::move(all);
+}
+
 Ballot Members::for_core(Ballot ballot) const {
+  if (ballot.ignored.empty()) return ballot;
+  const std::vector<int> left = voters().ranks;
   std::vector<int> ignored;
-  for (const int rank : ballot.ignored) {
-    const auto found = std::lower_bound(ranks.begin(), ranks.end(), rank);
-    if (found == ranks.end() || *found != rank) continue;
-    ignored.push_back(static_cast<int>(found - ranks.begin()));
+  for (const int voter : ballot.ignored) {
+    const auto found = std::lower_bound(left.begin(), left.end(), voter);
+    if (found == left.end() || *found != voter) continue;
+    ignored.push_back(static_cast<int>(found - left.begin()));
   }
   ballot.ignored = std::move(ignored);
   return ballot;
@@ -48,47 +66,41 @@ Ballot Members::for_core(Ballot ballot) const {
 
 Report Members::for_callers(Report report) const {
   if (are_all()) return report;
-  const auto n = static_cast<std::size_t>(size);
-  const auto spread = [&](std::vector<double>& values, double other) {
-    if (values.empty()) return;
-    std::vector<double> all(n, other);
-    for (std::size_t i = 0; i < ranks.size(); ++i) {
-      all[static_cast<std::size_t>(ranks[i])] = values[i];
-    }
-    values = std::move(all);
-  };
   constexpr double kNotMeasured = std::numeric_limits<double>::quiet_NaN();
-  spread(report.weights, 0);
   spread(report.waits, 0);
   spread(report.norms, kNotMeasured);
-  report.zeros = named(std::move(report.zeros));
-  report.n = size;
-  report.participating = named(std::move(report.participating));
   for (Healed& healed : report.healed) {
     if (healed.owner >= 0) healed.owner = named({healed.owner}).front();
     healed.ranks = named(std::move(healed.ranks));
   }
-  // After `bucketing`, these fields are indexed by bucket and not by rank.
-  if (report.scores.size() != ranks.size()) return report;
-  spread(report.scores, kNotMeasured);
-  spread(report.reach, kNotMeasured);
+  const Members rows = voters();
+  const std::vector<int>& left = rows.ranks;
+  rows.spread(report.weights, 0);
+  report.zeros = rows.named(std::move(report.zeros));
+  report.n = rows.size;
+  report.participating = rows.named(std::move(report.participating));
+  // After `bucketing`, these fields are indexed by bucket and not by voter.
+  if (report.scores.size() != left.size()) return report;
+  rows.spread(report.scores, kNotMeasured);
+  rows.spread(report.reach, kNotMeasured);
   if (!report.distances.empty()) {
+    const auto n = static_cast<std::size_t>(rows.size);
     std::vector<double> all(n * n, kNotMeasured);
-    for (std::size_t i = 0; i < ranks.size(); ++i) {
-      for (std::size_t j = 0; j < ranks.size(); ++j) {
-        all[static_cast<std::size_t>(ranks[i]) * n + static_cast<std::size_t>(ranks[j])] =
-            report.distances[i * ranks.size() + j];
+    for (std::size_t i = 0; i < left.size(); ++i) {
+      for (std::size_t j = 0; j < left.size(); ++j) {
+        all[static_cast<std::size_t>(left[i]) * n + static_cast<std::size_t>(left[j])] =
+            report.distances[i * left.size() + j];
       }
     }
     report.distances = std::move(all);
   }
-  report.broken = named(std::move(report.broken));
-  report.flagged = named(std::move(report.flagged));
-  spread(report.step_reach, kNotMeasured);
+  report.broken = rows.named(std::move(report.broken));
+  report.flagged = rows.named(std::move(report.flagged));
+  rows.spread(report.step_reach, kNotMeasured);
   for (BucketReport& bucket : report.buckets) {
-    spread(bucket.reach, kNotMeasured);
-    spread(bucket.norms, kNotMeasured);
-    bucket.flagged = named(std::move(bucket.flagged));
+    rows.spread(bucket.reach, kNotMeasured);
+    rows.spread(bucket.norms, kNotMeasured);
+    bucket.flagged = rows.named(std::move(bucket.flagged));
   }
   return report;
 }

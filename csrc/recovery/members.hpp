@@ -17,8 +17,9 @@ std::string listed(const std::vector<int>& ranks);
 
 /// The core renumbers the surviving ranks from 0, while callers keep using the original numbers.
 struct Members {
-  int size = 0;            ///< the original number of ranks
-  std::vector<int> ranks;  ///< the surviving ranks, ascending
+  int size = 0;             ///< the original number of ranks
+  std::vector<int> ranks;   ///< the surviving ranks, ascending
+  int ranks_per_voter = 1;  ///< All ranks of a voter survive, or none does.
 
   /// A group that has lost no rank.
   static Members all(int size);
@@ -26,7 +27,10 @@ struct Members {
   bool are_all() const { return static_cast<int>(ranks.size()) == size; }
   std::vector<int> lost() const;
 
-  /// Translates the ballot to the core's numbers. Lost ranks are dropped from `ignored`.
+  /// The surviving voters, each of which stands for one rank.
+  Members voters() const;
+
+  /// Translates the ballot to the core's numbers. Lost voters are dropped from `ignored`.
   Ballot for_core(Ballot ballot) const;
   /// Translates the report to the original numbers. Lost ranks do not participate.
   Report for_callers(Report report) const;
@@ -36,6 +40,8 @@ struct Members {
 
  private:
   std::vector<int> named(std::vector<int> numbers) const;
+  /// Moves each value to its rank's original number, unless there are none. Lost ranks get `lost`.
+  void spread(std::vector<double>& values, double lost) const;
 };
 
 }  // namespace byzccl::recovery

@@ -27,7 +27,7 @@ std::string are_lost(const std::vector<int>& ranks) {
 /// The error to throw if the rule needs more ranks than there are; otherwise null.
 std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
   try {
-    plan(rule, static_cast<int>(members.ranks.size()));
+    plan(rule, static_cast<int>(members.voters().ranks.size()));
     return nullptr;
   } catch (const InvalidArgument& bound) {
     if (members.are_all()) return std::current_exception();
@@ -135,17 +135,16 @@ void Survival::settle(const Rule& rule, int begun,
     try {
       exchange(again);
     } catch (const InvalidArgument&) {
-      too_few = too_few_for(rule, {size_, left()});
+      too_few = too_few_for(rule, members_of(left()));
       if (!too_few) throw;
     }
   };
   settle(unless_too_few, begun);
   if (too_few) std::rethrow_exception(too_few);
-  const std::vector<int> left = this->left();
-  const std::vector<int> lost = Members{size_, left}.lost();
-  if (left.size() == before || !rule.f || std::ssize(lost) <= *rule.f) return;
+  const Members left = members_of(this->left());
+  if (left.ranks.size() == before || !rule.f || std::ssize(left.voters().lost()) <= *rule.f) return;
   // The verdict does not show whether the lost ranks crashed or were malicious.
-  path_.warn(concat(are_lost(lost), ", more than ", to_text(rule),
+  path_.warn(concat(are_lost(left.lost()), ", more than ", to_text(rule),
                     " tolerates at a time. If they lied, ",
                     "what they sent before may have got through: go back to a checkpoint"));
 }
@@ -157,17 +156,21 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
   std::vector<int> dropped;
   while (true) {
     const std::vector<int>& lost = loss.suspects();
-    std::erase_if(
-        left, [&](int rank) { return std::find(lost.begin(), lost.end(), rank) != lost.end(); });
+    // No other rank can carry a lost rank's part of the vectors, so its whole voter leaves.
+    const auto voter_of = [&](int rank) { return rank / path_.ranks_per_voter; };
+    for (const int suspect : lost) {
+      std::erase_if(left, [&](int rank) { return voter_of(rank) == voter_of(suspect); });
+    }
     if (lost.empty() || loss.contested()) throw loss;
     // After a network partition, at most one side may continue.
     if (2 * static_cast<int>(left.size()) <= job_size_) {
       throw QuorumLostError(concat("more than half of ", job_size_, " ranks must be left, got ",
                                    left.size(), ": ", loss.what()),
-                            Members{size_, left}.lost());
+                            members_of(left).lost());
     }
     if (std::find(left.begin(), left.end(), rank_) == left.end()) {
-      throw TransportError(concat("the others go on without this rank: ", loss.what()), lost);
+      const char* const whom = path_.has_voters() ? "this rank's voter" : "this rank";
+      throw TransportError(concat("the others go on without ", whom, ": ", loss.what()), lost);
     }
     try {
       const bool result_stands = meet(left, dropped, has_result);
@@ -213,7 +216,7 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
       of_all.push_back(progress_of(*store, left, peer).value_or(Progress{}));
     }
     const bool result_stands = stands(of_all, mine);
-    survivors_->go_on({size_, left}, std::move(transport), settled_ + (result_stands ? 1 : 0));
+    survivors_->go_on(members_of(left), std::move(transport), settled_ + (result_stands ? 1 : 0));
     const std::lock_guard lock(mutex_);
     left_ = left;
     agreed_.clear();
@@ -221,7 +224,7 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
     return result_stands;
   } catch (const TransportError& error) {
     if (ends == Ends::kSomeSilent) throw OthersEnded();
-    throw Members{size_, left}.for_callers(error);
+    throw members_of(left).for_callers(error);
   }
 }
 
@@ -247,7 +250,7 @@ void Survival::keep_result() {
 
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
-  const std::vector<int> gone = Members{size_, left}.lost();
+  const std::vector<int> gone = members_of(left).lost();
   path_.warn(concat(are_lost(gone), ": ", named(left), " go on without ",
                     gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
                     " (", loss.what(), ")"));

@@ -10,6 +10,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "byzccl/error.hpp"
@@ -27,7 +28,9 @@ namespace byzccl::recovery {
 /// exchange ends with a short one, in which each rank confirms to all others that it has the
 /// result. A rank continues once all have confirmed. If a rank is lost,
 ///
-/// 1. the others agree on which rank they have lost: the verdict of a TransportError;
+/// 1. the others agree on which rank they have lost: the verdict of a TransportError. The other
+/// ranks
+///    of its voter leave too;
 /// 2. each writes to the store how many exchanges it has committed, and whether it has the result
 ///    of the next one;
 /// 3. they reconnect and read each other's progress;
@@ -84,6 +87,9 @@ class Survival {
   void warn_of_loss(const std::vector<int>& left, bool result_stands,
                     const TransportError& loss) const;
   std::vector<int> left() const;
+  Members members_of(std::vector<int> left) const {
+    return {size_, std::move(left), path_.ranks_per_voter};
+  }
 
   const std::unique_ptr<Survivors> survivors_;
   const int rank_;

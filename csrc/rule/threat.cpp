@@ -55,9 +55,6 @@ Setting setting_against(Threat threat, const Cluster& cluster) {
     options.planned = cluster.has_gpus;
     setting.lowers_f = true;
   } else {
-    BYZCCL_CHECK(cluster.ranks_per_voter != 0 || cluster.ranks <= kMaxVectors,
-                 R"(against="attackers" supports at most )", kMaxVectors,
-                 " ranks, because the sums inside a voter cannot be audited, got ", cluster.ranks);
     options.algorithm = Algorithm::kSharded;
     options.integrity = Integrity::kAudited;
     options.fused = Fused::kNever;  // Fused kernels let ranks write to each other's memory.

@@ -11,7 +11,7 @@ PAGE = Path(__file__).parents[1] / "reference" / "options.md"
 
 def updated_page() -> str:
     rows = [
-        f"| {feature} | {', '.join(others)} |" for feature, others in _C.excluded_combinations()
+        f"| {feature} | {'; '.join(others)} |" for feature, others in _C.excluded_combinations()
     ]
     begin, end = "<!-- begin: combinations -->", "<!-- end: combinations -->"
     table = "\n".join([begin, "", "| with | you cannot use |", "|---|---|", *rows, "", end])

@@ -133,8 +133,7 @@ class CommunicatorOptions:
     ranks_per_voter: RanksPerVoter = _DefaultCount(1)  # noqa: RUF009
     """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
     count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else the number with
-    the same host name. It applies only to all-reduces, and cannot be combined with `integrity`,
-    `survive` or `parts`."""
+    the same host name. It applies only to all-reduces, and cannot be combined with `parts`."""
 
     chunk_bytes: int | None = None
     """The maximum message size in bytes; None selects it automatically. Results do not depend on

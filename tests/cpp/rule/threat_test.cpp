@@ -21,7 +21,7 @@ TEST_CASE("The setting of each threat is valid for every number of ranks that it
   }
 }
 
-TEST_CASE("Large jobs vote by node against faults") {
+TEST_CASE("Large jobs vote by node") {
   const auto size_of_voters = [](int ranks, int per_node) {
     const Cluster cluster{.ranks = ranks, .ranks_per_node = per_node};
     return setting_against(Threat::kFaults, cluster).options.ranks_per_voter;
@@ -32,13 +32,14 @@ TEST_CASE("Large jobs vote by node against faults") {
   CHECK(size_of_voters(2048, 2048) == 8);
   CHECK(to_text(setting_against(Threat::kFaults, {.ranks = 2048}).rule) ==
         "clipped_mean(f=64,centered=1)");
+  CHECK(setting_against(Threat::kAttackers, {.ranks = 512, .ranks_per_node = 8})
+            .options.ranks_per_voter == 8);
   CHECK_THROWS_AS(size_of_voters(257, 1), InvalidArgument);
 }
 
 TEST_CASE("A threat that cannot be met is refused") {
   CHECK_THROWS_AS(parse_threat("fault"), InvalidArgument);
   CHECK_THROWS_AS(setting_against(Threat::kAttackers, {.ranks = 2}), InvalidArgument);
-  CHECK_THROWS_AS(setting_against(Threat::kAttackers, {.ranks = 512}), InvalidArgument);
 }
 
 }  // namespace byzccl::threat_test

@@ -123,13 +123,10 @@ def test_voters_that_cannot_be_formed_are_refused_on_all_ranks():
             refused(message, ranks_per_voter="node")
         refused("ranks_per_voter", ranks_per_voter=3)
         refused("ranks_per_voter", byzccl.MismatchError, ranks_per_voter=2 if rank else 1)
-        refused("integrity", ranks_per_voter=2, integrity="checked")
         refused("parts", ranks_per_voter=2, parts=2)
-        with pytest.raises(byzccl.InvalidArgument, match="surviv"):
-            byzccl.all_reduce(torch.ones(4), "mda(f=0)", ranks_per_voter=2, survive=True)
         ddp = DistributedDataParallel(model())
-        with pytest.raises(byzccl.InvalidArgument, match="surviv"):
-            byzccl.robustify(ddp, "mda(f=0)", ranks_per_voter=2, survive=True)
+        with pytest.raises(byzccl.InvalidArgument, match="both survive and ranks_per_voter"):
+            byzccl.robustify(ddp, "mda(f=0)", ranks_per_voter=2, survive=True, robust_buffers=True)
         with pytest.raises(byzccl.InvalidArgument, match="n = 2"):
             byzccl.robustify(ddp, "mda(f=1)", ranks_per_voter=2)
         communicator = byzccl.Communicator(ranks_per_voter=2)

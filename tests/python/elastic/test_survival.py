@@ -67,6 +67,61 @@ def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
 
 
 @pytest.mark.parametrize(
+    ("number", "options"),
+    [
+        (signal.SIGKILL, {"integrity": "audited"}),
+        pytest.param(signal.SIGSTOP, {}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_lost_rank_takes_its_voter_along(number, options):
+    n, at = 12, 4
+
+    def body(rank):
+        def end():
+            os.kill(os.getpid(), number)
+
+        if rank != 2:
+            return train(rank, (3,), at, end, ranks_per_voter=2, **options)
+        with pytest.raises(RuntimeError, match="go on without this rank's voter: rank 3"):
+            train(rank, (3,), at, end, ranks_per_voter=2, **options)
+        return None
+
+    results = run(n, body, lost={3}, limit=90)
+    right = expected(n, (2, 3), at, ranks_per_voter=2)
+    for result in results[:2] + results[4:]:
+        assert (result["lost"], result["n"]) == ((2, 3), 6)
+        assert result["participating"] == (0, 2, 3, 4, 5)
+        torch.testing.assert_close(result["parameters"], right)
+
+
+def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left():
+    def body(rank):
+        ddp = DistributedDataParallel(torch.nn.Linear(9, 1, bias=False))
+        robust = byzccl.robustify(
+            ddp, "guarded_mean(f=1)", timeout=TIMEOUT, survive=True, ranks_per_voter=2
+        )
+        gradient = torch.full((9,), 1000.0 if rank == 9 else 1 + rank // 2 / 8)
+        for step in range(5):
+            ddp.zero_grad()
+            loss = ddp(gradient).sum()
+            if rank < 2 and step == 3:
+                os.kill(os.getpid(), signal.SIGKILL)
+            loss.backward()
+        report = robust.report()
+        torch.testing.assert_close(ddp.module.weight.grad, torch.full((1, 9), 1.25))
+        assert (report.participating, report.flagged) == ((1, 2, 3, 4), (4,))
+        assert (report.weights > 0).tolist() == [False, True, True, True, False]
+        assert report.norms[:2].isnan().all()
+        assert report.norms[9] == 3000
+        robust.rule = "krum(f=1)"
+        with pytest.raises(RuntimeError, match=r"n = 4.*ranks 0, 1 are lost"):
+            ddp(gradient).sum().backward()
+        assert isinstance(robust.error, byzccl.QuorumLostError)
+
+    run(10, body, lost={0, 1}, limit=60)
+
+
+@pytest.mark.parametrize(
     ("rule", "scores", "options"),
     [
         ("trimmed_mean(f=1)", 0, {}),

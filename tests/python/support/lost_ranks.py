@@ -21,7 +21,9 @@ def loss_of(net: torch.nn.Module, rank: int, step: int) -> torch.Tensor:
     return net(inputs.to(next(net.parameters()).device)).square().mean()
 
 
-def expected(n: int, lost: tuple[int, ...], at: int, device: str = "cpu") -> list[torch.Tensor]:
+def expected(
+    n: int, lost: tuple[int, ...], at: int, device: str = "cpu", ranks_per_voter: int = 1
+) -> list[torch.Tensor]:
     """Returns the final parameters when the ranks in `lost` are excluded from step `at` on."""
     net = model(device)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
@@ -32,7 +34,8 @@ def expected(n: int, lost: tuple[int, ...], at: int, device: str = "cpu") -> lis
             net.zero_grad()
             loss_of(net, rank, step).backward()
             gradients.append(torch.cat([p.grad.flatten() for p in net.parameters()]))
-        flat = byzccl.aggregate(torch.stack(gradients), "krum(f=1)")
+        means = torch.stack(gradients).unflatten(0, (-1, ranks_per_voter)).mean(1)
+        flat = byzccl.aggregate(means, "krum(f=1)")
         parts = flat.split([p.numel() for p in net.parameters()])
         for parameter, part in zip(net.parameters(), parts, strict=True):
             parameter.grad = part.view_as(parameter).clone()

@@ -162,7 +162,6 @@ void sketch(Scenario& scenario, Draw& draw) {
 void form_voters(Scenario& scenario, int ranks, Draw& draw) {
   scenario.n *= ranks;
   scenario.options.ranks_per_voter = ranks;
-  scenario.options.integrity = Integrity::kNone;
   for (Call& call : scenario.calls) call.of = Call::Of::kAllReduce;
   for (Villain& villain : scenario.villains)
     villain.rank = villain.rank * ranks + draw.below(ranks);

@@ -154,10 +154,15 @@ class _InACopy:
 def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communicator:
     """Returns a communicator of `group` in which each rank votes: this one, or else a new one.
 
-    Raises InvalidArgument if there are more ranks than a rule takes.
+    Raises InvalidArgument if there are more ranks than a rule takes, or if voters survive losses.
     """
     if communicator.ranks_per_voter == communicator._options.parts == 1:
         return communicator
+    if communicator.survives:
+        raise InvalidArgument(
+            "robust_buffers and check_replicas compare single ranks and need all of them, so they "
+            "cannot be used with both survive and ranks_per_voter"
+        )
     if group.size() > _C.most_vectors:
         raise InvalidArgument(
             "robust_buffers and check_replicas compare single ranks, not voters, and take at most "

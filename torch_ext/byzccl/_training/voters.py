@@ -120,5 +120,8 @@ def replicas(communicator: Communicator, shards: int, names: Sequence[int] = ())
         numbers = _numbers(list(names[first : first + shards]))
         machines.append(Machine(f"{numbers} on {hosts}", several[0].gpu if shards == 1 else ""))
     own, place = divmod(communicator.rank, shards)
-    rows = range(len(machines))
-    return Voters(own, place == 0, lambda: rows, tuple(machines), communicator.store, "replica")
+
+    def left() -> list[int]:
+        return [rank // shards for rank in communicator.left[::shards]]
+
+    return Voters(own, place == 0, left, tuple(machines), communicator.store, "replica")

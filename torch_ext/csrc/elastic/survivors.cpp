@@ -48,9 +48,14 @@ class MetSurvivors final : public recovery::Survivors {
 
   std::shared_ptr<Transport> connect(const Place& place) override {
     const auto store = c10::make_intrusive<c10d::PrefixStore>(place.prefix, store_);
-    return torch::connect({store, place.rank, place.size, options_.timeout,
-                           c10::DeviceTypeName(device_.type(), true), place.interrupt},
-                          device_, options_);
+    MeetingOptions meeting{store,
+                           place.rank,
+                           place.size,
+                           options_.timeout,
+                           c10::DeviceTypeName(device_.type(), true),
+                           place.interrupt};
+    meeting.ranks_per_voter = options_.ranks_per_voter;
+    return torch::connect(meeting, device_, options_);
   }
 
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport,

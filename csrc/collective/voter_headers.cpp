@@ -1,0 +1,61 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/collective/voter_headers.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <cstddef>
+#include <span>
+
+#include "csrc/collective/echoes.hpp"
+
+namespace byzccl::collective {
+namespace {
+
+/// Hashes what all ranks of an honest voter send alike. If they refuse the call, it may be because
+/// their calls differ.
+integrity::Sha256 hash_of(Header header) {
+  if (header.version != kVersion) header = {.version = header.version};
+  if (header.refused != 0) header = {.step = header.step, .refused = 1};
+  header.rank = 0;
+  header.nonce = 0;
+  header.place = 0;
+  return integrity::sha256(std::as_bytes(std::span(&header, 1)));
+}
+
+}  // namespace
+
+void VoterHeaders::compare(const std::vector<Header>& headers) {
+  const std::size_t voters = headers.size();
+  const auto row_of = [&](int member) {
+    return std::span(hashes_).subspan(member * (voters + 1), voters + 1);
+  };
+  const auto seal_of = [&](int member) {
+    return integrity::sha256(std::as_bytes(row_of(member).first(voters)));
+  };
+  const int me = members_.rank();
+  hashes_.resize(members_.size() * (voters + 1));
+  const std::span own = row_of(me);
+  std::ranges::transform(headers, own.begin(), hash_of);
+  own.back() = seal_of(me);
+  const Gathering rows = members_.gathering(hashes_.data(), own.size_bytes());
+  members_.wait_for(members_.post_uncut(Channel::kDigests, rows.out, rows.in));
+
+  for (int member = 0; member < members_.size(); ++member) {
+    if (row_of(member).back() == seal_of(member)) continue;
+    throw ContradictionError(
+        {members_.rank_of(std::min(me, member)), members_.rank_of(std::max(me, member))},
+        concat("the link from rank ", members_.rank_of(member), " to rank ", members_.rank_of(me),
+               " alters messages"));
+  }
+  // All ranks compare with the first row, so that they blame the same two.
+  for (int member = 1; member < members_.size(); ++member) {
+    const auto differs = std::ranges::mismatch(row_of(0), row_of(member)).in1;
+    if (differs == row_of(0).end()) continue;
+    const int first = static_cast<int>(differs - row_of(0).begin()) * members_.size();
+    throw ContradictionError({first, first + member},
+                             concat("ranks ", first, " and ", first + member,
+                                    " vote as one, but have sent different headers"));
+  }
+}
+
+}  // namespace byzccl::collective
