@@ -30,7 +30,7 @@ def test_what_a_run_goes_through_counts():
               "lab/systems/byzsgd.py", "lab/systems/aggregator.py",
               "lab/systems/momentum.py"}  # fmt: skip
     assert wanted <= counted()
-    assert not {"lab/report/page.py", "lab/store.py", "lab/demo/page.py"} & counted()
+    assert not {"lab/report/heat.py", "lab/store.py", "lab/demo/plots.py"} & counted()
 
 
 @pytest.mark.parametrize(

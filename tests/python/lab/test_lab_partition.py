@@ -4,7 +4,7 @@
 import numpy as np
 import pytest
 
-from byzccl.lab.partition import skew, split
+from byzccl.lab.partition import split
 
 LABELS = np.random.default_rng(5).integers(0, 10, 2000)
 TEXTS = ["iid", "dirichlet(alpha=1)", "dirichlet(alpha=1e-3)", "gamma(similarity=0.5)",
@@ -40,6 +40,12 @@ def test_the_seed_decides(text):
 def test_equal_parts(text):
     sizes = [len(part) for part in split(LABELS, 7, text, 1)]
     assert max(sizes) - min(sizes) <= 2  # Each of two splits may add one.
+
+
+def skew(labels, parts):
+    """Returns the mean total variation distance of the parts' labels from those of all images."""
+    shares = np.array([np.bincount(labels[part], minlength=10) / len(part) for part in parts])
+    return 0.5 * np.abs(shares - np.bincount(labels) / len(labels)).sum(1).mean()
 
 
 def test_skew_grows_as_alpha_falls():

@@ -11,7 +11,6 @@ import pytest
 from byzccl.lab.engines import processes, run_experiment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
-from forked_launcher import FORKING
 
 SMALL = Experiment(
     data="synthetic", model="logistic", steps=6, batch=8, workers=4, byzantine=1, timeout=20.0,
@@ -30,7 +29,8 @@ SYSTEMS = {
 
 
 def run(e: Experiment) -> Outcome:
-    with patch.object(processes, "subprocess", FORKING):
+    """Forks the nodes from this process, because a new interpreter takes seconds to start."""
+    with patch.object(processes, "in_new_interpreter", processes.fork_nodes):
         outcome = run_experiment(e)
     assert outcome is not None
     return outcome

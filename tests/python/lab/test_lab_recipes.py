@@ -15,7 +15,6 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import RECIPES, against, contraction
 from byzccl.lab.recipes.recipe import SEEDS, pivot, rule_of
 from byzccl.lab.results import Result
-from forked_launcher import FORKING
 
 
 @pytest.mark.parametrize("name", RECIPES)
@@ -101,7 +100,7 @@ def test_against_fills_every_cell_although_its_tables_share_runs(quick: bool) ->
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", [name for name in RECIPES if name != "momentum"])
 def test_every_other_recipe_runs_in_its_quick_form(name, call, tmp_path, monkeypatch):
-    monkeypatch.setattr(processes, "subprocess", FORKING)
+    monkeypatch.setattr(processes, "in_new_interpreter", processes.fork_nodes)
     code, _, errors = call("recipe", name, "--quick", "--out", tmp_path)
     assert code == 0, errors
 

@@ -7,11 +7,11 @@ import torch
 
 import byzccl
 from byzccl._inputs import input_limits as limits
-from byzccl.lab import fault, graph, partition
+from byzccl.lab import graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
 from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
 from byzccl.lab.named import form
-from byzccl.lab.systems import system_of
+from byzccl.lab.systems import fault, system_of
 
 
 def checked(e: Experiment) -> Experiment:
@@ -51,7 +51,7 @@ def checked(e: Experiment) -> Experiment:
             raise ValueError(f"attack {text}: {error}") from None
     if e.server_attack == LABEL_FLIP:
         raise ValueError("servers have no labels to flip: give another server_attack")
-    system_of(e).check(e)
+    system_of(e).check()
     return e
 
 

@@ -6,17 +6,18 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import sys
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import torch
-from rich.console import Console
 
 from byzccl._inputs.user_input import error_line, printable, user_path
-from byzccl.lab import code_version, console, fields, plan
+from byzccl.lab import choice, code_version, console, fields, plan
+from byzccl.lab import sweep as sweeping
 from byzccl.lab.checks import checked
+from byzccl.lab.engines import run_experiment
 from byzccl.lab.environment import cores, environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
@@ -113,8 +114,6 @@ def opened(args: argparse.Namespace, make: bool = False) -> Store:
 
 
 def run(args: argparse.Namespace) -> int:
-    from byzccl.lab.engines import run_experiment
-
     tables = wanted(args)
     if len(tables) != 1:
         raise ValueError(f"{args.config} asks for {len(tables)} runs: take lab sweep")
@@ -129,8 +128,9 @@ def run(args: argparse.Namespace) -> int:
         if key is None:
             raise ValueError("the same run is under way in another process")
         try:
-            with console.Bar(args.json, experiment) as bar:
-                outcome = run_experiment(experiment, bar.step)
+            with console.bars(silent=args.json) as bars:
+                bar = bars.add_task("steps", total=experiment.steps)
+                outcome = run_experiment(experiment, partial(console.show_step, bars, bar, "steps"))
             assert outcome is not None
         except BaseException as error:
             store.fail(key, f"{type(error).__name__}: {error}")
@@ -147,21 +147,12 @@ def combinations(args: argparse.Namespace) -> list[Experiment]:
 
 
 def sweep(args: argparse.Namespace) -> int:
-    from byzccl.lab import sweep as sweeping
-
     if args.parallel < 1 or args.threads < 1:
         raise ValueError(
             f"parallel and threads must be at least 1, got {args.parallel} and {args.threads}"
         )
-    # Cleanup stops the child processes.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    found = plan.possible(combinations(args))
-    with opened(args, make=True) as store:
-        planned = plan.plan(*found, store)
-    with console.Bars(planned) as bars:
-        sweeping.sweep(
-            args.out / STORE, planned.runs, args.parallel, args.threads, watch=bars.watch
-        )
+    console.exit_on_sigterm()
+    planned = sweeping.sweep(args.out / STORE, combinations(args), args.parallel, args.threads)
     with opened(args) as store:
         content = console.swept(planned, store)
     tell(args, content, console.swept_text(content, args.out))
@@ -186,7 +177,7 @@ def show_list(args: argparse.Namespace) -> int:
     if args.json:
         tell(args, content, "")
     else:
-        Console(width=None if sys.stdout.isatty() else 140).print(console.listed_table(content))
+        console.show_list(content)
     return 0
 
 
@@ -200,9 +191,7 @@ def report(args: argparse.Namespace) -> int:
 
 
 def recipe(args: argparse.Namespace) -> int:
-    # Cleanup stops the child processes.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    opened(args, make=True).close()
+    console.exit_on_sigterm()
     content = answers.recipe(args.names, args.quick, args.parallel, args.out / STORE)
     text = answers.markdown(content)
     if args.markdown is not None:
@@ -222,8 +211,6 @@ def resilience(args: argparse.Namespace) -> int:
 
 
 def choose(args: argparse.Namespace) -> int:
-    from byzccl.lab import choice
-
     with opened(args) as store:
         found = choice.choose(store, args.over)
     content = {"choices": [asdict(one) for one in found]}

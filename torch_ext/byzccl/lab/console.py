@@ -4,22 +4,25 @@
 from __future__ import annotations
 
 import math
+import signal
+import sys
 import time
 from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
-from rich.console import Console
+from rich.console import Console, JustifyMethod
 from rich.progress import (
     BarColumn,
     MofNCompleteColumn,
     Progress,
+    TaskID,
     TextColumn,
     TimeElapsedColumn,
     TimeRemainingColumn,
 )
-from rich.table import Table
+from rich.table import Table as RichTable
 from rich.text import Text
 
 from byzccl._inputs.user_input import printable
@@ -27,6 +30,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.plan import DONE, Plan, Planned
 from byzccl.lab.results import telling
 from byzccl.lab.store import Row, Store
+from byzccl.lab.tables import Cell, Table
 
 Content = dict[str, Any]
 
@@ -37,73 +41,75 @@ def names_of(settings: Iterable[Content]) -> list[str]:
     return telling([{**defaults, **one} for one in settings], defaults)
 
 
-def label(settings: Content, names: list[str]) -> str:
-    return printable(", ".join(f"{name} {settings[name]}" for name in names)) or "the run"
+def label(settings: Content, names: Iterable[str] | None = None) -> str:
+    shown = settings if names is None else names
+    return printable(", ".join(f"{name} {settings[name]}" for name in shown)) or "the run"
 
 
-class Bar:
-    """The progress of one run, on the terminal unless JSON is asked for."""
-
-    def __init__(self, silent: bool, experiment: Experiment) -> None:
-        self._progress = Progress(
-            TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(),
-            TimeElapsedColumn(), TimeRemainingColumn(),
-            console=Console(stderr=True), disable=silent, auto_refresh=False,
-        )  # fmt: skip
-        self._task = self._progress.add_task("steps", total=experiment.steps)
-
-    def step(self, step: int, accuracy: float) -> None:
-        text = "steps" if math.isnan(accuracy) else f"accuracy {100 * accuracy:.1f} %"
-        self._progress.update(self._task, completed=step, description=text, refresh=True)
-
-    def __enter__(self) -> Bar:
-        self._progress.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._progress.stop()
+def exit_on_sigterm() -> None:
+    """Lets a terminated command clean up: it stops its children and restores the terminal."""
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
 
 
-class Bars:
-    """The progress of a sweep on standard error. It starts no thread, because runs are forked."""
+def terminal(stream: TextIO, width: int | None = None) -> Console:
+    """Prints text as it is, because users' names may look like markup. `width` is for files."""
+    width = None if stream.isatty() else width
+    return Console(file=stream, width=width, markup=False, emoji=False, highlight=False)
 
-    def __init__(self, plan: Plan) -> None:
+
+def bars(console: Console | None = None, silent: bool = False) -> Progress:
+    """Progress bars, by default on standard error. They start no thread, as runs are forked."""
+    return Progress(
+        TextColumn("{task.description}", markup=False), BarColumn(), MofNCompleteColumn(),
+        TimeElapsedColumn(), TextColumn("left"), TimeRemainingColumn(),
+        console=console or terminal(sys.stderr), disable=silent, auto_refresh=False,
+    )  # fmt: skip
+
+
+def show_step(bars: Progress, task: TaskID, name: str, step: int, accuracy: float) -> None:
+    """With its first three arguments, this is the progress callback of a run."""
+    text = name if math.isnan(accuracy) else f"{name}, accuracy {100 * accuracy:.1f} %"
+    bars.update(task, completed=step, description=text, refresh=True)
+
+
+def show_table(table: Table, console: Console, left: int = 1) -> None:
+    """The first `left` columns are left-aligned, and the others are right-aligned."""
+    rich = RichTable(title=table.title or None, caption=table.note or None)
+    for k, head in enumerate(table.head):
+        side: JustifyMethod = "left" if k < left else "right"
+        rich.add_column(head.replace("(", "\n("), justify=side, overflow="fold")
+    for row in table.rows:
+        rich.add_row(*(Text(printable(cell.text), "bold red" if cell.bad else "") for cell in row))
+    console.print(rich)
+
+
+class SweepBar:
+    """The progress of a sweep."""
+
+    def __init__(self, plan: Plan, bars: Progress) -> None:
         runs = plan.to_run()
-        self._names = names_of(run.settings for run in plan.runs)
-        self._console = Console(stderr=True)
-        self._progress = Progress(
-            TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(),
-            TimeElapsedColumn(), TextColumn("left"), TimeRemainingColumn(),
-            console=self._console, auto_refresh=False,
-        )  # fmt: skip
+        self._names, self._progress = names_of(run.settings for run in plan.runs), bars
         self._steps = {run.key: 0 for run in runs}
         total = sum(run.experiment.steps for run in runs)
         self._task = self._progress.add_task("steps", total=total)
         self._ended, self._count = 0, len(runs)
         self._begun: dict[str, float] = {}
 
-    def watch(self, run: Planned, steps: int, state: str) -> None:
+    def update(self, run: Planned, steps: int, state: str) -> None:
         self._begun.setdefault(run.key, time.monotonic())
         self._steps[run.key] = run.experiment.steps if state in (DONE, "failed") else steps
         if state in (DONE, "failed"):
             self._ended += 1
             seconds = time.monotonic() - self._begun[run.key]
-            self._console.print(
+            self._progress.console.print(
                 f"{self._ended:4}/{self._count} {state} after {seconds:.1f} s: "
                 f"{label(run.settings, self._names)}",
-                markup=False, emoji=False, highlight=False, soft_wrap=True,
-            )  # fmt: skip
+                soft_wrap=True,
+            )
         self._progress.update(
             self._task, completed=sum(self._steps.values()),
             description=f"{self._ended} of {self._count} runs, steps", refresh=True,
         )  # fmt: skip
-
-    def __enter__(self) -> Bars:
-        self._progress.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._progress.stop()
 
 
 def outcome(content: Content, out: Path) -> str:
@@ -160,17 +166,13 @@ def swept_text(content: Content, out: Path) -> str:
         f"{content['done']} runs done, {content['done_before']} of them before; "
         f"{content['failed']} failed. lab report --out {out} makes a page of all results there."
     ]
-    for one in content["runs"]:
-        if one["state"] != "done":
-            lines.append(
-                f"failed: {label(one['settings'], list(one['settings']))}: {one['failed']}"
-            )
+    failed = [one for one in content["runs"] if one["state"] != "done"]
+    lines += [f"failed: {label(one['settings'])}: {one['failed']}" for one in failed]
     return "\n".join(lines + refused_text(content))
 
 
 def refused_text(content: Content) -> list[str]:
-    return [f"not possible: {label(one['settings'], list(one['settings']))}: {one['why']}"
-            for one in content["refused"]]  # fmt: skip
+    return [f"not possible: {label(one['settings'])}: {one['why']}" for one in content["refused"]]
 
 
 def planned(plan: Plan) -> Content:
@@ -183,8 +185,7 @@ def planned(plan: Plan) -> Content:
 
 
 def planned_text(content: Content) -> str:
-    lines = [f"{one['why']}: {label(one['settings'], list(one['settings']))}"
-             for one in content["runs"]]  # fmt: skip
+    lines = [f"{one['why']}: {label(one['settings'])}" for one in content["runs"]]
     count = len(content["runs"])
     lines += refused_text(content)
     return "\n".join([*lines, f"{content['to_run']} of {count} runs would run"])
@@ -204,20 +205,15 @@ def listed(store: Store) -> Content:
     return {"runs": runs}
 
 
-def listed_table(content: Content) -> Table:
-    table = Table()
-    runs = content["runs"]
-    names = list(runs[0]["settings"]) if runs else []
-    for head in ("key", "state", *names):
-        table.add_column(head, overflow="fold")
-    for head in ("accuracy", "seconds"):
-        table.add_column(head, justify="right")
-    for one in runs:
+def show_list(content: Content) -> None:
+    names, rows = list(content["runs"][0]["settings"]) if content["runs"] else [], []
+    for one in content["runs"]:
         accuracy, seconds = one["accuracy"], one["seconds"]
-        table.add_row(
-            one["key"], one["state"],
-            *(Text(printable(str(one["settings"][name]))) for name in names),
+        texts = [
+            one["key"], one["state"], *map(str, one["settings"].values()),
             "-" if accuracy is None else f"{100 * accuracy:.1f} %",
             "-" if seconds is None else f"{seconds:.1f}",
-        )  # fmt: skip
-    return table
+        ]  # fmt: skip
+        rows.append([*map(Cell, texts)])
+    table = Table("", ["key", "state", *names, "accuracy", "seconds"], rows)
+    show_table(table, terminal(sys.stdout, 140), left=2 + len(names))

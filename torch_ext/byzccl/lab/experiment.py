@@ -3,8 +3,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import byzccl
@@ -99,3 +100,11 @@ class Experiment:
         if unknown := sorted(set(values) - known):
             raise ValueError(f"unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
         return cls(**values)
+
+
+def grid(base: Experiment, **lists: list[Any]) -> list[Experiment]:
+    """Every combination of the values, the last field varying fastest."""
+    return [
+        replace(base, **dict(zip(lists, chosen, strict=True)))
+        for chosen in itertools.product(*lists.values())
+    ]

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import argparse
-import itertools
 import math
 import re
 from collections.abc import Mapping
@@ -23,7 +22,7 @@ from byzccl._inputs.input_limits import (
 )
 from byzccl._inputs.user_input import read_text
 from byzccl.lab import spelling
-from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment, grid
 
 HELP = {
     "system": " | ".join(SYSTEMS),
@@ -115,24 +114,13 @@ def add_flags(parser: argparse.ArgumentParser, many: bool) -> None:
     )
     for field in fields(Experiment):
         kind, _ = kinds()[field.name]
-        shown = "unless given otherwise" if field.default is None else f"default: {field.default}"
-        text = HELP.get(field.name, "") + ("" if field.default is None else f" ({shown})")
-        flag = "--" + field.name.replace("_", "-")
+        text = HELP[field.name] + ("" if field.default is None else f" (default: {field.default})")
         metavar = {bool: "true|false", int: "N", float: "X"}.get(kind, field.name.upper())
-        if many:
-            group.add_argument(
-                flag, nargs="+", action="extend", default=argparse.SUPPRESS, metavar=metavar,
-                help=text.replace("%", "%%"),
-            )  # fmt: skip
-        elif kind is bool:
-            group.add_argument(
-                flag, nargs="?", const="true", default=argparse.SUPPRESS, metavar=metavar,
-                help=text.replace("%", "%%"),
-            )  # fmt: skip
-        else:
-            group.add_argument(
-                flag, default=argparse.SUPPRESS, metavar=metavar, help=text.replace("%", "%%")
-            )
+        one: dict[str, Any] = {"nargs": "?", "const": "true"} if kind is bool else {}
+        group.add_argument(
+            "--" + field.name.replace("_", "-"), default=argparse.SUPPRESS, metavar=metavar,
+            help=text.replace("%", "%%"), **({"nargs": "+", "action": "extend"} if many else one),
+        )  # fmt: skip
 
 
 def given(args: argparse.Namespace) -> dict[str, Any]:
@@ -240,7 +228,4 @@ def combinations(table: Given) -> list[Experiment]:
     for name, values in lists.items():
         if not values:
             raise ValueError(f"{name} has no value")
-    return [
-        Experiment(**dict(zip(lists, chosen, strict=True)))
-        for chosen in itertools.product(*lists.values())
-    ]
+    return grid(Experiment(), **lists)

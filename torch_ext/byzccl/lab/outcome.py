@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -36,6 +36,11 @@ class Outcome:
     notes: list[str] = field(default_factory=list)  # remarks, such as a graph's spectral gap
     failed: str | None = None  # why the run ended early
 
+    def exclude(self, nodes: Iterable[int]) -> None:
+        """Counts one more step without weight for each of the nodes."""
+        for node in nodes:
+            self.excluded[node] = self.excluded.get(node, 0) + 1
+
     @classmethod
     def of(cls, content: dict[str, Any]) -> Outcome:
         """The inverse of to_json(). Non-finite numbers come back as NaN."""
@@ -44,10 +49,10 @@ class Outcome:
         for name in ("node_accuracy", "excluded"):
             values[name] = {int(key): value for key, value in values[name].items()}
         values["node_spread"] = {
-            int(key): _number(value) for key, value in values["node_spread"].items()
+            int(key): from_json(value) for key, value in values["node_spread"].items()
         }
-        values["curve"] = [(step, _number(s), _number(a)) for step, s, a in values["curve"]]
-        values["spread"] = [_number(value) for value in values["spread"]]
+        values["curve"] = [(step, from_json(s), from_json(a)) for step, s, a in values["curve"]]
+        values["spread"] = [from_json(value) for value in values["spread"]]
         return cls(**values)
 
     def to_json(self) -> dict[str, Any]:
@@ -55,16 +60,18 @@ class Outcome:
         content = {name: value for name, value in asdict(self).items() if name != "experiment"}
         wanted = asdict(self.experiment)
         head = {name: wanted[name] for name in ("system", "engine", "rule", "attack")}
-        return {**head, **_finite(content), "experiment": wanted}
+        return {**head, **json_content(content), "experiment": wanted}
 
 
-def _number(value: float | None) -> float:
-    return math.nan if value is None else value
+def from_json(value: float | None) -> float:
+    """Returns the number that json_content() stored. Null becomes NaN."""
+    return math.nan if value is None else float(value)
 
 
-def _finite(value: Any) -> Any:
+def json_content(value: Any) -> Any:
+    """Makes a value valid JSON content: keys become text, and non-finite numbers null."""
     if isinstance(value, dict):
-        return {str(key): _finite(inner) for key, inner in value.items()}
+        return {str(key): json_content(inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_finite(inner) for inner in value]
+        return [json_content(inner) for inner in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value

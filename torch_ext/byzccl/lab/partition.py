@@ -115,18 +115,3 @@ def filled(parts: list[Indices]) -> list[Indices]:
             largest = max(range(len(parts)), key=lambda j: len(parts[j]))
             parts[k], parts[largest] = parts[largest][-1:], parts[largest][:-1]
     return parts
-
-
-def skew(labels: NDArray[np.int64], parts: list[Indices]) -> float:
-    """The label skew of a partition: 0 if all workers are alike, near 1 if they are disjoint.
-
-    It is the mean over workers of the total variation distance between the worker's label
-    distribution and the overall one.
-    """
-    known = np.unique(labels)
-    whole = np.array([np.mean(labels == label) for label in known])
-    distances = [
-        0.5 * np.abs(np.array([np.mean(labels[part] == label) for label in known]) - whole).sum()
-        for part in parts
-    ]
-    return float(np.mean(distances))

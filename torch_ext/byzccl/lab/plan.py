@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
-from byzccl.lab import code_version, data, model, partition
+from byzccl.lab import code_version, data, model
 from byzccl.lab.checks import checked
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.store import Row, Store, key_of
@@ -65,7 +65,6 @@ def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], list[
     refused: list[Refused] = []
     for experiment in wanted:
         try:
-            partition.parse(experiment.partition)
             good.append(checked(experiment))
         except ValueError as error:
             refused.append(Refused(experiment, str(error)))
@@ -74,9 +73,9 @@ def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], list[
         for one in refused:
             if getattr(one.experiment, field.name) not in alive:
                 raise ValueError(one.why)
-    for name, kind, seed in dict.fromkeys((e.data, e.model, 0) for e in good):
+    for name, kind in dict.fromkeys((e.data, e.model) for e in good):
         dataset = data.load(name)
-        model.build(kind, dataset.side, seed, dataset.channels, dataset.classes)
+        model.build(kind, dataset.side, 0, dataset.channels, dataset.classes)
     return good, refused
 
 

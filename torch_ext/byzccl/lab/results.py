@@ -3,11 +3,10 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -21,6 +20,7 @@ TASK = ("data", "model", "workers", "byzantine", "partition", "steps", "evaluati
 """The fields that all results in a comparison must share. The other fields distinguish them."""
 
 Settings = dict[str, Any]
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -67,9 +67,9 @@ def done(store: Store) -> list[Result]:
     return list(found.values())
 
 
-def grouped(results: Iterable[Result], key: Callable[[Result], Any]) -> dict[Any, list[Result]]:
+def grouped(results: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:
     """Groups results by key, in order of first appearance."""
-    groups: dict[Any, list[Result]] = {}
+    groups: dict[Any, list[T]] = {}
     for result in results:
         groups.setdefault(key(result), []).append(result)
     return groups
@@ -131,6 +131,10 @@ def worst_of(results: list[Result]) -> tuple[str, Mean]:
     return min(means.items(), key=lambda item: item[1].value)
 
 
+def attack_label(attack: str) -> str:
+    return "no attack" if attack == "none" else attack
+
+
 def by_attack(result: Result) -> str:
     return result.attack
 
@@ -142,8 +146,3 @@ def heterogeneity(partition: str) -> tuple[int, float, str]:
     name, numbers = parse(partition)
     order = ("iid", "gamma", "dirichlet", "per_label", "extreme").index(name)
     return order, -next(iter(numbers.values()), 0.0), partition
-
-
-def finite(value: Any) -> float:
-    """Converts a JSON number to a float. Null stands for a non-finite number and becomes NaN."""
-    return math.nan if value is None else float(value)

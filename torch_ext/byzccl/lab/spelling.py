@@ -13,9 +13,10 @@ from functools import cache
 from pathlib import Path
 
 import byzccl
-from byzccl.lab import data, fault, graph, model, named, partition
+from byzccl.lab import data, graph, model, named, partition
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS
+from byzccl.lab.systems import fault
 from byzccl.lab.systems.mixing import CLIP, PLAIN
 
 Forms = Mapping[str, Sequence[str]]

@@ -3,59 +3,63 @@
 
 from __future__ import annotations
 
-import ctypes
-import multiprocessing
 import os
 import signal
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection, wait
-from multiprocessing.context import ForkProcess
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import torch
 
+from byzccl.lab import console, plan
 from byzccl.lab.engines import run_experiment
+from byzccl.lab.engines.launcher import fork
 from byzccl.lab.environment import environment
-from byzccl.lab.plan import DONE, Planned
+from byzccl.lab.experiment import Experiment
+from byzccl.lab.plan import Plan, Planned
 from byzccl.lab.store import Store
-
-PR_SET_PDEATHSIG = 1  # of Linux's prctl
-
-# A progress callback. It receives the run, its completed steps and its state: "running" or, once at
-# the end, "done", "failed" or "elsewhere".
-Watch = Callable[[Planned, int, str], None]
 
 
 @dataclass
 class Child:
     run: Planned
-    process: ForkProcess
-    state: str = "running"
+    process: BaseProcess
+    state: str = "running"  # In the end it is "done", "failed" or "elsewhere".
     steps: int = 0
 
 
-def sweep(
-    path: Path, runs: Iterable[Planned], parallel: int, threads: int = 1,
-    watch: Watch = lambda run, steps, state: None,
-) -> None:  # fmt: skip
-    """Returns when every run is done or has failed, in this sweep or in another process.
+def sweep(path: Path, experiments: Iterable[Experiment], parallel: int, threads: int = 1) -> Plan:
+    """Returns the plan once each of its runs is done or has failed, here or in another process.
 
     At most `parallel` runs execute at a time. A run with engine = processes executes alone, so that
     its timing is meaningful. Each child uses `threads` torch threads. This process must not have
     used more than one, because the children are forked from it. They end when it ends, for any
     reason.
     """
-    waiting = deque(run for run in runs if run.why != DONE)
+    found = plan.possible(experiments)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with Store(path) as store:
+        planned = plan.plan(*found, store)
+    with console.bars() as bars:
+        execute(path, planned, parallel, threads, console.SweepBar(planned, bars))
+    return planned
+
+
+def execute(path: Path, planned: Plan, parallel: int, threads: int, bar: console.SweepBar) -> None:
+    waiting = deque(planned.to_run())
     children: dict[Connection, Child] = {}
     elsewhere: deque[Planned] = deque()
     try:
         while waiting or children or elsewhere:
             while waiting and fits(waiting[0], children, parallel):
-                pipe, child = start(path, waiting.popleft(), threads, list(children))
-                children[pipe] = child
+                run = waiting.popleft()
+                pipe, process = fork(partial(live, path, run, threads))
+                children[pipe] = Child(run, process)
             if not children and elsewhere:
                 waiting.append(elsewhere.popleft())
                 with Store(path) as store:
@@ -65,12 +69,12 @@ def sweep(
                 assert isinstance(ready, Connection)
                 child = children[ready]
                 if not listen(path, ready, child):
-                    watch(child.run, child.steps, "running")
+                    bar.update(child.run, child.steps, "running")
                     continue
                 del children[ready]
                 if child.state == "elsewhere":
                     elsewhere.append(child.run)
-                watch(child.run, child.steps, child.state)
+                bar.update(child.run, child.steps, child.state)
     finally:
         for child in children.values():
             end_group(child.process)
@@ -81,21 +85,6 @@ def fits(run: Planned, children: dict[Connection, Child], parallel: int) -> bool
         child.run.experiment.engine == "processes" for child in children.values()
     )
     return len(children) < (1 if alone else parallel)
-
-
-def start(
-    path: Path, run: Planned, threads: int, others: list[Connection]
-) -> tuple[Connection, Child]:
-    import torch._dynamo  # noqa: F401  # torch.func imports it late, which each run would repeat.
-
-    context = multiprocessing.get_context("fork")
-    ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(
-        target=live, args=(path, run, threads, os.getpid(), theirs, [*others, ours])
-    )
-    process.start()
-    theirs.close()
-    return ours, Child(run, process)
 
 
 def listen(path: Path, pipe: Connection, child: Child) -> bool:
@@ -118,7 +107,7 @@ def listen(path: Path, pipe: Connection, child: Child) -> bool:
     return True
 
 
-def end_group(process: ForkProcess) -> None:
+def end_group(process: BaseProcess) -> None:
     """Kills a child and the processes that it started."""
     if process.pid is not None:
         try:
@@ -128,26 +117,12 @@ def end_group(process: ForkProcess) -> None:
     process.join()
 
 
-def live(
-    path: Path, run: Planned, threads: int, parent: int, pipe: Connection, others: list[Connection]
-) -> None:
+def live(path: Path, run: Planned, threads: int, pipe: Connection) -> None:
     """The main function of a child: executes one run and records it in the store."""
     os.setpgid(0, 0)
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(1)  # the parent died before the death signal was set
-    for other in others:
-        other.close()
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
     torch.set_num_threads(threads)
-    try:
-        with Store(path) as store:
-            pipe.send((perform(store, run, pipe), run.experiment.steps))
-    except OSError:
-        pass  # the parent has closed the pipe
-    finally:
-        os._exit(0)  # skip the cleanup of inherited objects
+    with Store(path) as store:
+        pipe.send((perform(store, run, pipe), run.experiment.steps))
 
 
 def perform(store: Store, run: Planned, pipe: Connection) -> str:

@@ -4,41 +4,38 @@
 from __future__ import annotations
 
 import argparse
+import base64
 import json
-import math
-import os
-import platform
-import signal
 import sys
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import torch
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Table as RichTable
+from matplotlib.figure import Figure
 
 import byzccl
 from byzccl._inputs.input_limits import MOST_RANKS, check_at_most
 from byzccl._inputs.user_input import error_line, printable
 from byzccl.lab import adversary, data, model
 from byzccl.lab.checks import check_sizes
-from byzccl.lab.demo import page, plots, side_by_side, tables
-from byzccl.lab.demo.coordinator import WorkerFailed, team
+from byzccl.lab.console import bars, exit_on_sigterm, show_table, terminal
+from byzccl.lab.demo import plots, side_by_side, tables
+from byzccl.lab.demo.coordinator import train
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
+from byzccl.lab.engines.launcher import RankFailed
+from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.outcome import Outcome
-from byzccl.lab.tables import Table
+from byzccl.lab.outcome import Outcome, json_content
+from byzccl.lab.report import page
+from byzccl.lab.report.pictures import picture
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
 
 
 def main(args: argparse.Namespace) -> int:
-    shown = sys.stderr if args.json else sys.stdout
-    console = Console(file=shown, emoji=False, width=None if shown.isatty() else 120)
+    torch.set_num_threads(1)  # The workers are forked from this process, and the models are small.
+    console = terminal(sys.stderr if args.json else sys.stdout, 120)
     settings = DemoSettings(
         workers=args.workers, byzantine=args.byzantine, steps=args.steps, batch=args.batch,
         lr=args.lr, momentum=args.momentum, model=args.model, algorithm=args.algorithm,
@@ -62,35 +59,33 @@ def main(args: argparse.Namespace) -> int:
         args.out.mkdir(parents=True, exist_ok=True)
         (args.out / "index.html").touch()  # fail now rather than after the training
     except (ValueError, ImportError, OSError) as error:
-        console.print(f"demo: {error_line(error)}", style="red", markup=False)
+        console.print(f"demo: {error_line(error)}", style="red")
         return 2
-    # Cleanup stops the workers.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    console.print(page.describe(settings, dataset.name), highlight=False, markup=False)
-    for sentence in fewer_attackers(runs, settings):
-        console.print(sentence, highlight=False, markup=False)
+    exit_on_sigterm()
+    for sentence in (describe(settings, dataset.name), *fewer_attackers(runs, settings)):
+        console.print(sentence)
     start = time.perf_counter()
     try:
-        results = train(runs, settings, dataset, console)
-    except WorkerFailed as error:
-        console.print(f"demo: {error}", style="red", markup=False)
+        with bars(console) as progress:
+            results = train(runs, settings, dataset, progress)
+            compared = side_by_side.run_all(settings, progress)
+    except RankFailed as error:
+        console.print(f"demo: {error}", style="red")
         return 1
     except KeyboardInterrupt:
         console.print("demo: stopped", style="red")
         return 130
-    compared = compare(settings, console)
     content = write(args.out, settings, dataset.name, results, compared)
     if args.json:
         print(content)
-    for table in (tables.accuracy_table(results), tables.exclusion_table(results)):
-        if table.rows:
-            show(table, console)
+    for table in tables.both(results):
+        show_table(table, console)
     for sentence in tables.verdict(results):
-        console.print(sentence, markup=False)
+        console.print(sentence)
     console.print(
         f"{len(results)} runs in {time.perf_counter() - start:.0f} s. "
-        f"Pictures and tables: {printable(str(args.out / 'index.html'))}", markup=False,
-    )  # fmt: skip
+        f"Pictures and tables: {printable(str(args.out / 'index.html'))}"
+    )
     expected = [r for r in results if not adversary.on_messages(r.attack)]
     if not all(result.replicas_identical for result in expected):
         console.print("demo: replicas ended with different bits", style="red")
@@ -98,21 +93,17 @@ def main(args: argparse.Namespace) -> int:
     return 0
 
 
-def compare(settings: DemoSettings, console: Console) -> dict[str, Outcome]:
-    """Simulates the five systems, leaving out those that the settings do not allow."""
-    wanted = side_by_side.experiments(settings)
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # the models are small: threads would wait for one another
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
-    with Progress(*columns, console=console) as bars:
-        every = bars.add_task("systems, simulated", total=len(wanted))
-        found: dict[str, Outcome] = {}
-        for name, experiment in wanted.items():
-            bars.update(every, description=f"systems, simulated: {name}")
-            found |= side_by_side.run_all({name: experiment}, lambda step, accuracy: None)
-            bars.advance(every)
-    torch.set_num_threads(threads)
-    return found
+def describe(settings: DemoSettings, dataset: str) -> str:
+    """The experiment in a sentence or two."""
+    return (
+        f"{settings.workers} processes train one {settings.model} on {dataset} with "
+        f"DistributedDataParallel over Gloo: {settings.steps} steps, {settings.batch} pictures a "
+        f"rank and step, SGD with momentum {settings.momentum:g}, learning rate {settings.lr:g} "
+        f"falling linearly, seed {settings.seed}. The last {settings.byzantine} ranks are "
+        "Byzantine: they see every honest gradient and send what the attack makes of them. The "
+        "plain mean is DDP's own all-reduce; every other rule is byzccl's, "
+        f"algorithm {settings.algorithm}."
+    )
 
 
 def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: int) -> list[Run]:
@@ -145,55 +136,6 @@ def fewer_attackers(runs: list[Run], settings: DemoSettings) -> list[str]:
     ]
 
 
-def train(
-    runs: list[Run], settings: DemoSettings, dataset: data.Dataset, console: Console
-) -> list[DemoResult]:
-    """Executes the runs one after the other and shows their progress."""
-    results: list[DemoResult] = []
-    columns = (
-        TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
-    )  # fmt: skip
-    with team(settings, dataset) as workers, Progress(*columns, console=console) as bars:
-        every = bars.add_task("runs", total=len(runs))
-        current = bars.add_task("", total=settings.steps)
-        for run in runs:
-            name = f"{tables.rule_label(run.rule)}, {tables.attack_label(run.attack)}"
-
-            def progress(step: int, accuracy: float, name: str = name) -> None:
-                text = f"{name}: {100 * accuracy:.0f} %"
-                bars.update(current, description=text, completed=step)
-
-            bars.update(current, description=name, completed=0)
-            begin = time.perf_counter()
-            results.append(workers.train(run, progress))
-            bars.update(current, completed=settings.steps)
-            bars.advance(every)
-            bars.console.print(
-                f"{len(results):3}/{len(runs)}  {name}: {100 * results[-1].accuracy:.1f} % "
-                f"after {settings.steps} steps, {time.perf_counter() - begin:.1f} s",
-                markup=False, highlight=False,
-            )  # fmt: skip
-    return results
-
-
-def show(table: Table, console: Console) -> None:
-    rich = RichTable(title=table.title, caption=table.note or None)
-    for k, head in enumerate(table.head):
-        rich.add_column(head.replace("(", "\n("), justify="right" if k else "left", overflow="fold")
-    for row in table.rows:
-        rich.add_row(*(f"[bold red]{cell.text}[/]" if cell.bad else cell.text for cell in row))
-    console.print(rich)
-
-
-def finite(value: Any) -> Any:
-    """Makes a value valid JSON content: non-finite numbers become null."""
-    if isinstance(value, dict):
-        return {key: finite(inner) for key, inner in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [finite(inner) for inner in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
 def write(
     out: Path,
     settings: DemoSettings,
@@ -204,35 +146,34 @@ def write(
     """Writes results.json, the plots and index.html, and removes old plots. Returns the JSON."""
     for old in ("accuracy.png", "weights.png", "systems.png"):
         (out / old).unlink(missing_ok=True)
-    versions = {
-        "byzccl": byzccl.__version__, "torch": torch.__version__, "numpy": np.__version__,
-        "python": platform.python_version(), "machine": platform.machine(),
-        "cores": os.cpu_count(),
-    }  # fmt: skip
     content = {
-        "settings": asdict(settings), "data": dataset, "versions": versions,
+        "settings": asdict(settings), "data": dataset, "versions": environment(),
         "runs": [asdict(result) for result in results],
         "systems": {name: outcome.to_json() for name, outcome in compared.items()},
     }  # fmt: skip
-    text = json.dumps(finite(content), allow_nan=False)
+    text = json.dumps(json_content(content), allow_nan=False)
     (out / "results.json").write_text(text, encoding="utf-8")
 
+    def section(name: str, figure: Figure, heading: str, note: str) -> page.Section:
+        """The page embeds the picture, which is also saved for use elsewhere."""
+        shown = picture(figure, name, note)
+        (out / name).write_bytes(base64.b64decode(shown.png))
+        return page.Section(heading, [shown], note)
+
     title = f"{dataset}, {settings.workers} ranks, up to {settings.byzantine} Byzantine"
-    pictures = [("accuracy.png", "Test accuracy over the training steps, one graph an attack.")]
-    plots.accuracy_curves(results, out / "accuracy.png", title)
-    attacked = [r.attack for r in results if r.attack != "none" and r.byzantine]
-    if attacked:
-        chosen = [r for r in results if r.attack == attacked[0] and r.rule != BASELINE]
-        title = f"Weight given to each rank under {attacked[0]}"
-        if plots.weight_maps(chosen, out / "weights.png", title):
-            caption = f"{title}. Rules that are not shown decide per coordinate."
-            pictures.append(("weights.png", caption))
+    note = "Test accuracy over the training steps, with one panel for each attack."
+    sections = [section("accuracy.png", plots.accuracy_curves(results, title), "Accuracy", note)]
+    attack = next((r.attack for r in results if r.attack != "none" and r.byzantine), None)
+    if weighted := [r for r in results if r.attack == attack and r.weights]:
+        title = f"Weight given to each rank under {attack}"
+        note = f"{title}. Rules that are not shown decide per coordinate."
+        sections.append(section("weights.png", plots.weight_maps(weighted, title), "Weights", note))
     if compared:
-        side_by_side.draw(compared, out / "systems.png")
-        pictures.append(("systems.png", side_by_side.caption(settings)))
-    page.write_page(
-        out / "index.html", settings, dataset, tables.verdict(results),
-        [t for t in (tables.accuracy_table(results), tables.exclusion_table(results)) if t.rows],
-        pictures,
-    )  # fmt: skip
+        note = side_by_side.caption(settings)
+        sections.append(section("systems.png", plots.systems(compared), "Systems", note))
+    note = "results.json, beside this page, has all settings, curves and weights."
+    sections.append(page.Section("Tables", tables.both(results), note))
+    title = f"byzccl: training with {settings.byzantine} Byzantine ranks of {settings.workers}"
+    sentences = [describe(settings, dataset), *tables.verdict(results)]
+    (out / "index.html").write_text(page.html(title, sentences, sections), encoding="utf-8")
     return text

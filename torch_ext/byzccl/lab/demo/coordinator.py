@@ -3,139 +3,53 @@
 
 from __future__ import annotations
 
-import gc
-import multiprocessing
-import os
-import signal
-import tempfile
-import traceback
-import warnings
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator
 from contextlib import contextmanager
-from multiprocessing.connection import Connection, wait
-from pathlib import Path
+from functools import partial
+from typing import cast
 
-import torch
-import torch._dynamo  # torch.optim imports it late: once here, not once in each worker
-import torch.distributed as dist
+from rich.progress import Progress as Bars
 
+from byzccl.lab.console import show_step
 from byzccl.lab.data import Dataset
 from byzccl.lab.demo.runs import DemoResult, DemoSettings, Run
+from byzccl.lab.demo.tables import rule_label
 from byzccl.lab.demo.worker import Worker
+from byzccl.lab.engines.launcher import Team, launch
+from byzccl.lab.outcome import Progress
+from byzccl.lab.results import attack_label
 
-# Called with the completed steps and the accuracy of the current run.
-Progress = Callable[[int, float], None]
+TIMEOUT = 1800
+"""The seconds that a worker waits for the others, as by default in torch."""
 
 
-class WorkerFailed(RuntimeError):
-    """A worker raised or died; the message carries its traceback."""
-
-
-class Team:
-    """The worker processes, each connected by a pipe."""
-
-    def __init__(self, pipes: list[Connection]) -> None:
-        self.pipes = pipes
-
+class Workers(Team):
     def train(self, run: Run, progress: Progress = lambda step, accuracy: None) -> DemoResult:
-        """Executes one run on all workers and returns rank 0's result. Raises WorkerFailed."""
-        for pipe in self.pipes:
-            pipe.send(run)
-        result: DemoResult | None = None
-        waiting = list(self.pipes)
-        while waiting:
-            for ready in wait(waiting):
-                pipe = next(p for p in waiting if p is ready)
-                rank = self.pipes.index(pipe)
-                try:
-                    kind, value = pipe.recv()
-                except EOFError:
-                    raise WorkerFailed(f"worker {rank} died") from None
-                if kind == "progress":
-                    progress(*value)
-                elif kind == "error":
-                    raise WorkerFailed(f"worker {rank} failed:\n{value}")
-                else:
-                    waiting.remove(pipe)
-                    if rank == 0:
-                        result = value
-        assert result is not None
-        return result
+        """Executes one run on all workers and returns rank 0's result. Raises RankFailed."""
+        return cast(DemoResult, self.call(run, progress))
 
 
 @contextmanager
-def team(settings: DemoSettings, dataset: Dataset) -> Iterator[Team]:
-    """Starts the workers for the duration of a with block.
+def team(settings: DemoSettings, dataset: Dataset) -> Iterator[Workers]:
+    with launch(settings.workers, lambda: Worker(settings, dataset).train, TIMEOUT) as pipes:
+        yield Workers(pipes)
 
-    The workers are forked, so that torch and the data are loaded once. Call this before torch has
-    done any parallel work in this process. All workers end with the block, even after an error.
-    """
-    context = multiprocessing.get_context("fork")
-    pipes: list[Connection] = []
-    processes = []
-    with tempfile.TemporaryDirectory(prefix="byzccl-") as folder:
-        for rank in range(settings.workers):
-            ours, theirs = context.Pipe()
-            process = context.Process(
-                target=serve,
-                args=(rank, settings, dataset, Path(folder) / "store", theirs, [*pipes, ours]),
-                daemon=True,
+
+def train(
+    runs: list[Run], settings: DemoSettings, dataset: Dataset, bars: Bars
+) -> list[DemoResult]:
+    """Executes the runs one after the other and shows their progress."""
+    results: list[DemoResult] = []
+    every, current = bars.add_task("runs", total=len(runs)), bars.add_task("", total=settings.steps)
+    with team(settings, dataset) as workers:
+        for run in runs:
+            name, begin = f"{rule_label(run.rule)}, {attack_label(run.attack)}", time.perf_counter()
+            results.append(workers.train(run, partial(show_step, bars, current, name)))
+            bars.advance(every)
+            bars.console.print(
+                f"{len(results):3}/{len(runs)}  {name}: {100 * results[-1].accuracy:.1f} % "
+                f"after {settings.steps} steps, {time.perf_counter() - begin:.1f} s"
             )
-            process.start()
-            theirs.close()
-            pipes.append(ours)
-            processes.append(process)
-        try:
-            yield Team(pipes)
-            for pipe in pipes:
-                pipe.send(None)
-            for process in processes:
-                process.join(10)
-        finally:
-            for process in processes:
-                process.kill()
-                process.join()
-            for pipe in pipes:
-                pipe.close()
-
-
-def serve(
-    rank: int,
-    settings: DemoSettings,
-    dataset: Dataset,
-    store: Path,
-    pipe: Connection,
-    others: list[Connection],
-) -> None:
-    """The main function of a worker: executes runs from the pipe until it receives None."""
-    for other in others:
-        other.close()  # close the parent's inherited ends, so that its death reads as end of file
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is inherited, too
-    # Exclude inherited objects from garbage collection: scanning them would copy their pages.
-    gc.freeze()
-    try:
-        torch.set_num_threads(1)
-        # This warning concerns the first layer's gradient, whose single channel has no meaningful
-        # stride.
-        warnings.filterwarnings("ignore", "Grad strides do not match bucket view strides")
-        # All workers are on this machine, whatever its host name resolves to.
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-        dist.init_process_group(
-            "gloo", init_method=f"file://{store}", rank=rank, world_size=settings.workers
-        )
-        worker = Worker(settings, dataset)
-
-        def progress(step: int, accuracy: float) -> None:
-            if rank == 0:
-                pipe.send(("progress", (step, accuracy)))
-
-        while (run := pipe.recv()) is not None:
-            pipe.send(("done", worker.train(run, progress)))
-    except (EOFError, KeyboardInterrupt):
-        pass  # the parent has exited or is stopping the workers
-    except BaseException:
-        pipe.send(("error", traceback.format_exc()))
-    finally:
-        # Do not destroy the process group: other ranks may have exited, and nothing outlives the
-        # run.
-        os._exit(0)
+    bars.remove_task(current)
+    return results

@@ -58,10 +58,6 @@ class DemoResult:
     replicas_identical: bool = True  # bitwise, ignoring ranks that alter messages
     losses: list[float] = field(default_factory=list)  # rank 0's loss at each step
 
-    @property
-    def steps_per_second(self) -> float:
-        return len(self.losses) / self.seconds if self.seconds else 0.0
-
     def honest(self) -> list[int]:
         return [rank for rank in range(self.workers) if rank not in self.byzantine]
 

@@ -5,42 +5,37 @@ from __future__ import annotations
 
 from byzccl.lab.adversary import on_messages
 from byzccl.lab.demo.runs import BASELINE, DemoResult
+from byzccl.lab.results import attack_label, grouped
 from byzccl.lab.tables import Cell, Table
 
 FAILED = 0.5  # mark an accuracy below this fraction of the plain mean's without attack
-
-
-def unique(items: list[str]) -> list[str]:
-    return list(dict.fromkeys(items))
 
 
 def rule_label(rule: str) -> str:
     return "mean (plain DDP)" if rule == BASELINE else rule
 
 
-def attack_label(attack: str) -> str:
-    return "no attack" if attack == "none" else attack
+def by_attack(results: list[DemoResult]) -> dict[str, dict[str, DemoResult]]:
+    """The results by attack and rule. Every rule has run under every attack."""
+    groups = grouped(results, lambda r: r.attack)
+    return {attack: {r.rule: r for r in some} for attack, some in groups.items()}
 
 
-def find(results: list[DemoResult], rule: str, attack: str) -> DemoResult | None:
-    return next((r for r in results if (r.rule, r.attack) == (rule, attack)), None)
+def both(results: list[DemoResult]) -> list[Table]:
+    """The second table is left out if there was no attack."""
+    return [table for table in (accuracy_table(results), exclusion_table(results)) if table.rows]
 
 
 def accuracy_table(results: list[DemoResult]) -> Table:
     """Final accuracy, rules down and attacks across, with the speed of each rule."""
-    attacks = unique([r.attack for r in results])
-    reference = find(results, BASELINE, "none")
+    attacks = by_attack(results)
+    reference = attacks.get("none", {}).get(BASELINE)
     floor = FAILED * reference.accuracy if reference else 0.0
     rows = []
-    for rule in unique([r.rule for r in results]):
-        mine = [r for r in results if r.rule == rule]
+    for rule, mine in grouped(results, lambda r: r.rule).items():
         row = [Cell(rule_label(rule)), Cell(str(len(mine[0].byzantine)))]
-        for attack in attacks:
-            result = find(results, rule, attack)
-            if result is None:
-                row.append(Cell("-"))
-            else:
-                row.append(Cell(f"{100 * result.accuracy:.1f} %", result.accuracy < floor))
+        accuracies = [rules[rule].accuracy for rules in attacks.values()]
+        row += [Cell(f"{100 * accuracy:.1f} %", accuracy < floor) for accuracy in accuracies]
         speed = sum(len(r.losses) for r in mine) / max(sum(r.seconds for r in mine), 1e-9)
         rows.append([*row, Cell(f"{speed:.0f}")])
     head = ["rule", "Byz.", *map(attack_label, attacks), "steps/s"]
@@ -58,14 +53,11 @@ def accuracy_table(results: list[DemoResult]) -> Table:
 def exclusion_table(results: list[DemoResult]) -> Table:
     """How often Byzantine and honest ranks had no weight, and the Byzantine ranks' total share."""
     attacked = [r for r in results if r.attack != "none"]
-    attacks = unique([r.attack for r in attacked])
-    rows = []
-    for rule in unique([r.rule for r in attacked]):
-        row = [Cell(rule_label(rule))]
-        for attack in attacks:
-            result = find(attacked, rule, attack)
-            row.append(Cell("-" if result is None else exclusion_text(result)))
-        rows.append(row)
+    attacks = by_attack(attacked)
+    rows = [
+        [Cell(rule_label(rule)), *(Cell(exclusion_text(rules[rule])) for rules in attacks.values())]
+        for rule in dict.fromkeys(r.rule for r in attacked)
+    ]
     note = (
         "Byzantine ranks / honest ranks: mean part of the steps in which they had no weight; then "
         "the share of the update that the Byzantine ranks had together. krum keeps one rank of "
@@ -87,12 +79,11 @@ def exclusion_text(result: DemoResult) -> str:
 def verdict(results: list[DemoResult]) -> list[str]:
     """One sentence per attack, with the accuracy of the plain mean and of the robust rules."""
     lines = []
-    for attack in unique([r.attack for r in results]):
-        mean = find(results, BASELINE, attack)
-        robust = [r for r in results if r.attack == attack and r.rule != BASELINE]
+    for attack, rules in by_attack(results).items():
+        mean, robust = rules.get(BASELINE), [r for r in rules.values() if r.rule != BASELINE]
         if mean is None or not robust:
             continue
-        best, worst = max(robust, key=accuracy), min(robust, key=accuracy)
+        best, worst = (pick(robust, key=lambda r: r.accuracy) for pick in (max, min))
         lines.append(
             f"{attack_label(attack)}: plain mean {100 * mean.accuracy:.1f} %, robust rules "
             f"{100 * worst.accuracy:.1f} % ({worst.rule}) to "
@@ -102,7 +93,3 @@ def verdict(results: list[DemoResult]) -> list[str]:
         if parted:
             lines[-1] += f"; honest replicas parted in {len(parted)} of {len(robust) + 1} runs"
     return lines
-
-
-def accuracy(result: DemoResult) -> float:
-    return result.accuracy

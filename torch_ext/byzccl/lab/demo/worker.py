@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable
+import warnings
 from typing import Any
 
 import torch
@@ -18,9 +18,7 @@ from byzccl.lab import adversary
 from byzccl.lab.data import CLASSES, Dataset, shard
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run
 from byzccl.lab.model import build
-
-# Called on rank 0 during training with the completed steps and the latest accuracy.
-Progress = Callable[[int, float], None]
+from byzccl.lab.outcome import Progress
 
 
 class Worker:
@@ -38,6 +36,8 @@ class Worker:
         self.test_labels = torch.from_numpy(dataset.test_labels[self.rank :: settings.workers])
         self.counts = True  # whether this rank's model is evaluated
         self.side_group = dist.new_group(backend="gloo")
+        # This concerns the first layer's gradient, whose single channel has no meaningful stride.
+        warnings.filterwarnings("ignore", "Grad strides do not match bucket view strides")
 
     def train(self, run: Run, progress: Progress) -> DemoResult:
         """Executes one run. The initial parameters and the batches depend only on the seed."""

@@ -17,8 +17,6 @@ def run_experiment(
 
     Under torchrun, every rank but 0 returns None. `replay` is the `heard` record of an earlier
     outcome: each node then uses exactly those senders. Only the simulated engine can replay.
-
-    `replay`: the `heard` of an earlier outcome; every node then hears exactly those (simulated).
     """
     e = checked(e)
     if e.engine == "simulated":

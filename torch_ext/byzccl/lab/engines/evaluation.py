@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from datetime import timedelta
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
 import byzccl
-from byzccl.lab.engines.history import History
 from byzccl.lab.engines.member import Member
 from byzccl.lab.observer import Observer
 from byzccl.lab.outcome import Outcome, Progress
@@ -26,7 +25,7 @@ from byzccl.lab.systems.requests import Collect, Heard, Kind
 
 def answer(member: Member, store: Store) -> None:
     """On every node but 0: stores its statistics and sends models until node 0 releases it."""
-    store.set(_key(member.number), member.account())
+    store.set(_key(member.number), json.dumps(member.account.to_json()))
     if member.number in member.setup.observed:
         for step in range(member.e.steps + 1):
             if not _is_asked(member, step):
@@ -46,8 +45,8 @@ def _is_asked(member: Member, step: int) -> bool:
 def evaluate(member: Member, store: Store, progress: Progress) -> Outcome:
     """On node 0: collects and returns the outcome of the run."""
     e, setup = member.e, member.setup
-    outcome = Outcome(e, notes=setup.system.notes(e), failed=member.failed)
-    outcome.seconds = member.snapshots.seconds()
+    outcome = member.account
+    outcome.notes, outcome.seconds = setup.system.notes(), member.snapshots.seconds()
     observer = Observer(e, setup.task, setup.dataset, outcome)
     others = tuple(node for node in setup.observed if node != 0)
     for step in range(member.snapshots.last() + 1):
@@ -76,25 +75,21 @@ def _key(node: int) -> str:
 
 
 def _add_accounts(member: Member, store: Store, outcome: Outcome) -> None:
-    """Adds each node's statistics to the outcome, or a note if they do not arrive in time."""
+    """Adds each other node's statistics to the outcome, or a note if they are too late."""
     deadline = time.monotonic() + member.e.timeout
-    accounts: dict[int, dict[str, Any]] = {0: json.loads(member.account())}
     for node in member.setup.nodes.all[1:]:
         seconds = 0.1 if node in member.node.gone() else deadline - time.monotonic()
         left = timedelta(seconds=max(1e-3, seconds))
         try:
             store.wait([_key(node)], left)
-            accounts[node] = json.loads(store.get(_key(node)))
+            account = Outcome.of(json.loads(store.get(_key(node))))
         except (dist.DistError, ValueError):
             outcome.notes.append(f"node {node} was gone or silent at the end of the run")
-    history = History(member.e.steps)
-    for node, account in accounts.items():
-        for merged, heard in zip(history.steps, account["heard"], strict=False):
+            continue
+        for merged, heard in zip(outcome.heard, account.heard, strict=False):
             merged.update(heard)
-        for other, times in account["excluded"].items():
-            outcome.excluded[int(other)] = outcome.excluded.get(int(other), 0) + times
-        outcome.bytes_sent += account["bytes_sent"]
-        outcome.messages += account["messages"]
-        if account["failed"] and member.setup.nodes.is_honest(node):
-            outcome.failed = outcome.failed or account["failed"]
-    outcome.heard = history.steps
+        outcome.exclude(Counter(account.excluded).elements())
+        outcome.bytes_sent += account.bytes_sent
+        outcome.messages += account.messages
+        if member.setup.nodes.is_honest(node):
+            outcome.failed = outcome.failed or account.failed

@@ -1,130 +1,142 @@
 # SPDX-License-Identifier: MIT
-"""`python -m byzccl.lab.engines.launcher`: runs one experiment with a local process per node.
+"""Starts local processes that end with their parent, and sends them requests.
 
-The launcher reads the experiment as one line of JSON from standard input, and writes progress and
-the outcome as JSON lines. It loads torch and the data once and then forks. It must therefore be a
-separate process: a child of a process in which torch has used threads may hang. The caller keeps
-standard input open while it waits for the outcome; closing it stops all nodes.
+The processes are forked, so that torch and the data are loaded once. Fork before torch has used
+threads in this process, because a child would wait for threads that it does not have.
 """
 
 from __future__ import annotations
 
+import ctypes
 import gc
-import json
-import math
+import multiprocessing
 import os
 import signal
+import socket
 import sys
-import threading
 import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from multiprocessing import get_context
+from functools import partial
+from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any
 
 import torch
-import torch._dynamo  # torch.func imports it late, which each forked node would repeat.
 import torch.distributed as dist
 from torch._C._distributed_c10d import TCPStore
 
-from byzccl.lab.engines.processes import run_node
-from byzccl.lab.engines.setup import Setup
-from byzccl.lab.experiment import Experiment
+from byzccl.lab.outcome import Progress
 
-PORT = 8
-"""The number of bytes that encode a port number in the pipe."""
+PR_SET_PDEATHSIG = 1  # of Linux's prctl
+
+Handler = Callable[[Any, Progress], Any]
+"""Returns the result of a request, and reports its progress meanwhile."""
 
 
-def main() -> int:
-    torch.set_num_threads(1)
-    e = Experiment.of(json.loads(sys.stdin.readline()))
-    setup = Setup(e)
-    gc.freeze()  # otherwise garbage collection in the nodes would copy the inherited pages
-    alive, ours = os.pipe()
-    port, port_writer = os.pipe()
-    processes: list[BaseProcess] = []
-    for number in setup.nodes.all:
-        args = (number, setup, port, alive, ours)
-        process: BaseProcess = get_context("fork").Process(target=live, args=args)
+class RankFailed(RuntimeError):
+    """A process raised an exception or died. Any traceback is already on standard error."""
+
+
+def end_with_parent(parent: int) -> None:
+    """Makes Linux kill this process when the process `parent` ends, for whatever reason."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)  # The parent died before the signal was set.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles it.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The parent's handler is inherited.
+
+
+def fork(body: Callable[[Connection], object]) -> tuple[Connection, BaseProcess]:
+    """Runs body() in a child, with one end of a pipe. Returns the other end and the child."""
+    import torch._dynamo  # noqa: F401  # torch imports it late, which each child would repeat.
+
+    parent, (ours, theirs) = os.getpid(), multiprocessing.Pipe()
+
+    def live() -> None:
+        end_with_parent(parent)
+        gc.freeze()  # Scanning the inherited objects would copy their pages.
+        body(theirs)
+        os._exit(0)  # Nothing is torn down, because the peers of a group may be gone already.
+
+    process = multiprocessing.get_context("fork").Process(target=live)
+    with theirs:
         process.start()
-        processes.append(process)
-    os.close(alive)
-    # The launcher hosts the store, so that it remains readable whichever node dies. The store
-    # starts threads, so it is created after the last fork.
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    os.write(port_writer, store.port.to_bytes(PORT, "little") * len(processes))
-    threading.Thread(target=end_with_input, args=(processes,), daemon=True).start()
-    processes[0].join()
-    code = processes[0].exitcode
-    if code != 0:
-        print(json.dumps({"error": f"node 0 ended by {describe(code)}"}), flush=True)
-    for process in processes:
-        if code != 0:
-            process.kill()
-        process.join(e.timeout)
-        process.kill()
-    return int(code != 0)
+    return ours, process
 
 
-def describe(code: int | None) -> str:
-    if code is not None and code < 0:
-        return signal.Signals(-code).name
-    return f"exit code {code}"
-
-
-def end_with_input(processes: list[BaseProcess]) -> None:
-    """Once the process that waits for the outcome has gone, ends all nodes and this process."""
-    while sys.stdin.readline():
-        pass
-    for process in processes:
-        process.kill()
-    os._exit(1)
-
-
-def live(number: int, setup: Setup, port_pipe: int, alive: int, theirs: int) -> None:
-    """The main function of a node. Node 0 prints its progress and finally the outcome.
-
-    The store's port is read from the pipe `port_pipe`. The pipe `alive` closes when the parent
-    exits.
-    """
-    os.close(theirs)
-    threading.Thread(target=end_with_parent, args=(alive,), daemon=True).start()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it
-
-    def progress(step: int, accuracy: float) -> None:
-        say({"step": step, "accuracy": None if math.isnan(accuracy) else accuracy})
-
+def serve(start: Callable[[], Handler], pipe: Connection) -> None:
+    """Answers the requests of Team.call() with the handler that start() returns."""
     try:
+        handle = start()
+        while True:
+            result = handle(pipe.recv(), lambda *values: pipe.send(("progress", values)))
+            pipe.send(("result", result))
+    except Exception as error:
+        pipe.send(("error", (f"{type(error).__name__}: {error}", traceback.format_exc())))
+
+
+class Team:
+    """Processes that run serve(). With `needs_all` false, only rank 0 must stay alive."""
+
+    def __init__(self, pipes: list[Connection], needs_all: bool = True) -> None:
+        self.ranks, self.needs_all = {pipe: rank for rank, pipe in enumerate(pipes)}, needs_all
+
+    def call(self, request: object, progress: Progress) -> Any:
+        """Sends the request to all ranks, and returns the result of rank 0. Raises RankFailed."""
+        for pipe in self.ranks:
+            with suppress(OSError):  # Reading from the pipe tells what has happened.
+                pipe.send(request)
+        while True:
+            for pipe in wait(list(self.ranks)):
+                assert isinstance(pipe, Connection)
+                try:
+                    kind, value = pipe.recv()
+                except (EOFError, OSError):
+                    kind, value = "error", ("its process died", "")
+                if kind == "error":
+                    rank, (reason, details) = self.ranks.pop(pipe), value
+                    sys.stderr.write(details)
+                    if rank == 0 or self.needs_all:
+                        raise RankFailed(f"rank {rank} failed: {reason}")
+                elif self.ranks[pipe] == 0:
+                    if kind == "result":
+                        return value
+                    progress(*value)
+
+
+@contextmanager
+def launch(n: int, start: Callable[[], Handler], timeout: float) -> Iterator[list[Connection]]:
+    """Forks n ranks of a Gloo group that run serve(start), and yields their pipes for a Team.
+
+    `timeout` is the group's, in seconds. The ranks are killed at the end of the with block.
+    """
+
+    def join(rank: int) -> Handler:
         torch.set_num_threads(1)
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")  # whatever the host's name resolves to
-        port = int.from_bytes(os.read(port_pipe, PORT), "little")
-        store = TCPStore("127.0.0.1", port, is_master=False)
         dist.init_process_group(
-            "gloo", store=store, rank=number, world_size=len(setup.nodes.all),
-            timeout=timedelta(seconds=max(60.0, setup.e.timeout)),
+            "gloo", store=TCPStore(host, port), rank=rank, world_size=n,
+            timeout=timedelta(seconds=timeout),
         )  # fmt: skip
-        outcome = run_node(setup, store, progress)
-        if outcome is not None:
-            say({"outcome": outcome.to_json()})
-        code = 0
-    except BaseException:
-        if number == 0:
-            say({"error": traceback.format_exc()})
-        else:
-            traceback.print_exc()
-        code = 1
-    sys.stdout.flush()
-    os._exit(code)  # no teardown of the group: others may be gone already
+        return start()
 
-
-def say(line: dict[str, Any]) -> None:
-    print(json.dumps(line), flush=True)
-
-
-def end_with_parent(alive: int) -> None:
-    os.read(alive, 1)
-    os._exit(1)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    children: dict[Connection, BaseProcess] = {}
+    with socket.create_server(("127.0.0.1", 0), backlog=n) as listener:
+        host, port = listener.getsockname()
+        try:
+            children.update(fork(partial(serve, partial(join, rank))) for rank in range(n))
+            # This process hosts the store, so that it remains readable whichever rank dies. The
+            # store starts a thread, so it is created after the last fork.
+            _store = TCPStore(
+                host, port, is_master=True, wait_for_workers=False,
+                master_listen_fd=listener.detach(),
+            )  # fmt: skip
+            yield list(children)
+        finally:
+            for process in children.values():
+                process.kill()
+            for pipe, process in children.items():
+                process.join()
+                pipe.close()

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import signal
@@ -19,7 +18,7 @@ from byzccl.lab.engines.history import History
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.snapshots import Snapshots
 from byzccl.lab.experiment import ALL_REDUCES
-from byzccl.lab.outcome import Progress
+from byzccl.lab.outcome import Outcome, Progress
 from byzccl.lab.systems.requests import (
     AllReduce,
     Collect,
@@ -33,6 +32,7 @@ from byzccl.lab.systems.requests import (
     Publish,
     QuorumLost,
     Record,
+    advance,
 )
 
 
@@ -48,13 +48,10 @@ class Member:
         workers = setup.nodes.workers
         self.learner = setup.learner(self.number) if self.number in workers else None
         self.history = History(self.e.steps)
+        self.account = Outcome(self.e, heard=self.history.steps)  # this node's share of the outcome
         self.snapshots = Snapshots(setup.start, self.e.steps)
         self.silent: set[int] = set()  # nodes that missed a deadline and have sent nothing since
-        self.excluded: dict[int, int] = {}
-        self.bytes_sent = 0
-        self.messages = 0
         self.begin = 0.0
-        self.failed: str | None = None
 
     def _communicator(self) -> byzccl.Communicator | None:
         e = self.e
@@ -71,17 +68,17 @@ class Member:
             )
 
     def run(self) -> None:
-        """Runs the node's role to its end. The reason for an early end is stored in `failed`."""
+        """Runs the node's role to its end. The reason for an early end is in `account`."""
         role = self.setup.node(self.number)
         answer: Any = None
         self.begin = time.perf_counter()
         while True:
             try:
-                request = role.throw(answer) if isinstance(answer, Exception) else role.send(answer)
+                request = advance(role, answer)
             except StopIteration:
                 return
             except (QuorumLost, Overtaken, byzccl.Error) as error:
-                self.failed = f"node {self.number} ended: {error}"
+                self.account.failed = f"node {self.number} ended: {error}"
                 return
             answer = self.handle(request)
 
@@ -106,17 +103,15 @@ class Member:
         if isinstance(request, Crash):
             os.kill(os.getpid(), signal.SIGKILL)
         assert isinstance(request, Excluded)
-        for node in request.nodes:
-            self.excluded[node] = self.excluded.get(node, 0) + 1
-        return None
+        return self.account.exclude(request.nodes)
 
     def publish(self, request: Publish) -> None:
         if not request.to:
             return
         vector = request.vector.detach()
         if request.kind.is_of_system and self.setup.nodes.is_honest(self.number):
-            self.bytes_sent += len(request.to) * self.setup.bytes_of(vector)
-            self.messages += len(request.to)
+            self.account.bytes_sent += len(request.to) * vector.nbytes
+            self.account.messages += len(request.to)
         self.node.publish(int(request.kind), request.step, vector, request.to)
 
     def collect(self, request: Collect) -> Heard | Exception:
@@ -152,14 +147,9 @@ class Member:
                 over = time.monotonic() - begin > request.patience * self.e.timeout
                 if error.timed_out and expected and not over:
                     continue
-                return self.lost(request, error)
+                return Overtaken(error.next_step) if error.passed else QuorumLost(str(error))
             self.silent -= set(found.ranks)
             return Heard(found.ranks, found.rows)
-
-    def lost(self, request: Collect, error: byzccl.QuorumError) -> Exception:
-        if error.passed:
-            return Overtaken(error.next_step)
-        return QuorumLost(str(error))
 
     def all_reduce(self, request: AllReduce) -> torch.Tensor | Exception | None:
         assert self.communicator is not None
@@ -172,21 +162,12 @@ class Member:
         except byzccl.TransportError as error:
             return QuorumLost(str(error))
         if self.setup.nodes.is_honest(self.number):
-            self.bytes_sent += self.communicator.bytes_sent - before
+            self.account.bytes_sent += self.communicator.bytes_sent - before
         if self.number == 0:
-            for node, weight in enumerate(report.weights):
-                if weight == 0:
-                    self.excluded[node] = self.excluded.get(node, 0) + 1
+            self.account.exclude(node for node, weight in enumerate(report.weights) if weight == 0)
         return None if report.failed else vector
 
     def close(self) -> None:
         self.node.close()
         if self.communicator is not None:
             self.communicator.close()
-
-    def account(self) -> str:
-        """This node's statistics for node 0, as JSON."""
-        return json.dumps({
-            "heard": self.history.steps, "excluded": self.excluded, "bytes_sent": self.bytes_sent,
-            "messages": self.messages, "failed": self.failed,
-        })  # fmt: skip

@@ -3,18 +3,19 @@
 
 from __future__ import annotations
 
-import json
-import math
+import multiprocessing
 import os
 import subprocess
 import sys
-from dataclasses import asdict
+from multiprocessing.connection import Connection
+from typing import cast
 
+import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d as c10d
 
 from byzccl.lab.engines.evaluation import answer, evaluate
+from byzccl.lab.engines.launcher import RankFailed, Team, end_with_parent, launch, serve
 from byzccl.lab.engines.member import Member
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
@@ -25,28 +26,36 @@ def run_processes(e: Experiment, progress: Progress) -> Outcome | None:
     """Returns the outcome. Under torchrun, every rank but 0 returns None."""
     if dist.is_torchelastic_launched():
         return _under_torchrun(e, progress)
-    launcher = subprocess.Popen(
-        [sys.executable, "-m", "byzccl.lab.engines.launcher"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
-    assert launcher.stdin and launcher.stdout
-    outcome, error = None, "the processes ended without a word"
+    return in_new_interpreter(e, progress)
+
+
+def in_new_interpreter(e: Experiment, progress: Progress) -> Outcome:
+    """Calls fork_nodes() in a new process, because torch may have used threads in this one."""
+    ours, theirs = multiprocessing.Pipe()
+    command = [sys.executable, "-m", __name__, str(theirs.fileno()), str(os.getpid())]
+    with ours, subprocess.Popen(command, pass_fds=[theirs.fileno()]) as host:
+        theirs.close()
+        try:
+            return _outcome(Team([ours]), e, progress)
+        finally:
+            host.kill()
+
+
+def fork_nodes(e: Experiment, progress: Progress) -> Outcome:
+    setup = Setup(e)
+
+    def handle(request: Experiment, progress: Progress) -> Outcome | None:
+        return run_node(setup, progress)
+
+    with launch(len(setup.nodes.all), lambda: handle, max(60.0, e.timeout)) as pipes:
+        return _outcome(Team(pipes, needs_all=False), e, progress)
+
+
+def _outcome(team: Team, e: Experiment, progress: Progress) -> Outcome:
     try:
-        launcher.stdin.write(json.dumps(asdict(e)) + "\n")
-        launcher.stdin.flush()
-        for text in launcher.stdout:
-            line = json.loads(text)
-            if "outcome" in line:
-                outcome = Outcome.of(line["outcome"])
-            elif "error" in line:
-                error = line["error"]
-            else:
-                accuracy = line["accuracy"]
-                progress(line["step"], math.nan if accuracy is None else accuracy)
-    finally:
-        launcher.stdin.close()
-        launcher.wait()
-    return outcome or Outcome(e, failed=error)
+        return cast(Outcome, team.call(e, progress))
+    except RankFailed as error:
+        return Outcome(e, failed=str(error))
 
 
 def _under_torchrun(e: Experiment, progress: Progress) -> Outcome | None:
@@ -59,17 +68,17 @@ def _under_torchrun(e: Experiment, progress: Progress) -> Outcome | None:
         )
     dist.init_process_group("gloo")
     try:
-        return run_node(setup, c10d._get_default_store(), progress)
+        return run_node(setup, progress)
     finally:
         dist.destroy_process_group()
 
 
-def run_node(setup: Setup, store: Store, progress: Progress) -> Outcome | None:
+def run_node(setup: Setup, progress: Progress) -> Outcome | None:
     """Runs the node of this process's rank. The default process group must be initialized.
 
     Node 0 returns the outcome, the others None.
     """
-    member = Member(setup, progress)
+    member, store = Member(setup, progress), c10d._get_default_store()
     try:
         member.run()
         if member.number == 0:
@@ -78,3 +87,9 @@ def run_node(setup: Setup, store: Store, progress: Progress) -> Outcome | None:
         return None
     finally:
         member.close()
+
+
+if __name__ == "__main__":  # The process of in_new_interpreter().
+    torch.set_num_threads(1)
+    end_with_parent(int(sys.argv[2]))
+    serve(lambda: fork_nodes, Connection(int(sys.argv[1])))

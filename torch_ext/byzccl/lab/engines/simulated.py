@@ -36,6 +36,7 @@ from byzccl.lab.systems.requests import (
     QuorumLost,
     Record,
     Role,
+    advance,
 )
 
 WAITS = object()
@@ -62,7 +63,7 @@ class Simulation:
         self.e, self.progress = e, progress
         self.setup = Setup(e)
         self.nodes = self.setup.nodes
-        self.outcome = Outcome(e, notes=self.setup.system.notes(e))
+        self.outcome = Outcome(e, notes=self.setup.system.notes())
         self.observer = Observer(e, self.setup.task, self.setup.dataset, self.outcome)
         self.history = History(e.steps)
         self.simulated = [
@@ -114,10 +115,7 @@ class Simulation:
         """Runs the node until it has to wait."""
         while not node.done:
             try:
-                if isinstance(answer, Exception):
-                    request = node.role.throw(answer)
-                else:
-                    request = node.role.send(answer)
+                request = advance(node.role, answer)
             except StopIteration:
                 node.done = True
                 return
@@ -142,7 +140,7 @@ class Simulation:
             return WAITS
         if isinstance(request, AllReduce):
             if self.reduction.add(node.number, request):
-                self.reduce(self.setup.bytes_of(request.vector))
+                self.reduce(request.vector.nbytes)
             return WAITS
         if isinstance(request, Record):
             return self.record(node, request)
@@ -153,14 +151,14 @@ class Simulation:
             node.done = True
             return WAITS
         assert isinstance(request, Excluded)
-        return self.exclude(request.nodes)
+        return self.outcome.exclude(request.nodes)
 
     def publish(self, node: SimulatedNode, request: Publish) -> None:
         """Schedules delivery. Messages to and from adversaries are instant: the worst case."""
         counted = request.kind.is_of_system and self.nodes.is_honest(node.number)
         vector = request.vector.detach()
         if counted:
-            self.outcome.bytes_sent += len(request.to) * self.setup.bytes_of(vector)
+            self.outcome.bytes_sent += len(request.to) * vector.nbytes
             self.outcome.messages += len(request.to)
         for to in request.to:
             moment = self.now + (self.message_seconds() if counted else 0.0)
@@ -209,13 +207,9 @@ class Simulation:
         results, left_out = self.reduction.results()
         honest = len(self.nodes.honest_workers)
         self.outcome.bytes_sent += honest * self.reduction.bytes_of_node(vector_bytes)
-        self.exclude(left_out)
+        self.outcome.exclude(left_out)
         for node, result in results.items():
             self.at(self.now, partial(self.resume, self.simulated[node], result))
-
-    def exclude(self, nodes: tuple[int, ...]) -> None:
-        for node in nodes:
-            self.outcome.excluded[node] = self.outcome.excluded.get(node, 0) + 1
 
     def record(self, node: SimulatedNode, request: Record) -> None:
         """Stores a model. A step is evaluated once every observed node has recorded its model."""

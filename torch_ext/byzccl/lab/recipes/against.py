@@ -6,8 +6,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from byzccl import _C
-from byzccl.lab.experiment import Experiment
-from byzccl.lab.recipes.recipe import Recipe, attack_of, grid, pivot
+from byzccl.lab.experiment import Experiment, grid
+from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot
 from byzccl.lab.results import Result, grouped
 from byzccl.lab.tables import Table
 

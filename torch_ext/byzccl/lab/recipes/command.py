@@ -10,14 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from byzccl._inputs.user_input import user_path
-from byzccl.lab import console, plan
-from byzccl.lab import sweep as sweeping
 from byzccl.lab.environment import environment
 from byzccl.lab.recipes import RECIPES
 from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import done
 from byzccl.lab.store import Store
-from byzccl.lab.tables import Table
+from byzccl.lab.sweep import sweep
 
 
 def add_arguments(parser: argparse.ArgumentParser, cores: int) -> None:
@@ -35,11 +33,7 @@ def recipe(names: list[str], quick: bool, parallel: int, path: Path) -> dict[str
     found: dict[str, Any] = {"environment": environment(), "quick": quick, "recipes": []}
     for one in chosen:
         begin = time.monotonic()
-        experiments = one.experiments(quick)
-        with Store(path) as store:
-            planned = plan.plan(*plan.possible(experiments), store)
-        with console.Bars(planned) as bars:
-            sweeping.sweep(path, planned.runs, parallel, 1, watch=bars.watch)
+        sweep(path, one.experiments(quick), parallel)
         with Store(path) as store:
             found["recipes"].append(_answer(one, store, quick, time.monotonic() - begin))
     return found
@@ -77,10 +71,3 @@ def markdown_table(content: dict[str, Any]) -> str:
     lines.insert(1, "|---|" + "---:|" * (len(content["head"]) - 1))
     note = f"\n{content['note']}\n" if content["note"] else ""
     return f"**{content['title']}**\n\n" + "\n".join(lines) + "\n" + note
-
-
-def table_of(content: dict[str, Any]) -> Table:
-    from byzccl.lab.tables import Cell
-
-    rows = [[Cell(**cell) for cell in row] for row in content["rows"]]
-    return Table(content["title"], content["head"], rows, content["note"])

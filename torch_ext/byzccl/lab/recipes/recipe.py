@@ -3,13 +3,12 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.results import Mean, Result, grouped, mean_of
+from byzccl.lab.results import Mean, Result, attack_label, grouped, mean_of
 from byzccl.lab.tables import Cell, Table
 
 SEEDS = (1, 2, 3)
@@ -46,14 +45,6 @@ class Recipe:
         return sorted(mine, key=lambda result: wanted[result.experiment])
 
 
-def grid(base: Experiment, **lists: list[Any]) -> list[Experiment]:
-    """Every combination of the values, the last field varying fastest."""
-    return [
-        replace(base, **dict(zip(lists, chosen, strict=True)))
-        for chosen in itertools.product(*lists.values())
-    ]
-
-
 Label = Callable[[Result], str]
 
 
@@ -82,7 +73,7 @@ def pivot(
 
 
 def attack_of(result: Result) -> str:
-    return "no attack" if result.attack == "none" else result.attack
+    return attack_label(result.attack)
 
 
 def rule_of(result: Result) -> str:

@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-from byzccl.lab.experiment import Experiment
-from byzccl.lab.recipes.recipe import Recipe, attack_of, grid, pivot, rule_of
+from byzccl.lab.experiment import Experiment, grid
+from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot, rule_of
 from byzccl.lab.results import Result
 from byzccl.lab.tables import Table
 

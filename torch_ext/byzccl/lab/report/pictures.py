@@ -5,20 +5,26 @@ from __future__ import annotations
 
 import base64
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
 from byzccl._inputs.user_input import printable
+from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.results import Mean, Result, finite, worst_of
+from byzccl.lab.results import Mean, Result, attack_label, worst_of
 from byzccl.lab.style import COLOURS, MARKERS
 
 Points = tuple[NDArray[np.float64], NDArray[np.float64]]
+Curves = Mapping[str, list[Points]]
+"""The curves of each line, one for each seed."""
+Styles = Mapping[str, Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -57,12 +63,12 @@ def styles(lines: list[str]) -> dict[str, dict[str, object]]:
 
 
 def curve_by_step(result: Result) -> Points:
-    rows = [(step, finite(a)) for step, _, a in result.outcome["curve"]]
+    rows = [(step, from_json(a)) for step, _, a in result.outcome["curve"]]
     return np.array([r[0] for r in rows], float), np.array([r[1] for r in rows])
 
 
 def curve_by_time(result: Result) -> Points:
-    rows = [(finite(seconds), finite(a)) for _, seconds, a in result.outcome["curve"]]
+    rows = [(from_json(seconds), from_json(a)) for _, seconds, a in result.outcome["curve"]]
     return np.array([r[0] for r in rows]), np.array([r[1] for r in rows])
 
 
@@ -72,44 +78,69 @@ def has_times(result: Result) -> bool:
 
 
 def spread_by_step(result: Result) -> Points:
-    values = np.array([finite(value) for value in result.outcome["spread"]])
+    values = np.array([from_json(value) for value in result.outcome["spread"]])
     return np.arange(1, len(values) + 1, dtype=float), values
+
+
+def grid_of(
+    count: int, columns: int, size: tuple[float, float], x: str, y: str, share: bool = True
+) -> tuple[Figure, list[Axes]]:
+    """A figure and its panels of `size` inches each. With `share`, they have one y axis."""
+    rows = -(-count // columns)
+    figure = Figure(figsize=(1 + size[0] * columns, 1.2 + size[1] * rows), layout="constrained")
+    grid = list(figure.subplots(rows, columns, sharex=True, sharey=share, squeeze=False).flat)
+    for axes in grid[count:]:
+        axes.set_visible(False)
+    for axes in grid[max(0, count - columns) : count]:  # the lowest of each column
+        axes.set_xlabel(x)
+        axes.tick_params(labelbottom=True)
+    for axes in grid[::columns]:
+        axes.set_ylabel(y)
+    return figure, grid[:count]
+
+
+def chart(axes: Axes, title: str, curves: Curves, look: Styles, percent: bool) -> None:
+    """Draws the mean of each line over its seeds, with a band of one standard deviation."""
+    for line, seeds in curves.items():
+        draw(axes, seeds, look[line], percent)
+    axes.set_title(literal(title), fontsize=10)
+    axes.grid(alpha=0.25)
+    axes.spines[["top", "right"]].set_visible(False)
+    if percent:
+        axes.set_ylim(0, 100)
+
+
+def add_legend(figure: Figure, look: Styles, columns: int) -> None:
+    """Names the lines below the panels, and makes room for that."""
+    figure.set_figheight(figure.get_figheight() + 0.2 * -(-len(look) // columns))
+    figure.legend(
+        [Line2D([], [], **style) for style in look.values()], [*map(literal, look)],
+        loc="outside lower center", ncols=columns, frameon=False, fontsize=9,
+    )  # fmt: skip
+
+
+def by_attack(attacks: Mapping[str, Curves], look: Styles, percent: bool, x: str, y: str) -> Figure:
+    """One panel for each attack, and a legend with the lines of `look`."""
+    columns = 2 if len(attacks) == 4 else min(3, len(attacks))
+    figure, grid = grid_of(len(attacks), columns, (3.4, 2.5), x, y)
+    for axes, (attack, curves) in zip(grid, attacks.items(), strict=True):
+        chart(axes, attack_label(attack), curves, look, percent)
+    add_legend(figure, look, min(2, columns))  # A single panel is too narrow for two columns.
+    return figure
 
 
 def panels(
     comparison: Comparison, points: Callable[[Result], Points], percent: bool, axis: str, value: str
 ) -> Figure:
-    """One panel per attack, with the mean over seeds and a band of one standard deviation."""
-    attacks, lines = comparison.attacks, comparison.lines()
-    look = styles(list(comparison.every))
-    columns = min(3, len(attacks))
-    rows = -(-len(attacks) // columns)
-    beside = min(2, columns)  # legend columns: a single panel is too narrow for two
-    figure = Figure(figsize=(1 + 3.4 * columns, 1.2 + 2.5 * rows + 0.2 * -(-len(lines) // beside)),
-                    layout="constrained")  # fmt: skip
-    grid = figure.subplots(rows, columns, sharex=True, sharey=True, squeeze=False)
-    for axes, attack in zip(grid.flat, attacks, strict=False):
-        for line, results in lines.items():
-            draw(axes, [points(r) for r in results if r.attack == attack], look[line], percent)
-        axes.set_title("no attack" if attack == "none" else literal(attack), fontsize=10)
-        axes.grid(alpha=0.25)
-        axes.spines[["top", "right"]].set_visible(False)
-        if percent:
-            axes.set_ylim(0, 100)
-    for axes in list(grid.flat)[len(attacks) :]:
-        axes.set_visible(False)
-    for k in range(columns):
-        grid[(len(attacks) - 1 - k) // columns][k].set_xlabel(axis)
-        grid[(len(attacks) - 1 - k) // columns][k].tick_params(labelbottom=True)
-    for axes in grid[:, 0]:
-        axes.set_ylabel(value)
-    handles = [Axes.plot(grid[0][0], [], [], **look[line])[0] for line in lines]  # type: ignore[arg-type]
-    figure.legend(handles, [*map(literal, lines)], loc="outside lower center", ncols=beside,
-                  frameon=False, fontsize=9)  # fmt: skip
-    return figure
+    lines, look = comparison.lines(), styles(list(comparison.every))
+    attacks = {
+        attack: {line: [points(r) for r in lines[line] if r.attack == attack] for line in lines}
+        for attack in comparison.attacks
+    }
+    return by_attack(attacks, {line: look[line] for line in lines}, percent, axis, value)
 
 
-def draw(axes: Axes, curves: list[Points], look: dict[str, object], percent: bool) -> None:
+def draw(axes: Axes, curves: list[Points], look: Mapping[str, Any], percent: bool) -> None:
     """Draws one line, after interpolating its seeds to common x values."""
     curves = [(x, y) for x, y in curves if len(x)]
     if not curves:
@@ -120,7 +151,7 @@ def draw(axes: Axes, curves: list[Points], look: dict[str, object], percent: boo
     values = scale * np.stack([np.interp(common, x, y) for x, y in curves])
     mean = values.mean(0)
     every = max(1, len(common) // 10)
-    axes.plot(common, mean, markevery=every, **look)  # type: ignore[arg-type]
+    axes.plot(common, mean, markevery=every, **look)
     if len(curves) > 1:
         error = values.std(0, ddof=1)
         low = np.maximum(mean - error, 0) if percent else mean - error
@@ -139,8 +170,7 @@ def worst_bars(worst: dict[str, tuple[str, Mean]], counts: dict[str, int]) -> Fi
     errors = [100 * worst[line][1].deviation for line in order]
     axes.barh([*map(literal, order)], values, xerr=errors, color=COLOURS[0], alpha=0.8, capsize=3)
     for k, line in enumerate(order):
-        attack = worst[line][0]
-        text = f"{'no attack' if attack == 'none' else literal(attack)}, of {counts[line]}"
+        text = literal(f"{attack_label(worst[line][0])}, of {counts[line]}")
         axes.text(1, k, text, va="center", fontsize=8, color="black" if values[k] < 25 else "white")
     axes.set_xlim(0, 100)
     axes.set_xlabel("test accuracy under the worst attack (%)")
@@ -166,7 +196,7 @@ def of_comparison(comparison: Comparison) -> list[Picture]:
             f"Accuracy against time: {comparison.title}",
             f"Test accuracy over the seconds of the run, one graph an attack, for {lines}.",
         ))  # fmt: skip
-    apart = tuple(r for r in comparison.results if any(finite(v) > 0 for v in r.outcome["spread"]))
+    apart = tuple(r for r in comparison.results if any(r.outcome["spread"]))
     if apart:
         parted = comparison.of(apart)
         figure = panels(parted, spread_by_step, False, "step", "largest distance")
@@ -191,5 +221,5 @@ def of_comparison(comparison: Comparison) -> list[Picture]:
 
 def smallest(results: tuple[Result, ...]) -> float:
     """The smallest positive spread. The axis is logarithmic above it."""
-    values = [finite(value) for result in results for value in result.outcome["spread"]]
+    values = [from_json(value) for result in results for value in result.outcome["spread"]]
     return min(value for value in values if value > 0)

@@ -6,8 +6,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from byzccl.lab.choice import Choice
+from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import LINE
-from byzccl.lab.results import ATTACK, TASK, Result, finite, grouped, mean_of, settings_of, telling
+from byzccl.lab.results import ATTACK, TASK, Result, grouped, mean_of, settings_of, telling
 from byzccl.lab.store import Row, text_of
 from byzccl.lab.systems import system_of
 from byzccl.lab.tables import Cell, Table
@@ -32,7 +33,7 @@ def all_results(results: list[Result]) -> Table:
     rows = []
     for some in grouped(results, lambda r: r.without(SEED)).values():
         mean = mean_of(some)
-        seconds = sum(finite(r.outcome["seconds"]) for r in some) / len(some)
+        seconds = sum(from_json(r.outcome["seconds"]) for r in some) / len(some)
         sent = sum(r.outcome["bytes_sent"] for r in some) / len(some)
         rows.append([
             *cells(some[0], names), Cell(mean.text + ("*" if mean.ended_early else "")),
@@ -98,7 +99,7 @@ def shares_left_out(result: Result) -> tuple[float, float] | None:
     counts = {int(node): count for node, count in result.outcome["excluded"].items()}
     if not counts:
         return None
-    nodes = system_of(result.experiment).nodes(result.experiment)
+    nodes = system_of(result.experiment).nodes
     steps = result.settings["steps"]
 
     def share(nodes: Sequence[int]) -> float:

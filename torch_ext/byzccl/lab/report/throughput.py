@@ -5,10 +5,11 @@ from __future__ import annotations
 
 from matplotlib.figure import Figure
 
+from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.report.pictures import Picture, has_times, literal, picture, styles
 from byzccl.lab.report.tables import SEED, cells, names_of
-from byzccl.lab.results import Result, finite, grouped
+from byzccl.lab.results import Result, grouped
 from byzccl.lab.tables import Cell, Table
 
 PLAIN = {"system": "sharded", "rule": "mean", "attack": "none"}
@@ -77,7 +78,7 @@ def _task(result: Result) -> tuple[object, ...]:
 
 def speed(results: list[Result]) -> float:
     """Steps per second over all of the runs."""
-    seconds = sum(finite(r.outcome["seconds"]) for r in results)
+    seconds = sum(from_json(r.outcome["seconds"]) for r in results)
     return float(sum(r.settings["steps"] for r in results) / seconds)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 from byzccl._inputs.input_limits import MOST_RANKS, MOST_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.environment import environment
+from byzccl.lab.outcome import json_content
 from byzccl.lab.recipes.command import markdown_table
 from byzccl.lab.resilience import matrix, tables
 
@@ -78,5 +78,4 @@ def resilience(
 
 def as_json(cell: matrix.Cell) -> dict[str, Any]:
     """The cell's fields and kind. Infinite numbers become null."""
-    fields = {**asdict(cell), "kind": cell.kind}
-    return {k: None if v in (math.inf, -math.inf) else v for k, v in fields.items()}
+    return dict(json_content({**asdict(cell), "kind": cell.kind}))

@@ -9,33 +9,30 @@ from __future__ import annotations
 import torch
 
 from byzccl.lab import adversary
-from byzccl.lab.experiment import Experiment
 from byzccl.lab.systems.aggregator import check_rule
 from byzccl.lab.systems.byzantine import Liar
 from byzccl.lab.systems.momentum import Momentum
-from byzccl.lab.systems.nodes import Nodes
+from byzccl.lab.systems.nodes import System
 from byzccl.lab.systems.requests import AllReduce, Kind, Record, Role
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
 
 
-class RobustAllReduce:
+class RobustAllReduce(System):
     """`ring` and `sharded` differ only in what is sent; `sketched` estimates the distances."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def check(self, e: Experiment) -> None:
+    def check(self) -> None:
+        e = self.e
         if e.quorum is not None:
-            raise ValueError(f"{self.name} waits for all nodes: leave out quorum")
+            raise ValueError(f"{e.system} waits for all nodes: leave out quorum")
         if e.byzantine and e.attack == "silent":
-            raise ValueError(f"attack silent: {self.name} cannot go on without a node")
-        if adversary.on_messages(e.attack) and e.engine == "simulated" and self.name != "ring":
+            raise ValueError(f"attack silent: {e.system} cannot go on without a node")
+        if adversary.on_messages(e.attack) and e.engine == "simulated" and e.system != "ring":
             raise ValueError(
-                f"{e.attack} acts on the messages of {self.name}: it needs engine = processes"
+                f"{e.attack} acts on the messages of {e.system}: it needs engine = processes"
             )
         check_rule(e.rule_text, e.workers)
-        if self.name != "sketched":
+        if e.system != "sketched":
             return
         core_rule(e.rule_text).check_ranks(e.workers, CommunicatorOptions("sketched")._core())
         if e.integrity == "audited":
@@ -46,37 +43,26 @@ class RobustAllReduce:
                 "leave out exact, or use engine = processes"
             )
 
-    def nodes(self, e: Experiment) -> Nodes:
-        return Nodes(e, servers=0)
-
-    def observed(self, e: Experiment) -> tuple[int, ...]:
-        return self.nodes(e).honest_workers
-
-    def notes(self, e: Experiment) -> list[str]:
-        if self.name == "sketched" and e.engine == "simulated":
+    def notes(self) -> list[str]:
+        if self.e.system == "sketched" and self.e.engine == "simulated":
             return ["the simulated engine selects on exact distances; processes use sketches"]
         return []
 
-    def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:
-        nodes = self.nodes(e)
-        return nodes.with_fault(number, reduce(nodes, number, start))
-
-
-def reduce(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
-    e = nodes.experiment
-    lies = nodes.lies(number) and not adversary.on_messages(e.attack)
-    liar = Liar(nodes, number, Kind.GRADIENT, (), len(nodes.honest_workers)) if lies else None
-    momentum, model = Momentum(e.momentum), start.clone()
-    previous: torch.Tensor | None = None
-    for step in range(e.steps):
-        if liar is None:
-            sent = yield from nodes.gradient(momentum, model, step)
-            if not adversary.on_messages(e.attack):  # attacks on messages need no honest vectors
-                yield from nodes.tell(number, Kind.GRADIENT, step, sent, ())
-        else:
-            sent = yield from liar.crafted(step)
-        result = yield AllReduce(sent, step, previous)
-        if result is not None:
-            previous = result
-            model = model - e.lr_at(step) * result
-        yield Record(step + 1, model)
+    def node(self, number: int, start: torch.Tensor) -> Role:
+        e, nodes = self.e, self.nodes
+        lies = nodes.lies(number) and not adversary.on_messages(e.attack)
+        liar = Liar(nodes, number, Kind.GRADIENT, (), len(nodes.honest_workers)) if lies else None
+        momentum, model = Momentum(e.momentum), start.clone()
+        previous: torch.Tensor | None = None
+        for step in range(e.steps):
+            if liar is None:
+                sent = yield from nodes.gradient(momentum, model, step)
+                if not adversary.on_messages(e.attack):  # Such an attack needs no honest vectors.
+                    yield from nodes.tell(number, Kind.GRADIENT, step, sent, ())
+            else:
+                sent = yield from liar.crafted(step)
+            result = yield AllReduce(sent, step, previous)
+            if result is not None:
+                previous = result
+                model = model - e.lr_at(step) * result
+            yield Record(step + 1, model)

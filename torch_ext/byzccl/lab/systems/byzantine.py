@@ -12,17 +12,9 @@ import torch
 from byzccl import attack as adversaries
 from byzccl.lab import adversary
 from byzccl.lab.graph import Graph
+from byzccl.lab.systems.filters import is_gather
 from byzccl.lab.systems.nodes import Nodes
-from byzccl.lab.systems.requests import (
-    Collect,
-    Heard,
-    Kind,
-    Overtaken,
-    Part,
-    Publish,
-    QuorumLost,
-    Role,
-)
+from byzccl.lab.systems.requests import Collect, Heard, Kind, Part, Publish, Role, follow
 
 
 class Liar:
@@ -88,35 +80,29 @@ class LiarAmongNeighbours(Liar):
         )  # fmt: skip
 
 
-def lying_worker(nodes: Nodes, node: int, to: tuple[int, ...], q: int) -> Role:
-    """In each step, observes q honest gradients and sends a crafted one to the nodes `to`."""
+def lying_worker(nodes: Nodes, node: int) -> Role:
+    """In each step, observes the honest gradients of a quorum and sends a crafted one."""
     e = nodes.experiment
-    liar = Liar(nodes, node, Kind.GRADIENT, to, q)
-    step = 0
-    while step < e.steps:
-        try:
-            yield from liar.lie(step)
-            step += 1
-        except Overtaken as gone:
-            step = gone.step
-        except QuorumLost:
-            return  # the honest nodes have finished
+    q = _honest_in(e.quorum or e.workers, e.byzantine, nodes.honest_workers)
+    return follow(e.steps, Liar(nodes, node, Kind.GRADIENT, nodes.servers, q).lie)
 
 
-def lying_server(nodes: Nodes, node: int, q: int) -> Role:
+def lying_server(nodes: Nodes, node: int) -> Role:
     """Sends crafted models to the workers, and to the other servers in contraction steps."""
     e = nodes.experiment
+    q = _honest_in(e.server_quorum or e.servers, e.byzantine_servers, nodes.honest_servers)
     others = tuple(server for server in nodes.servers if server != node)
     scatter = Liar(nodes, node, Kind.MODEL, nodes.workers, q)
     gather = Liar(nodes, node, Kind.CONTRACTION, others, q)
-    step = 0
-    while step < e.steps:
-        try:
-            yield from scatter.lie(step)
-            if e.gather_every and (step + 1) % e.gather_every == 0:
-                yield from gather.lie(step)
-            step += 1
-        except Overtaken as gone:
-            step = max(step + 1, gone.step)
-        except QuorumLost:
-            return
+
+    def take(step: int) -> Part:
+        yield from scatter.lie(step)
+        if is_gather(e, step + 1):
+            yield from gather.lie(step)
+
+    return follow(e.steps, take)
+
+
+def _honest_in(quorum: int, byzantine: int, honest: tuple[int, ...]) -> int:
+    """The number of honest vectors in a quorum that has all Byzantine ones."""
+    return max(1, min(len(honest), quorum - byzantine))

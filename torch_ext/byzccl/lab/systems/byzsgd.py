@@ -13,19 +13,20 @@ together; without them the servers drift apart.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
+
 import torch
 
 import byzccl
-from byzccl.lab.experiment import Experiment
 from byzccl.lab.systems.aggregator import Aggregator, check_rule
 from byzccl.lab.systems.byzantine import lying_server, lying_worker
-from byzccl.lab.systems.filters import Filters
+from byzccl.lab.systems.filters import Filters, is_gather
 from byzccl.lab.systems.momentum import Momentum
-from byzccl.lab.systems.nodes import Nodes
-from byzccl.lab.systems.parameter_server import check_quorum, fewest
+from byzccl.lab.systems.nodes import Nodes, System
+from byzccl.lab.systems.parameter_server import check_quorum, update, work
 from byzccl.lab.systems.requests import (
     Collect,
-    Excluded,
     Gradient,
     Heard,
     Kind,
@@ -34,15 +35,17 @@ from byzccl.lab.systems.requests import (
     QuorumLost,
     Record,
     Role,
+    each_step,
 )
 
 
-class ByzSgd:
+class ByzSgd(System):
     """Needs n_ps >= 3 f_ps + 2 servers and n_w >= 3 f_w + 1 workers."""
 
-    name = "byzsgd"
+    has_servers = True
 
-    def check(self, e: Experiment) -> None:
+    def check(self) -> None:
+        e = self.e
         f_ps, f_w = e.declared_f_servers, e.declared_f
         if e.servers < 3 * f_ps + 2:
             raise ValueError(
@@ -61,28 +64,15 @@ class ByzSgd:
             )
         check_rule(e.rule_text, e.quorum or e.workers)
 
-    def nodes(self, e: Experiment) -> Nodes:
-        return Nodes(e, servers=e.servers)
-
-    def observed(self, e: Experiment) -> tuple[int, ...]:
-        return self.nodes(e).honest_servers
-
-    def notes(self, e: Experiment) -> list[str]:
-        return []
-
-    def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:
-        nodes = self.nodes(e)
-        if number in nodes.servers and not nodes.lies(number):
-            return nodes.with_fault(number, serve(nodes, number, start))
-        if number in nodes.servers:
-            q = min(len(nodes.honest_servers), (e.server_quorum or e.servers) - e.byzantine_servers)
-            return lying_server(nodes, number, max(1, q))
+    def node(self, number: int, start: torch.Tensor) -> Role:
+        nodes = self.nodes
         if nodes.lies(number):
-            q = min(len(nodes.honest_workers), (e.quorum or e.workers) - e.byzantine)
-            return lying_worker(nodes, number, nodes.servers, max(1, q))
-        if e.filters:
-            return nodes.with_fault(number, work_with_filters(nodes, number, start))
-        return nodes.with_fault(number, work(nodes, number))
+            return (lying_server if number in nodes.servers else lying_worker)(nodes, number)
+        if number in nodes.servers:
+            return serve(nodes, number, start)
+        if self.e.filters:
+            return work_with_filters(nodes, number, start)
+        return work(nodes, number, partial(median_model, nodes, Kind.MODEL))
 
 
 def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
@@ -93,57 +83,27 @@ def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     """
     e = nodes.experiment
     aggregator, model = Aggregator(e.rule_text), start.clone()
-    q = e.quorum or e.workers
-    step = 0
-    while step < e.steps:
+
+    def take(step: int) -> Part:
+        nonlocal model
         yield from nodes.tell(number, Kind.MODEL, step, model, readers(nodes, number, step))
-        try:
-            heard: Heard = yield Collect(Kind.GRADIENT, step, nodes.workers, q, fewest(e, q))
-        except Overtaken as gone:
-            step = gone.step
-            continue
-        gradient, left_out = aggregator.combine(heard, step)
-        yield Excluded(left_out)
-        if gradient is not None:
-            model = model - e.lr_at(step) * gradient
-        if e.gather_every and (step + 1) % e.gather_every == 0:
-            model = yield from contract(nodes, number, step, model)
+        model = yield from update(nodes, aggregator, model, step)
+        if is_gather(e, step + 1):
+            yield from nodes.tell(number, Kind.CONTRACTION, step, model, nodes.servers)
+            with suppress(Overtaken):  # This server then catches up at the next contraction.
+                model = yield from median_model(nodes, Kind.CONTRACTION, step, own=model)
         yield Record(step + 1, model)
-        step += 1
+
+    return each_step(e.steps, take)
 
 
-def contract(nodes: Nodes, number: int, step: int, model: torch.Tensor) -> Part:
-    """The coordinate-wise median of the first server models to arrive, including this server's."""
+def median_model(nodes: Nodes, kind: Kind, step: int, own: torch.Tensor | None = None) -> Part:
+    """The coordinate-wise median of the first server models to arrive, including `own`."""
     e = nodes.experiment
-    yield from nodes.tell(number, Kind.CONTRACTION, step, model, nodes.servers)
     q = e.server_quorum or e.servers
-    try:
-        heard: Heard = yield Collect(
-            Kind.CONTRACTION, step, nodes.servers, q, fewest_servers(e, q), own=model
-        )
-    except Overtaken:
-        return model  # the others are ahead; this server catches up at the next contraction
-    return byzccl.aggregate(heard.rows, median(e))
-
-
-def work(nodes: Nodes, number: int) -> Role:
-    """An honest worker: sends the gradient at the coordinate-wise median of the first models."""
-    e = nodes.experiment
-    momentum = Momentum(e.momentum)
-    q = e.server_quorum or e.servers
-    step = 0
-    while step < e.steps:
-        try:
-            heard: Heard = yield Collect(Kind.MODEL, step, nodes.servers, q, fewest_servers(e, q))
-        except Overtaken as gone:
-            step = gone.step
-            continue
-        except QuorumLost:
-            return  # the servers have ended
-        model = byzccl.aggregate(heard.rows, median(e))
-        sent = yield from nodes.gradient(momentum, model, step)
-        yield from nodes.tell(number, Kind.GRADIENT, step, sent, nodes.servers)
-        step += 1
+    least = max(1, min(q, e.servers - e.declared_f_servers))
+    heard: Heard = yield Collect(kind, step, nodes.servers, q, least, own=own)
+    return byzccl.aggregate(heard.rows, f"median(f={e.declared_f_servers})")
 
 
 def work_with_filters(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
@@ -156,9 +116,7 @@ def work_with_filters(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     momentum, filters = Momentum(e.momentum), Filters(e, start)
     for step in range(e.steps):
         if is_gather(e, step):
-            q = e.servers
-            heard: Heard = yield Collect(Kind.MODEL, step, nodes.servers, q, fewest_servers(e, q))
-            model = byzccl.aggregate(heard.rows, median(e))
+            model = yield from median_model(nodes, Kind.MODEL, step)
             gradient = yield Gradient(model, step)
         else:
             model, gradient = yield from first_that_passes(nodes, number, step, filters)
@@ -183,11 +141,6 @@ def first_that_passes(nodes: Nodes, number: int, step: int, filters: Filters) ->
     return model, gradient
 
 
-def is_gather(e: Experiment, step: int) -> bool:
-    """Whether the models of `step` are those that a contraction has just brought together."""
-    return step == 0 or bool(e.gather_every and step % e.gather_every == 0)
-
-
 def servers_of(nodes: Nodes, worker: int, step: int) -> tuple[int, ...]:
     """The f_ps + 1 servers that a worker reads, in order, so that at least one is honest.
 
@@ -205,12 +158,3 @@ def readers(nodes: Nodes, server: int, step: int) -> tuple[int, ...]:
     if not e.filters or is_gather(e, step):
         return nodes.workers
     return tuple(w for w in nodes.workers if server in servers_of(nodes, w, step))
-
-
-def fewest_servers(e: Experiment, q: int) -> int:
-    """The minimum number of models that a step needs."""
-    return max(1, min(q, e.servers - e.declared_f_servers))
-
-
-def median(e: Experiment) -> str:
-    return f"median(f={e.declared_f_servers})"

@@ -18,6 +18,11 @@ KEPT = 50
 """The number of recent quotients that the Lipschitz filter keeps."""
 
 
+def is_gather(e: Experiment, step: int) -> bool:
+    """Whether the models of `step` are those that a contraction has just brought together."""
+    return step == 0 or bool(e.gather_every and step % e.gather_every == 0)
+
+
 class Filters:
     """One worker's filters and their state during a run."""
 
@@ -65,10 +70,8 @@ class Filters:
         if self.model is not None and math.isfinite(quotient):
             self.quotients.append(quotient)
         self.model, self.gradient = model, gradient
-        e = self.e
-        gathered = step == 0 or bool(e.gather_every and step % e.gather_every == 0)
-        base = model if gathered else self.speculative
-        self.speculative = base - e.lr_at(step) * gradient
+        base = model if is_gather(self.e, step) else self.speculative
+        self.speculative = base - self.e.lr_at(step) * gradient
 
     def _quotient(self, model: torch.Tensor, gradient: torch.Tensor) -> float:
         if self.model is None or self.gradient is None:

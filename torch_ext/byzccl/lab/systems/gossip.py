@@ -15,17 +15,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cached_property
 
 import torch
 
 from byzccl.lab import graph
 from byzccl.lab.adversary import asks_rule
-from byzccl.lab.experiment import Experiment
 from byzccl.lab.systems.aggregator import Aggregator
 from byzccl.lab.systems.byzantine import LiarAmongNeighbours
 from byzccl.lab.systems.mixing import Mixer, check_mixing, is_of_gossip
 from byzccl.lab.systems.momentum import Momentum
-from byzccl.lab.systems.nodes import Nodes
+from byzccl.lab.systems.nodes import Nodes, System
 from byzccl.lab.systems.parameter_server import check_quorum
 from byzccl.lab.systems.requests import (
     Collect,
@@ -34,83 +34,69 @@ from byzccl.lab.systems.requests import (
     Kind,
     Overtaken,
     Part,
-    QuorumLost,
     Record,
     Role,
+    each_step,
+    follow,
 )
 
 ROUNDS = 64
 """More than the rounds of agreement in any step: a round's number is step * ROUNDS + round."""
 
 
-class Gossip:
+class Gossip(System):
     """Nodes are workers; there are no servers."""
 
-    name = "gossip"
+    @cached_property
+    def found(self) -> graph.Graph:
+        return graph.parse(self.e.graph, self.e.workers)
 
-    def check(self, e: Experiment) -> None:
-        found = graph.parse(e.graph, e.workers)
+    def check(self) -> None:
+        e, found = self.e, self.found
         check_quorum("quorum", e.quorum, 1, e.workers - 1)
         check_mixing(e, found)
         if is_of_gossip(e.rule) and asks_rule(e.attack):
             raise ValueError(f"{e.attack} tries its vectors on a rule of byzccl, got {e.rule}")
         if e.learn and is_of_gossip(e.rule):
             raise ValueError(f"learn combines gradients by a rule of byzccl, got {e.rule}")
-        honest = found.without(self.nodes(e).byzantine_workers)
+        honest = found.without(self.nodes.byzantine_workers)
         if not honest.is_connected():
             raise ValueError(
                 f"without its {e.byzantine} Byzantine nodes {e.graph} is not connected: "
                 "no rule can bring the honest ones together"
             )
 
-    def nodes(self, e: Experiment) -> Nodes:
-        return Nodes(e, servers=0)
-
-    def observed(self, e: Experiment) -> tuple[int, ...]:
-        return self.nodes(e).honest_workers
-
-    def notes(self, e: Experiment) -> list[str]:
-        found = graph.parse(e.graph, e.workers)
-        degrees = sorted(len(others) for others in found.neighbours)
+    def notes(self) -> list[str]:
+        degrees = sorted(len(others) for others in self.found.neighbours)
         return [
-            f"{e.graph}: degrees {degrees[0]} to {degrees[-1]}, spectral gap "
-            f"{found.spectral_gap():.4f}"
+            f"{self.e.graph}: degrees {degrees[0]} to {degrees[-1]}, spectral gap "
+            f"{self.found.spectral_gap():.4f}"
         ]
 
-    def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:
-        nodes = self.nodes(e)
-        found = graph.parse(e.graph, e.workers)
-        if nodes.lies(number):
-            return lie(nodes, found, number)
-        return nodes.with_fault(number, Peer(nodes, found, number).run(start))
+    def node(self, number: int, start: torch.Tensor) -> Role:
+        if self.nodes.lies(number):
+            return lie(self.nodes, self.found, number)
+        return each_step(self.e.steps, Peer(self.nodes, self.found, number, start).take)
 
 
 class Peer:
     """An honest node."""
 
-    def __init__(self, nodes: Nodes, found: graph.Graph, number: int) -> None:
+    def __init__(self, nodes: Nodes, found: graph.Graph, number: int, start: torch.Tensor) -> None:
         self.nodes, self.e, self.number = nodes, nodes.experiment, number
         self.neighbours = found.neighbours[number]
         self.mixer = Mixer(self.e, found, number)
+        self.momentum, self.model = Momentum(self.e.momentum), start.clone()
 
-    def run(self, start: torch.Tensor) -> Role:
-        e = self.e
-        momentum, model = Momentum(e.momentum), start.clone()
-        step = 0
-        while step < e.steps:
-            try:
-                gradient = yield from self.nodes.gradient(momentum, model, step)
-                if e.learn:
-                    gradient = yield from self.agree(gradient, step)
-                half = model - e.lr_at(step) * gradient
-                heard = yield from self.exchange(Kind.MODEL, step, half)
-            except Overtaken as gone:
-                step = max(step + 1, gone.step)
-                continue
-            model, left_out = self.mixer.mix(heard, step)
-            yield Excluded(left_out)
-            yield Record(step + 1, model)
-            step += 1
+    def take(self, step: int) -> Part:
+        gradient = yield from self.nodes.gradient(self.momentum, self.model, step)
+        if self.e.learn:
+            gradient = yield from self.agree(gradient, step)
+        half = self.model - self.e.lr_at(step) * gradient
+        heard = yield from self.exchange(Kind.MODEL, step, half)
+        self.model, left_out = self.mixer.mix(heard, step)
+        yield Excluded(left_out)
+        yield Record(step + 1, self.model)
 
     def exchange(self, kind: Kind, number: int, vector: torch.Tensor) -> Part:
         """Exchanges vectors with the neighbours. Up to f vectors of the quorum may be missing."""
@@ -156,17 +142,13 @@ def lie(nodes: Nodes, found: graph.Graph, number: int) -> Role:
         LiarAmongNeighbours(nodes, number, kind, found)
         for kind in (Kind.MODEL, Kind.GRADIENT, Kind.AGREEMENT)
     )
-    step = 0
-    while step < e.steps:
-        try:
-            if e.learn:
-                yield from gradients.lie(step)
-                for turn in range(rounds_of(step)):
-                    with in_steps():
-                        yield from agreements.lie(step * ROUNDS + turn)
-            yield from models.lie(step)
-            step += 1
-        except Overtaken as gone:
-            step = max(step + 1, gone.step)
-        except QuorumLost:
-            return  # the honest nodes have finished
+
+    def take(step: int) -> Part:
+        if e.learn:
+            yield from gradients.lie(step)
+            for turn in range(rounds_of(step)):
+                with in_steps():
+                    yield from agreements.lie(step * ROUNDS + turn)
+        yield from models.lie(step)
+
+    return follow(e.steps, take)

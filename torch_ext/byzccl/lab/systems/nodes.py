@@ -3,12 +3,13 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+
 import torch
 
 from byzccl.lab import adversary
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.fault import is_fault
-from byzccl.lab.systems.faulty import faulty
+from byzccl.lab.systems.fault import faulty, is_fault
 from byzccl.lab.systems.mixing import is_of_gossip
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient, Kind, Part, Publish, Role
@@ -86,3 +87,24 @@ class Nodes:
         """The vector that an honest worker sends: its gradient, with momentum if that is set."""
         found = yield Gradient(model, step)
         return momentum.add(found)
+
+
+class System(ABC):
+    """A way to train with several nodes, as set up for one experiment."""
+
+    has_servers = False
+
+    def __init__(self, e: Experiment) -> None:
+        self.e, self.nodes = e, Nodes(e, e.servers if self.has_servers else 0)
+
+    @abstractmethod
+    def check(self) -> None:
+        """Raises ValueError, with the bound and the numbers, for what the system cannot do."""
+
+    @abstractmethod
+    def node(self, number: int, start: torch.Tensor) -> Role:
+        """The behaviour of node `number`. All nodes start from the same model, `start` [d]."""
+
+    def notes(self) -> list[str]:
+        """Facts that a reader of the result should know."""
+        return []

@@ -8,31 +8,24 @@ server   model - lr * rule(the first q gradients)
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 
-from byzccl.lab.experiment import Experiment
 from byzccl.lab.systems.aggregator import Aggregator, check_rule
 from byzccl.lab.systems.byzantine import lying_worker
 from byzccl.lab.systems.momentum import Momentum
-from byzccl.lab.systems.nodes import Nodes
-from byzccl.lab.systems.requests import (
-    Collect,
-    Excluded,
-    Heard,
-    Kind,
-    Overtaken,
-    QuorumLost,
-    Record,
-    Role,
-)
+from byzccl.lab.systems.nodes import Nodes, System
+from byzccl.lab.systems.requests import Collect, Excluded, Heard, Kind, Part, Record, Role, follow
 
 
-class ParameterServer:
+class ParameterServer(System):
     """The server is node 0; it trusts no worker, and the workers trust it."""
 
-    name = "parameter_server"
+    has_servers = True
 
-    def check(self, e: Experiment) -> None:
+    def check(self) -> None:
+        e = self.e
         if e.servers != 1 or e.byzantine_servers:
             raise ValueError(
                 f"parameter_server has one server, which is trusted; got servers = {e.servers}, "
@@ -41,61 +34,46 @@ class ParameterServer:
         check_quorum("quorum", e.quorum, 1, e.workers)
         check_rule(e.rule_text, e.quorum or e.workers)
 
-    def nodes(self, e: Experiment) -> Nodes:
-        return Nodes(e, servers=1)
-
-    def observed(self, e: Experiment) -> tuple[int, ...]:
-        return (0,)
-
-    def notes(self, e: Experiment) -> list[str]:
-        return []
-
-    def node(self, e: Experiment, number: int, start: torch.Tensor) -> Role:
-        nodes = self.nodes(e)
+    def node(self, number: int, start: torch.Tensor) -> Role:
         if number == 0:
-            return serve(nodes, start)
-        if nodes.lies(number):
-            q = max(1, (e.quorum or e.workers) - e.byzantine)
-            q = min(q, len(nodes.honest_workers))
-            return lying_worker(nodes, number, (0,), q)
-        return nodes.with_fault(number, work(nodes, number))
+            return self.serve(start.clone())
+        if self.nodes.lies(number):
+            return lying_worker(self.nodes, number)
+        return work(self.nodes, number, self.read_model)
+
+    def serve(self, model: torch.Tensor) -> Role:
+        aggregator = Aggregator(self.e.rule_text)
+        for step in range(self.e.steps):
+            yield from self.nodes.tell(0, Kind.MODEL, step, model, self.nodes.workers)
+            model = yield from update(self.nodes, aggregator, model, step)
+            yield Record(step + 1, model)
+
+    def read_model(self, step: int) -> Part:
+        heard: Heard = yield Collect(Kind.MODEL, step, self.nodes.servers, 1, 1)
+        return heard.rows[0]
 
 
-def serve(nodes: Nodes, start: torch.Tensor) -> Role:
+def update(nodes: Nodes, aggregator: Aggregator, model: torch.Tensor, step: int) -> Part:
+    """A server's model after a step along the aggregate of the first gradients."""
     e = nodes.experiment
-    aggregator, model = Aggregator(e.rule_text), start.clone()
     q = e.quorum or e.workers
-    for step in range(e.steps):
-        yield from nodes.tell(0, Kind.MODEL, step, model, nodes.workers)
-        heard: Heard = yield Collect(Kind.GRADIENT, step, nodes.workers, q, fewest(e, q))
-        gradient, left_out = aggregator.combine(heard, step)
-        yield Excluded(left_out)
-        if gradient is not None:
-            model = model - e.lr_at(step) * gradient
-        yield Record(step + 1, model)
+    least = max(1, min(q, e.workers - e.declared_f))  # Silent nodes count towards f.
+    heard: Heard = yield Collect(Kind.GRADIENT, step, nodes.workers, q, least)
+    gradient, left_out = aggregator.combine(heard, step)
+    yield Excluded(left_out)
+    return model if gradient is None else model - e.lr_at(step) * gradient
 
 
-def work(nodes: Nodes, number: int) -> Role:
-    """Answers each model with a gradient. A worker that falls behind skips to the newest model."""
-    e = nodes.experiment
-    momentum = Momentum(e.momentum)
-    step = 0
-    while step < e.steps:
-        try:
-            heard: Heard = yield Collect(Kind.MODEL, step, nodes.servers, 1, 1)
-        except Overtaken as gone:
-            step = gone.step
-            continue
-        except QuorumLost:
-            return  # the server has ended: there is nothing more to do
-        sent = yield from nodes.gradient(momentum, heard.rows[0], step)
+def work(nodes: Nodes, number: int, read_model: Callable[[int], Part]) -> Role:
+    """An honest worker: it answers the model of each step with a gradient, to every server."""
+    momentum = Momentum(nodes.experiment.momentum)
+
+    def take(step: int) -> Part:
+        model = yield from read_model(step)
+        sent = yield from nodes.gradient(momentum, model, step)
         yield from nodes.tell(number, Kind.GRADIENT, step, sent, nodes.servers)
-        step += 1
 
-
-def fewest(e: Experiment, q: int) -> int:
-    """The minimum number of answers that a step needs. Silent nodes count towards f."""
-    return max(1, min(q, e.workers - e.declared_f))
+    return follow(nodes.experiment.steps, take)
 
 
 def check_quorum(name: str, q: int | None, least: int, most: int) -> None:

@@ -7,7 +7,8 @@ therefore runs as a process and in a simulation, and its schedule can be replaye
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -135,3 +136,25 @@ Request = Publish | Collect | Gradient | AllReduce | Record | Excluded | Pause |
 Role = Generator[Request, Any, None]
 Part = Generator[Request, Any, Any]
 """A part of a role, for `yield from`."""
+
+
+def advance(role: Role, answer: Any) -> Request:
+    """Gives the role an answer, which it raises if that is an exception. Raises StopIteration."""
+    return role.throw(answer) if isinstance(answer, Exception) else role.send(answer)
+
+
+def each_step(steps: int, take: Callable[[int], Part]) -> Role:
+    """Takes the steps in order. A node that falls behind skips to the step of the others."""
+    step = 0
+    while step < steps:
+        try:
+            yield from take(step)
+            step += 1
+        except Overtaken as gone:
+            step = max(step + 1, gone.step)
+
+
+def follow(steps: int, take: Callable[[int], Part]) -> Role:
+    """Like each_step(), for a node that only answers others: it ends quietly once they have."""
+    with suppress(QuorumLost):
+        yield from each_step(steps, take)
