@@ -48,7 +48,7 @@ static void* train(void* argument) {
   check_nccl(ncclCommInitRank(&nccl, nranks, id, worker->rank));
 
   byzcclConfig_t config = BYZCCL_CONFIG_INITIALIZER;
-  config.rule = "guarded_mean(f=1)";
+  config.against = "faults";
   byzcclComm_t comm;
   check_nccl(byzcclCommInit(&comm, nccl, &config, stream));
 

@@ -6,6 +6,7 @@
 
 #include <byzccl/byzccl.hpp>
 #include <byzccl/nccl.hpp>
+#include <cmath>
 #include <cstddef>
 #include <cstdio>
 #include <cstdlib>
@@ -19,7 +20,7 @@ namespace {
 
 constexpr std::size_t kCount = 1000;
 
-/// The first element of the median over all ranks, of which the last brings nonsense.
+/// The first element of the aggregate over all ranks, of which the last brings nonsense.
 float reduce(std::shared_ptr<byzccl::Transport> control, int rank, int ranks) {
   const bool honest = rank < ranks - 1 || ranks < 3;
   std::vector<float> host(kCount, honest ? 1.0f : -1e6f);
@@ -27,9 +28,11 @@ float reduce(std::shared_ptr<byzccl::Transport> control, int rank, int ranks) {
   if (cudaMalloc(&x, kCount * sizeof(float)) != cudaSuccess) return 0;
   cudaMemcpyAsync(x, host.data(), kCount * sizeof(float), cudaMemcpyHostToDevice, nullptr);
   {
+    const auto setting =
+        byzccl::setting_against(byzccl::Threat::kFaults, {.ranks = ranks, .has_gpus = true});
     // `control` carries a few short messages between the hosts' memories; the vectors go over NCCL.
-    byzccl::Communicator communicator(byzccl::nccl_transport(std::move(control)));
-    communicator.all_reduce(x, kCount, byzccl::DType::kFloat32, byzccl::Rule::parse("median"))
+    byzccl::Communicator communicator(byzccl::nccl_transport(std::move(control)), setting.options);
+    communicator.all_reduce(x, kCount, byzccl::DType::kFloat32, setting.rule)
         .wait();  // what the default stream does from now on sees the result
     cudaMemcpyAsync(host.data(), x, kCount * sizeof(float), cudaMemcpyDeviceToHost, nullptr);
     cudaStreamSynchronize(nullptr);
@@ -60,5 +63,6 @@ int main(int argc, char** argv) {
     }
   }
   std::printf("%d ranks, each has %.0f\n", ranks, results[0]);
-  return results == std::vector<float>(results.size(), 1.0f) ? EXIT_SUCCESS : EXIT_FAILURE;
+  const bool same = results == std::vector<float>(results.size(), results[0]);
+  return same && std::abs(results[0] - 1) < 1e-6f ? EXIT_SUCCESS : EXIT_FAILURE;
 }

@@ -24,6 +24,8 @@
 namespace {
 
 using byzccl::Rule;
+using byzccl::Threat;
+using byzccl::torch::DataParallelOptions;
 using byzccl::torch::Rendezvous;
 using byzccl::torch::RobustDataParallel;
 using example::Store;
@@ -90,14 +92,21 @@ bool is_as_on_the_others(const Store& store, const std::string& bits,
   return store->compareSet(key, "", bits) == bits;
 }
 
-/// Six ranks, of which krum(f=1) needs five. One is lost in the first step, one in the last.
+/// Returns `options`, changed so that the replica continues without the ranks that fail.
+DataParallelOptions surviving(DataParallelOptions options) {
+  options.communicator.timeout = kTimeout;
+  options.survive = true;
+  return options;
+}
+
+/// Four ranks, of which the recipe needs three. One is lost in the first step, one in the last.
 bool go_on(int rank, const Store& store) {
   constexpr int kSteps = 20;
   Learner learner(rank);
-  const auto group = byzccl::torch::make_process_group(store, rank, 6, kTimeout);
+  const auto group = byzccl::torch::make_process_group(store, rank, 4, kTimeout);
   RobustDataParallel replica(
       *learner.model, group,
-      {.rule = Rule::parse("krum(f=1)"), .communicator = {.timeout = kTimeout}, .survive = true});
+      surviving(DataParallelOptions::against(Threat::kAttackers, {.ranks = 4})));
   if (rank == 3) std::raise(SIGKILL);
   for (int step = 0; step < kSteps; ++step) learner.take_step(replica);
   expect(replica.lost() == Ranks{3}, "rank 3 is lost");
@@ -139,11 +148,12 @@ bool reduce_on(int rank, const Store& store) {
 
 /// Five processes train. One is killed and restarted, and another one offers it a false state.
 /// Meanwhile the others continue, or they wait if the rule needs at `least` all five.
-bool come_back(int rank, const Store& store, const Rule& rule, int least) {
+bool come_back(int rank, const Store& store, DataParallelOptions options, int least) {
   constexpr int kSteps = 100, kKilledAt = 5, kKilled = 2, kLiar = 0;
   const bool is_restarted = store->add("starts of " + std::to_string(rank), 1) > 1;
   Learner learner(rank);
   Rendezvous rendezvous(store, rank, 5, {.timeout = kTimeout, .least = least});
+  options.init_sync = false;  // join() has made the replicas equal.
   int failures = 0;
   for (std::int64_t step = 0; step < kSteps;) {
     const std::string held = step > 0 ? learner.bits() : "";
@@ -156,11 +166,7 @@ bool come_back(int rank, const Store& store, const Rule& rule, int least) {
     if (is_restarted) std::printf("process %d is back at step %d\n", rank, static_cast<int>(step));
 
     try {
-      RobustDataParallel replica(*learner.model, rendezvous.group(),
-                                 {.rule = rule,
-                                  .communicator = {.timeout = kTimeout},
-                                  .survive = true,
-                                  .init_sync = false});
+      RobustDataParallel replica(*learner.model, rendezvous.group(), surviving(options));
       for (; step < kSteps && rendezvous.waiting().empty(); ++step) {
         if (step == kKilledAt) learner.set_lr(0.005);  // as a scheduler would
         if (step == kKilledAt && rank == kKilled && !is_restarted) std::raise(SIGKILL);
@@ -180,11 +186,11 @@ bool come_back(int rank, const Store& store, const Rule& rule, int least) {
 }
 
 bool train_meanwhile(int rank, const Store& store) {
-  return come_back(rank, store, Rule::parse("trimmed_mean(f=1)"), 3);
+  return come_back(rank, store, DataParallelOptions::against(Threat::kFaults, {.ranks = 5}), 3);
 }
 
 bool wait_meanwhile(int rank, const Store& store) {
-  return come_back(rank, store, Rule::parse("krum(f=1)"), 5);
+  return come_back(rank, store, {.rule = Rule::parse("krum(f=1)")}, 5);  // Krum needs 2 f + 3.
 }
 
 /// Ranks 0 and 1 have taken steps, and rank 2 joins them. Then all take the same further step.
@@ -236,7 +242,7 @@ int main() {
   torch::set_num_threads(1);
   using example::Killed;
   const bool good =
-      example::run_processes(6, go_on, Killed::kStaysDead) == EXIT_SUCCESS &&
+      example::run_processes(4, go_on, Killed::kStaysDead) == EXIT_SUCCESS &&
       example::run_processes(5, reduce_on, Killed::kStaysDead) == EXIT_SUCCESS &&
       example::run_processes(5, train_meanwhile, Killed::kStartsAnew) == EXIT_SUCCESS &&
       example::run_processes(5, wait_meanwhile, Killed::kStartsAnew) == EXIT_SUCCESS &&

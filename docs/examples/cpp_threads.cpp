@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Ranks that are threads of one process, without torch: five bring a vector each, one of them
-// nonsense, and all get the same honest one. Over a network only the transports differ.
+// nonsense, and all get the same result, close to the honest mean. Over a network only the
+// transports differ.
 
 #include <byzccl/byzccl.hpp>
 #include <cstddef>
@@ -12,7 +13,7 @@
 int main() {
   constexpr int kRanks = 5;
   constexpr int kByzantineRank = 4;
-  const byzccl::Rule rule = byzccl::Rule::parse("krum(f=1)");
+  const auto setting = byzccl::setting_against(byzccl::Threat::kFaults, {.ranks = kRanks});
   const auto transports = byzccl::local_transports(kRanks);
   std::vector<std::vector<float>> x(kRanks);  // [rank]
 
@@ -20,14 +21,14 @@ int main() {
     std::vector<float>& own = x[static_cast<std::size_t>(rank)];
     own.assign(1000, rank == kByzantineRank ? -1e6f : 1.0f + 0.01f * static_cast<float>(rank));
 
-    byzccl::Communicator communicator(transports[static_cast<std::size_t>(rank)]);
+    byzccl::Communicator communicator(transports[static_cast<std::size_t>(rank)], setting.options);
     byzccl::Pending pending =
-        communicator.all_reduce(own.data(), 1000, byzccl::DType::kFloat32, rule);
+        communicator.all_reduce(own.data(), 1000, byzccl::DType::kFloat32, setting.rule);
     pending.wait();  // x may be used again, and holds the aggregate
     if (rank != 0) return;
     const byzccl::Report report = pending.report();
     for (int i = 0; i < kRanks; ++i) {
-      std::printf("rank %d: weight %.0f\n", i, report.weights[static_cast<std::size_t>(i)]);
+      std::printf("rank %d: weight %.2f\n", i, report.weights[static_cast<std::size_t>(i)]);
     }
   };
   {

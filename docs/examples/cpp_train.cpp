@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Data-parallel training in C++ alone: five processes learn Fashion-MNIST, and one of them sends
-// gradients of the wrong sign, ten times too large. They train with krum(f=1), with the plain
-// mean, with a rule that only reports, and with sketches of compressed momentum.
+// gradients of the wrong sign, ten times too large. They train with each of the two recipes, with
+// the plain mean, and with a recipe that only reports.
 //
 //     cpp_train [FOLDER]
 //
@@ -92,16 +92,16 @@ bool run(int rank, const example::Store& store, const Data& data) {
     if (rank == 0) std::printf("%-12s accuracy %.3f\n", name, share);
     return share;
   };
-  const byzccl::Rule krum = byzccl::Rule::parse("krum(f=1)");
-  const double robust = accuracy("krum(f=1)", {.rule = krum});
+  using byzccl::torch::DataParallelOptions;
+  auto options = DataParallelOptions::against(byzccl::Threat::kFaults, {.ranks = kRanks});
+  const double faults = accuracy("faults", options);
+  options.enforce = false;
+  const double reporting = accuracy("not enforced", options);
+  options = DataParallelOptions::against(byzccl::Threat::kAttackers, {.ranks = kRanks});
+  options.compress = torch::kBFloat16;  // Any part of a recipe may be changed.
+  const double attackers = accuracy("attackers", options);
   const double plain = accuracy("mean", {.rule = byzccl::Rule::parse("mean")});
-  const double reporting = accuracy("not enforced", {.rule = krum, .enforce = false});
-  const double sketched =
-      accuracy("sketched", {.rule = byzccl::Rule::parse("mda(f=1)"),
-                            .communicator = {.algorithm = byzccl::Algorithm::kSketched},
-                            .momentum = 0.5,
-                            .compress = torch::kBFloat16});
-  return std::min(robust, sketched) > 0.6 && std::max(plain, reporting) < robust - 0.2;
+  return std::min(faults, attackers) > 0.6 && std::max(plain, reporting) < faults - 0.2;
 }
 
 }  // namespace

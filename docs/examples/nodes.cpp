@@ -6,6 +6,7 @@
 #include <byzccl/aggregate.hpp>
 #include <byzccl/local_transport.hpp>
 #include <byzccl/node.hpp>
+#include <byzccl/threat.hpp>
 #include <chrono>
 #include <cstdio>
 #include <cstdlib>
@@ -38,7 +39,7 @@ std::vector<float> find_update(const std::shared_ptr<byzccl::Transport>& transpo
   const byzccl::Collected heard = node.collect(            // the first q, in the order of ranks
       {.kind = kGradient, .step = step, .q = kNodes - kByzantine, .own = gradient.data()},
       deadline);
-  const auto rule = byzccl::Rule::parse("mda(f=1)");
+  const auto rule = byzccl::rule_against(byzccl::Threat::kAttackers, kNodes - kByzantine);
   byzccl::aggregate(heard.rows, kCount, node.dtype(), rule, update.data());
 
   node.flush(deadline);  // what has not left when a node ends is dropped
