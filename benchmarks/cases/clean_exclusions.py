@@ -14,11 +14,9 @@ import torch
 import byzccl
 from benchmarks.harness.results import Row
 from byzccl._watch.suspicion import Limits, Suspicion
-from byzccl.lab import data
+from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.learner import Task, gradients, learner_of
-from byzccl.lab.model import build
-from byzccl.lab.partition import split
+from byzccl.lab.learner import gradients
 from byzccl.lab.systems.requests import Gradient
 
 WORKERS = 8
@@ -28,13 +26,11 @@ RULES = ("krum(f=2)", "multi_krum(f=2)", "mda(f=2)", "guarded_mean(f=2)")
 def clean_exclusions(partition: str, steps: int, seed: int) -> Iterator[Row]:
     """`excluded` and `outliers` are shares of all gradients. The outliers depend on no rule."""
     torch.set_num_threads(1)
-    e = Experiment(workers=WORKERS, steps=steps, partition=partition, seed=seed)
-    dataset = data.load()
-    task = Task(build("cnn", dataset.side, seed))
-    parts = split(dataset.train_labels, WORKERS, partition, seed)
-    learners = [learner_of(e, task, dataset, parts, k, flips=False) for k in range(WORKERS)]
+    e = Experiment(workers=WORKERS, steps=steps, model="cnn", partition=partition, seed=seed)
+    setup = Setup(e)
+    learners = [setup.learner(node) for node in setup.nodes.workers]
     watches = {rule: Suspicion(WORKERS, Limits()) for rule in RULES}
-    model, excluded, far, farthest, suspects = task.start(), dict.fromkeys(RULES, 0), 0, 0.0, set()
+    model, excluded, far, farthest, suspects = setup.start, dict.fromkeys(RULES, 0), 0, 0.0, set()
     for step in range(steps):
         stack = gradients(learners, [Gradient(model, step)] * WORKERS)
         for rule, watch in watches.items():

@@ -6,12 +6,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-import matplotlib
-
-matplotlib.use("Agg")
-
-import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from benchmarks.scaling.seconds import Cluster, nccl_default, seconds
 from benchmarks.scaling.tables import size
@@ -40,7 +36,8 @@ def draw_panel(axes: Axes, cluster: Cluster, n: int, names: Sequence[str]) -> No
 
 def draw(clusters: Sequence[Cluster], path: Path) -> None:
     cluster = clusters[0]
-    figure, (left, right) = plt.subplots(1, 2, figsize=(9, 3.6), sharey=True, layout="constrained")
+    figure = Figure(figsize=(9, 3.6), layout="constrained")
+    left, right = figure.subplots(1, 2, sharey=True)
     n = max(2, cluster.gpus)
     draw_panel(left, cluster, n, NAMES[:3])
     draw_panel(right, cluster, 64, (*NAMES[:2], NAMES[3]))
@@ -48,4 +45,3 @@ def draw(clusters: Sequence[Cluster], path: Path) -> None:
     right.set_title(f"{cluster.name}, 64 ranks", loc="left", fontweight="bold")
     left.set_ylabel("modelled multiple of NCCL's sum")
     figure.savefig(path, dpi=110)
-    plt.close(figure)

@@ -3,14 +3,14 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.results import STORED, read
+from benchmarks.harness.tables import table
 from benchmarks.scaling.seconds import (
     Cluster,
     duration,
@@ -21,7 +21,6 @@ from benchmarks.scaling.seconds import (
 )
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job, nccl_ring_sum
 
-MEASURED = Path(__file__).parents[1] / "results" / "cpu" / "kernels.json"
 MOST_VECTORS, MOST_FUSED = 256, 16
 MOST_LEFT_OUT = 31  # the largest f of mda
 IN_NODE = (
@@ -33,11 +32,6 @@ BUCKET, GRADIENT = 6_250_000, 10**9
 RANKS = (16, 64, 256, 1024, 4096)
 SIZES = tuple(10**k for k in (5, 6, 7, 8, 9, 12))
 """Elements of a vector."""
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def number(value: float) -> str:
@@ -222,7 +216,7 @@ def selecting(rule: str, n: int) -> str:
     """Returns the measured ms, or extrapolates as n^2 log n, since each row of D is sorted."""
     found = {
         int(name[1]): row["real_time"] / 1e3  # from microseconds
-        for row in json.loads(MEASURED.read_text())["benchmarks"]
+        for row in read(STORED / "kernels.json").rows
         if (name := re.match(rf"select/{rule}/float32/n:(\d+)/", row["name"]))
     }
     most = max(found)

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Tests the demo and rules commands end to end, with settings that take seconds."""
 
+import base64
 import json
 import os
 import re
@@ -12,18 +13,20 @@ import pytest
 
 import byzccl
 from byzccl.__main__ import main
+from byzccl.lab.demo import command
+from byzccl.lab.demo.runs import DemoSettings
 
 PACKAGE = Path(byzccl.__file__).parent.parent
-RULES = ["mean", "krum", "geometric_median", "median", "krum(f=1,neighbors=2)"]
-ATTACKS = ["none", "sign_flip(scale=10)", "label_flip", "stale(age=2)", "tamper(scale=5)"]
-WORKERS, BYZANTINE, STEPS = 7, 2, 6
+RULES = ["mean", "krum", "median(f=1)"]
+ATTACKS = ["none", "stale(age=2)", "label_flip", "tamper(scale=5)"]
+WORKERS, BYZANTINE, STEPS = 5, 1, 4
 
 
-def start(*arguments: str) -> subprocess.CompletedProcess[str]:
+def start(*arguments: str, path: Path = PACKAGE) -> subprocess.CompletedProcess[str]:
     """Runs the command in a separate process, as a user does."""
     return subprocess.run(
         [sys.executable, "-m", "byzccl", *arguments],
-        env=os.environ | {"PYTHONPATH": str(PACKAGE)},
+        env=os.environ | {"PYTHONPATH": f"{path}:{PACKAGE}"},
         capture_output=True,
         text=True,
         timeout=300,
@@ -52,8 +55,8 @@ def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("demo") / "out"
     sizes = ["--workers", str(WORKERS), "--byzantine", str(BYZANTINE), "--steps", str(STEPS)]
     done = start(
-        "demo", *sizes, "--batch", "8", "--model", "mlp", "--algorithm", "ring",
-        "--rules", *RULES, "--attack", *ATTACKS, "--out", str(folder), "--json",
+        "demo", *sizes, "--batch", "8", "--data", "synthetic", "--model", "mlp", "--json",
+        "--algorithm", "ring", "--rules", *RULES, "--attack", *ATTACKS, "--out", str(folder),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Accuracy on the test pictures" in done.stderr
@@ -72,7 +75,8 @@ def test_every_run_is_in_the_results(content):
     assert content["settings"]["steps"] == STEPS
     assert content["versions"]["byzccl"] == byzccl.__version__
     runs = [(run["rule"], run["attack"]) for run in content["runs"]]
-    texts = ["mean", "krum(f=2)", "geometric_median(f=2)", "median(f=2)", RULES[-1]]
+    texts = ["mean", "krum(f=1)", "median(f=1)"]
+    assert all(run["byzantine"] == [4] for run in content["runs"])
     assert runs == [(rule, attack) for attack in ATTACKS for rule in texts]
 
 
@@ -99,19 +103,11 @@ def test_the_results_agree_with_themselves(content):
             assert abs(sum(step) - 1) < 1e-6
         counts = [sum(step[rank] == 0 for step in run["weights"]) for rank in range(WORKERS)]
         assert run["excluded"] == counts
-        if run["rule"].startswith("krum"):
-            assert sum(counts) == STEPS * (WORKERS - 1)
-
-
-def test_all_ranks_that_were_asked_for_lie(content):
-    """This holds even if the rule's f is smaller."""
-    assert [run["byzantine"] for run in content["runs"]] == [[5, 6]] * len(content["runs"])
+        assert sum(counts) == STEPS * (WORKERS - 1)
 
 
 def test_fewer_attackers_are_reported():
-    from byzccl.lab.demo import command
-    from byzccl.lab.demo.runs import DemoSettings
-
+    """A rule that states its f faces all attackers, even if they are more."""
     settings = DemoSettings(workers=8, byzantine=2)
     runs = command.plan_runs(["bulyan", "krum", "krum(f=1)", "mean"], ["nan"], settings, d=10)
     assert [r.byzantine for r in runs] == [[7], [6, 7], [6, 7], [6, 7]]
@@ -135,14 +131,7 @@ def test_a_missing_package_is_named(module, arguments, message, tmp_path):
     """The test hides the package, so it works whether or not the package is installed."""
     hidden = tmp_path / "sitecustomize.py"
     hidden.write_text(f"import sys\nsys.modules[{module!r}] = None\n")
-    done = subprocess.run(
-        [sys.executable, "-m", "byzccl", "demo", *arguments, "--out", str(tmp_path / "out")],
-        env=os.environ | {"PYTHONPATH": f"{tmp_path}:{PACKAGE}"},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
+    done = start("demo", *arguments, "--out", str(tmp_path / "out"), path=tmp_path)
     assert done.returncode == 2
     assert message in " ".join((done.stdout + done.stderr).split())
     assert "Traceback" not in done.stderr
@@ -150,11 +139,13 @@ def test_a_missing_package_is_named(module, arguments, message, tmp_path):
 
 def test_the_page_shows_what_is_there(out):
     page = (out / "index.html").read_text()
-    links = re.findall(r'(?:src|href)="([^"]+)"', page.replace("\n", " "))
-    assert set(links) == {"accuracy.png", "weights.png", "systems.png", "results.json"}
-    for link in links:
-        assert (out / link).stat().st_size > 0
-    for text in ("krum(f=2)", "mean (plain DDP)", "label_flip", "ByzSGD"):
+    shown = [
+        base64.b64decode(png) for png in re.findall(r'src="data:image/png;base64,(.*?)"', page)
+    ]
+    assert shown == [
+        (out / f"{name}.png").read_bytes() for name in ("accuracy", "weights", "systems")
+    ]
+    for text in ("krum(f=1)", "mean (plain DDP)", "label_flip", "ByzSGD"):
         assert text in page
     systems = json.loads((out / "results.json").read_text())["systems"]
     assert {outcome["system"] for outcome in systems.values()} == {
@@ -183,7 +174,7 @@ def test_the_page_shows_what_is_there(out):
     ],
 )
 def test_mistakes_are_reported_before_anything_starts(call, arguments, message, tmp_path):
-    code, text = call("demo", *arguments, "--out", str(tmp_path / "out"))
+    code, text = call("demo", "--data", "synthetic", *arguments, "--out", str(tmp_path / "out"))
     assert code == 2
     assert message in text
     assert not (tmp_path / "out").exists()

@@ -2,11 +2,9 @@
 """Tests the choice of hyperparameters against the worst attack."""
 
 import json
-import sys
 
 import pytest
 
-from byzccl.__main__ import main
 from byzccl.lab import choice
 from byzccl.lab.results import HYPER, done
 from byzccl.lab.store import Store
@@ -88,14 +86,8 @@ def test_what_cannot_be_chosen_over_is_reported(store, name):
         choice.choose(store, [name])
 
 
-def test_the_command_says_it(store, tmp_path, monkeypatch, capsys):
-    arguments = ["byzccl", "lab", "choose", "--out", str(tmp_path)]
-    monkeypatch.setattr(sys, "argv", arguments)
-    assert main() == 0
-    assert "krum: lr 0.1, momentum 0.9, the best of 3: accuracy 65.0 % under" in (
-        capsys.readouterr().out
-    )
-    monkeypatch.setattr(sys, "argv", [*arguments, "--json"])
-    assert main() == 0
-    found = json.loads(capsys.readouterr().out)["choices"]
+def test_the_command_says_it(store, tmp_path, call):
+    code, text, _ = call("choose", "--out", tmp_path)
+    assert code == 0 and "krum: lr 0.1, momentum 0.9, the best of 3: accuracy 65.0 % under" in text
+    found = json.loads(call("choose", "--out", tmp_path, "--json")[1])["choices"]
     assert [one["chosen"]["lr"] for one in found] == [0.1, 0.5]

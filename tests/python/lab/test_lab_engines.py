@@ -18,7 +18,7 @@ from byzccl.lab.outcome import Outcome
 
 SMALL = Experiment(
     data="synthetic", model="logistic", steps=8, batch=8, workers=7, byzantine=2,
-    attack="sign_flip(scale=3)", rule="mda", momentum=0.5, seed=1,
+    attack="sign_flip(scale=3)", rule="mda", momentum=0.5, seed=1, evaluations=1,
 )  # fmt: skip
 BYZSGD = replace(
     SMALL, system="byzsgd", servers=5, byzantine_servers=1, quorum=5, server_quorum=4,
@@ -54,7 +54,7 @@ def test_together_is_one_by_one_up_to_rounding() -> None:
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_a_record_replays_to_the_bit(name: str) -> None:
     """The replay may have other delays, because only the set of received messages matters."""
-    e = replace(ASYNCHRONOUS[name], exact=True, steps=12)
+    e = replace(ASYNCHRONOUS[name], exact=True)
     first = run(e)
     assert first.failed is None
     again = run(replace(e, delays=0.0), replay=first.heard)
@@ -82,7 +82,7 @@ SCHEDULES = int(os.environ.get("BYZCCL_SCHEDULES", "120"))
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_quorums_hold_under_any_schedule(name: str, seeds: range) -> None:
     """Every quorum consists of exactly the requested number of distinct nodes."""
-    e = replace(ASYNCHRONOUS[name], steps=4, model="logistic", batch=1, evaluations=1)
+    e = replace(ASYNCHRONOUS[name], steps=4, batch=1)
     for seed in seeds:
         outcome = run(replace(e, seed=seed))
         assert outcome.failed is None, seed

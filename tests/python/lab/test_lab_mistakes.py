@@ -10,7 +10,8 @@ import pytest
 
 from byzccl.lab import fields
 from byzccl.lab.recipes import RECIPES
-from lab_results import filled
+from byzccl.lab.store import Store
+from lab_results import add
 
 
 @pytest.mark.parametrize(
@@ -114,7 +115,9 @@ def test_the_examples_of_the_docs_can_be_planned(call, tmp_path, monkeypatch):
     (tmp_path / "sweep.toml").write_text(config)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "lab-out").mkdir()
-    filled(tmp_path / "lab-out" / "results.sqlite").close()
+    with Store(tmp_path / "lab-out" / "results.sqlite") as store:
+        add(store, 0.5, lr=0.1)
+        add(store, 0.6, lr=0.2)
     lines = re.findall(r"^python -m byzccl lab (.*)$", text, re.MULTILINE)
     assert len(lines) >= 8
     for line in lines:

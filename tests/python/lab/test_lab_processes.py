@@ -3,12 +3,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
+import torch.distributed as dist
 
 from byzccl.lab.engines import processes, run_experiment
+from byzccl.lab.engines.launcher import RankFailed, Team, launch
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
 
@@ -110,9 +114,29 @@ def test_an_all_reduce_that_loses_a_node_names_it() -> None:
     assert len(outcome.spread) == 3
 
 
-def test_a_replicated_server_that_is_killed_is_not_missed() -> None:
-    """Without any other attack, the four remaining servers continue."""
-    e = replace(BYZSGD, server_attack="crash(step=2)", attack="none", byzantine=0, f=1)
-    outcome = run(e)
-    assert outcome.failed is None and len(outcome.spread) == e.steps
-    assert not any(4 in nodes for nodes in outcome.heard[-1].values())
+def failing_rank(request: tuple[int, bool], progress) -> int:
+    rank, dies = request
+    if dist.get_rank() == rank and dies:
+        os._exit(1)
+    if dist.get_rank() == rank:
+        raise ValueError("no answer today")
+    with contextlib.suppress(RuntimeError):
+        dist.barrier()  # It ends when the other rank has gone.
+    progress(3, 0.5)
+    return 7
+
+
+def test_the_launcher_names_the_rank_that_failed_unless_it_may_fail(capsys) -> None:
+    seen = []
+
+    def call(request: tuple[int, bool], needs_all: bool) -> int:
+        with launch(2, lambda: failing_rank, 60) as pipes:
+            return Team(pipes, needs_all).call(request, lambda *values: seen.append(values))
+
+    with pytest.raises(RankFailed, match="rank 1 failed: ValueError: no answer today"):
+        call((1, False), needs_all=True)
+    assert "in failing_rank" in capsys.readouterr().err
+    with pytest.raises(RankFailed, match="rank 0 failed: its process died"):
+        call((0, True), needs_all=False)
+    seen.clear()
+    assert call((1, True), needs_all=False) == 7 and seen == [(3, 0.5)]

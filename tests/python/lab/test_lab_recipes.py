@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 
@@ -22,7 +22,7 @@ def test_every_run_is_possible(name: str) -> None:
     recipe = RECIPES[name]
     assert len(SEEDS) >= 3 and len(recipe.experiments(False)) == len(SEEDS) * len(recipe.runs)
     assert len(set(recipe.experiments(False))) == len(recipe.experiments(False))
-    for experiment in recipe.experiments(False):
+    for experiment in recipe.runs:
         checked(experiment)
 
 
@@ -98,14 +98,16 @@ def test_against_fills_every_cell_although_its_tables_share_runs(quick: bool) ->
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", [name for name in RECIPES if name != "momentum"])
-def test_every_other_recipe_runs_in_its_quick_form(name, call, tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", RECIPES)
+def test_every_recipe_runs_in_its_quick_form(name, call, tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "in_new_interpreter", processes.fork_nodes)
     code, _, errors = call("recipe", name, "--quick", "--out", tmp_path)
     assert code == 0, errors
 
 
-def test_a_quick_recipe_from_the_command_line(call, tmp_path):
+def test_a_quick_recipe_from_the_command_line(call, tmp_path, monkeypatch):
+    whole = RECIPES["momentum"]
+    monkeypatch.setitem(RECIPES, "momentum", replace(whole, runs=whole.runs[::18]))
     page = tmp_path / "results.md"
     flags = ("--quick", "--out", tmp_path, "--json", "--markdown", page)
     code, text, errors = call("recipe", "momentum", *flags)

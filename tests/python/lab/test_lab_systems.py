@@ -23,6 +23,7 @@ from byzccl.lab.systems.requests import Gradient
 SMALL: dict[str, Any] = {
     "data": "synthetic", "model": "logistic", "steps": 7, "batch": 8, "exact": True,
     "attack": "sign_flip(scale=2)", "workers": 7, "byzantine": 2, "momentum": 0.5,
+    "evaluations": 1,
 }  # fmt: skip
 
 Models = list[dict[int, torch.Tensor]]

@@ -23,7 +23,7 @@ def test_every_rule_stays_within_its_bound(n, f):
     assert unbounded == {"mean"}, "a new rule needs a bound, or a limit"
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(k, marks=pytest.mark.nightly) for k in (2, 3))])
 def test_bounds_hold_for_single_numbers(seed, monkeypatch):
     """Most rules do worst in one dimension, where all honest vectors deviate on one axis."""
     monkeypatch.setattr(matrix, "COLUMNS", 1)
@@ -31,13 +31,13 @@ def test_bounds_hold_for_single_numbers(seed, monkeypatch):
     assert [cell for cell in cells if not cell.holds] == []
 
 
-@pytest.mark.parametrize("rule", [rule for rule in matrix.rules() if rule != "mean"])
-def test_the_plain_mean_in_place_of_a_rule_is_noticed(rule):
+def test_the_plain_mean_in_place_of_a_rule_is_noticed():
     """The bounds are tight enough to reject the plain mean, and not only under NaN."""
-    name = matrix.with_f(rule, 11, 2)
     cells = matrix.cells(["mean"], [(11, 2)])
-    beyond = {cell.kind for cell in cells if cell.distance > bound(name, 11, 2)}
-    assert {"NaN, Inf", "noise", "sign flip, IPM", "tailored"} <= beyond
+    for rule in set(matrix.rules()) - {"mean"}:
+        most = bound(matrix.with_f(rule, 11, 2), 11, 2)
+        beyond = {cell.kind for cell in cells if cell.distance > most}
+        assert {"NaN, Inf", "noise", "sign flip, IPM", "tailored"} <= beyond, rule
 
 
 def test_the_bound_of_centered_clipped_mean_holds():

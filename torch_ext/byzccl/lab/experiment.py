@@ -6,6 +6,7 @@ from __future__ import annotations
 import itertools
 import math
 from dataclasses import dataclass, fields, replace
+from functools import cache
 from typing import Any
 
 import byzccl
@@ -16,6 +17,13 @@ SYSTEMS = ("parameter_server", "byzsgd", "gossip", *ALL_REDUCES)
 ENGINES = ("simulated", "processes")
 SCHEDULES = ("constant", "linear", "cosine")
 INTEGRITY = ("none", "checked", "audited")
+
+
+@cache
+def _takes_f(rule: str) -> bool:
+    return any(
+        p.name == "f" for info in byzccl.rules() if info.name == rule for p in info.parameters
+    )
 
 
 @dataclass(frozen=True)
@@ -79,11 +87,8 @@ class Experiment:
     def rule_text(self) -> str:
         """The rule with the declared f, where it takes one and is written without parameters."""
         *steps, rule = (part.strip() for part in self.rule.split("+"))
-        takes = {
-            info.name for info in byzccl.rules() if any(p.name == "f" for p in info.parameters)
-        }
         # A pre-aggregation without an f takes the f of the rule that follows it.
-        return "+".join([*steps, f"{rule}(f={self.declared_f})" if rule in takes else rule])
+        return "+".join([*steps, f"{rule}(f={self.declared_f})" if _takes_f(rule) else rule])
 
     def lr_at(self, step: int) -> float:
         """The learning rate of step `step`, from 0."""

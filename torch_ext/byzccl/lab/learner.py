@@ -10,9 +10,7 @@ import torch
 from torch import nn
 from torch.func import functional_call, grad, vmap
 
-from byzccl.lab.data import Dataset
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.partition import Indices
 from byzccl.lab.systems.requests import Gradient
 
 
@@ -102,13 +100,3 @@ def gradients(learners: list[Learner], wanted: list[Gradient]) -> torch.Tensor:
 def moved(start: torch.Tensor, end: torch.Tensor, lr: float) -> torch.Tensor:
     """The gradient that moves `start` to `end` in one step; zero if lr is zero."""
     return (start - end) / lr if lr > 0 else torch.zeros_like(start)
-
-
-def learner_of(
-    e: Experiment, task: Task, dataset: Dataset, parts: list[Indices], worker: int, flips: bool
-) -> Learner:
-    """Worker number `worker` with its part of the data; `flips` mirrors the labels."""
-    mine = parts[worker]
-    labels = torch.from_numpy(dataset.train_labels[mine])
-    images = torch.from_numpy(dataset.train_images[mine])
-    return Learner(e, task, worker, images, dataset.classes - 1 - labels if flips else labels)

@@ -3,9 +3,12 @@
 
 from __future__ import annotations
 
+import torch
+
 from byzccl.lab import data, model, partition
+from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.learner import Learner, Task, learner_of
+from byzccl.lab.learner import Learner, Task
 from byzccl.lab.systems import system_of
 from byzccl.lab.systems.requests import Role
 
@@ -28,5 +31,9 @@ class Setup:
 
     def learner(self, number: int) -> Learner:
         """Builds the learner of the worker with this node number."""
-        worker, flips = self.nodes.worker_number(number), self.nodes.flips_labels(number)
-        return learner_of(self.e, self.task, self.dataset, self.parts, worker, flips)
+        worker = self.nodes.worker_number(number)
+        images = torch.from_numpy(self.dataset.train_images[self.parts[worker]])
+        labels = torch.from_numpy(self.dataset.train_labels[self.parts[worker]])
+        if self.nodes.attack_of(number) == LABEL_FLIP:
+            labels = self.dataset.classes - 1 - labels
+        return Learner(self.e, self.task, worker, images, labels)

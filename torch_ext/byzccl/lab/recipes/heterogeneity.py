@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 from byzccl.lab.experiment import Experiment, grid
-from byzccl.lab.recipes.recipe import Recipe, pivot, rule_of
-from byzccl.lab.results import Result
-from byzccl.lab.tables import Table
+from byzccl.lab.recipes.recipe import Recipe, by_rule
 
 BASE = Experiment(workers=10, byzantine=2, steps=150, lr=0.2, momentum=0.9)
 PARTITIONS = [
@@ -16,17 +14,6 @@ PARTITIONS = [
     "dirichlet(alpha=0.1)",
     "extreme",
 ]
-
-
-def tables(results: list[Result]) -> list[Table]:
-    return [
-        pivot(
-            [r for r in results if r.attack == attack],
-            f"Accuracy {'without attack' if attack == 'none' else 'under ' + attack}, in percent",
-            "rule", rule_of, lambda r: str(r.settings["partition"]), worst=False,
-        )
-        for attack in dict.fromkeys(r.attack for r in results)
-    ]  # fmt: skip
 
 
 RECIPE = Recipe(
@@ -40,7 +27,7 @@ RECIPE = Recipe(
         ],
         partition=PARTITIONS,
     ),
-    tables=tables,
+    tables=lambda results: by_rule(results, lambda r: r.settings["partition"]),
     source="Karimireddy, He, Jaggi, ICLR 2022 (bucketing, mimic) and Allouah et al., 2023 (NNM): "
     "plain robust rules lose accuracy on heterogeneous data even without attackers.",
 )  # fmt: skip

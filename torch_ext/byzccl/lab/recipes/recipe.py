@@ -72,6 +72,17 @@ def pivot(
     return Table(title, head, rows, note)
 
 
+def by_rule(results: list[Result], column: Label) -> list[Table]:
+    """A pivot for each attack, with a row for each rule."""
+    tables = []
+    for attack, some in grouped(results, lambda r: r.attack).items():
+        title = (
+            f"Accuracy {'without attack' if attack == 'none' else 'under ' + attack}, in percent"
+        )
+        tables.append(pivot(some, title, "rule", rule_of, column, worst=False))
+    return tables
+
+
 def attack_of(result: Result) -> str:
     return attack_label(result.attack)
 

@@ -64,9 +64,6 @@ class Nodes:
         text = self.attack_of(node)
         return faulty(role, text) if is_fault(text) else role
 
-    def flips_labels(self, node: int) -> bool:
-        return self.attack_of(node) == adversary.LABEL_FLIP
-
     def sees(self, kind: Kind) -> tuple[int, ...]:
         """The Byzantine nodes that get a copy of every honest vector of this kind."""
         if kind in (Kind.GRADIENT, Kind.AGREEMENT) or not self.servers:
