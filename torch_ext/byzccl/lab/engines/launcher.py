@@ -21,7 +21,7 @@ from datetime import timedelta
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -89,8 +89,7 @@ class Team:
             with suppress(OSError):  # Reading from the pipe tells what has happened.
                 pipe.send(request)
         while True:
-            for pipe in wait(list(self.ranks)):
-                assert isinstance(pipe, Connection)
+            for pipe in cast(list[Connection], wait(list(self.ranks))):
                 try:
                     kind, value = pipe.recv()
                 except (EOFError, OSError):
