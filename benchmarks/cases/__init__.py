@@ -26,6 +26,7 @@ _FRAMEWORKS = [
     "ddp", "fsdp2", "hsdp", "ddp+tp", "fsdp2+tp", "zero0", "zero1", "zero2", "zero3",
     "megatron", "megatron+overlap", "megatron+shards", "torchft",
 ]
+_CLUSTERS = ["4x1", "8x1", "4x2", "2x4"]
 _KERNEL_STEPS = ["sketch", "distances", "fused", "fused_ring"]
 _STEP_RULES = ("mda(f=1)", "median")
 
@@ -60,11 +61,18 @@ CASES = {
     ),
     "hosts": Case(
         "steps", "a DDP step over emulated hosts against plain DDP; needs root and iproute2",
-        {"cluster": ["2x4", "3x3"], "megabits": 800, "megabytes": 25, "turns": 15, "seconds": 55},
+        {"cluster": _CLUSTERS, "megabits": 800, "delay_ms": 0, "megabytes": 25, "turns": 11,
+         "seconds": 45},
+        {"cluster": "4x1", "megabytes": 4, "turns": 3},
+    ),
+    "sites": Case(
+        "steps", "the same over slower links with latency",
+        {"cluster": "4x1", "megabits": 200, "delay_ms": 10, "megabytes": 25, "turns": 9,
+         "seconds": 45},
         {"megabytes": 4, "turns": 3},
     ),
     "one_host": Case(
-        "steps", "a DDP step with sharded and sketched against plain DDP",
+        "steps", "a DDP step with each recipe against plain DDP",
         {"cpu": ["busy", "idle"], "ranks": 4, "megabytes": [25, 100], "turns": 40, "seconds": 20},
         {"megabytes": 25, "turns": 3},
     ),
@@ -155,8 +163,8 @@ CASES = {
 }
 
 DEFAULT = [
-    "kernels", "peers", "all_reduce", "ddp_step", "trace", "hosts", "one_host", "step_memory",
-    "sketch_size",
+    "kernels", "peers", "all_reduce", "ddp_step", "trace", "hosts", "sites", "one_host",
+    "step_memory", "sketch_size",
 ]
 """The cases that run if none is named."""
 # fmt: on
@@ -172,7 +180,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "rules": {"help": "the rules that a setting compares", "type": str},
     "algorithm": {"help": "the algorithm of the all-reduce", "choices": ["sharded", "ring"]},
     "parts": {"help": "the parts of each vector, as under HSDP"},
-    "cluster": {"help": "the hosts and the ranks of each", "choices": ["2x4", "3x3"]},
+    "cluster": {"help": "the hosts and the ranks of each", "choices": _CLUSTERS},
+    "delay_ms": {"help": "the latency of each host's link in each direction"},
     "megabits": {"help": "the rate of each host's link, per second"},
     "model": {"help": "a size such as 25MB, or small: 1,000 parameters", "type": str},
     "framework": {"help": "the framework and its mode", "choices": _FRAMEWORKS},

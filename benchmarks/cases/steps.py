@@ -16,7 +16,9 @@ from benchmarks.harness.network import emulated_hosts, host_of
 from benchmarks.harness.ranks import from_all_ranks, launch, on_ranks
 from benchmarks.harness.results import Row
 from benchmarks.harness.training import (
+    ATTACKERS,
     BUCKET_MEGABYTES,
+    FAULTS,
     PLAIN,
     SHARDED,
     SKETCHED,
@@ -27,12 +29,17 @@ from benchmarks.harness.training import (
 )
 from benchmarks.harness.turns import compare, growth, take_turns
 
+_BY_NODE = {"ranks_per_voter": "node"}
 CLUSTERS = {
-    "2x4": [SHARDED, SKETCHED, SKETCHED_MDA, Variant("krum(f=1)", "sketched")],
-    "3x3": [
-        Variant("median"),
-        Variant("median", words="one voter per node", options={"ranks_per_voter": "node"}),
+    "4x1": [FAULTS, ATTACKERS],
+    "8x1": [FAULTS],
+    "4x2": [
+        FAULTS,
+        Variant(against="faults", words="checked", options={"integrity": "checked"}),
+        ATTACKERS,
+        Variant(against="attackers", words="one voter per node", options=_BY_NODE),
     ],
+    "2x4": [FAULTS],
 }
 """The variants for each cluster, whose name is its number of hosts times the ranks of a host."""
 _M_MMAP_THRESHOLD = -3
@@ -48,11 +55,13 @@ def _steps(variants: Sequence[Variant], work: Workload) -> dict[str, Callable[[]
 @on_ranks
 def one_host(cpu: str, megabytes: float, turns: int, seconds: float) -> Iterable[Row]:
     """No link limits the ranks, so this shows what the additional passes over the gradient cost."""
-    steps = _steps([SHARDED, SKETCHED], Workload(megabytes, cpu))
+    steps = _steps([FAULTS, ATTACKERS], Workload(megabytes, cpu))
     return compare(take_turns(steps, turns, seconds), PLAIN.name).values()
 
 
-def hosts(cluster: str, megabits: int, megabytes: float, turns: int, seconds: float) -> list[Row]:
+def hosts(
+    cluster: str, megabits: int, delay_ms: int, megabytes: float, turns: int, seconds: float
+) -> list[Row]:
     """The links are the bottleneck, as in a cluster. The bytes are those of the busiest link."""
     count, per_host = map(int, cluster.split("x"))
     n = count * per_host
@@ -69,11 +78,14 @@ def hosts(cluster: str, megabits: int, megabytes: float, turns: int, seconds: fl
 
     with ExitStack() as stack:
         try:
-            network = stack.enter_context(emulated_hosts(count, megabits))
+            network = stack.enter_context(emulated_hosts(count, megabits, delay_ms))
         except PermissionError as error:
             print(f"The cluster {cluster} needs root and iproute2, and is left out: {error}")
             return []
         return launch(n, body, network)
+
+
+sites = hosts
 
 
 def step_memory(ranks: int, megabytes: float) -> Iterator[Row]:

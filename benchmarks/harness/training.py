@@ -79,21 +79,27 @@ def loss_of(model: nn.Module, x: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class Variant:
-    """The arguments of robustify(), and words for its options. Without a rule, it is plain DDP."""
+    """The arguments of robustify(), and words for its options. The default is plain DDP."""
 
     rule: str | None = None
     algorithm: str = "sharded"
     words: str = ""
     options: dict[str, Any] = field(default_factory=dict)
+    against: str | None = None
+    """A recipe takes the place of the rule and the algorithm."""
 
     @property
     def name(self) -> str:
+        if self.against is not None:
+            return ", ".join(filter(None, [f"against {self.against}", self.words]))
         if self.rule is None:
             return "plain DDP"
         return ", ".join(filter(None, [self.rule, self.algorithm, self.words]))
 
 
 PLAIN = Variant()
+FAULTS = Variant(against="faults")
+ATTACKERS = Variant(against="attackers")
 SHARDED = Variant("clipped_mean(f=1)")
 SKETCHED = Variant("clipped_mean(f=1)", "sketched")
 SKETCHED_MDA = Variant("mda(f=1)", "sketched")
@@ -105,7 +111,9 @@ class Trainer:
     def __init__(self, variant: Variant, work: Workload, **ddp_options: Any) -> None:
         self.x = work.x
         self.model = DistributedDataParallel(work.model(), **ddp_options)
-        if variant.rule is not None:
+        if variant.against is not None:
+            self.robust = robustify(self.model, against=variant.against, **variant.options)
+        elif variant.rule is not None:
             options = {"algorithm": variant.algorithm, **variant.options}
             self.robust = robustify(self.model, variant.rule, **options)
         # DDP starts with one bucket and rebuilds its buckets before the second step.

@@ -34,6 +34,9 @@ def hosts(rows: list[Row]) -> str:
     return table(["", "time", "bytes on the busiest link"], lines)
 
 
+sites = hosts
+
+
 def one_host(rows: list[Row]) -> str:
     return pivot(rows, "{variant}", "{cpu} CPU, {megabytes:g} MB", lambda cell: _time(cell[0]))
 

@@ -29,11 +29,15 @@ class Hosts:
     def address(self, host: int) -> str:
         return f"10.77.0.{host + 1}"
 
+    def port(self, host: int) -> str:
+        """The other end of the host's eth0."""
+        return f"{self.tag}v{host}"
+
     def start(self) -> None:
         ip("link", "add", f"{self.tag}b", "type", "bridge")
         ip("link", "set", f"{self.tag}b", "up")
         for host in range(self.count):
-            name, outside = self.name(host), f"{self.tag}v{host}"
+            name, outside = self.name(host), self.port(host)
             ip("netns", "add", name)
             ip("link", "add", outside, "type", "veth", "peer", "name", "eth0", "netns", name)
             ip("link", "set", outside, "master", f"{self.tag}b", "up")
@@ -56,11 +60,11 @@ class Hosts:
 
     def cut_off(self, host: int) -> None:
         """Takes the host's link down without notifying any process."""
-        ip("link", "set", f"{self.tag}v{host}", "down")
+        ip("link", "set", self.port(host), "down")
 
     def bytes_from(self, host: int) -> int:
         """The bytes that the host has sent to others so far."""
-        path = Path("/sys/class/net") / f"{self.tag}v{host}" / "statistics" / "rx_bytes"
+        path = Path("/sys/class/net") / self.port(host) / "statistics" / "rx_bytes"
         return int(path.read_text())
 
     def command(self, host: int, *words: str) -> list[str]:
