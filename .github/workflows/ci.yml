@@ -25,6 +25,7 @@ jobs:
         include:
           - { name: lint, targets: lint tidy-new }
           - { name: tests, targets: ctest pytest slow-pytest released }
+          - { name: torch-cuda, targets: test-torch-cuda }
           - { name: whole-build, targets: whole-build-test install-test }
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }

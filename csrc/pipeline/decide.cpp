@@ -114,6 +114,7 @@ void Selection::describe(const Rule& rule, Device& device, Report& report) const
     device.read(weights.data(), votes.on_device->weights.get(), n * sizeof(double));
     describe_participation(rule, votes, weights.data(), report);
   }
+  describe_before_mixing(plan, report);
   if (!budget_record) return;
   std::vector<double> record(rules::budget_record_size(votes.ranks));
   device.read(record.data(), budget_record.get(), record.size() * sizeof(double));

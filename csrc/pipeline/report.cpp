@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <limits>
 #include <numeric>
+#include <utility>
 
 namespace byzccl {
 namespace {
@@ -68,6 +69,14 @@ std::vector<int> marked(const Votes& votes, const std::uint8_t* marks) {
   return voters;
 }
 
+/// Returns the value at `place` in ascending order.
+double nth_smallest(std::vector<double> values, int place) {
+  // The values are arbitrary if they were read during the replay of a CUDA graph.
+  std::ranges::replace_if(values, [](double value) { return std::isnan(value); }, rules::kInfinity);
+  std::ranges::nth_element(values, values.begin() + place);
+  return values[place];
+}
+
 }  // namespace
 
 void describe(const Rule& rule, const Plan& plan, const Votes& votes, const double* distances,
@@ -117,6 +126,32 @@ void describe_budget(const double* record, Report& report) {
     norms[i] = std::sqrt(square);
   }
   report.buckets = {{report.d, report.typical_reach, report.reach, norms, report.flagged}};
+}
+
+void describe_before_mixing(const Plan& plan, Report& report) {
+  if (plan.nnm_f < 0 || report.distances.empty() || report.failed) return;
+  std::vector<std::size_t> rows;
+  for (std::size_t row = 0; row < report.reach.size(); ++row) {
+    if (!std::isnan(report.reach[row])) rows.push_back(row);
+  }
+  if (rows.empty()) return;
+  const auto n = static_cast<int>(rows.size());
+  // A device that counts the votes itself may have fewer rows than the plan, and so a smaller f.
+  const int others = n - 1 - std::min(plan.nnm_f, (n - 1) / 2);
+  std::vector<double> reaches;
+  reaches.reserve(rows.size());
+  for (const std::size_t row : rows) {
+    std::vector<double> line;
+    line.reserve(rows.size());
+    for (const std::size_t other : rows) {
+      line.push_back(other == row ? 0 : report.distances[row * report.reach.size() + other]);
+    }
+    report.reach[row] = reaches.emplace_back(nth_smallest(std::move(line), others));
+  }
+  report.typical_reach = nth_smallest(std::move(reaches), others);
+  if (plan.kind != RuleKind::kGuardedMean && plan.kind != RuleKind::kClippedMean) {
+    report.flagged = report.broken;
+  }
 }
 
 void describe_participation(const Rule& rule, const Votes& votes, const double* weights,

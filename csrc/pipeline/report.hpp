@@ -35,6 +35,10 @@ void describe_norms(const Votes& votes, const double* squares, Report& report);
 void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
                             Report& report);
 
+/// After `nnm`, replaces reach and typical_reach by those of its input, because mixed rows often
+/// coincide: any other row would look like an outlier. Call it after describe_participation().
+void describe_before_mixing(const Plan& plan, Report& report);
+
 /// Fills buckets, step_reach and typical_step_reach from a rules::BudgetCall::record. Call it last.
 void describe_budget(const double* record, Report& report);
 

@@ -108,7 +108,7 @@ struct CommunicatorOptions {
   /// vector per voter crosses the network. The rule's n and f then count voters, and a rank
   /// communicates only with the ranks of its voter and one rank of each other voter. The value is 1
   /// to 256, must be the same on all ranks, and must divide their number. Above 1, only all_reduce
-  /// is supported, without `parts` and `integrity`.
+  /// is supported, and `parts` must be 1.
   int ranks_per_voter = 1;
   /// Makes the sketches of `Algorithm::kSketched` repeatable. Without it the ranks draw a random
   /// seed, so that no input can be crafted against the sketches. Either way, the sketches differ

@@ -55,8 +55,8 @@ struct DataParallelOptions {
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
 ///
-///     RobustDataParallel replica(*model, group, {.rule = Rule::parse("krum(f=1)")});
-///     ...
+///     const auto options = DataParallelOptions::against(Threat::kFaults, {.ranks = n});
+///     RobustDataParallel replica(*model, group, options);
 ///     replica.backward(loss);  // instead of loss.backward()
 ///     optimizer.step();
 ///

@@ -206,6 +206,28 @@ def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
     assert all(line.endswith(chosen) if n == 4 else "guards nothing" in line for line in lines)
 
 
+def test_against_attackers_only_a_rank_that_deviates_is_named():
+    def body(rank):
+        ddp = DistributedDataParallel(torch.nn.Linear(50, 1, bias=False))
+        robust = byzccl.robustify(ddp, against="attackers")
+        generator = torch.Generator().manual_seed(rank)
+
+        def warnings(steps, sign):
+            with logged() as lines:
+                for _ in range(steps):
+                    ddp.zero_grad()
+                    ddp(sign + 0.2 * torch.randn(50, generator=generator)).sum().backward()
+                robust.watch.look()
+            return lines
+
+        assert warnings(60, 1) == []
+        assert robust.altered == (0, 0, 0, 0)
+        return warnings(10, -1 if rank == 2 else 1)
+
+    (line,) = run(4, body)[0]
+    assert ": rank 2 " in line
+
+
 def test_against_leaves_every_given_keyword_as_it_is():
     def chosen(model=None, *rule, **options):
         model = model or replicas.model(broadcast_buffers=False)
