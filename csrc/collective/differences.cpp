@@ -162,12 +162,7 @@ std::string find_differences(const std::vector<Header>& headers, int first_rank,
     for (const Field& field : kAddFields) compare(field);
   }
   for (const Field& field : kGroupFields) compare(field);
-  // Outside `sharded` every rank computes the whole distance matrix itself, and an auditor repeats
-  // another rank's sums. Only devices of the same kind give bitwise identical distances.
-  const Header& first = headers.front();
-  if (first.algorithm != Algorithm::kSharded || first.integrity == Integrity::kAudited) {
-    compare(kKindField);
-  }
+  if (needs_one_kind(headers.front())) compare(kKindField);
   // A rank that refuses, or makes a different call, need not have filled in these fields.
   const bool refused =
       std::any_of(headers.begin(), headers.end(), [](const Header& h) { return h.refused != 0; });

@@ -72,6 +72,13 @@ inline bool has_nonce(Algorithm algorithm, Integrity integrity) {
   return algorithm == Algorithm::kSketched || integrity != Integrity::kNone;
 }
 
+/// Whether all ranks of such a call need the same kind of device, because only those give bitwise
+/// identical distances. Outside `sharded` every rank computes all of them, and an auditor repeats
+/// another rank's sums.
+inline bool needs_one_kind(const Header& header) {
+  return header.algorithm != Algorithm::kSharded || header.integrity == Integrity::kAudited;
+}
+
 /// Copies as much of `text` as fits, with '?' for unprintable characters, and zero-fills the rest.
 template <std::size_t size>
 void write_text(char (&to)[size], std::string_view text) {

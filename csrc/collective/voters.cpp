@@ -22,6 +22,7 @@
 
 #include "csrc/collective/reduction.hpp"
 #include "csrc/collective/ring_sum.hpp"
+#include "csrc/collective/voter_claims.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -34,6 +35,9 @@ class Voters final : public Reduction {
         members_(tools.parts),
         inside_(tools.parts, tools.device),
         across_(make_reduction(tools, call, plan, votes)),
+        alone_(members_.subgroup(members_.rank(), 1, 1)),
+        of_counterparts_(tools.vectors, checks_, alone_, checks_, reader_),
+        claims_(members_),
         participates_(participates),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
     inside_.use_weight(
@@ -131,6 +135,20 @@ class Voters final : public Reduction {
     gather(members_, checks_of_parts_, {Content::kSums}, norm_of(members_.rank_of(0)),
            sizeof(double));
     gather(tools_.vectors, checks_, {Content::kSums}, norm_of(0), sizeof(double) * members_.size());
+    if (checks_.on()) compare_norms();
+  }
+
+  /// The watch acts on the norms, so all ranks must have the same.
+  void compare_norms() {
+    of_counterparts_.run();
+    const std::size_t row_bytes = sizeof(double) * members_.size();
+    const std::vector<std::byte> norms = reader_.read(norms_.get(), row_bytes * votes_.ranks);
+    std::vector<integrity::Sha256> rows;
+    for (std::size_t at = 0; at < norms.size(); at += row_bytes) {
+      rows.push_back(integrity::sha256(std::span(norms).subspan(at, row_bytes)));
+    }
+    claims_.compare(rows, "norms");
+    members_.clear();
   }
 
   /// `sharded` has one count per voter; `ring` has a single count for all columns of the part.
@@ -149,6 +167,9 @@ class Voters final : public Reduction {
   Subgroup& members_;
   RingSum inside_;
   const std::unique_ptr<Reduction> across_;
+  const Subgroup alone_;
+  Comparison of_counterparts_;  // It leaves out the messages inside voters, which differ.
+  VoterClaims claims_;
   const bool participates_;
   std::vector<Bucket> adds_;
   const std::shared_ptr<void> norms_;  // [all ranks] float64, squared

@@ -46,7 +46,7 @@ CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> d
       echoes_(peers_),
       member_headers_(static_cast<std::size_t>(group.path.ranks_per_voter)),
       member_echoes_(group.parts),
-      voter_headers_(group.parts),
+      voter_claims_(group.parts),
       plan_check_(group.everybody, *group.device),
       step_(group.path.first_step),
       nonce_(draw_nonce(group.path)),
@@ -128,7 +128,7 @@ collective::Agreement CallAgreement::exchange_headers(Declaration mine) {
   }
   headers_[peers_.rank()] = mine.header;
   collective::Agreement agreement = collective::agree(peers_, echoes_, headers_, mine.refusal);
-  if (compares_voters) voter_headers_.compare(headers_);
+  if (compares_voters) voter_claims_.compare(headers_);
   // A header carries only the beginning of the error text.
   if (inner_mismatch) agreement.error = inner_mismatch;
   return agreement;

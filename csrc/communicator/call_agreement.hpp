@@ -11,7 +11,7 @@
 #include "csrc/collective/agreement.hpp"
 #include "csrc/collective/echoes.hpp"
 #include "csrc/collective/plan_check.hpp"
-#include "csrc/collective/voter_headers.hpp"
+#include "csrc/collective/voter_claims.hpp"
 #include "csrc/communicator/call_plans.hpp"
 #include "csrc/communicator/group.hpp"
 #include "csrc/communicator/request.hpp"
@@ -72,7 +72,7 @@ class CallAgreement {
   collective::Echoes echoes_;
   std::vector<collective::Header> member_headers_;
   collective::Echoes member_echoes_;
-  collective::VoterHeaders voter_headers_;
+  collective::VoterClaims voter_claims_;
   CallPlans plans_;
   collective::PlanCheck plan_check_;
   std::int64_t step_;

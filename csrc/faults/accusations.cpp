@@ -10,7 +10,7 @@ namespace byzccl::collective {
 
 std::vector<int> Accusation::suspects() const {
   std::vector<int> suspects = peers;
-  if (by.size() > 1 || contains(peers, by.front())) return suspects;
+  if (is_confirmed || contains(peers, by.front())) return suspects;
   suspects.insert(std::upper_bound(suspects.begin(), suspects.end(), by.front()), by.front());
   return suspects;
 }
@@ -19,12 +19,13 @@ std::vector<int> Accusation::suspects() const {
 bool Accusation::explains(int rank, const std::vector<int>& named) const {
   const auto is_named = [&](int peer) { return contains(named, peer); };
   return (contains(peers, rank) || contains(by, rank)) &&
-         std::all_of(peers.begin(), peers.end(), is_named) && (by.size() > 1 || is_named(by[0]));
+         std::all_of(peers.begin(), peers.end(), is_named) &&
+         (is_confirmed || std::any_of(by.begin(), by.end(), is_named));
 }
 
-std::vector<Accusation> accusations_in(const FaultReports& fault_reports) {
+std::vector<Accusation> accusations_in(const Statements& words) {
   std::vector<Accusation> accusations;
-  for (const auto& [rank, fault_report] : fault_reports) {
+  for (const auto& [rank, fault_report] : words.fault_reports) {
     const bool lied = fault_report.kind == FaultReport::Kind::kLied;
     if (!lied && fault_report.kind != FaultReport::Kind::kContradicted) continue;
     std::vector<int> peers = fault_report.peers;
@@ -32,6 +33,8 @@ std::vector<Accusation> accusations_in(const FaultReports& fault_reports) {
     const auto same = std::find_if(accusations.begin(), accusations.end(),
                                    [&](const Accusation& known) { return known.peers == peers; });
     if (same != accusations.end()) {
+      same->is_confirmed |=
+          rank / words.ranks_per_voter != same->by.front() / words.ranks_per_voter;
       same->by.push_back(rank);
       continue;
     }

@@ -16,15 +16,18 @@ struct Accusation {
   std::vector<int> peers;   ///< ascending
   std::vector<int> by;      ///< the accusers, ascending
   std::string explanation;  ///< the first accuser's description
+  /// Whether the accusers belong to several voters. The ranks of one voter trust each other, so
+  /// they count as a single accuser.
+  bool is_confirmed = false;
 
-  /// The ranks of which at least one is to blame, ascending: the peers, and their accuser if there
-  /// is only one.
+  /// The ranks of which at least one is to blame, ascending: the peers, and the first accuser
+  /// unless the accusation is confirmed.
   std::vector<int> suspects() const;
   /// Whether this accusation justifies blaming `rank` in a verdict that blames `named`.
   bool explains(int rank, const std::vector<int>& named) const;
 };
 
 /// The accusations in the reports, sorted by fewest suspects and then by most accusers.
-std::vector<Accusation> accusations_in(const FaultReports& fault_reports);
+std::vector<Accusation> accusations_in(const Statements& words);
 
 }  // namespace byzccl::collective

@@ -164,7 +164,7 @@ std::vector<int> suspects_of(const Statements& words, int n) {
   for (const auto& [rank, fault_report] : words.fault_reports) {
     if (fault_report.kind == Kind::kGaveUp) suspects.insert(rank);
   }
-  const std::vector<Accusation> accusations = accusations_in(words.fault_reports);
+  const std::vector<Accusation> accusations = accusations_in(words);
   for (const Accusation& accusation : accusations) {
     const std::vector<int> ranks = accusation.suspects();
     if (ranks.size() == 1) suspects.insert(ranks.front());
@@ -191,7 +191,7 @@ std::vector<int> suspects_of(const Statements& words, int n) {
 std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              milliseconds timeout) {
   const FaultReports& fault_reports = words.fault_reports;
-  const std::vector<Accusation> accusations = accusations_in(fault_reports);
+  const std::vector<Accusation> accusations = accusations_in(words);
   for (const Accusation& accusation : accusations) {
     if (accusation.peers == suspects) return accusation.explanation;
     if (accusation.suspects() != suspects) continue;

@@ -83,6 +83,7 @@ struct Statements {
   std::map<int, int> slowest = {};   ///< likewise; only displayed, and only if no rank is blamed
   std::map<int, int> stuck_on = {};  ///< from each rank's last answer; -1: not stuck
   std::set<int> behind = {};         ///< the ranks with Answer::is_behind
+  int ranks_per_voter = 1;           ///< as in Path
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);

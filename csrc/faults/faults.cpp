@@ -46,8 +46,8 @@ bool all_explained(const Statements& words, int n) {
   const bool gave_up =
       std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
                   [](const auto& entry) { return entry.second.kind == Kind::kGaveUp; });
-  const std::vector<Accusation> accusations = accusations_in(words.fault_reports);
-  const bool proven = !accusations.empty() && accusations.front().by.size() > 1 &&
+  const std::vector<Accusation> accusations = accusations_in(words);
+  const bool proven = !accusations.empty() && accusations.front().is_confirmed &&
                       accusations.front().peers.size() < 3;
   if (gave_up || proven) return true;
   const int silent = words.silent(n);
@@ -125,6 +125,7 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   FaultReport seen = witness.seen;
   seen.after_verdict = standing.has_value();
   Statements words{{{me, seen}}, {}};
+  words.ranks_per_voter = witness.ranks_per_voter;
   try {
     write(store, me, seen);
   } catch (const std::exception&) {

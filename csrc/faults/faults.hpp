@@ -36,6 +36,7 @@ struct Witness {
   /// is checked: in a ring this is how the next rank learns of the failure, so the times of all
   /// checks would otherwise add up.
   std::function<void()> close = nullptr;
+  int ranks_per_voter = 1;  ///< as in Path
 };
 
 /// Turns this rank's observation into the error that all ranks of the group throw. It writes the

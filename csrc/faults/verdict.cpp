@@ -24,7 +24,7 @@ bool gave_up(int rank, const Statements& words) {
 
 /// Whether a verdict that blames `named` may blame `rank` because of an accusation.
 bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
-  const std::vector<Accusation> accusations = accusations_in(words.fault_reports);
+  const std::vector<Accusation> accusations = accusations_in(words);
   return std::any_of(accusations.begin(), accusations.end(), [&](const Accusation& accusation) {
     return accusation.explains(rank, named);
   });

@@ -36,7 +36,8 @@ void describe_participation(const Rule& rule, const Votes& votes, const double* 
                             Report& report);
 
 /// After `nnm`, replaces reach and typical_reach by those of its input, because mixed rows often
-/// coincide: any other row would look like an outlier. Call it after describe_participation().
+/// coincide: any other row would look like an outlier. `flagged` then lists only broken rows,
+/// unless the rule flags mixed rows itself. Call it after describe_participation().
 void describe_before_mixing(const Plan& plan, Report& report);
 
 /// Fills buckets, step_reach and typical_step_reach from a rules::BudgetCall::record. Call it last.

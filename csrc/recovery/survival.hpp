@@ -29,8 +29,7 @@ namespace byzccl::recovery {
 /// result. A rank continues once all have confirmed. If a rank is lost,
 ///
 /// 1. the others agree on which rank they have lost: the verdict of a TransportError. The other
-/// ranks
-///    of its voter leave too;
+///    ranks of its voter leave too;
 /// 2. each writes to the store how many exchanges it has committed, and whether it has the result
 ///    of the next one;
 /// 3. they reconnect and read each other's progress;

@@ -42,7 +42,7 @@ Rule rule_against(Threat threat, int voters) {
                                  : Rule::parse(concat("clipped_mean(f=", f, ",centered=1)"));
   }
   BYZCCL_CHECK(voters >= kLeastVoters, R"(against="attackers" needs at least )", kLeastVoters,
-               " ranks, so that the honest ones are a majority, got ", voters);
+               " ranks or voters, so that the honest ones are a majority, got ", voters);
   // docs/results/accuracy.md has the comparison from which this rule and its momentum are taken.
   return Rule::parse(concat("arc+nnm+geometric_median(f=", f, ")"));
 }

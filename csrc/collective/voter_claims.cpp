@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/collective/voter_headers.hpp"
+#include "csrc/collective/voter_claims.hpp"
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -16,6 +16,7 @@ namespace {
 integrity::Sha256 hash_of(Header header) {
   if (header.version != kVersion) header = {.version = header.version};
   if (header.refused != 0) header = {.step = header.step, .refused = 1};
+  if (!needs_one_kind(header)) write_text(header.kind, "");
   header.rank = 0;
   header.nonce = 0;
   header.place = 0;
@@ -24,8 +25,14 @@ integrity::Sha256 hash_of(Header header) {
 
 }  // namespace
 
-void VoterHeaders::compare(const std::vector<Header>& headers) {
-  const std::size_t voters = headers.size();
+void VoterClaims::compare(const std::vector<Header>& headers) {
+  std::vector<integrity::Sha256> hashes(headers.size());
+  std::ranges::transform(headers, hashes.begin(), hash_of);
+  compare(hashes, "headers");
+}
+
+void VoterClaims::compare(std::span<const integrity::Sha256> claims, std::string_view what) {
+  const std::size_t voters = claims.size();
   const auto row_of = [&](int member) {
     return std::span(hashes_).subspan(member * (voters + 1), voters + 1);
   };
@@ -35,7 +42,7 @@ void VoterHeaders::compare(const std::vector<Header>& headers) {
   const int me = members_.rank();
   hashes_.resize(members_.size() * (voters + 1));
   const std::span own = row_of(me);
-  std::ranges::transform(headers, own.begin(), hash_of);
+  std::ranges::copy(claims, own.begin());
   own.back() = seal_of(me);
   const Gathering rows = members_.gathering(hashes_.data(), own.size_bytes());
   members_.wait_for(members_.post_uncut(Channel::kDigests, rows.out, rows.in));
@@ -54,7 +61,7 @@ void VoterHeaders::compare(const std::vector<Header>& headers) {
     const int first = static_cast<int>(differs - row_of(0).begin()) * members_.size();
     throw ContradictionError({first, first + member},
                              concat("ranks ", first, " and ", first + member,
-                                    " vote as one, but have sent different headers"));
+                                    " vote as one, but have sent different ", what));
   }
 }
 
