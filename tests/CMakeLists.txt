@@ -37,6 +37,8 @@ target_precompile_headers(test_support PRIVATE
 byzccl_unity_build(32 test_support)
 # device_support replaces this file's functions, so they need an object of their own.
 set_source_files_properties(cpp/support/checked_ranks.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+# It changes with the options, unlike the references of the rules in the same folder.
+set_source_files_properties(cpp/support/contracts.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 set_source_files_properties(cpp/support/main.cpp cpp/support/checkout.cpp PROPERTIES
   SKIP_PRECOMPILE_HEADERS ON SKIP_UNITY_BUILD_INCLUSION ON)
 set_source_files_properties(cpp/support/main.cpp PROPERTIES  # it holds all of Catch2
@@ -166,7 +168,8 @@ if(NOT only_threads)
 endif()
 
 # These wait for timeouts, so ctest starts them first.
-foreach(name planned_test nccl_survival_test c_api_test fused_collective_faults_test)
+foreach(name device_contract_test planned_test nccl_survival_test c_api_test
+    fused_collective_faults_test)
   if(TEST ${name})
     set_tests_properties(${name} PROPERTIES COST 100)
   endif()

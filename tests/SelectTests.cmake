@@ -10,11 +10,11 @@ endif()
 set(never_sanitized layers_test conformance_test message_count_test golden_bits_test)
 
 # Each of these takes from 15 seconds to many minutes under that sanitizer.
-set(slow_under_asan block_test checked_collective_test cuda_device_test fault_matrix_test
+set(slow_under_asan block_test cuda_device_test fault_matrix_test
   fused_adds_test fused_collective_faults_test fused_faults_test losses_test
   nccl_collective_faults_test nccl_devices_test nccl_survival_test planned_test pre_aggregations_test
   rules_test)
-set(slow_under_tsan attack_transport_test beside_capture_test c_api_test checked_test collective_test
+set(slow_under_tsan attack_transport_test beside_capture_test c_api_test collective_test device_contract_test
   fused_adds_test fused_collective_faults_test fused_collective_test fused_faults_test
   fused_in_place_test memory_test nccl_collective_faults_test nccl_collective_test
   nccl_devices_test nccl_sketched_test nccl_survival_test previous_output_test
@@ -53,7 +53,7 @@ endfunction()
 # Under qemu, only the results that could differ on another processor are tested: numbers, and ranks
 # that exchange them.
 set(on_other_processors aggregate centered_clipping collective columns combine_columns conformance
-  dtype exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
+  contract dtype exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
   pairwise_distances pre_aggregate previous_output rule_properties rules scale select
   select_reference sha256 shared_mixes sketch weighted_sum)
 list(TRANSFORM on_other_processors APPEND _test)

@@ -16,8 +16,8 @@
 #include "csrc/pipeline/cuda/fused_signals.hpp"
 #include "kernels/fused/peer_control.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
@@ -49,18 +49,19 @@ Fault fault_of(Pending pending) {
   return {};
 }
 
-/// A transport whose rank polls nothing while it is stuck.
-class StuckTransport final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  void poll() override {
-    while (stuck) std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    try {
-      PassingTransport::poll();
-    } catch (const PeerError& error) {
-      if (!hides_kernel_fault || !error.timed_out()) throw;
-    }
+/// A rank that polls nothing while it is stuck.
+struct Polls {
+  test::Script script() {
+    return {.poll = [this](Transport& inner) {
+      while (stuck) std::this_thread::sleep_for(std::chrono::milliseconds(5));
+      try {
+        inner.poll();
+      } catch (const PeerError& error) {
+        if (!hides_kernel_fault || !error.timed_out()) throw;
+      }
+    }};
   }
+
   std::atomic<bool> stuck{false};
   /// The host then times out by itself, as it does if its kernel has started late.
   std::atomic<bool> hides_kernel_fault{false};
@@ -80,7 +81,8 @@ void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
   const Devices devices(3);
   std::atomic<int> ended{0};
   const auto run = [&](NcclRank& rank) {
-    const auto transport = std::make_shared<StuckTransport>(rank.transport);
+    Polls polls;
+    const auto transport = test::scripted(rank.transport, polls.script());
     Communicator communicator(transport, {.algorithm = way.algorithm,
                                           .fused = Fused::kRequire,
                                           .fused_table = way.table,
@@ -100,14 +102,14 @@ void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
       test::Gate gate(stream.get());
       Pending pending = call();
       pending.wait();  // Its headers are sent, so that only the others' kernels can miss it.
-      transport->stuck = host_stops;
+      polls.stuck = host_stops;
       while (ended < 2) std::this_thread::sleep_for(std::chrono::milliseconds(5));
       gate.open();
-      transport->stuck = false;
+      polls.stuck = false;
       const auto [said, suspects] = fault_of(pending);
       return expect(suspects == std::vector<int>{kLate}, "the late rank was told: " + said);
     }
-    transport->hides_kernel_fault = communicator.rank() / 2 >= witnesses;
+    polls.hides_kernel_fault = communicator.rank() / 2 >= witnesses;
     const auto since = std::chrono::steady_clock::now();
     const auto [said, suspects] = fault_of(call());
     const auto took = std::chrono::steady_clock::now() - since;
@@ -153,7 +155,8 @@ TEST_CASE("a kernel that times out leaves NaN for the caller's later work, befor
   const Devices devices(2);
   std::latch has_looked(1);
   test::run_nccl(2, [&](NcclRank& rank) {
-    const auto transport = std::make_shared<StuckTransport>(rank.transport);
+    Polls polls;
+    const auto transport = test::scripted(rank.transport, polls.script());
     Communicator communicator(transport, {.fused = Fused::kRequire, .timeout = kTimeout});
     const cuda::Stream stream;
     communicator.use_stream(stream.get());
@@ -166,10 +169,10 @@ TEST_CASE("a kernel that times out leaves NaN for the caller's later work, befor
       has_looked.wait();
       gate->open();
     }
-    transport->stuck = true;
+    polls.stuck = true;
     cuda::synchronize(stream.get());
     const Bytes seen = x;
-    transport->stuck = false;
+    polls.stuck = false;
     if (!gate) has_looked.count_down();
     expect(!fault_of(pending).said.empty(), "no error");
     expect(seen == Bytes(40, std::byte{0xff}), "a part of the result is not NaN");

@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: MIT
-// A communicator's fused all_reduce, on the emulators. It gives the same bits and reports as the
-// message path, and all ranks fall back to messages when fusing is impossible.
+// When a communicator's all_reduce is fused, on the emulators. All ranks fall back to messages if
+// fusing is impossible.
 
 #include <cuda_runtime_api.h>
 
 #include <byzccl/byzccl.hpp>
-#include <byzccl/cuda.hpp>
 #include <chrono>
 #include <filesystem>
 #include <fstream>
@@ -17,9 +16,7 @@
 
 #include "csrc/device/cuda/nvlink.hpp"
 #include "csrc/device/cuda/owners.hpp"
-#include "kernels/fused/fused_memory.hpp"
 #include "support/catch.hpp"
-#include "support/every_rule.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
@@ -33,68 +30,7 @@ using test::expect;
 using test::NcclRank;
 using test::Wish;
 
-/// Options that select the one-shot, sharded and ring paths for small vectors.
-std::vector<CommunicatorOptions> ways(int n) {
-  return {{}, {.fused_table = concat(n, " sharded 0 kernel")}, {.algorithm = Algorithm::kRing}};
-}
-
 constexpr DType kF32 = DType::kFloat32;
-
-struct Case {
-  Rule rule;
-  std::int64_t d;
-  DType dtype;
-  std::vector<Bytes> x;
-  Bytes out;
-  Report report;
-  bool fuses;
-};
-
-/// Case k is step k.
-std::vector<Case> cases_for(int n) {
-  std::vector<Rule> rules = test::every_rule(n);
-  if (test::kInstrumented) rules = {Rule::parse("median"), Rule::parse("mda(f=0)")};
-  const cuda::Stream stream;
-  std::vector<Case> cases;
-  for (const Rule& rule : rules) {
-    const auto step = std::ssize(cases);
-    const DType dtype = static_cast<DType>(step % 4);
-    const std::int64_t d =
-        test::kInstrumented ? 7 : std::vector<std::int64_t>{1024 * n + 3, 0, 1, 700}[step % 4];
-    Case made{rule, d, dtype, {}, Bytes(static_cast<std::size_t>(d) * size_of(dtype)), {}, false};
-    std::vector<const void*> rows;
-    for (int rank = 0; rank < n; ++rank) made.x.push_back(test::random_vector(rank, d, dtype));
-    for (const Bytes& row : made.x) rows.push_back(row.data());
-    made.report =
-        cuda::explain(rows, d, dtype, rule, made.out.data(), stream.get(), {.step = step}).read();
-    made.fuses = kernels::fuses(plan(rule, n), dtype);
-    cases.push_back(std::move(made));
-  }
-  return cases;
-}
-
-TEST_CASE("where it can be, all_reduce is one kernel, with the bits and report of messages") {
-  const int n = test::kInstrumented ? 2 : GENERATE(1, 3);
-  CAPTURE(n);
-  const Devices devices(n);
-  const Wish wish("1");
-  const std::vector<Case> cases = cases_for(n);
-  for (const CommunicatorOptions& options : ways(n)) {
-    test::run_nccl(n, [&](NcclRank& rank) {
-      Communicator communicator(rank.transport, options);
-      for (const Case& c : cases) {
-        const std::string name = concat(to_text(c.rule), ", d = ", c.d, " ", to_text(c.dtype), " ",
-                                        to_text(options.algorithm), " ", options.fused_table);
-        Bytes x = c.x[static_cast<std::size_t>(communicator.rank())];
-        const Report report = communicator.all_reduce(x.data(), c.d, c.dtype, c.rule).report();
-        expect(x == c.out, name);
-        test::expect_same_report(report, c.report, name);
-        expect(report.fused == c.fuses, name + ": another way");
-        expect(report.algorithm == to_text(options.algorithm), name + ": another algorithm");
-      }
-    });
-  }
-}
 
 TEST_CASE("beside a kernel no vector travels in messages") {
   constexpr std::int64_t kColumns = 20000;
@@ -217,6 +153,22 @@ TEST_CASE("what must be one kernel and cannot is refused on all ranks, with the 
                    return c.all_reduce(x.data(), 10, kF32, Rule::parse("mean"), nullptr,
                                        {.vote = {.weight = weight}});
                  });
+}
+
+TEST_CASE("integrity checks rule out the fused kernels, which is an error if they are required") {
+  const Devices devices(2);
+  const Wish wish("1");
+  for (const Fused fused : {Fused::kRequire, Fused::kAuto}) {
+    test::run_nccl(2, [&](NcclRank& rank) {
+      const std::string said = test::message_of<InvalidArgument>([&] {
+        Communicator communicator(rank.transport,
+                                  {.fused = fused, .integrity = Integrity::kChecked});
+        expect(!fuses(communicator, 100), "it was one kernel");
+      });
+      expect(fused == Fused::kAuto ? said.empty() : said.find("integrity") != std::string::npos,
+             said);
+    });
+  }
 }
 
 TEST_CASE("ranks that do not reach each other's memory get the reason") {

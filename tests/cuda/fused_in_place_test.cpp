@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
-#include <byzccl/cuda.hpp>
 #include <cstring>
 #include <functional>
 #include <memory>
@@ -32,15 +31,8 @@ constexpr std::int64_t kColumns = 1030;
 constexpr std::size_t kBytes = kColumns * sizeof(float);
 
 Bytes aggregated(const Rule& rule) {
-  const cuda::Stream stream;
-  std::vector<Bytes> x;
-  std::vector<const void*> rows;
-  for (int rank = 0; rank < kRanks; ++rank) x.push_back(test::random_vector(rank, kColumns, kF32));
-  for (const Bytes& row : x) rows.push_back(row.data());
-  Bytes out(kBytes);
-  cuda::aggregate(rows, kColumns, kF32, rule, out.data(), stream.get());
-  cuda::synchronize(stream.get());
-  return out;
+  const std::vector<Bytes> x = test::random_vectors(kRanks, kColumns, kF32);
+  return test::expected_on_device(x, kColumns, kF32, rule).out;
 }
 
 /// Gives a rank memory for its vector.

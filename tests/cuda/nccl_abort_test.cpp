@@ -28,10 +28,11 @@
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
+#include "tests/cuda/support/device_contracts.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
-#include "tests/cuda/support/stopping_transport.hpp"
+#include "tests/cuda/support/stopping.hpp"
 
 namespace byzccl::nccl_abort_test {
 namespace {
@@ -156,55 +157,12 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
   CHECK(comes([&] { return nccl_communicators() == 0 && counted.memory->out == 0; }));
 }
 
+// device_contract_test covers every path, but is too slow for TSan.
 TEST_CASE("a peer's abort leaves NaN and an error that names it, although its messages end") {
-  using Case = std::tuple<Algorithm, bool, int, Way>;
-  const auto [algorithm, planned, ranks_per_voter, way] = GENERATE(
-      Case{Algorithm::kSketched, false, 1, Way::kControl},
-      Case{Algorithm::kSketched, true, 1, Way::kControl},
-      Case{Algorithm::kSharded, false, 1, Way::kControl},
-      Case{Algorithm::kSharded, true, 1, Way::kId}, Case{Algorithm::kRing, false, 1, Way::kControl},
-      Case{Algorithm::kSketched, false, 2, Way::kControl});
-  CAPTURE(to_text(algorithm), planned, ranks_per_voter);
-  // The store is polled once a second, so the devices end long before any host reads of the abort.
-  const CommunicatorOptions options{.algorithm = algorithm,
-                                    .fused = Fused::kNever,
-                                    .timeout = kStopPatience,
-                                    .ranks_per_voter = ranks_per_voter,
-                                    .planned = planned};
-  const int n = ranks_per_voter + 2;
-  std::latch enqueued(n);
-  std::latch aborted(1);
-  const auto body = [&](NcclRank& rank) {
-    const bool aborts = rank.transport->rank() == n - 1;
-    std::vector<float> x(100, 1.0f);
-    const cuda::Stream stream;
-    Communicator communicator(rank.transport, options);
-    communicator.use_stream(stream.get());
-    const auto call = [&] {
-      Pending pending = communicator.all_reduce(x.data(), 100, DType::kFloat32, Rule());
-      pending.wait();
-      return pending;
-    };
-    call().report();
-    call().report();
-    std::ranges::fill(x, 2.0f);
-    std::optional<test::Gate> gate;
-    if (!aborts) gate.emplace(stream.get());
-    Pending pending = call();
-    enqueued.arrive_and_wait();
-    if (aborts) {
-      communicator.abort("it was preempted");
-      return aborted.count_down();
-    }
-    aborted.wait();
-    gate->open();
-    cuda::synchronize(stream.get());
-    expect(std::ranges::all_of(x, [](float value) { return std::isnan(value); }),
-           concat("got ", x[0]));
-    const std::string said = test::message_of<TransportError>([&] { pending.report(); });
-    expect(said.starts_with(concat("rank ", n - 1, " gave up: it was preempted")), said);
-  };
-  test::run_nccl(n, body, way, kStopPatience, options);
+  using test::contracts::check_abort;
+  CHECK_NOTHROW(check_abort({.fused = Fused::kNever, .planned = true}, Way::kId));
+  CHECK_NOTHROW(
+      check_abort({.algorithm = Algorithm::kSketched, .fused = Fused::kNever}, Way::kControl));
 }
 
 TEST_CASE("an abort releases the buffers although NCCL waits for a hung rank, as the exit does") {
@@ -272,12 +230,12 @@ TEST_CASE("a communicator whose device does not let go raises in time and says s
     };
     const CommunicatorOptions options{.timeout = kStopTimeout};
     if (rank.transport->rank() == 1) {  // goes silent before its second payload
-      const auto silent = std::make_shared<test::StoppingTransport>(rank.transport, 3);
-      Communicator communicator(silent, options);
+      test::Stop silent;
+      Communicator communicator(test::scripted(rank.transport, silent.before_batch(3)), options);
       call(communicator).report();
       Pending second = call(communicator);
       while (!done) std::this_thread::sleep_for(milliseconds(2));
-      silent->released = true;
+      silent.released = true;
       expect(!test::message_of<TransportError>([&] { second.report(); }).empty(), "no error");
       return;
     }

@@ -8,7 +8,6 @@
 #include <byzccl/byzccl.hpp>
 #include <chrono>
 #include <functional>
-#include <memory>
 #include <optional>
 #include <string>
 #include <thread>
@@ -18,7 +17,7 @@
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
-#include "tests/cuda/support/stopping_transport.hpp"
+#include "tests/cuda/support/stopping.hpp"
 
 namespace byzccl::nccl_collective_faults_test {
 namespace {
@@ -55,14 +54,14 @@ std::optional<TransportError> failure_of(Communicator& communicator, Bytes& x,
 void stop(NcclRank& rank, const CommunicatorOptions& options, int batch, const std::string& rule,
           const std::function<bool()>& others_ended) {
   Bytes x(4000);
-  const auto stopping = std::make_shared<test::StoppingTransport>(rank.transport, batch);
-  Communicator communicator(stopping, options);
+  test::Stop stopping;
+  Communicator communicator(test::scripted(rank.transport, stopping.before_batch(batch)), options);
   const std::jthread release([&] {
     while (!others_ended()) std::this_thread::sleep_for(milliseconds(5));
-    stopping->released = true;
+    stopping.released = true;
   });
   const auto error = failure_of(communicator, x, rule);
-  expect(stopping->stopped && error.has_value(), "it went on");
+  expect(stopping.stopped && error.has_value(), "it went on");
 }
 
 TEST_CASE("a rank that stops between header and payload is named by all others") {
@@ -133,8 +132,7 @@ TEST_CASE("a rank that fails before its first payload is named long before the t
         Bytes x(4000);
         const int self = rank.transport->rank();
         const auto failing =
-            std::make_shared<test::StoppingTransport>(rank.transport, self == 0 ? 0 : -1);
-        failing->fails = true;
+            test::scripted(rank.transport, test::fail_before_batch(self == 0 ? 0 : -1));
         Communicator communicator(failing, {.timeout = kLong});
         const auto start = Clock::now();
         std::string said;

@@ -18,9 +18,9 @@
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
 #include "support/reduced.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/stack.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
@@ -38,36 +38,17 @@ using test::run_nccl;
 constexpr DType kFloat = DType::kFloat32;
 const CommunicatorOptions kSketched{.algorithm = Algorithm::kSketched, .sketch_seed = 5};
 
-/// Counts NCCL's sums of vectors, and calls `before_sum` before each sum.
-class Summing final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  void sum(const PlainSum& sum) override {
-    sums += sum.count > 1 ? 1 : 0;
-    if (before_sum) before_sum();
-    PassingTransport::sum(sum);
-  }
-  std::atomic<int> sums = 0;
-  std::function<void()> before_sum;
-};
+/// Counts NCCL's sums of vectors.
+test::Script count_sums(std::atomic<int>& sums) {
+  return {.before_sum = [&](const PlainSum& sum) { sums += sum.count > 1 ? 1 : 0; }};
+}
 
-/// Has only the connections that ranks_per_voter needs.
-class Sparse final : public test::PassingTransport {
- public:
-  Sparse(std::shared_ptr<Transport> inner, int size)
-      : PassingTransport(std::move(inner)), size_(size) {}
-  bool reaches(int peer) const override {
-    return peer / size_ == rank() / size_ || peer % size_ == rank() % size_;
-  }
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    expect(reaches(peer), "there is no connection");
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-
- private:
-  const int size_;
-};
+/// Gives `rank` only the connections that voters of two ranks need.
+test::Script sparse(int rank) {
+  const auto reaches = [=](int peer) { return peer / 2 == rank / 2 || peer % 2 == rank % 2; };
+  const auto send = [=](test::Message& m) { expect(reaches(m.peer), "there is no connection"); };
+  return {.before_send = send, .reaches = reaches};
+}
 
 /// Rank 1 sends NaN, and rank 2 values that are 64 times too large.
 std::vector<Bytes> faulty_vectors(int n, std::int64_t d, DType dtype) {
@@ -97,8 +78,8 @@ TEST_CASE("sketched over NCCL decides as on the host, and uses NCCL's own sums")
     const double rounding = 64 * test::rounding_of(dtype);
     std::vector<Bytes> results = x;
     run_nccl(kRanks, [&](NcclRank& end) {
-      const auto summing = std::make_shared<Summing>(end.transport);
-      Communicator communicator(summing, options);
+      std::atomic<int> sums = 0;
+      Communicator communicator(test::scripted(end.transport, count_sums(sums)), options);
       const int rank = communicator.rank();
       const Report report =
           communicator.all_reduce(results[rank].data(), kColumns, dtype, rule).report();
@@ -115,7 +96,7 @@ TEST_CASE("sketched over NCCL decides as on the host, and uses NCCL's own sums")
       communicator.reduce(kept.data(), kColumns, dtype, rule, 3).report();
       expect(rank == 3 ? largest_difference(kept, host.out, dtype) <= rounding : kept == x[rank],
              "reduce");
-      expect(summing->sums == 3, "NCCL's sums");
+      expect(sums == 3, "NCCL's sums");
     });
     for (const Bytes& result : results) CHECK(result == results[0]);
   }
@@ -129,8 +110,8 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
   run_nccl(5, [&](NcclRank& end) {
     CommunicatorOptions options = kSketched;
     options.chunk_bytes = 128;  // Each bucket is then long enough to be summed in two calls.
-    const auto summing = std::make_shared<Summing>(end.transport);
-    Communicator communicator(summing, options);
+    std::atomic<int> sums = 0;
+    Communicator communicator(test::scripted(end.transport, count_sums(sums)), options);
     const cuda::Stream stream;
     communicator.use_stream(stream.get());
     Bytes own = x[communicator.rank()];
@@ -143,7 +124,7 @@ TEST_CASE("the host does not wait for the device in a sketched exchange") {
     const bool held = gate.open();
     cudaStreamSynchronize(stream.get());
     expect(held && untouched, "the device was held until the call had returned");
-    expect(summing->sums == 4, "NCCL's sums");
+    expect(sums == 4, "NCCL's sums");
     expect(largest_difference(own, host.out, kFloat) < 1e-5, "the result");
   });
 }
@@ -171,9 +152,10 @@ TEST_CASE("a rank that fails between its sketch and NCCL's sum is named") {
   CommunicatorOptions options = kSketched;
   options.timeout = std::chrono::seconds(20);
   run_nccl(3, [&](NcclRank& end) {
-    const auto summing = std::make_shared<Summing>(end.transport);
-    if (summing->rank() == 1) summing->before_sum = [] { throw Error("its device has failed"); };
-    Communicator communicator(summing, options);
+    const auto fail = [&](const PlainSum&) {
+      if (end.transport->rank() == 1) throw Error("its device has failed");
+    };
+    Communicator communicator(test::scripted(end.transport, {.before_sum = fail}), options);
     Bytes own = test::random_vector(communicator.rank(), 100, kFloat);
     Pending pending = communicator.all_reduce(own.data(), 100, kFloat, Rule::parse("mda(f=1)"));
     try {
@@ -207,12 +189,11 @@ TEST_CASE("voters on devices get the host's result, over the connections that th
         .algorithm = algorithm, .chunk_bytes = 2048, .ranks_per_voter = 2};
     const Rule rule = Rule::parse(text);
     const Expected host = test::reduce_together(x, kFloat, rule, options);
-    auto ends = local_transports(kRanks);
+    auto ends = test::scripted_group(kRanks, sparse);
     std::vector<Bytes> results = x;
     test::run(kRanks, [&](int rank) {
       cudaSetDevice(rank % cuda_on_cpu::machine().devices);
-      Communicator communicator(nccl_transport(std::make_shared<Sparse>(std::move(ends[rank]), 2)),
-                                options);
+      Communicator communicator(nccl_transport(std::move(ends[rank])), options);
       const Report report =
           communicator.all_reduce(results[rank].data(), kColumns, kFloat, rule).report();
       expect(report.n == 3 && report.norms[3] == 64 * 50 && report.nan_columns == 0, "the report");

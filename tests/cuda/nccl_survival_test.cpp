@@ -5,7 +5,6 @@
 #include <atomic>
 #include <barrier>
 #include <byzccl/byzccl.hpp>
-#include <byzccl/cuda.hpp>
 #include <chrono>
 #include <functional>
 #include <memory>
@@ -21,7 +20,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
-#include "tests/cuda/support/stopping_transport.hpp"
+#include "tests/cuda/support/stopping.hpp"
 #include "tests/cuda/support/surviving_ranks.hpp"
 
 namespace byzccl::nccl_survival_test {
@@ -35,7 +34,6 @@ using test::expect;
 using test::kStopRule;
 using test::kStopTimeout;
 using test::MeetingPlace;
-using test::StoppingTransport;
 using test::SurvivingRank;
 
 constexpr int kSteps = 2;
@@ -47,16 +45,9 @@ Bytes vector_of(int rank, int step) {
 
 /// Returns the aggregate of only these ranks, computed on one device.
 Bytes alone(const std::set<int>& ranks, int step) {
-  const cuda::Stream stream;
   std::vector<Bytes> x;
-  std::vector<const void*> rows;
   for (const int rank : ranks) x.push_back(vector_of(rank, step));
-  for (const Bytes& row : x) rows.push_back(row.data());
-  Bytes out(x.front().size());
-  cuda::aggregate(rows, kColumns, DType::kFloat32, Rule::parse(kStopRule), out.data(),
-                  stream.get());
-  cudaStreamSynchronize(stream.get());
-  return out;
+  return test::expected_on_device(x, kColumns, DType::kFloat32, Rule::parse(kStopRule)).out;
 }
 
 using Results = std::vector<std::vector<Bytes>>;  // [rank][step]
@@ -107,11 +98,7 @@ TEST_CASE(
         SurvivingRank rank(place, number, kSize, options);
         return train(rank, number, results);
       }
-      SurvivingRank rank(place, number, kSize, options, [&](std::shared_ptr<Transport> transport) {
-        auto failing = std::make_shared<StoppingTransport>(std::move(transport), batch);
-        failing->fails = true;
-        return failing;
-      });
+      SurvivingRank rank(place, number, kSize, options, test::fail_before_batch(batch));
       try {
         train(rank, number, results);
       } catch (const std::runtime_error& error) {
@@ -153,13 +140,11 @@ TEST_CASE("a rank falls silent, and another one ends while the others connect an
   const auto body = [&](int number) {
     const CommunicatorOptions options{.timeout = 10 * kStopTimeout};
     if (number == 1) {
-      std::shared_ptr<StoppingTransport> stopping;
-      SurvivingRank rank(place, number, kSize, options, [&](std::shared_ptr<Transport> transport) {
-        return stopping = std::make_shared<StoppingTransport>(std::move(transport), 7);
-      });
+      test::Stop stopping;
+      SurvivingRank rank(place, number, kSize, options, stopping.before_batch(7));
       const std::jthread release([&] {
         while (done < kSize - 1) std::this_thread::sleep_for(milliseconds(5));
-        stopping->released = true;
+        stopping.released = true;
       });
       const std::string said =
           test::message_of<TransportError>([&] { train(rank, number, results); });
@@ -187,7 +172,7 @@ TEST_CASE("a rank goes on only with more than half of all, and if it agrees who 
   MeetingPlace place;
   place.before_end = [](const std::string&, int) { throw std::logic_error("it goes on"); };
   recovery::Survival survival(
-      std::make_unique<test::NcclSurvivors>(place, CommunicatorOptions{}, nullptr),
+      std::make_unique<test::NcclSurvivors>(place, CommunicatorOptions{}, test::Script{}),
       recovery::Members::all(4), 0, 4, {});
   const std::string said =
       test::message_of<TransportError>([&] { survival.settle([&](bool) { throw loss; }); });
@@ -293,17 +278,14 @@ TEST_CASE("a rank whose device does not let go of the vectors does not go on") {
   std::atomic<int> done{0};
   test::run(3, [&](int number) {
     Bytes x = vector_of(number, 0);
-    std::shared_ptr<StoppingTransport> stopping;
+    test::Stop stopping;
     SurvivingRank rank(place, number, 3, {.timeout = 2 * kStopTimeout},
-                       [&](std::shared_ptr<Transport> transport) {
-                         return stopping = std::make_shared<StoppingTransport>(
-                                    std::move(transport), number == 2 ? 1 : -1);
-                       });
+                       stopping.before_batch(number == 2 ? 1 : -1));
     cuda_on_cpu::hang_aborts(true);
     const std::jthread release([&] {
       while (done < 2) std::this_thread::sleep_for(milliseconds(5));
       cuda_on_cpu::hang_aborts(false);
-      stopping->released = true;
+      stopping.released = true;
     });
     const std::string said =
         test::message_of<CudaError>([&] { rank.all_reduce(x, Rule::parse(kStopRule)); });

@@ -18,7 +18,7 @@
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
@@ -94,28 +94,24 @@ TEST_CASE("messages of every size arrive") {
 }
 
 /// Aborts at the first payload message and records its length.
-class FirstMessage final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  std::unique_ptr<Work> send_tagged(int, const void*, std::size_t length,
-                                    const ContentTag&) override {
-    bytes = length;
+test::Script stop_at_first_message(std::size_t& bytes) {
+  return {.before_send = [&](test::Message& m) {
+    bytes = m.size();
     throw Error("one is enough");
-  }
-  std::size_t bytes = 0;
-};
+  }};
+}
 
 TEST_CASE("a communicator sends 32 MiB at once between devices") {
   constexpr std::int64_t kColumns = 17 << 20;  // two shards of 34 MiB
   std::size_t first[2] = {};
   run_nccl(2, [&](NcclRank& rank) {
     std::vector<float> x(kColumns);
-    const auto transport = std::make_shared<FirstMessage>(rank.transport);
+    const auto transport =
+        test::scripted(rank.transport, stop_at_first_message(first[rank.transport->rank()]));
     Communicator communicator(transport, {.fused = Fused::kNever});
     test::message_of<Error>([&] {
       communicator.all_reduce(x.data(), kColumns, DType::kFloat32, Rule::parse("mean")).report();
     });
-    first[communicator.rank()] = transport->bytes;
   });
   // One rank may abort the other before it sends.
   CHECK(std::max(first[0], first[1]) == std::size_t{32} << 20);
@@ -127,12 +123,12 @@ TEST_CASE("a bucket that would take too much shared memory is sent as messages")
   std::size_t first[2] = {};
   run_nccl(2, [&](NcclRank& rank) {
     const std::unique_ptr<void, decltype(&std::free)> x(std::malloc(kColumns * 4), &std::free);
-    const auto transport = std::make_shared<FirstMessage>(rank.transport);
+    const auto transport =
+        test::scripted(rank.transport, stop_at_first_message(first[rank.transport->rank()]));
     Communicator communicator(transport);
     Exchange exchange = communicator.begin(Rule::parse("mda(f=0)"));
     exchange.add(x.get(), kColumns, DType::kFloat32);
     test::message_of<Error>([&] { exchange.finish().report(); });
-    first[communicator.rank()] = transport->bytes;
   });
   CHECK(std::max(first[0], first[1]) > 0);
 }
@@ -173,22 +169,11 @@ TEST_CASE("rank 0 warns that NCCL_COMM_BLOCKING=1 disables timeouts") {
   CHECK(warnings == (value == "1" ? 1 : 0));
 }
 
-/// Counts the NCCL groups that have been launched.
-class CountedGroups final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  void end_batch() override {
-    PassingTransport::end_batch();
-    ++groups;
-  }
-  std::atomic<int> groups{0};
-};
-
 TEST_CASE("in call order, each call returns with its groups launched, and the results share one") {
   constexpr int kBuckets = 4;
   run_nccl(2, [&](NcclRank& rank) {
-    const auto transport = std::make_shared<CountedGroups>(rank.transport);
-    Communicator communicator(transport);
+    std::atomic<int> launched{0};
+    Communicator communicator(test::scripted(rank.transport, {.after_batch = [&] { ++launched; }}));
     const cuda::Stream stream;
     communicator.use_stream(stream.get());
     std::vector<float> x(kBuckets * 10, static_cast<float>(2 * communicator.rank()));
@@ -198,10 +183,10 @@ TEST_CASE("in call order, each call returns with its groups launched, and the re
     std::vector<int> groups;
     for (int i = 0; i < kBuckets; ++i) {
       exchange.add(x.data() + 10 * i, 10, DType::kFloat32);
-      groups.push_back(transport->groups);
+      groups.push_back(launched);
     }
     Pending pending = exchange.finish();
-    groups.push_back(transport->groups);
+    groups.push_back(launched);
     const bool was_held = gate.open();
     pending.report();
     expect(was_held, "a call has waited for the device");

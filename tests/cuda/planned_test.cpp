@@ -22,9 +22,10 @@
 #include "benchmarks/gpu/graph.hpp"
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
-#include "support/passing_transport.hpp"
+#include "support/contracts.hpp"
 #include "support/reduced.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/host_counts.hpp"
 #include "tests/cuda/support/machine.hpp"
@@ -36,17 +37,18 @@ namespace {
 using bench::Graph;
 using std::chrono::milliseconds;
 using test::Bytes;
-using test::Counting;
+using test::ControlCounts;
 using test::expect;
 using test::message_of;
 using test::ThreadCount;
+using test::contracts::is_nan;
 
 constexpr DType kFloat = DType::kFloat32;
 constexpr milliseconds kShortTimeout{test::kInstrumented ? 15'000 : 3000};
 
 struct Rank {
   Communicator& communicator;
-  Counting& control;
+  ControlCounts& control;
   cudaStream_t stream;
   int number;
 
@@ -118,10 +120,11 @@ void run_ranks(const CommunicatorOptions& options, const std::function<void(cons
       [&](int rank) {
         cudaSetDevice(rank);
         const cuda::Stream stream;
-        const auto control = std::make_shared<Counting>(std::move(ends[rank]));
+        ControlCounts counts;
+        const auto control = test::scripted(std::move(ends[rank]), counts.script());
         Communicator communicator(nccl_transport(control, kNcclTimeout, options), options);
         communicator.use_stream(stream.get());
-        body({communicator, *control, stream.get(), rank});
+        body({communicator, counts, stream.get(), rank});
       },
       std::chrono::seconds(600));
   REQUIRE(test::communicators_end());
@@ -138,8 +141,6 @@ std::vector<Bytes> vectors_of(int step, int n, std::int64_t d) {
 void expect_text(const std::string& said, const std::string& part) {
   expect(said.find(part) != std::string::npos, concat("expected \"", part, "\", got: ", said));
 }
-
-bool is_nan(const Bytes& x) { return x == Bytes(x.size(), std::byte{0xff}); }
 
 bool are_close(const std::vector<double>& got, const std::vector<double>& wanted) {
   return std::ranges::equal(got, wanted, [](double a, double b) {
@@ -579,9 +580,8 @@ TEST_CASE("a pause between two buckets, on the host or in the caller's stream, i
   });
 }
 
-TEST_CASE("a rank that calls differently is named on every rank, and all outputs are NaN") {
-  const std::string path =
-      GENERATE("sharded", "sketched", "ring", "fused sharded", "fused one-shot", "fused ring");
+TEST_CASE("a mismatch of repeated calls describes the plan of each rank") {
+  const std::string path = GENERATE("sharded", "fused sharded");
   const bool has_plan = GENERATE(true, false);
   CAPTURE(path, has_plan);
   run_ranks(options_of(path), [&](const Rank& rank) {
@@ -612,17 +612,11 @@ TEST_CASE("if a rank leaves out a bucket, all buckets of the exchange are NaN") 
   });
 }
 
-TEST_CASE("a rank that does not call is named on every rank, also in the replay of a graph") {
-  using Case = std::pair<std::string, bool>;
-  const Case drawn =
-      GENERATE(Case{"sharded", false}, Case{"sharded", true}, Case{"fused sharded", false},
-               Case{"fused sharded", true}, Case{"sketched", false}, Case{"ring", true},
-               Case{"fused ring", false});
-  const bool replays = drawn.second;
-  CAPTURE(drawn.first, replays);
-  CommunicatorOptions options = options_of(drawn.first);
+TEST_CASE("a rank that does not replay its graph is named on every rank") {
+  const std::string path = GENERATE("sharded", "fused sharded", "ring");
+  CAPTURE(path);
+  CommunicatorOptions options = options_of(path);
   options.timeout = kShortTimeout;
-  const char* const rule = drawn.first == "sketched" ? "mda(f=1)" : "median";
   std::atomic<int> warnings = 0;
   options.warn = [&](const std::string& text) {
     warnings += text.starts_with("rank 1 is") ? 1 : 0;
@@ -630,18 +624,13 @@ TEST_CASE("a rank that does not call is named on every rank, also in the replay 
   std::latch failed(2);
   run_ranks(options, [&](const Rank& rank) {
     Bytes x(400);
-    Pending pending = rank.reduce(x, rule);
+    Pending pending = rank.reduce(x, "median");
     pending.report();
-    std::optional<Graph> graph;
-    if (replays) graph.emplace(rank.stream, [&] { pending = rank.reduce(x, rule); });
+    const Graph graph(rank.stream, [&] { pending = rank.reduce(x, "median"); });
     if (rank.number == 1) failed.wait();
     std::optional<TransportError> error;
     try {
-      if (replays) {
-        graph->launch(rank.stream);
-      } else {
-        pending = rank.reduce(x, rule);
-      }
+      graph.launch(rank.stream);
       cuda::synchronize(rank.stream);
       pending.report();
     } catch (const TransportError& thrown) {
@@ -656,31 +645,23 @@ TEST_CASE("a rank that does not call is named on every rank, also in the replay 
 }
 
 TEST_CASE("the timeout releases a caller that is blocked in a launch") {
-  /// Blocks as CUDA does once the queue of a stalled device is full.
-  class Full final : public test::PassingTransport {
-   public:
-    using PassingTransport::PassingTransport;
-    void start_batch() override {
-      while (blocks) std::this_thread::sleep_for(milliseconds(2));
-      PassingTransport::start_batch();
-    }
-    void abort() noexcept override {
-      PassingTransport::abort();
-      blocks = false;
-    }
-    std::atomic<bool> blocks = false;
-  };
   CommunicatorOptions options = options_of("sharded");
   options.timeout = kShortTimeout;
   std::latch failed(2);
   test::run_nccl(3, [&](test::NcclRank& end) {
-    const auto full = std::make_shared<Full>(end.transport);
+    // It blocks as CUDA does once the queue of a stalled device is full.
+    std::atomic<bool> blocks = false;
+    const auto block = [&] {
+      while (blocks) std::this_thread::sleep_for(milliseconds(2));
+    };
+    const auto full = test::scripted(
+        end.transport, {.before_batch = block, .after_abort = [&] { blocks = false; }});
     Communicator communicator(full, options);
     Bytes x(400);
     const auto reduce = [&] { communicator.all_reduce(x.data(), 100, kFloat, Rule()).report(); };
     reduce();
     if (communicator.rank() == 1) return failed.wait();
-    full->blocks = true;
+    blocks = true;
     const std::string said = message_of<TransportError>(reduce);
     failed.count_down();
     expect(said.starts_with("rank 1 did not answer") && is_nan(x), said);

@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Checks that every rule and algorithm gives a result bitwise identical to aggregate() on every
-// rank.
+// Collectives on the host beyond contract_test: bad values, long vectors, and the bytes sent.
 
-#include <algorithm>
 #include <cmath>
 #include <cstring>
 #include <limits>
@@ -10,7 +8,6 @@
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/every_rule.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
 
@@ -19,114 +16,6 @@ namespace {
 
 using test::Bytes;
 using test::expect;
-
-struct Case {
-  Rule rule;
-  std::int64_t d;
-  DType dtype;
-  test::Expected expected;
-  std::string name() const { return concat(to_text(rule), " d = ", d, " ", to_text(dtype)); }
-};
-
-std::vector<Bytes> vectors(int n, std::int64_t d, DType dtype) {
-  std::vector<Bytes> x;
-  for (int rank = 0; rank < n; ++rank) x.push_back(test::random_vector(rank, d, dtype));
-  return x;
-}
-
-/// All rules with all lengths. The dtypes rotate, so that every rule is tested with each. Case k
-/// runs as step k. In a sample, the lengths rotate too.
-std::vector<Case> cases_for(int n) {
-  set_threads(1);  // the ranks already are threads; exchange_test varies the thread count
-  const std::vector<std::int64_t> lengths{0, 1, n - 1, 7, 1000, 5000, 70001};
-  std::vector<Case> cases;
-  for (const Rule& rule : test::every_rule(n)) {
-    for (std::size_t k = 0; k < (test::kSampled ? 1 : lengths.size()); ++k) {
-      const std::int64_t step = std::ssize(cases);
-      const std::int64_t d = lengths[cases.size() % lengths.size()];
-      const DType dtype = static_cast<DType>(step % 4);
-      const auto x = vectors(n, d, dtype);
-      cases.push_back({rule, d, dtype, test::expected_of(x, d, dtype, rule, {.step = step})});
-    }
-  }
-  return cases;
-}
-
-TEST_CASE("all_reduce equals aggregate bit for bit on every rank") {
-  const int n = test::kInstrumented ? 5 : GENERATE(1, 2, 3, 4, 5, 8, 11);
-  CAPTURE(n);
-  const std::vector<Case> cases = cases_for(n);
-  for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
-    test::run(n, {.algorithm = algorithm, .chunk_bytes = 4096}, [&](Communicator& communicator) {
-      std::int64_t step = 0;
-      for (const Case& c : cases) {
-        const std::string name = concat(c.name(), " ", to_text(algorithm));
-        Bytes x = test::random_vector(communicator.rank(), c.d, c.dtype);
-        Pending pending = communicator.all_reduce(x.data(), c.d, c.dtype, c.rule);
-        pending.wait();
-        expect(x == c.expected.out, name);
-        const Report report = pending.report();
-        test::expect_same_report(report, c.expected.report, name);
-        expect(report.algorithm == to_text(algorithm) && report.step == step++, name + ": step");
-      }
-    });
-  }
-}
-
-TEST_CASE("reduce writes on its root only") {
-  const int n = test::kInstrumented ? 3 : GENERATE(1, 3, 8);
-  const int root = n / 2;
-  CAPTURE(n, root);
-  const std::vector<Case> cases = cases_for(n);
-  for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
-    test::run(n, {.algorithm = algorithm}, [&](Communicator& communicator) {
-      for (const Case& c : cases) {
-        const Bytes before = test::random_vector(communicator.rank(), c.d, c.dtype);
-        Bytes x = before;
-        Pending pending = communicator.reduce(x.data(), c.d, c.dtype, c.rule, root);
-        pending.wait();
-        expect(x == (communicator.rank() == root ? c.expected.out : before), c.name());
-        test::expect_same_report(pending.report(), c.expected.report, c.name());
-      }
-    });
-  }
-}
-
-TEST_CASE("reduce_scatter writes each rank's columns, outside x or in place") {
-  const int n = test::kInstrumented ? 4 : GENERATE(1, 4, 5);
-  CAPTURE(n);
-  const std::vector<std::int64_t> lengths{0, n, 7 * n, 1024 * n, 30001 * n};
-  std::vector<Case> cases;
-  for (const Rule& rule : test::every_rule(n)) {
-    if (rule.before.bucketing) continue;  // the two calls below are two steps
-    for (std::size_t k = 0; k < (test::kSampled ? 1 : lengths.size()); ++k) {
-      const std::int64_t d = lengths[cases.size() % lengths.size()];
-      const auto x = vectors(n, d, DType::kFloat32);
-      cases.push_back({rule, d, DType::kFloat32, test::expected_of(x, d, DType::kFloat32, rule)});
-    }
-  }
-  for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
-    test::run(n, {.algorithm = algorithm}, [&](Communicator& communicator) {
-      for (const Case& c : cases) {
-        const std::ptrdiff_t part = c.d / n * 4;
-        const std::ptrdiff_t mine = part * communicator.rank();
-        const Bytes before = test::random_vector(communicator.rank(), c.d, c.dtype);
-        const auto first = c.expected.out.begin() + mine;
-        const Bytes expected(first, first + part);
-        Bytes x = before;
-        Bytes out(static_cast<std::size_t>(part));
-        Pending pending = communicator.reduce_scatter(x.data(), out.data(), c.d, c.dtype, c.rule);
-        pending.wait();
-        expect(out == expected && x == before, c.name() + " outside");
-        test::expect_same_report(pending.report(), c.expected.report, c.name());
-        communicator.reduce_scatter(x.data(), x.data() + mine, c.d, c.dtype, c.rule).wait();
-        Bytes in_place = before;
-        std::copy(expected.begin(), expected.end(), in_place.begin() + mine);
-        expect(x == in_place, c.name() + " in place");
-      }
-    });
-  }
-}
 
 TEST_CASE("guarded_mean of good vectors is bit for bit the mean") {
   const int n = 5;
@@ -201,7 +90,7 @@ TEST_CASE("a long vector goes round a ring in several segments") {
   for (const std::string text : {"krum(f=0)", "median"}) {
     if (test::kInstrumented && text == "median") continue;
     const Rule rule = Rule::parse(text);
-    const auto x = vectors(n, d, DType::kFloat32);
+    const auto x = test::random_vectors(n, d, DType::kFloat32);
     const test::Expected expected = test::expected_of(x, d, DType::kFloat32, rule);
     const CommunicatorOptions options{.algorithm = Algorithm::kRing, .chunk_bytes = 1'000'000};
     test::run(n, options, [&](Communicator& communicator) {
@@ -217,7 +106,7 @@ TEST_CASE("all_reduce on some ranks meets begin, add and finish on others") {
   const Rule rule = Rule::parse("krum(f=0)");
   const std::int64_t d = 5000;
   const test::Expected expected =
-      test::expected_of(vectors(n, d, DType::kFloat32), d, DType::kFloat32, rule);
+      test::expected_of(test::random_vectors(n, d, DType::kFloat32), d, DType::kFloat32, rule);
   for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
     test::run(n, {.algorithm = algorithm}, [&](Communicator& communicator) {
       Bytes x = test::random_vector(communicator.rank(), d, DType::kFloat32);

@@ -33,13 +33,13 @@ TEST_CASE("a header of random bytes names its sender") {
     Bytes noise(sizeof(collective::Header));
     for (std::byte& byte : noise) byte = static_cast<std::byte>(random() & 0xffu);
     // In every other round, the noise begins after a valid magic number and version.
-    const std::size_t kept = round % 2 == 0 ? 0 : 8;
+    const std::ptrdiff_t kept = round % 2 == 0 ? 0 : 8;
     const int victim = round % 3 == 0 ? 1 : -1;  // to one rank only, or to all
-    const FaultPlan plan{.rewrite = [=](int peer, Channel channel, std::span<std::byte> message) {
-      if (channel != Channel::kHeaders || (victim >= 0 && peer != victim)) return;
-      std::copy(noise.begin() + static_cast<std::ptrdiff_t>(kept), noise.end(),
-                message.begin() + static_cast<std::ptrdiff_t>(kept));
-    }};
+    const auto scribble = [=](test::Message& m) {
+      if (m.channel != Channel::kHeaders || (victim >= 0 && m.peer != victim)) return;
+      std::copy(noise.begin() + kept, noise.end(), m.alter().begin() + kept);
+    };
+    const FaultPlan plan{.script = {.before_send = scribble}};
     for (const Fate& fate : try_out({.plan_of = only_culprit(plan)})) {
       CAPTURE(round, fate.message);
       CHECK(fate.message.starts_with("rank 3 broke the protocol: a header "));

@@ -5,16 +5,13 @@
 #include <byzccl/byzccl.hpp>
 #include <fstream>
 #include <functional>
-#include <memory>
 #include <nlohmann/json.hpp>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
-#include "support/passing_transport.hpp"
-#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::message_count_test {
 namespace {
@@ -32,37 +29,24 @@ struct Messages {
   std::atomic<std::int64_t> bytes{0};
 };
 
-class CountingTransport final : public test::PassingTransport {
- public:
-  CountingTransport(std::shared_ptr<Transport> inner, Messages& messages)
-      : PassingTransport(std::move(inner)), messages_(messages) {}
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    if (channel == Channel::kPayload) ++messages_.sent;
-    if (bytes > 0) ++messages_.all;  // An empty message never leaves the transport.
-    messages_.bytes += static_cast<std::int64_t>(bytes);
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-  std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
-    if (channel == Channel::kPayload) ++messages_.asked;
-    return PassingTransport::recv(peer, data, bytes, channel);
-  }
-
- private:
-  Messages& messages_;
-};
+/// Returns the transports of n ranks that count in `messages`.
+test::Transports counting_group(int n, Messages& messages) {
+  const auto send = [&](test::Message& m) {
+    if (m.channel == Channel::kPayload) ++messages.sent;
+    if (m.size() > 0) ++messages.all;  // An empty message never leaves the transport.
+    messages.bytes += std::ssize(m.source);
+  };
+  const auto recv = [&](int, void*, Channel channel) {
+    if (channel == Channel::kPayload) ++messages.asked;
+  };
+  return test::scripted_group(n, [&](int) { return test::Script{send, recv}; });
+}
 
 /// Runs `reduce` on every rank, and returns the total number of payload messages.
 int count_payload(const CommunicatorOptions& options,
                   const std::function<void(Communicator&)>& reduce) {
-  auto ends = local_transports(kRanks);
   Messages messages;
-  test::run(kRanks, [&](int rank) {
-    Communicator communicator(std::make_shared<CountingTransport>(
-                                  std::move(ends[static_cast<std::size_t>(rank)]), messages),
-                              options);
-    reduce(communicator);
-  });
+  test::run(counting_group(kRanks, messages), options, reduce);
   CHECK(messages.sent == messages.asked);
   return messages.sent;
 }
@@ -138,13 +122,9 @@ TEST_CASE("the model of large clusters counts as the collectives do") {
         .algorithm = parse_algorithm(one["algorithm"].get<std::string>()),
         .ranks_per_voter = one.value("ranks_per_voter", 1)};
     const Rule rule = Rule::parse(one["rule"].get<std::string>());
-    auto ends = local_transports(n);
     Messages messages;
-    test::run(n, [&](int rank) {
-      Communicator communicator(std::make_shared<CountingTransport>(
-                                    std::move(ends[static_cast<std::size_t>(rank)]), messages),
-                                options);
-      Bytes x = test::random_vector(rank, d, DType::kFloat32);
+    test::run(counting_group(n, messages), options, [&](Communicator& communicator) {
+      Bytes x = test::random_vector(communicator.rank(), d, DType::kFloat32);
       communicator.all_reduce(x.data(), d, DType::kFloat32, rule).wait();
     });
     CHECK(messages.all == n * one["messages"].get<int>());

@@ -2,20 +2,13 @@
 // Tests vectors that are split into parts on several ranks. The rule measures the whole vectors and
 // decides once.
 
-#include <algorithm>
-#include <chrono>
-#include <cmath>
 #include <cstddef>
-#include <cstring>
 #include <functional>
 #include <string>
-#include <thread>
 #include <vector>
 
-#include "csrc/rule/table.hpp"
 #include "support/catch.hpp"
-#include "support/every_rule.hpp"
-#include "support/ranks.hpp"
+#include "support/reduced.hpp"
 
 namespace byzccl::parts_test {
 namespace {
@@ -43,41 +36,7 @@ Bytes part_of(const Bytes& whole, int part) {
   return {whole.begin() + part * bytes, whole.begin() + (part + 1) * bytes};
 }
 
-bool near(const Bytes& a, const Bytes& b) {
-  std::vector<float> x(a.size() / 4);
-  std::vector<float> y(x.size());
-  std::memcpy(x.data(), a.data(), a.size());
-  std::memcpy(y.data(), b.data(), b.size());
-  return std::equal(x.begin(), x.end(), y.begin(),
-                    [](float p, float q) { return std::abs(p - q) < 1e-4f; });
-}
-
-TEST_CASE("Every rule makes of vectors in parts what aggregate() makes of whole ones") {
-  std::vector<Bytes> x;
-  for (int i = 0; i < kVectors; ++i) x.push_back(vector(i));
-  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kChecked, Integrity::kAudited);
-  const CommunicatorOptions options{
-      .algorithm = algorithm, .integrity = integrity, .audit_rate = 0.5, .parts = kParts};
-  test::run(kRanks, options, [&](Communicator& communicator) {
-    const int part = communicator.rank() % kParts;
-    std::int64_t step = 0;
-    for (const Rule& rule : test::every_rule(kVectors)) {
-      if (row_of(rule.kind).needs_previous) continue;
-      test::Expected expected = test::expected_of(x, kPart * kParts, kF32, rule, {.step = step++});
-      const Bytes out = part_of(expected.out, part);
-      Bytes own = part_of(x[static_cast<std::size_t>(communicator.rank() / kParts)], part);
-      Pending pending = communicator.all_reduce(own.data(), kPart, kF32, rule);
-      pending.wait();
-      // With scaled or averaged rows, the sums depend on the order of summation.
-      const bool exact = !rule.before.scaling && !rule.before.bucketing;
-      expect(exact ? own == out : near(own, out), to_text(rule));
-      if (!exact) continue;
-      expected.report.d = kPart;
-      test::expect_same_report(pending.report(), expected.report, to_text(rule));
-    }
-  });
-}
+bool near(const Bytes& a, const Bytes& b) { return test::largest_difference(a, b, kF32) < 1e-4; }
 
 TEST_CASE("An ignored vector is left out with all its parts") {
   constexpr int kIgnored = 1;
@@ -130,26 +89,6 @@ TEST_CASE("Vectors in parts have weights, on which their ranks must agree") {
     expect(reduce(index).report().participating == std::vector{1, 2, 3, 4}, "participating");
     expect(near(own, part_of(mean, part)), "the weighted mean");
   });
-}
-
-TEST_CASE("A rank that holds a part and does not come is named by all") {
-  std::vector<std::vector<int>> suspects(6);
-  auto ends = local_transports(6);
-  test::run(6, [&](int rank) {
-    const auto index = static_cast<std::size_t>(rank);
-    Communicator communicator(ends[index], {.timeout = std::chrono::milliseconds(500), .parts = 2});
-    if (rank == 3) return std::this_thread::sleep_for(std::chrono::seconds(2));
-    Bytes x = test::random_vector(rank, 100, kF32);
-    try {
-      communicator.all_reduce(x.data(), 100, kF32, Rule::parse("krum(f=0)")).wait();
-    } catch (const TransportError& error) {
-      suspects[index] = error.suspects();
-    }
-  });
-  for (const int rank : {0, 1, 2, 4, 5}) {
-    CAPTURE(rank);
-    CHECK(suspects[static_cast<std::size_t>(rank)] == std::vector<int>{3});
-  }
 }
 
 TEST_CASE("What vectors in parts cannot do is refused on every rank, and the rest goes on") {

@@ -27,12 +27,6 @@ Bytes aggregate_of(const std::vector<Bytes>& x, const std::string& rule, const B
   return test::expected_of(x, d, kF32, Rule::parse(rule), caller).out;
 }
 
-std::vector<Bytes> vectors(int n, std::int64_t d) {
-  std::vector<Bytes> x;
-  for (int rank = 0; rank < n; ++rank) x.push_back(test::random_vector(rank, d, kF32));
-  return x;
-}
-
 const char* const kRules[] = {"centered_clipping(tau=5)", "centered_clipping(tau=8,iterations=3)",
                               "clip(tau=30)+centered_clipping(tau=5)",
                               "arc+nnm+centered_clipping(tau=5)"};
@@ -40,7 +34,7 @@ const char* const kRules[] = {"centered_clipping(tau=5)", "centered_clipping(tau
 TEST_CASE("all_reduce with a previous output has the bits of aggregate, step after step") {
   const int n = GENERATE(1, 3, 5, 8);
   for (const std::int64_t d : {0, 7, 20'001}) {
-    const std::vector<Bytes> x = vectors(n, d);
+    const std::vector<Bytes> x = test::random_vectors(n, d, kF32);
     for (const char* text : kRules) {
       for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
         CAPTURE(n, d, text, to_text(algorithm));

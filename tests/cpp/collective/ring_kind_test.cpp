@@ -6,13 +6,11 @@
 #include <span>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <vector>
 
 #include "csrc/device/device.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
-#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::ring_kind_test {
 namespace {
@@ -77,23 +75,15 @@ class RenamedDevice final : public Device {
   const std::unique_ptr<Device> inner_ = make_cpu_device();
 };
 
-class RenamedTransport final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-
- private:
-  std::shared_ptr<Device> make_device() override { return std::make_shared<RenamedDevice>(); }
-};
-
 /// Returns each rank's error message from a reduction among three ranks, one of which has a
 /// different kind of device.
 std::vector<std::string> reduce_over_kinds(const CommunicatorOptions& options) {
   auto ends = local_transports(3);
+  ends[1] =
+      test::scripted(ends[1], {.make_device = [] { return std::make_shared<RenamedDevice>(); }});
   std::vector<std::string> messages(3);
-  test::run(3, [&](int rank) {
-    std::shared_ptr<Transport> end = ends[static_cast<std::size_t>(rank)];
-    if (rank == 1) end = std::make_shared<RenamedTransport>(std::move(end));
-    Communicator communicator(std::move(end), options);
+  test::run(ends, options, [&](Communicator& communicator) {
+    const int rank = communicator.rank();
     std::vector<float> x(10, static_cast<float>(rank));
     messages[static_cast<std::size_t>(rank)] = test::message_of<MismatchError>([&] {
       communicator.all_reduce(x.data(), 10, DType::kFloat32, Rule::parse("krum(f=0)")).wait();

@@ -14,9 +14,9 @@
 #include "csrc/pipeline/decide.hpp"
 #include "support/catch.hpp"
 #include "support/every_rule.hpp"
-#include "support/faulty_transport.hpp"
 #include "support/reduced.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 #include "support/stack.hpp"
 
@@ -121,21 +121,17 @@ Report decide_with_errors(const std::vector<Bytes>& x, const Rule& rule, double 
   return report;
 }
 
-/// Each rank all-reduces x[rank], while `alter` changes the payload that rank `bad` sends. Returns
+/// Each rank all-reduces x[rank], while `alter` changes the messages that rank `bad` sends. Returns
 /// each rank's error message.
 std::vector<std::string> reduce_with(std::vector<Bytes>& x, const Rule& rule,
                                      const CommunicatorOptions& options, int bad,
-                                     const std::function<void(test::Letter&)>& alter) {
+                                     const std::function<void(test::Message&)>& alter) {
   const test::Simulation simulation(1);
   auto ends = local_transports(static_cast<int>(x.size()));
-  ends[bad] = std::make_shared<test::FaultyTransport>(
-      ends[bad], test::FaultPlan{.strike = [&](test::FaultyTransport& rank, test::Letter letter) {
-        if (letter.channel == Channel::kPayload) alter(letter);
-        rank.post(std::move(letter));
-      }});
+  ends[bad] = test::scripted(ends[bad], {.before_send = alter});
   std::vector<std::string> errors(x.size());
-  test::run(static_cast<int>(x.size()), [&](int rank) {
-    Communicator communicator(std::move(ends[rank]), options);
+  test::run(std::move(ends), options, [&](Communicator& communicator) {
+    const int rank = communicator.rank();
     errors[rank] = test::message_of<TransportError>([&] {
       communicator.all_reduce(x[rank].data(), std::ssize(x[rank]) / 4, kFloat, rule).wait();
     });
@@ -392,10 +388,9 @@ TEST_CASE("the ranks of a node add up their vectors before these cross the netwo
   std::int64_t crossed = 0;
   setenv("LOCAL_WORLD_SIZE", "3", 1);
   const std::vector<std::string> errors =
-      reduce_with(x, rule, sketched(1, Integrity::kChecked), 2, [&](test::Letter& letter) {
-        const bool is_vector =
-            letter.tag.content == Content::kOwn || letter.tag.content == Content::kCombined;
-        if (is_vector && letter.peer > 2) crossed += std::ssize(letter.bytes);
+      reduce_with(x, rule, sketched(1, Integrity::kChecked), 2, [&](test::Message& m) {
+        const bool is_vector = m.holds(Content::kOwn) || m.holds(Content::kCombined);
+        if (is_vector && m.peer > 2) crossed += std::ssize(m.source);
       });
   unsetenv("LOCAL_WORLD_SIZE");
   CHECK(errors == std::vector<std::string>(n));
@@ -442,9 +437,9 @@ TEST_CASE("a false sketch defeats sketched, and the same rank does not defeat sh
   const Rule rule = Rule::parse("guarded_mean(f=1)");
   const std::vector<Bytes> honest = test::random_vectors(4, 5000, kFloat);
   // The malicious rank sketches an honest vector, and then sends a huge one in its place.
-  const auto swap_vector = [](test::Letter& letter) {
-    if (letter.tag.content != Content::kOwn) return;
-    letter.bytes = test::constant_vector(1e6, std::ssize(letter.bytes) / 4, kFloat);
+  const auto swap_vector = [](test::Message& m) {
+    if (!m.holds(Content::kOwn)) return;
+    m.altered = test::constant_vector(1e6, std::ssize(m.source) / 4, kFloat);
   };
   const auto harm = [&](const CommunicatorOptions& options) {
     std::vector<Bytes> x = honest;
@@ -463,13 +458,12 @@ TEST_CASE("checked finds one element that is altered in either half of the ring"
   std::vector<Bytes> right = test::random_vectors(4, 50'000, kFloat);
   std::vector<Bytes> x = right;
   const CommunicatorOptions options = sketched(1, Integrity::kChecked);
-  REQUIRE(reduce_with(right, Rule::parse(rule), options, 2, [](test::Letter&) {}) ==
+  REQUIRE(reduce_with(right, Rule::parse(rule), options, 2, [](test::Message&) {}) ==
           std::vector<std::string>(4));
   int sent = 0;
   const std::vector<std::string> errors =
-      reduce_with(x, Rule::parse(rule), options, 2, [&](test::Letter& letter) {
-        if (letter.tag.content == half && !letter.bytes.empty() && sent++ == altered)
-          set_element(letter.bytes, 5, 3);
+      reduce_with(x, Rule::parse(rule), options, 2, [&](test::Message& m) {
+        if (m.holds(half) && m.size() > 0 && sent++ == altered) set_element(m.alter(), 5, 3);
       });
   // If most ranks have the right result, the others get it from them. Otherwise all ranks fail.
   if (errors == std::vector<std::string>(4)) {

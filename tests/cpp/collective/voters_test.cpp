@@ -2,20 +2,18 @@
 // Tests CommunicatorOptions::ranks_per_voter with threads as ranks: the rule over the voters'
 // means, the reports, the rejected options, and the peers that a rank communicates with.
 
-#include <atomic>
+#include <algorithm>
 #include <byzccl/byzccl.hpp>
 #include <cmath>
 #include <cstring>
-#include <memory>
 #include <set>
 #include <string>
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/every_rule.hpp"
-#include "support/passing_transport.hpp"
 #include "support/reduced.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/stack.hpp"
 
 namespace byzccl::voters_test {
@@ -39,84 +37,32 @@ std::vector<Bytes> means_of(const std::vector<Bytes>& x, std::ptrdiff_t size, DT
   return means;
 }
 
-/// Records the peers that a rank sends to, and counts its messages.
-class Counting final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    peers.insert(peer);
-    messages += bytes > 0 ? 1 : 0;
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-  std::set<int> peers;
-  int messages = 0;
-};
-
 /// Runs one median among `voters` voters of `size` ranks. Each rank must send only to the ranks of
 /// its voter and to its counterparts in the other voters.
 void check_peers(int voters, int size) {
   const int ranks = voters * size;
-  auto ends = local_transports(ranks);
-  std::atomic<int> most_messages = 0;
-  test::run(
-      ranks,
-      [&](int rank) {
-        const auto counting = std::make_shared<Counting>(std::move(ends[rank]));
-        Communicator communicator(counting, {.ranks_per_voter = size});
-        const int voter = rank / size;
-        std::vector<float> x(64, rank == 3 ? 1e9F : static_cast<float>(voter));
-        const Report report =
-            communicator.all_reduce(x.data(), 64, kFloat, Rule::parse("median")).report();
-        expect(x == std::vector(64, static_cast<float>(voters + 1) / 2), "the median");
-        expect(report.n == voters && std::abs(report.norms[3] / 8e9 - 1) < 1e-6, "the report");
-        expect(std::ssize(counting->peers) == voters + size - 2, "the peers");
-        for (int seen = most_messages; seen < counting->messages;) {
-          most_messages.compare_exchange_weak(seen, counting->messages);
-        }
-      },
-      std::chrono::seconds(900));
-  CHECK(most_messages <= 6 * (voters + size));
+  std::vector<std::set<int>> peers(ranks);
+  std::vector<int> messages(ranks);
+  const auto count = [&](test::Message& m) {
+    peers[m.from].insert(m.peer);
+    messages[m.from] += m.size() > 0 ? 1 : 0;
+  };
+  const auto reduce = [&](Communicator& communicator) {
+    const int rank = communicator.rank();
+    const int voter = rank / size;
+    std::vector<float> x(64, rank == 3 ? 1e9F : static_cast<float>(voter));
+    const Report report =
+        communicator.all_reduce(x.data(), 64, kFloat, Rule::parse("median")).report();
+    expect(x == std::vector(64, static_cast<float>(voters + 1) / 2), "the median");
+    expect(report.n == voters && std::abs(report.norms[3] / 8e9 - 1) < 1e-6, "the report");
+    expect(std::ssize(peers[rank]) == voters + size - 2, "the peers");
+  };
+  test::run(test::scripted_group(ranks, [&](int) { return test::Script{count}; }),
+            {.ranks_per_voter = size}, reduce, std::chrono::seconds(900));
+  CHECK(std::ranges::max(messages) <= 6 * (voters + size));
 }
 
 }  // namespace
-
-TEST_CASE("every rule and algorithm gives the rule over the means of the voters") {
-  const int voters = test::kInstrumented ? 3 : GENERATE(1, 3, 7);
-  const int size = voters == 3 ? 4 : 2;  // A power of two keeps means of small integers exact.
-  const std::vector<std::int64_t> lengths{1, 50, 2000, 0, 3001};
-  std::size_t turn = 0;
-  for (const Rule& rule : test::every_rule(voters)) {
-    for (const Algorithm algorithm : kAlgorithms) {
-      if (!test::message_of<InvalidArgument>([&] {
-             check_algorithm(rule, voters, algorithm);
-           }).empty())
-        continue;
-      const std::int64_t d = lengths[turn % lengths.size()];  // Such parts are sketched exactly.
-      const bool separate = algorithm == Algorithm::kSketched && plan(rule, voters).separable;
-      const int adds = separate ? 1 : 1 + static_cast<int>(turn % 2);
-      ++turn;
-      CAPTURE(voters, to_text(rule), to_text(algorithm), d, adds);
-      test::SplitMix random(turn);
-      std::vector<Bytes> x;
-      for (int rank = 0; rank < voters * size; ++rank) {
-        std::vector<double> values(static_cast<std::size_t>(d));
-        for (double& value : values) value = random.below(1 << 16) / 65536.0;
-        x.push_back(test::encode(values, DType::kFloat64));
-      }
-      const Expected exact =
-          test::expected_of(means_of(x, size, DType::kFloat64), d, DType::kFloat64, rule);
-      const Expected got = reduce_together(
-          x, DType::kFloat64, rule,
-          {.algorithm = algorithm, .chunk_bytes = 4096, .ranks_per_voter = size}, adds);
-      CHECK(largest_difference(got.out, exact.out, DType::kFloat64) < 1e-6);
-      CHECK(got.report.n == voters);
-      CHECK(got.report.d == d);
-      CHECK(got.report.flagged == exact.report.flagged);
-    }
-    if (test::kInstrumented && turn > 12) break;
-  }
-}
 
 TEST_CASE("a fault in one part costs the voter its whole vote, and the norms name the rank") {
   for (const Algorithm algorithm : kAlgorithms) {

@@ -261,7 +261,7 @@ TEST_CASE("an exchange ends with finish, and one is open at a time") {
   CHECK(x == std::vector<float>(4, 1.0f));
 }
 
-TEST_CASE("options out of range are refused, and algorithms have names") {
+TEST_CASE("options out of range are refused, and algorithms and integrity levels have names") {
   const auto make = [](CommunicatorOptions options) {
     const Communicator communicator(local_transports(1)[0], options);
   };
@@ -272,6 +272,10 @@ TEST_CASE("options out of range are refused, and algorithms have names") {
   CHECK(parse_algorithm("ring") == Algorithm::kRing);
   CHECK(to_text(Algorithm::kSharded) == "sharded");
   CHECK_THROWS_AS(parse_algorithm("tree"), InvalidArgument);
+  for (const Integrity integrity : {Integrity::kNone, Integrity::kChecked, Integrity::kAudited}) {
+    CHECK(parse_integrity(to_text(integrity)) == integrity);
+  }
+  CHECK_THROWS_AS(parse_integrity("verified"), InvalidArgument);
 }
 
 }  // namespace

@@ -10,24 +10,18 @@
 
 #include "csrc/faults/faults.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::in_flight_test {
 namespace {
 
-class HoldingTransport final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  bool let_go() const noexcept override { return false; }
-};
-
 TEST_CASE("report() raises the failure of an exchange that never had an end on the device") {
   const auto ends = local_transports(2);
   ends[1]->abort();
   std::vector<float> x(9, 1.0f);
-  Communicator communicator(std::make_shared<HoldingTransport>(ends[0]),
+  Communicator communicator(test::scripted(ends[0], {.let_go = [] { return false; }}),
                             {.timeout = std::chrono::milliseconds(200)});
   Pending pending = communicator.all_reduce(x.data(), 9, DType::kFloat32, Rule::parse("mean"));
   const std::string said = test::message_of<TransportError>([&] { pending.report(); });

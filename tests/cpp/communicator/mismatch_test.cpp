@@ -44,6 +44,15 @@ void expect_mismatch(int n, const std::string& text,
   for (const std::string& message : messages) CHECK(message == text);
 }
 
+/// The same for ranks that make the same call with different options.
+void expect_mismatch_of_options(int n, const std::string& text,
+                                const std::function<CommunicatorOptions(int)>& options_of) {
+  const auto mean = [](Communicator& c, Bytes& x) {
+    return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
+  };
+  expect_mismatch(n, text, mean, options_of);
+}
+
 TEST_CASE("ranks that do not call alike all learn who called what") {
   expect_mismatch(4, "ranks disagree on rule: krum(f=0) from ranks 0, 1, 3; median from rank 2",
                   [](Communicator& c, Bytes& x) {
@@ -76,40 +85,25 @@ TEST_CASE("ranks that do not call alike all learn who called what") {
                     }
                     return exchange.finish();
                   });
-  expect_mismatch(
+  expect_mismatch_of_options(
       2, "ranks disagree on algorithm: sharded from rank 0; ring from rank 1",
-      [](Communicator& c, Bytes& x) {
-        return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-      },
       [](int rank) { return CommunicatorOptions{.algorithm = static_cast<Algorithm>(rank)}; });
-  expect_mismatch(
-      2, "ranks disagree on chunk_bytes: 64 from rank 0; 65 from rank 1",
-      [](Communicator& c, Bytes& x) {
-        return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-      },
-      [](int rank) {
+  expect_mismatch_of_options(
+      2, "ranks disagree on chunk_bytes: 64 from rank 0; 65 from rank 1", [](int rank) {
         return CommunicatorOptions{.chunk_bytes = 64u + static_cast<unsigned>(rank)};
       });
-  expect_mismatch(
-      2, "ranks disagree on audit_rate: 0 from rank 0; 0.5 from rank 1",
-      [](Communicator& c, Bytes& x) {
-        return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-      },
-      [](int rank) {
+  expect_mismatch_of_options(
+      2, "ranks disagree on audit_rate: 0 from rank 0; 0.5 from rank 1", [](int rank) {
         return CommunicatorOptions{.integrity = Integrity::kAudited, .audit_rate = 0.5 * rank};
       });
-  expect_mismatch(
-      2, "ranks disagree on step: 5 from rank 0; 6 from rank 1",
-      [](Communicator& c, Bytes& x) {
-        return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-      },
-      [](int rank) { return CommunicatorOptions{.first_step = 5 + rank}; });
-  expect_mismatch(
+  expect_mismatch_of_options(2, "ranks disagree on step: 5 from rank 0; 6 from rank 1",
+                             [](int rank) { return CommunicatorOptions{.first_step = 5 + rank}; });
+  expect_mismatch_of_options(
       4, "ranks disagree on parts: 1 from rank 0; 2 from ranks 1, 2, 3",
-      [](Communicator& c, Bytes& x) {
-        return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-      },
       [](int rank) { return CommunicatorOptions{.parts = rank == 0 ? 1 : 2}; });
+  expect_mismatch_of_options(
+      2, "ranks disagree on integrity: none from rank 0; checked from rank 1",
+      [](int rank) { return CommunicatorOptions{.integrity = static_cast<Integrity>(rank)}; });
 }
 
 TEST_CASE("in a ring, where the finish has headers of its own, they may disagree as well") {

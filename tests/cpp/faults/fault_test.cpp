@@ -12,7 +12,7 @@
 
 #include "csrc/faults/fault_report.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/trial.hpp"
 
 namespace byzccl::fault_test {
@@ -47,11 +47,6 @@ void check_named(const std::vector<Fate>& fates, Saw saw, const char* rule = "kr
     CHECK(fate.suspects == std::vector<int>{kCulprit});
     CHECK(in_time(fate));
   }
-}
-
-TEST_CASE("a rank that never calls is named by all") {
-  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  check_named(try_out({.algorithm = algorithm, .culprit_calls = false}), Saw::kSilence);
 }
 
 // One rank's sends, for n = 5, 5 tiles and chunks of a quarter tile:
@@ -188,27 +183,17 @@ TEST_CASE("a rank that destroys its communicator in mid-exchange is named") {
   CHECK(messages[2] == messages[0]);
 }
 
-/// Lets a test wait until its rank has begun to send.
-class SendingTransport final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    sends = true;
-    sends.notify_all();
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-
-  std::atomic<bool> sends{false};
-};
-
 TEST_CASE("abort fails what is under way and what comes after, with its reason") {
   auto ends = local_transports(2);
-  const auto transport = std::make_shared<SendingTransport>(ends[0]);
-  Communicator communicator(transport);
+  std::atomic<bool> sends{false};
+  const auto signal = [&](test::Message&) {
+    sends = true;
+    sends.notify_all();
+  };
+  Communicator communicator(test::scripted(ends[0], {.before_send = signal}));
   std::vector<float> x(4);
   Pending pending = communicator.all_reduce(x.data(), 4, kF32, Rule::parse("mean"));
-  transport->sends.wait(false);
+  sends.wait(false);
   communicator.abort("enough");
   communicator.abort("more than that");
   const std::string expected = "gave up: enough";
@@ -219,22 +204,12 @@ TEST_CASE("abort fails what is under way and what comes after, with its reason")
         }) == expected);
 }
 
-/// Counts the calls of stay_for_others().
-class StayingTransport final : public test::PassingTransport {
- public:
-  StayingTransport(std::shared_ptr<Transport> inner, int& stays)
-      : PassingTransport(std::move(inner)), stays_(stays) {}
-  void stay_for_others(const std::vector<int>&) noexcept override { ++stays_; }
-
- private:
-  int& stays_;
-};
-
 TEST_CASE("a rank that gave up stays for the others once; one that did not never does") {
   for (const bool gives_up : {false, true}) {
     int stays = 0;
     {
-      Communicator communicator(std::make_shared<StayingTransport>(local_transports(1)[0], stays));
+      Communicator communicator(
+          test::scripted(local_transports(1)[0], {.after_stay_for_others = [&] { ++stays; }}));
       std::vector<float> x(4, 1.0f);
       communicator.all_reduce(x.data(), 4, kF32, Rule::parse("mean")).wait();
       if (gives_up) communicator.abort("enough");

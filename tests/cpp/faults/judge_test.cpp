@@ -3,10 +3,8 @@
 // that can accept it.
 
 #include <chrono>
-#include <memory>
 #include <optional>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "csrc/faults/faults.hpp"
@@ -15,8 +13,8 @@
 #include "support/catch.hpp"
 #include "support/faulty_transport.hpp"
 #include "support/judging.hpp"
-#include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::collective::judge_test {
@@ -30,58 +28,20 @@ using test::kJudgeTimeout;
 using test::kVerdictKey;
 using test::saw;
 
-/// A store on which get() never finds the verdict, as if it were written just afterwards.
-class LateStore final : public Store {
- public:
-  explicit LateStore(Store& inner) : inner_(inner) {}
-  void put(const std::string& key, const std::string& value) override { inner_.put(key, value); }
-  std::optional<std::string> get(const std::string& key) override {
-    return key == kVerdictKey ? std::nullopt : inner_.get(key);
-  }
-  std::string put_first(const std::string& key, const std::string& value) override {
-    return inner_.put_first(key, value);
-  }
-
- private:
-  Store& inner_;
-};
-
-class LateStoreTransport final : public test::PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  Store& store() override { return store_; }
-
- private:
-  LateStore store_{PassingTransport::store()};
-};
-
-/// A transport whose store becomes unreachable after 10 ms, as if its host had exited.
-class EndingStoreTransport final : public test::PassingTransport, private Store {
- public:
-  using PassingTransport::PassingTransport;
-  Store& store() override { return *this; }
-
- private:
-  void put(const std::string& key, const std::string& value) override { live().put(key, value); }
-  std::optional<std::string> get(const std::string& key) override { return live().get(key); }
-  std::string put_first(const std::string& key, const std::string& value) override {
-    return live().put_first(key, value);
-  }
-  Store& live() {
-    if (Clock::now() >= end_) throw Error("the store is out of reach");
-    return PassingTransport::store();
-  }
-
-  const Deadline end_ = Clock::now() + std::chrono::milliseconds(10);
-};
-
 TEST_CASE(
     "a rank that has read the verdict keeps it if the store ends while it waits for reports") {
   const test::Simulation simulation(1);
   const auto ends = local_transports(3);
   const std::string first = judge_as(*ends[0], saw({Kind::kTimedOut, {2}})).what();
-  EndingStoreTransport straggler(ends[1]);
   const Deadline start = Clock::now();
+  const auto reach = [&] {  // The store's host exits after 10 ms.
+    if (Clock::now() >= start + milliseconds(10)) throw Error("the store is out of reach");
+  };
+  const auto get = [&](Store& store, const std::string& key) {
+    reach();
+    return store.get(key);
+  };
+  test::ScriptedTransport straggler(ends[1], {.before_store_write = reach, .store_get = get});
   CHECK(judge_as(straggler, saw({Kind::kTimedOut, {2}})).what() == first);
   CHECK(Clock::now() - start < 2 * look_pause(test::kJudgeTimeout));
 }
@@ -98,7 +58,10 @@ TEST_CASE("a rank throws the verdict that stands, not its own") {
 TEST_CASE("a rank throws the verdict that came while it made its own") {
   const auto ends = local_transports(3);
   const std::string first = judge_as(*ends[1], saw({Kind::kGone, {2}})).what();
-  LateStoreTransport late(ends[0]);
+  const auto miss_verdict = [](Store& store, const std::string& key) {
+    return key == kVerdictKey ? std::nullopt : store.get(key);
+  };
+  test::ScriptedTransport late(ends[0], {.store_get = miss_verdict});
   const TransportError second = judge_as(late, saw({Kind::kTimedOut, {2}}));
   CHECK(second.what() == first);
 }

@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <byzccl/local_transport.hpp>
 #include <chrono>
-#include <memory>
+#include <functional>
 #include <optional>
 #include <string>
 #include <utility>
@@ -13,7 +13,7 @@
 #include "csrc/faults/failure_watch.hpp"
 #include "csrc/faults/faults.hpp"
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::collective::presence_test {
@@ -25,42 +25,6 @@ using Doing = Waits::State::Doing;
 constexpr milliseconds kTimeout{2000};  // the monitor polls ten times a second
 constexpr milliseconds kLooks{1000};    // the time for several polls
 
-/// Counts a rank's reads and writes, and can simulate a slow or unreachable store.
-class CountingStore final : public Store {
- public:
-  explicit CountingStore(Store& inner) : inner_(inner) {}
-  void put(const std::string& key, const std::string& value) override {
-    inner_.put(key, value);
-    ++puts;
-  }
-  std::optional<std::string> get(const std::string& key) override {
-    ++gets;
-    if (hiccup.count() > 0) pause_for(std::exchange(hiccup, {}));
-    if (is_lost) throw Error("the store is out of reach");
-    return inner_.get(key);
-  }
-  std::string put_first(const std::string& key, const std::string& value) override {
-    return inner_.put_first(key, value);
-  }
-
-  int puts{0};
-  int gets{0};
-  bool is_lost{false};
-  milliseconds hiccup{};  ///< delays the next get()
-
- private:
-  Store& inner_;
-};
-
-class CountingTransport final : public test::PassingTransport {
- public:
-  explicit CountingTransport(std::shared_ptr<Transport> inner)
-      : PassingTransport(std::move(inner)), counted(PassingTransport::store()) {}
-  Store& store() override { return counted; }
-
-  CountingStore counted;
-};
-
 /// Rank 1 of a group in which rank 2 has failed.
 struct Rank {
   explicit Rank(milliseconds timeout = kTimeout, bool alarm = true) : options{.timeout = timeout} {
@@ -71,8 +35,21 @@ struct Rank {
     return parse_answer(ends[0]->store().get("byzccl/present/1").value_or(""), 3);
   }
 
-  std::vector<std::shared_ptr<Transport>> ends = local_transports(3);
-  CountingTransport transport{ends[1]};
+  std::optional<std::string> get(Store& store, const std::string& key) {
+    ++gets;
+    if (hiccup.count() > 0) pause_for(std::exchange(hiccup, {}));
+    if (is_lost) throw Error("the store is out of reach");
+    return store.get(key);
+  }
+
+  int puts = 0;  ///< the rank's writes to the store
+  int gets = 0;
+  bool is_lost = false;   ///< whether the store is unreachable
+  milliseconds hiccup{};  ///< delays the next read
+  test::Transports ends = local_transports(3);
+  test::ScriptedTransport transport{
+      ends[1],
+      {.before_store_write = [this] { ++puts; }, .store_get = std::bind_front(&Rank::get, this)}};
   Waits waits{3};
   CommunicatorOptions options;
 };
@@ -90,7 +67,7 @@ TEST_CASE("a rank answers what it is at, once, and takes back that it waits neve
   }
   pause_for(kLooks);
   CHECK(rank.answer() == Answer{Presence::kWaits, -1, 0});
-  CHECK(rank.transport.counted.puts == 2);
+  CHECK(rank.puts == 2);
 }
 
 TEST_CASE("a rank says for which one it has waited for half of the timeout") {
@@ -106,7 +83,7 @@ TEST_CASE("a rank says for which one it has waited for half of the timeout") {
     pause_for(kLooks);
     CHECK(rank.answer() == Answer{Presence::kWaits, judged ? -1 : 0, 0, judged ? -1 : 0});
     pause_for(kLooks);
-    CHECK(rank.transport.counted.puts == 2);
+    CHECK(rank.puts == 2);
   }
 }
 
@@ -114,7 +91,7 @@ TEST_CASE("a rank that could not answer accepts a verdict only if another failed
   for (const bool has_failed : {false, true}) {
     const test::Simulation simulation(1);
     Rank rank(kTimeout, false);
-    rank.transport.counted.hiccup = kTimeout / 4;
+    rank.hiccup = kTimeout / 4;
     FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
     pause_for(kTimeout / 8);
     rank.ends[2]->store().put("byzccl/verdict", "1 \nrank 1 did not answer");
@@ -221,12 +198,12 @@ TEST_CASE("a rank that another keeps waiting does not take its device to be behi
 TEST_CASE("a store that is out of reach is left alone") {
   const test::Simulation simulation(1);
   Rank rank;
-  rank.transport.counted.is_lost = true;
+  rank.is_lost = true;
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   pause_for(kLooks);
-  rank.transport.counted.is_lost = false;
+  rank.is_lost = false;
   pause_for(kLooks);
-  CHECK(rank.transport.counted.gets == 1);
+  CHECK(rank.gets == 1);
   CHECK(rank.answer() == std::nullopt);
 }
 
@@ -286,8 +263,8 @@ TEST_CASE("while nobody fails, a rank asks the store once a look at most, and wr
   Rank rank(kTimeout, false);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.options);
   get_on(rank, milliseconds(10), 10 * kTimeout);
-  CHECK(rank.transport.counted.gets <= 10 * kTimeout / look_pause(kTimeout));
-  CHECK(rank.transport.counted.puts == 0);
+  CHECK(rank.gets <= 10 * kTimeout / look_pause(kTimeout));
+  CHECK(rank.puts == 0);
 }
 
 TEST_CASE("a rank answers in time, however often its worker turns to something else") {

@@ -5,9 +5,6 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
-#include <memory>
-#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -17,112 +14,71 @@
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"
-#include "support/faulty_transport.hpp"
-#include "support/fitting_lies.hpp"
-#include "support/passing_transport.hpp"
+#include "support/fitting_digests.hpp"
 
 namespace byzccl::checked_liars_test {
 namespace {
 
 using test::Bytes;
-using test::checked::Fate;
-using test::checked::kRanks;
-using test::checked::only_rank;
-using test::checked::Outcome;
-using test::checked::reduce_over;
+using test::fitting_lies;
+using test::Message;
+using test::Script;
+using namespace test::checked;
 
 /// In a ring, sends rank 3 the checksum of a different vector, and that vector when asked to
 /// resend.
-class TwoFaced final : public test::PassingTransport {
- public:
-  TwoFaced(std::shared_ptr<Transport> inner, Bytes&) : PassingTransport(std::move(inner)) {}
-
-  std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
-                                    const ContentTag& tag) override {
-    const auto* const begin = static_cast<const std::byte*>(data);
-    Bytes message(begin, begin + bytes);
+Script two_faced() {
+  return {.before_send = [nonce = std::uint64_t{0}, has_lied = false](Message& m) mutable {
+    if (m.channel == Channel::kHeaders) nonce = test::nonce_of(m.source.data());
+    if (m.peer != 3) return;
     // Rank 3 is not a neighbour, so this rank's vector goes there directly only when it is resent.
-    if (peer == 3 && tag.content == Content::kOwn && !lied_) {
-      message[2] ^= std::byte{1};
-      lied_ = true;
-    }
-    return PassingTransport::send(peer, message.data(), bytes, Channel::kPayload);
-  }
-
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    if (channel == Channel::kHeaders) nonce_ = test::nonce_of(data);
-    collective::SeededDigest told;
-    if (peer != 3 || channel != Channel::kDigests || bytes != sizeof told) {
-      return PassingTransport::send(peer, data, bytes, channel);
-    }
-    std::memcpy(static_cast<void*>(&told), data, bytes);
-    Bytes x = test::checked::vector_of(rank());
+    if (m.holds(Content::kOwn) && !std::exchange(has_lied, true)) m.flip(2);
+    if (m.channel != Channel::kDigests || m.size() != sizeof(collective::SeededDigest)) return;
+    auto told = m.read<collective::SeededDigest>();
+    Bytes x = vector_of(m.from);
     x[2] ^= std::byte{1};
-    const std::uint64_t number = nonce_ + static_cast<std::uint64_t>(rank());
+    const std::uint64_t number = nonce + static_cast<std::uint64_t>(m.from);
     told.digest = integrity::Digester(told.seed)(number, x.data(), x.size());
-    return PassingTransport::send(peer, &told, bytes, channel);
-  }
-
- private:
-  std::uint64_t nonce_ = 0;
-  bool lied_ = false;
-};
+    m.write(told);
+  }};
+}
 
 }  // namespace
 
 TEST_CASE("in a ring a rank that gives one rank another vector is named with that rank") {
-  const Outcome outcome = reduce_over(only_rank<TwoFaced>(1), Algorithm::kRing, "mda(f=1)");
-  for (const Fate& fate : outcome.fates) {
-    CAPTURE(fate.message);
-    CHECK(fate.message.starts_with("what rank 1 tells all others is not the same on all ranks"));
-    CHECK(fate.suspects == std::vector<int>{1, 3});
-  }
+  check_failure(reduce_over(only_rank(1, two_faced()), Algorithm::kRing, "mda(f=1)"), {1, 3},
+                "what rank 1 tells all others is not the same on all ranks");
 }
 
 TEST_CASE("a rank that tells one rank another nonce is named with that rank") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const auto tell = [](int peer, Channel channel, std::span<std::byte> message) {
-    if (channel != Channel::kHeaders || peer != 3) return;
-    message[offsetof(collective::Header, nonce)] ^= std::byte{1};
+  CAPTURE(to_text(algorithm));
+  const auto tell = [](Message& m) {
+    if (m.channel == Channel::kHeaders && m.peer == 3) m.flip(offsetof(collective::Header, nonce));
   };
-  const auto liar = [=](int rank, std::shared_ptr<Transport> end,
-                        Bytes&) -> std::shared_ptr<Transport> {
-    if (rank != 1) return end;
-    return std::make_shared<test::FaultyTransport>(std::move(end),
-                                                   test::FaultPlan{.rewrite = tell});
-  };
-  for (const Fate& fate : reduce_over(liar, algorithm, "mean").fates) {
-    CAPTURE(to_text(algorithm), fate.message);
-    CHECK(fate.suspects == std::vector<int>{1, 3});
-  }
+  check_failure(reduce_over(only_rank(1, {.before_send = tell}), algorithm, "mean"), {1, 3});
 }
 
 TEST_CASE("a rank that tells one rank another sum is named with that rank") {
-  const auto tell = [](int peer, Content content, Bytes& message) {
-    if (content == Content::kSums && peer == 0) message.front() ^= std::byte{1};
+  const auto tell = [](Message& m) {
+    if (m.holds(Content::kSums) && m.peer == 0) m.flip(0);
   };
-  const Outcome outcome =
-      reduce_over(only_rank<test::FittingLies>(2, tell), Algorithm::kSharded, "mda(f=1)");
-  for (const Fate& fate : outcome.fates) {
-    CAPTURE(fate.message);
-    CHECK(fate.message.starts_with("what rank 2 tells all others is not the same on all ranks"));
-    CHECK(fate.suspects == std::vector<int>{0, 2});
-  }
+  check_failure(reduce_over(only_rank(2, fitting_lies(tell)), Algorithm::kSharded, "mda(f=1)"),
+                {0, 2}, "what rank 2 tells all others is not the same on all ranks");
 }
 
 TEST_CASE("ranks that received different digests repair nothing, and wait for nobody") {
   constexpr int kLiar = 2;
-  const auto lie = [](int peer, Content content, Bytes& message) {
-    if (content == Content::kCombined && peer == 0) message[2] ^= std::byte{1};
+  const auto lie = [](Message& m) {
+    if (m.holds(Content::kCombined) && m.peer == 0) m.flip(2);
     // Tell rank 1 that the malicious rank needs shard 1 again, which rank 1 would have to send.
     constexpr std::size_t kDigest = sizeof(integrity::Digest);
-    if (content == Content::kHeld && peer == 1 && message.size() == 2 * kRanks * kDigest) {
-      message[(kRanks + 1) * kDigest] ^= std::byte{1};
+    if (m.holds(Content::kHeld) && m.peer == 1 && m.size() == 2 * kRanks * kDigest) {
+      m.flip((kRanks + 1) * kDigest);
     }
   };
   const Outcome outcome =
-      reduce_over(only_rank<test::FittingLies>(kLiar, lie), Algorithm::kSharded, "mean");
+      reduce_over(only_rank(kLiar, fitting_lies(lie)), Algorithm::kSharded, "mean");
   for (const Fate& fate : outcome.fates) {
     CAPTURE(fate.message);
     CHECK(fate.message.find(" is not the same on all ranks") != std::string::npos);

@@ -6,11 +6,8 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <iterator>
-#include <memory>
 #include <set>
-#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -19,21 +16,15 @@
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"
-#include "support/faulty_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::relays_test {
 namespace {
 
 using test::Bytes;
-using test::FaultPlan;
-using test::FaultyTransport;
-using test::Letter;
-using test::Part;
-using test::checked::Fate;
-using test::checked::kRanks;
-using test::checked::Outcome;
-using test::checked::reduce_over;
+using test::Message;
+using test::Script;
+using namespace test::checked;
 
 /// Adding these to the bits of every other element of a vector of ones leaves its checksum
 /// unchanged if the seed is 0, the public seed of step 0. Lattice reduction finds such numbers
@@ -60,42 +51,42 @@ struct Ring {
   bool secrets_are_zero = false;
 };
 
-/// Runs a ring in which each rank follows plan_of(rank). Rank 0's vector begins with ones.
-template <class PlanOf>
-Outcome reduce_in_ring(const PlanOf& plan_of, const Ring& ring = {}) {
-  const auto wrap = [&](int rank, std::shared_ptr<Transport> end, Bytes& x) {
+/// Runs a ring in which the ranks follow their scripts. Rank 0's vector begins with ones.
+Outcome reduce_in_ring(const Scripts& scripts, const Ring& ring = {}) {
+  const auto prepare = [&](int rank, Bytes& x) {
     dynamic_cast<test::Simulation&>(Scheduler::current()).secrets_are_zero = ring.secrets_are_zero;
     if (rank == 0) std::ranges::copy(ones(false), x.begin());
-    return std::make_shared<FaultyTransport>(std::move(end), plan_of(rank));
+    return scripts(rank, x);
   };
-  return reduce_over(wrap, Algorithm::kRing, ring.rule, Integrity::kChecked, 1,
+  return reduce_over(prepare, Algorithm::kRing, ring.rule, Integrity::kChecked, 1,
                      {.parts = ring.parts});
 }
 
 /// Replaces the ones at the start of a message with the colliding values.
-void swap_ones(Letter& letter) {
+void swap_ones(Message& m) {
   const Bytes start = ones(false);
-  if (letter.bytes.size() >= start.size() &&
-      std::equal(start.begin(), start.end(), letter.bytes.begin())) {
-    letter.bytes = beginning_with(ones(true), letter.bytes);
+  if (m.size() >= start.size() && std::equal(start.begin(), start.end(), m.source.begin())) {
+    m.altered = beginning_with(ones(true), m.alter());
   }
+}
+
+bool is_seeded_digest(const Message& m) {
+  return m.channel == Channel::kDigests && m.size() == sizeof(collective::SeededDigest);
 }
 
 }  // namespace
 
 TEST_CASE("a relay that knows two vectors with the same digest cannot pass one for the other") {
-  const Bytes truth = beginning_with(ones(false), test::checked::vector_of(0));
+  const Bytes truth = beginning_with(ones(false), vector_of(0));
   const Bytes lie = beginning_with(ones(true), truth);
   const integrity::Digester digest(0);
   REQUIRE(digest(0, truth.data(), truth.size()) == digest(0, lie.data(), lie.size()));
 
-  const auto forge = [](FaultyTransport& rank, Letter letter) {
-    if (letter.part() == Part::kRelayed) swap_ones(letter);
-    rank.post(std::move(letter));
+  const auto forge = [](Message& m) {
+    if (m.holds(Content::kRelayed)) swap_ones(m);
   };
-  const Bytes right = reduce_in_ring([](int) { return FaultPlan{}; }).fates.front().x;
-  const Outcome outcome = reduce_in_ring(
-      [&](int rank) { return rank == 1 ? FaultPlan{.strike = forge} : FaultPlan{}; });
+  const Bytes right = reduce_in_ring(only_rank(1, {})).fates.front().x;
+  const Outcome outcome = reduce_in_ring(only_rank(1, {.before_send = forge}));
   for (const Fate& fate : outcome.fates) {
     CAPTURE(fate.message);
     CHECK(fate.x == right);
@@ -109,21 +100,15 @@ TEST_CASE("a relay that waits hears no seed before it has passed everything on")
   const int relay = GENERATE(range(0, kRanks));
   std::set<std::uint64_t> seeds;
   int passed_on_since = 0;  // messages relayed after the first seed was revealed
-  const auto plan_of = [&](int rank) {
-    return FaultPlan{.strike = [&, rank](FaultyTransport& from, Letter letter) {
-      if (letter.part() == Part::kRelayed) {
-        if (rank == relay) pause_for(std::chrono::milliseconds(10));
-        passed_on_since += seeds.empty() ? 0 : 1;
-      }
-      if (collective::SeededDigest told;
-          letter.part() == Part::kDigest && letter.bytes.size() == sizeof told) {
-        std::memcpy(static_cast<void*>(&told), letter.bytes.data(), sizeof told);
-        seeds.insert(told.seed);
-      }
-      from.post(std::move(letter));
-    }};
+  const auto listen = [&](Message& m) {
+    if (m.holds(Content::kRelayed)) {
+      if (m.from == relay) pause_for(std::chrono::milliseconds(10));
+      passed_on_since += seeds.empty() ? 0 : 1;
+    }
+    if (is_seeded_digest(m)) seeds.insert(m.read<collective::SeededDigest>().seed);
   };
-  for (const Fate& fate : reduce_in_ring(plan_of).fates) CHECK(fate.message.empty());
+  const Outcome outcome = reduce_in_ring([&](int, Bytes&) { return Script{listen}; });
+  for (const Fate& fate : outcome.fates) CHECK(fate.message.empty());
   CHECK(passed_on_since == 0);
   CHECK(seeds.size() == kRanks);
 }
@@ -133,35 +118,26 @@ TEST_CASE("a rank that sends one other a second vector with the same digest is n
   const int parts = GENERATE(1, 2);
   const int deceived = parts * GENERATE(range(1, kRanks));
   bool asks_again = false;
-  const auto deceive = [&](FaultyTransport& rank, Letter letter) {
-    if (letter.peer == deceived && letter.part() == Part::kOwn && asks_again) swap_ones(letter);
-    if (letter.peer == deceived && letter.part() == Part::kDigest &&
-        letter.bytes.size() == sizeof(collective::SeededDigest) &&
-        !std::exchange(asks_again, true)) {
-      letter.bytes.front() ^= std::byte{1};
-    }
-    rank.post(std::move(letter));
+  const auto deceive = [&](Message& m) {
+    if (m.peer != deceived) return;
+    if (m.holds(Content::kOwn) && asks_again) swap_ones(m);
+    if (is_seeded_digest(m) && !std::exchange(asks_again, true)) m.flip(0);
   };
-  const Outcome outcome = reduce_in_ring(
-      [&](int rank) { return rank == 0 ? FaultPlan{.strike = deceive} : FaultPlan{}; },
-      {.rule = rule, .parts = parts, .secrets_are_zero = true});
-  for (const Fate& fate : outcome.fates) {
-    CAPTURE(rule, parts, fate.message);
-    CHECK(fate.message.starts_with("the vector of rank 0 is not the same on all ranks"));
-    CHECK(fate.suspects == std::vector<int>{0, deceived});
-  }
+  CAPTURE(rule, parts);
+  check_failure(reduce_in_ring(only_rank(0, {.before_send = deceive}),
+                               {.rule = rule, .parts = parts, .secrets_are_zero = true}),
+                {0, deceived}, "the vector of rank 0 is not the same on all ranks");
 }
 
 TEST_CASE("where nobody asks again, nobody spends time on SHA-256 of vectors") {
   constexpr std::size_t kHashes = kRanks * sizeof(integrity::Digest);
   std::vector<Bytes> hashes;  // in each rank's row, they lie between the broadcasts and the result
-  const auto listen = [&](FaultyTransport& rank, Letter letter) {
-    if (letter.part() == Part::kHeld && letter.bytes.size() > 2 * kHashes) {
-      hashes.emplace_back(letter.bytes.begin() + kHashes, letter.bytes.begin() + 2 * kHashes);
+  const auto listen = [&](Message& m) {
+    if (m.holds(Content::kHeld) && m.size() > 2 * kHashes) {
+      hashes.emplace_back(m.source.begin() + kHashes, m.source.begin() + 2 * kHashes);
     }
-    rank.post(std::move(letter));
   };
-  reduce_in_ring([&](int) { return FaultPlan{.strike = listen}; });
+  reduce_in_ring([&](int, Bytes&) { return Script{listen}; });
   CHECK(hashes == std::vector<Bytes>(kRanks * (kRanks - 1), Bytes(kHashes)));
 }
 
@@ -177,17 +153,12 @@ TEST_CASE("a rank that tells one other alone that it has asked again is named wi
   };
   const Bytes fits = receipt(1);
   const Bytes fits_and_objects = receipt(2);
-  const auto object = [&](FaultyTransport& rank, Letter letter) {
-    if (letter.bytes == fits) letter.bytes = fits_and_objects;
-    rank.post(std::move(letter));
+  const auto object = [&](Message& m) {
+    if (m.alter() == fits) m.altered = fits_and_objects;
   };
-  const Outcome outcome = reduce_in_ring(
-      [&](int rank) { return rank == kLiar ? FaultPlan{.strike = object} : FaultPlan{}; },
-      {.secrets_are_zero = true});
-  for (const Fate& fate : outcome.fates) {
-    CAPTURE(fate.message);
-    CHECK(fate.suspects == std::vector<int>{kDeceived, kLiar});
-  }
+  check_failure(
+      reduce_in_ring(only_rank(kLiar, {.before_send = object}), {.secrets_are_zero = true}),
+      {kDeceived, kLiar});
 }
 
 }  // namespace byzccl::relays_test

@@ -5,14 +5,12 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <memory>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/faulty_transport.hpp"
-#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::replayed_messages_test {
@@ -53,12 +51,14 @@ std::vector<Bytes> reduce_twice(bool in_one_step, const Replay& replay,
   auto ends = local_transports(kRanks);
   Line payload;
   Line digests;
-  const auto alter = [&](int peer, Channel channel, std::span<std::byte> message) {
-    if (peer != 1) return;
-    if (channel == Channel::kPayload) payload.pass(message, replay.payload[0], replay.payload[1]);
-    if (channel == Channel::kDigests) digests.pass(message, replay.digests[0], replay.digests[1]);
+  const auto alter = [&](test::Message& m) {
+    if (m.peer != 1) return;
+    if (m.channel == Channel::kPayload)
+      payload.pass(m.alter(), replay.payload[0], replay.payload[1]);
+    if (m.channel == Channel::kDigests)
+      digests.pass(m.alter(), replay.digests[0], replay.digests[1]);
   };
-  ends[0] = std::make_shared<test::FaultyTransport>(ends[0], test::FaultPlan{.rewrite = alter});
+  ends[0] = test::scripted(ends[0], {.before_send = alter});
   std::vector<Bytes> results(2 * kRanks);
   test::run(kRanks, [&](int rank) {
     const auto index = static_cast<std::size_t>(rank);

@@ -5,9 +5,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
-#include <cstring>
 #include <iterator>
-#include <memory>
 #include <set>
 #include <utility>
 #include <vector>
@@ -15,17 +13,16 @@
 #include "csrc/scheduler/scheduler.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"
-#include "support/fitting_lies.hpp"
-#include "support/passing_transport.hpp"
+#include "support/fitting_digests.hpp"
 
 namespace byzccl::secrets_test {
 namespace {
 
 using test::Bytes;
-using test::FittingLies;
-using test::checked::kRanks;
-using test::checked::only_rank;
-using test::checked::reduce_over;
+using test::fitting_lies;
+using test::Message;
+using test::Script;
+using namespace test::checked;
 
 /// The secrets that all ranks have sent in one call, in the order of the simulation.
 struct Seen {
@@ -34,50 +31,27 @@ struct Seen {
   int keys_before_columns = 0;       ///< keys that were sent before the last columns for an audit
 };
 
-class Spy final : public test::PassingTransport {
- public:
-  /// @param late  whether the rank delays the columns that it owes its auditor
-  Spy(std::shared_ptr<Transport> inner, Seen& seen, bool late)
-      : PassingTransport(std::move(inner)), seen_(seen), late_(late) {}
-
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    if (channel == Channel::kDigests && bytes == sizeof(std::uint64_t)) {
-      seen_.seeds.push_back(first_word(data));
+/// @param is_late  whether the rank delays the columns that it owes its auditor
+Script spy(Seen& seen, bool is_late) {
+  return {.before_send = [&seen, is_late](Message& m) mutable {
+    if (m.channel == Channel::kDigests && m.size() == sizeof(std::uint64_t)) {
+      seen.seeds.push_back(m.read<std::uint64_t>());
     }
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-  std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
-                                    const ContentTag& tag) override {
-    if (tag.content == Content::kRelayed) {
-      if (std::exchange(late_, false)) pause_for(std::chrono::seconds(1));
-      seen_.keys_before_columns = static_cast<int>(seen_.keys.size());
+    if (m.holds(Content::kRelayed)) {
+      if (std::exchange(is_late, false)) pause_for(std::chrono::seconds(1));
+      seen.keys_before_columns = static_cast<int>(seen.keys.size());
     }
     // The seal of one bucket consists of a key and a checksum.
-    if (tag.content == Content::kHeld && bytes == 3 * sizeof(std::uint64_t)) {
-      seen_.keys.push_back(first_word(data));
+    if (m.holds(Content::kHeld) && m.size() == 3 * sizeof(std::uint64_t)) {
+      seen.keys.push_back(m.read<std::uint64_t>());
     }
-    return PassingTransport::send(peer, data, bytes, Channel::kPayload);
-  }
-
- private:
-  static std::uint64_t first_word(const void* data) {
-    std::uint64_t word;
-    std::memcpy(&word, data, sizeof word);
-    return word;
-  }
-
-  Seen& seen_;
-  bool late_;
-};
+  }};
+}
 
 Seen audited_call(std::uint64_t seed) {
   Seen seen;
-  const auto spy = [&](int rank, std::shared_ptr<Transport> end, Bytes&) {
-    return std::make_shared<Spy>(std::move(end), seen, rank == 2);
-  };
-  const auto outcome = reduce_over(spy, Algorithm::kSharded, "mean", Integrity::kAudited, seed);
-  for (const auto& fate : outcome.fates) CHECK(fate.message.empty());
+  const auto spies = [&](int rank, Bytes&) { return spy(seen, rank == 2); };
+  check_results(reduce_over(spies, Algorithm::kSharded, "mean", Integrity::kAudited, seed), "mean");
   return seen;
 }
 
@@ -90,7 +64,7 @@ TEST_CASE("no seed of a witness and no key of a seal is ever used again") {
     for (const std::vector<std::uint64_t>& secrets : {seen.seeds, seen.keys}) {
       // A witness sends the same seed to several ranks, whereas each seal has its own key.
       const std::set<std::uint64_t> own(secrets.begin(), secrets.end());
-      CHECK(std::ssize(own) >= test::checked::kRanks);
+      CHECK(std::ssize(own) >= kRanks);
       for (const std::uint64_t secret : own) CHECK(known.insert(secret).second);
     }
   }
@@ -107,13 +81,13 @@ TEST_CASE("no key of a seal is revealed while an owner still can choose its colu
 TEST_CASE("nobody can know the digests of results before") {
   std::vector<Bytes> tables;
   for (const std::uint64_t seed : {1, 2}) {
-    const auto look = [&](int peer, Content content, Bytes& message) {
+    const auto look = [&](Message& m) {
       const std::size_t table = 2 * kRanks * sizeof(integrity::Digest);
-      if (peer == 1 && content == Content::kHeld && message.size() == table) {
-        tables.push_back(message);
+      if (m.peer == 1 && m.holds(Content::kHeld) && m.size() == table) {
+        tables.push_back(m.alter());
       }
     };
-    reduce_over(only_rank<FittingLies>(0, look), Algorithm::kSharded, "mean", Integrity::kChecked,
+    reduce_over(only_rank(0, fitting_lies(look)), Algorithm::kSharded, "mean", Integrity::kChecked,
                 seed);
   }
   REQUIRE(tables.size() == 2);

@@ -3,6 +3,37 @@
 
 namespace byzccl::test::checked {
 
+Bytes vector_of(int rank) { return random_vector(rank, kColumns, DType::kFloat32); }
+
+Scripts over_link(int from, int to, Channel channel, std::function<bool(int message)> alters) {
+  const auto alter = [=, alters = std::move(alters), messages = 0](Message& m) mutable {
+    if (m.peer == to && m.channel == channel && alters(messages++)) m.flip(m.size() / 2, 4);
+  };
+  return only_rank(from, {.before_send = alter});
+}
+
+Script wrong_result(int parts) {
+  return {.before_send = [parts](Message& m) {
+    // It alters the shard once, before that goes to the first peer.
+    const bool is_first = m.peer == (m.from + parts) % m.ranks;
+    if (m.holds(Content::kCombined) && is_first) m.source[2] ^= std::byte{1};
+  }};
+}
+
+std::vector<Bytes> expected(const std::string& rule, int parts) {
+  std::vector<Bytes> x(kRanks);
+  for (int rank = 0; rank < kRanks * parts; ++rank) {
+    const Bytes part = vector_of(rank);
+    x[rank / parts].insert(x[rank / parts].end(), part.begin(), part.end());
+  }
+  const Bytes out = expected_of(x, kColumns * parts, DType::kFloat32, Rule::parse(rule)).out;
+  std::vector<Bytes> by_part;
+  for (auto first = out.begin(); first != out.end(); first += 4 * kColumns) {
+    by_part.emplace_back(first, first + 4 * kColumns);
+  }
+  return by_part;
+}
+
 CheckedCall::CheckedCall(Algorithm algorithm, const std::string& rule, Integrity integrity,
                          Group group)
     : options_{.algorithm = algorithm,
@@ -22,7 +53,7 @@ void CheckedCall::reduce(int rank,
                          const std::function<std::shared_ptr<Transport>(Bytes& x)>& transport,
                          std::chrono::milliseconds timeout) {
   Fate& fate = outcome_.fates[static_cast<std::size_t>(rank)];
-  fate.x = random_vector(rank, kColumns, DType::kFloat32);
+  fate.x = vector_of(rank);
   CommunicatorOptions options = options_;
   options.timeout = timeout;
   Communicator communicator(transport(fate.x), options);

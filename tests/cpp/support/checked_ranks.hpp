@@ -6,13 +6,13 @@
 #include <byzccl/byzccl.hpp>
 #include <cstdint>
 #include <functional>
-#include <memory>
 #include <set>
 #include <string>
 #include <utility>
 #include <vector>
 
-#include "support/ranks.hpp"
+#include "support/catch.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test::checked {
 
@@ -35,9 +35,8 @@ struct Outcome {
   bool is_on_device = false;
 };
 
-/// Wraps a rank's working transport `end`. `x` is the rank's vector.
-using Wrap =
-    std::function<std::shared_ptr<Transport>(int rank, std::shared_ptr<Transport> end, Bytes& x)>;
+/// Returns the script of a rank, whose vector is `x`. Only its hooks for messages are called.
+using Scripts = std::function<Script(int rank, Bytes& x)>;
 
 struct Group {
   int vectors = kRanks;
@@ -46,17 +45,43 @@ struct Group {
 
 /// Runs an all_reduce of float32 [kColumns] in a simulation, in messages of at most 1000 bytes.
 /// With audits, each rank audits one owner, which the seed decides.
-Outcome reduce_over(const Wrap& wrap, Algorithm algorithm, const std::string& rule,
+Outcome reduce_over(const Scripts& scripts, Algorithm algorithm, const std::string& rule,
                     Integrity integrity = Integrity::kChecked, std::uint64_t seed = 1,
                     Group group = {});
 
-/// Wraps only the transport of rank `liar` in a Liar, which alters what the rank holds or sends.
-template <class Liar, class... Arguments>
-Wrap only_rank(int liar, Arguments... arguments) {
-  return [=](int rank, std::shared_ptr<Transport> end, Bytes& x) -> std::shared_ptr<Transport> {
-    if (rank != liar) return end;
-    return std::make_shared<Liar>(std::move(end), x, arguments...);
-  };
+/// Gives rank `liar` a fresh copy of `script` in every run, and the other ranks none.
+inline Scripts only_rank(int liar, const Script& script) {
+  return [=](int rank, Bytes&) { return rank == liar ? script : Script{}; };
+}
+
+/// Rank `from` sends to rank `to` over a link that flips a bit of some messages of a channel.
+Scripts over_link(int from, int to, Channel channel, std::function<bool(int message)> alters);
+
+/// Returns the script of an owner that flips a bit of its shard of the result in its own memory, so
+/// that all ranks get the same wrong bytes and the checksums match.
+Script wrong_result(int parts = 1);
+
+/// The correct results of reduce_over(), by part.
+std::vector<Bytes> expected(const std::string& rule, int parts = 1);
+
+/// Checks that every rank has finished with the correct result.
+inline void check_results(const Outcome& outcome, const std::string& rule, int parts = 1) {
+  const std::vector<Bytes> right = expected(rule, parts);
+  for (std::size_t rank = 0; rank < outcome.fates.size(); ++rank) {
+    CAPTURE(rule, rank, outcome.fates[rank].message);
+    CHECK(outcome.fates[rank].message.empty());
+    CHECK(outcome.fates[rank].x == right[rank % right.size()]);
+  }
+}
+
+/// Checks that every rank has failed, blames `suspects`, and has a message that begins with `says`.
+inline void check_failure(const Outcome& outcome, const std::vector<int>& suspects,
+                          const std::string& says = "") {
+  for (const Fate& fate : outcome.fates) {
+    CAPTURE(fate.message);
+    CHECK(fate.message.starts_with(says));
+    CHECK(fate.suspects == suspects);
+  }
 }
 
 }  // namespace byzccl::test::checked

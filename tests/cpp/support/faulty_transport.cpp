@@ -61,9 +61,10 @@ Part Letter::part() const {
 /// flight.
 class FaultyTransport::Posted final : public Work {
  public:
-  void add(Letter letter, Transport& by) {
+  void add(Letter letter, FaultyTransport& by) {
     const Letter& kept = letters_.emplace_back(std::move(letter));
-    works_.push_back(by.send(kept.peer, kept.bytes.data(), kept.bytes.size(), kept.channel));
+    works_.push_back(
+        by.pass(kept.peer, kept.bytes.data(), kept.bytes.size(), kept.channel, kept.tag));
   }
   void wait(Deadline deadline) override {
     for (const auto& work : works_) work->wait(deadline);
@@ -81,7 +82,7 @@ class FaultyTransport::Posted final : public Work {
 };
 
 FaultyTransport::FaultyTransport(std::shared_ptr<Transport> inner, FaultPlan plan)
-    : PassingTransport(std::move(inner)),
+    : ScriptedTransport(std::move(inner), plan.script),
       plan_(std::move(plan)),
       broken_store_(std::make_unique<BrokenStore>(plan_.store_host)) {}
 
@@ -103,7 +104,6 @@ std::unique_ptr<Work> FaultyTransport::deliver(Letter letter) {
   if (plan_.kind != FaultPlan::Kind::kNone && sends_++ >= plan_.sends_before) {
     plan_.kind == FaultPlan::Kind::kDie ? die() : freeze();
   }
-  if (plan_.rewrite) plan_.rewrite(letter.peer, letter.channel, letter.bytes);
   auto posted = std::make_unique<Posted>();
   posted_ = posted.get();
   if (plan_.strike) {
@@ -115,11 +115,11 @@ std::unique_ptr<Work> FaultyTransport::deliver(Letter letter) {
   return posted;
 }
 
-void FaultyTransport::post(Letter letter) { posted_->add(std::move(letter), inner()); }
+void FaultyTransport::post(Letter letter) { posted_->add(std::move(letter), *this); }
 
 std::unique_ptr<Work> FaultyTransport::recv(int peer, void* data, std::size_t bytes,
                                             Channel channel) {
-  auto work = PassingTransport::recv(peer, data, bytes, channel);
+  auto work = ScriptedTransport::recv(peer, data, bytes, channel);
   if (plan_.delay.count() == 0) return work;
   return std::make_unique<SlowWork>(std::move(work), plan_.delay);
 }
@@ -127,7 +127,7 @@ std::unique_ptr<Work> FaultyTransport::recv(int peer, void* data, std::size_t by
 Store& FaultyTransport::store() {
   std::unique_lock lock(mutex_);
   changed_.wait(lock, [this] { return !frozen_ || released_; });
-  return plan_.store_fails ? *broken_store_ : PassingTransport::store();
+  return plan_.store_fails ? *broken_store_ : ScriptedTransport::store();
 }
 
 void FaultyTransport::freeze() {
@@ -137,7 +137,7 @@ void FaultyTransport::freeze() {
 }
 
 void FaultyTransport::die() {
-  PassingTransport::abort();
+  ScriptedTransport::abort();
   freeze();
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A transport that injects faults.
+// A scripted transport whose rank can also stop, die, straggle, and lose or repeat messages.
 
 #pragma once
 
@@ -9,13 +9,12 @@
 #include <functional>
 #include <memory>
 #include <mutex>
-#include <span>
 #include <string_view>
 #include <vector>
 
 #include "csrc/scheduler/scheduler.hpp"
-#include "support/passing_transport.hpp"
 #include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test {
 
@@ -60,14 +59,13 @@ struct FaultPlan {
   std::chrono::milliseconds delay{0};  ///< before every wait for a receive: a slow rank
   bool store_fails = false;            ///< the store is unreachable
   int store_host = -1;                 ///< the store's host, as far as this rank knows
-  /// Changes an outgoing message.
-  std::function<void(int peer, Channel channel, std::span<std::byte> message)> rewrite = {};
+  Script script = {};
   /// Called instead of each send. Only the messages that it posts are sent.
   std::function<void(FaultyTransport& rank, Letter letter)> strike = {};
 };
 
 /// Wraps any host transport. Its ranks may be threads on the real clock or in a simulation.
-class FaultyTransport final : public PassingTransport {
+class FaultyTransport final : public ScriptedTransport {
  public:
   FaultyTransport(std::shared_ptr<Transport> inner, FaultPlan plan);
   ~FaultyTransport() override;

@@ -2,6 +2,7 @@
 #include "support/fitting_digests.hpp"
 
 #include <cstring>
+#include <optional>
 #include <utility>
 
 #include "csrc/collective/checks.hpp"
@@ -44,6 +45,19 @@ void FittingDigests::fit(int peer, Bytes& message) {
     std::memcpy(message.data(), &of_lie, sizeof of_lie);
     return;
   }
+}
+
+Script fitting_lies(std::function<void(Message&)> change, int parts) {
+  const auto send = [change = std::move(change), parts,
+                     digests = std::optional<FittingDigests>()](Message& m) mutable {
+    if (!digests) digests.emplace(m.from, m.ranks, 0, parts);
+    if (m.channel == Channel::kHeaders) digests->take_nonce(nonce_of(m.source.data()));
+    if (m.channel == Channel::kDigests) digests->fit(m.peer, m.alter());
+    if (m.channel != Channel::kPayload) return;
+    change(m);
+    digests->add(m.peer, m.tag.content, Bytes(m.source.begin(), m.source.end()), m.alter());
+  };
+  return {.before_send = send};
 }
 
 }  // namespace byzccl::test

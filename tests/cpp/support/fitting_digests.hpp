@@ -5,10 +5,11 @@
 
 #include <byzccl/transport.hpp>
 #include <cstdint>
+#include <functional>
 #include <map>
 
 #include "csrc/integrity/digest.hpp"
-#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test {
 
@@ -43,5 +44,9 @@ class FittingDigests {
   std::uint64_t nonce_ = 0;
   std::map<int, Told> told_;  // by peer, since the last checksum
 };
+
+/// Returns the script of a malicious rank that applies `change` to its payload messages in step 0,
+/// and gives them the checksums of the bytes that it actually sent.
+Script fitting_lies(std::function<void(Message&)> change, int parts = 1);
 
 }  // namespace byzccl::test

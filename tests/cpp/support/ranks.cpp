@@ -78,16 +78,18 @@ void run(int n, const std::function<void(int)>& fn, std::chrono::seconds limit) 
   if (first) std::rethrow_exception(first);
 }
 
+void run(Transports ends, const CommunicatorOptions& options,
+         const std::function<void(Communicator&)>& fn, std::chrono::seconds limit) {
+  const auto run_rank = [&](int rank) {
+    Communicator communicator(std::move(ends[static_cast<std::size_t>(rank)]), options);
+    fn(communicator);
+  };
+  run(static_cast<int>(ends.size()), run_rank, limit);
+}
+
 void run(int n, const CommunicatorOptions& options, const std::function<void(Communicator&)>& fn,
          std::chrono::seconds limit) {
-  auto ends = local_transports(n);
-  run(
-      n,
-      [&](int rank) {
-        Communicator communicator(std::move(ends[static_cast<std::size_t>(rank)]), options);
-        fn(communicator);
-      },
-      limit);
+  run(local_transports(n), options, fn, limit);
 }
 
 void expect(bool condition, const std::string& what) {
@@ -110,6 +112,12 @@ Bytes random_vector(int rank, std::int64_t d, DType dtype, int seed) {
   std::vector<double> values(static_cast<std::size_t>(d));
   for (double& value : values) value = 0.5 + static_cast<double>(next(state) >> 11) * 0x1p-53;
   return encode(values, dtype);
+}
+
+std::vector<Bytes> random_vectors(int n, std::int64_t d, DType dtype, int seed) {
+  std::vector<Bytes> x(static_cast<std::size_t>(n));
+  for (int rank = 0; rank < n; ++rank) x[rank] = random_vector(rank, d, dtype, seed);
+  return x;
 }
 
 Bytes constant_vector(double value, std::int64_t d, DType dtype) {

@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <memory>
 #include <string>
 #include <vector>
 
@@ -17,6 +18,15 @@ namespace byzccl::test {
 /// Aborts the process after `limit`, so that a deadlock fails instead of hanging. Catch2's
 /// assertions work only on the main thread, so fn must throw or store its findings instead.
 void run(int n, const std::function<void(int)>& fn,
+         std::chrono::seconds limit = std::chrono::seconds(120));
+
+/// The transports of a group, by rank.
+using Transports = std::vector<std::shared_ptr<Transport>>;
+
+/// Calls fn(communicator) on each rank. A transport that the caller does not share ends with its
+/// rank.
+void run(Transports ends, const CommunicatorOptions& options,
+         const std::function<void(Communicator&)>& fn,
          std::chrono::seconds limit = std::chrono::seconds(120));
 
 /// Calls fn(communicator) on each rank of a new local group.
@@ -33,6 +43,8 @@ using Bytes = std::vector<std::byte>;
 Bytes encode(const std::vector<double>& values, DType dtype);
 /// d values around 1 that depend only on rank and seed.
 Bytes random_vector(int rank, std::int64_t d, DType dtype, int seed = 0);
+/// The random vectors of n ranks.
+std::vector<Bytes> random_vectors(int n, std::int64_t d, DType dtype, int seed = 0);
 /// d copies of `value`.
 Bytes constant_vector(double value, std::int64_t d, DType dtype);
 

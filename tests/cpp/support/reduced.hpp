@@ -32,13 +32,6 @@ inline double largest_difference(const Bytes& a, const Bytes& b, DType dtype) {
 /// The largest error from rounding a number below 2 to `dtype`.
 inline double rounding_of(DType dtype) { return half_ulp(1.5, dtype); }
 
-/// The vectors of n ranks, with values around 1.
-inline std::vector<Bytes> random_vectors(int n, std::int64_t d, DType dtype, int seed = 0) {
-  std::vector<Bytes> x(static_cast<std::size_t>(n));
-  for (int rank = 0; rank < n; ++rank) x[rank] = random_vector(rank, d, dtype, seed);
-  return x;
-}
-
 /// Reduces x [ranks] in `adds` buckets of nearly equal length, and returns rank 0's result.
 /// @throws std::runtime_error unless all ranks have a bitwise identical result and report
 inline Expected reduce_together(std::vector<Bytes> x, DType dtype, const Rule& rule,

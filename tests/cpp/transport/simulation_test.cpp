@@ -4,13 +4,11 @@
 #include "support/simulation.hpp"
 
 #include <chrono>
-#include <memory>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 #include "support/trial.hpp"
 
 namespace byzccl::simulation_test {
@@ -33,28 +31,13 @@ TEST_CASE("a rank that is silent for 30 s is named at once") {
   }
 }
 
-/// Records the order in which the ranks of a group send.
-class TracingTransport final : public test::PassingTransport {
- public:
-  TracingTransport(std::shared_ptr<Transport> inner, std::string& trace)
-      : PassingTransport(std::move(inner)), trace_(trace) {}
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    trace_ += concat(rank(), ">", peer, " ");
-    return PassingTransport::send(peer, data, bytes, channel);
-  }
-
- private:
-  std::string& trace_;
-};
-
+/// Returns the order in which the ranks of a group send.
 std::string trace_of(std::uint64_t seed) {
   const Simulation simulation(seed);
   std::string trace;  // one thread runs at a time
-  auto ends = local_transports(4);
-  test::run(4, [&](int rank) {
-    Communicator communicator(
-        std::make_shared<TracingTransport>(ends[static_cast<std::size_t>(rank)], trace));
+  const auto record = [&](test::Message& m) { trace += concat(m.from, ">", m.peer, " "); };
+  const test::Transports ends = test::scripted_group(4, [&](int) { return test::Script{record}; });
+  test::run(ends, {}, [&](Communicator& communicator) {
     std::vector<float> x(1000, 1.0f);
     communicator.all_reduce(x.data(), 1000, DType::kFloat32, Rule::parse("krum(f=0)")).wait();
   });

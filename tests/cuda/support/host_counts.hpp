@@ -7,29 +7,31 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <string>
 #include <thread>
 
 #include "csrc/scheduler/scheduler.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test {
 
-/// A control transport that counts messages, and the store accesses of one thread.
-class Counting final : public PassingTransport {
- public:
-  using PassingTransport::PassingTransport;
-  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
-                             Channel channel) override {
-    ++messages;
-    return PassingTransport::send(peer, data, bytes, channel);
+/// Counts the messages of a control transport, and the store accesses of the creating thread.
+struct ControlCounts {
+  Script script() {
+    const auto access = [this, caller = std::this_thread::get_id()] {
+      if (std::this_thread::get_id() == caller) ++store_accesses;
+    };
+    const auto get = [access](Store& store, const std::string& key) {
+      access();
+      return store.get(key);
+    };
+    return {.before_send = [this](Message&) { ++messages; },
+            .before_store_write = access,
+            .store_get = get};
   }
-  Store& store() override {
-    if (std::this_thread::get_id() == caller) ++store_accesses;
-    return PassingTransport::store();
-  }
+
   std::atomic<int> messages = 0;
   int store_accesses = 0;
-  std::atomic<std::thread::id> caller = std::this_thread::get_id();
 };
 
 /// Counts the threads that the library starts from this thread.

@@ -3,10 +3,13 @@
 
 #include <nccl.h>
 
+#include <atomic>
+#include <byzccl/cuda.hpp>
 #include <stdexcept>
 #include <thread>
 #include <utility>
 
+#include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
@@ -36,6 +39,9 @@ void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
   const UniqueId id = unique_id();
   ncclUniqueId parents;
   ncclGetUniqueId(&parents);
+  static std::atomic<int> groups = 0;  // Of groups that run side by side, the last one checks.
+  ++groups;
+  std::shared_ptr<void> running(nullptr, [](void*) { --groups; });
   run(n, [&](int number) {
     cudaSetDevice(number % cuda_on_cpu::machine().devices);
     std::shared_ptr<Transport> control = std::move(ends[static_cast<std::size_t>(number)]);
@@ -49,9 +55,21 @@ void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
     NcclRank rank(std::move(transport));
     fn(rank);
   });
-  if (!communicators_end()) {
+  running.reset();
+  if (groups == 0 && !communicators_end()) {
     throw std::runtime_error("a communicator was neither destroyed nor aborted");
   }
+}
+
+Expected expected_on_device(const std::vector<Bytes>& x, std::int64_t d, DType dtype,
+                            const Rule& rule, const Caller& caller) {
+  const cuda::Stream stream;
+  std::vector<const void*> rows(x.size());
+  for (std::size_t i = 0; i < x.size(); ++i) rows[i] = x[i].data();
+  Expected expected{Bytes(static_cast<std::size_t>(d) * size_of(dtype)), {}};
+  expected.report =
+      cuda::explain(rows, d, dtype, rule, expected.out.data(), stream.get(), caller).read();
+  return expected;
 }
 
 bool communicators_end() {

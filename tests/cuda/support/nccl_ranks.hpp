@@ -43,6 +43,10 @@ void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way = Way::kC
               std::chrono::milliseconds timeout = std::chrono::seconds(60),
               const CommunicatorOptions& options = {});
 
+/// Like expected_of(), on one device that has all vectors.
+Expected expected_on_device(const std::vector<Bytes>& x, std::int64_t d, DType dtype,
+                            const Rule& rule, const Caller& caller = {});
+
 /// Whether all NCCL communicators are gone soon. Library threads may still be destroying them.
 bool communicators_end();
 

@@ -19,7 +19,7 @@
 #include <vector>
 
 #include "csrc/recovery/survival.hpp"
-#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test {
 
@@ -88,16 +88,13 @@ class MeetingPlace {
   std::map<std::string, std::string> words_;
 };
 
-/// Injects a fault into the messages of a new connection.
-using Tamper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport> transport)>;
-
 /// No grace period is needed: these tests stall a device either permanently or not at all.
 constexpr std::chrono::milliseconds kPatience{0};
 
 class NcclSurvivors final : public recovery::Survivors {
  public:
-  NcclSurvivors(MeetingPlace& place, CommunicatorOptions options, Tamper tamper)
-      : place_(place), options_(std::move(options)), tamper_(std::move(tamper)) {}
+  NcclSurvivors(MeetingPlace& place, CommunicatorOptions options, Script script)
+      : place_(place), options_(std::move(options)), script_(std::move(script)) {}
 
   Communicator& communicator() { return *communicator_; }
 
@@ -112,7 +109,7 @@ class NcclSurvivors final : public recovery::Survivors {
   }
   std::shared_ptr<Transport> connect(const Place& place) override {
     auto transport = nccl_transport(place_.end(place, options_.timeout), options_.timeout);
-    return tamper_ ? tamper_(std::move(transport)) : transport;
+    return scripted(std::move(transport), script_);
   }
   void go_on(recovery::Members, std::shared_ptr<Transport> transport,
              std::int64_t first_step) override {
@@ -127,7 +124,7 @@ class NcclSurvivors final : public recovery::Survivors {
  private:
   MeetingPlace& place_;
   CommunicatorOptions options_;
-  const Tamper tamper_;
+  const Script script_;  // Each new connection gets a fresh copy.
   std::unique_ptr<Communicator> communicator_;
 };
 
@@ -135,8 +132,8 @@ class NcclSurvivors final : public recovery::Survivors {
 class SurvivingRank {
  public:
   SurvivingRank(MeetingPlace& place, int rank, int size, const CommunicatorOptions& options,
-                Tamper tamper = nullptr) {
-    auto survivors = std::make_unique<NcclSurvivors>(place, options, std::move(tamper));
+                Script script = {}) {
+    auto survivors = std::make_unique<NcclSurvivors>(place, options, std::move(script));
     own_ = survivors.get();
     const recovery::Members all = recovery::Members::all(size);
     own_->go_on(all, own_->connect({"first", rank, size, nullptr}), 0);

@@ -10,25 +10,11 @@
 #include "byzccl/recovery_errors.hpp"
 #include "c10d_on_threads/c10d.hpp"
 #include "csrc/recovery/survival.hpp"
-#include "support/passing_transport.hpp"
+#include "support/scripted_transport.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::test {
-namespace {
-
-/// Writes fault reports to the rendezvous store, as the extension's transports do.
-class StoredTransport final : public PassingTransport {
- public:
-  StoredTransport(std::shared_ptr<Transport> messages, std::shared_ptr<Store> store)
-      : PassingTransport(std::move(messages)), store_(std::move(store)) {}
-  Store& store() override { return *store_; }
-
- private:
-  const std::shared_ptr<Store> store_;
-};
-
-}  // namespace
 
 /// Mirrors torch_ext/csrc/elastic/survivors.cpp, without tensors.
 class Survivor::Others final : public recovery::Survivors {
@@ -55,7 +41,8 @@ class Survivor::Others final : public recovery::Survivors {
     const torch::MeetingResult met =
         torch::meet({store_over(store), place.rank, place.size,
                      self_.scenario_.group.options.timeout, "cpu", place.interrupt});
-    return self_.with_faults(std::make_shared<StoredTransport>(take_end(*met.backend), store));
+    // Fault reports go to the rendezvous store, as with the extension's transports.
+    return self_.with_faults(scripted(take_end(*met.backend), {.store = store}));
   }
 
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport,
@@ -166,10 +153,8 @@ std::vector<Ending> Survivor::run() {
   auto others = std::make_unique<Others>(*this);
   others_ = others.get();
   const recovery::Members all = recovery::Members::all(scenario_.group.n);
-  others->go_on(
-      all,
-      with_faults(std::make_shared<StoredTransport>(std::move(first_), store_->within("first"))),
-      0);
+  others->go_on(all, with_faults(scripted(std::move(first_), {.store = store_->within("first")})),
+                0);
   recovery::Survival survival(std::move(others), all, rank_, scenario_.job_size(), options);
   for (std::size_t step = 0; step < scenario_.group.calls.size(); ++step) {
     const auto latest = static_cast<std::uint64_t>(scenario_.group.latest.count());

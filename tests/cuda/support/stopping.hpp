@@ -4,16 +4,13 @@
 #pragma once
 
 #include <atomic>
-#include <byzccl/transport.hpp>
 #include <chrono>
-#include <memory>
 #include <stdexcept>
 #include <string>
 #include <thread>
-#include <utility>
 
-#include "support/passing_transport.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 
 namespace byzccl::test {
 
@@ -23,27 +20,25 @@ inline const std::string kStopRule = kTsan ? "median" : "geometric_median";
 // The time within which everything must finish, even on a busy machine.
 inline constexpr std::chrono::milliseconds kStopPatience{30'000};
 
-/// A transport that stops before a payload batch and stays silent until released, or fails there.
-class StoppingTransport final : public PassingTransport {
- public:
-  StoppingTransport(std::shared_ptr<Transport> inner, int batches)
-      : PassingTransport(std::move(inner)), left_(batches) {}
-
-  void start_batch() override {
-    if (left_-- == 0) {
+/// Stops a rank before one of its payload batches, until it is released.
+struct Stop {
+  Script before_batch(int batch) {
+    return {.before_batch = [this, batch]() mutable {
+      if (batch-- != 0) return;
       stopped = true;
-      if (fails) throw std::runtime_error("out of memory");
       while (!released) std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    }
-    PassingTransport::start_batch();
+    }};
   }
 
-  bool fails = false;
   std::atomic<bool> stopped{false};
   std::atomic<bool> released{false};
-
- private:
-  int left_;
 };
+
+/// Returns the script of a rank that runs out of memory before one of its payload batches.
+inline Script fail_before_batch(int batch) {
+  return {.before_batch = [batch]() mutable {
+    if (batch-- == 0) throw std::runtime_error("out of memory");
+  }};
+}
 
 }  // namespace byzccl::test

@@ -1,0 +1,115 @@
+// SPDX-License-Identifier: MIT
+// The contracts of support/contracts.hpp on every path of the emulated devices and NCCL.
+
+#include <chrono>
+#include <deque>
+#include <functional>
+#include <latch>
+#include <memory>
+#include <mutex>
+#include <vector>
+
+#include "cuda_on_cpu/nccl.hpp"
+#include "support/catch.hpp"
+#include "support/sanitizers.hpp"
+#include "tests/cuda/support/device_contracts.hpp"
+#include "tests/cuda/support/machine.hpp"
+
+namespace byzccl::device_contract_test {
+namespace {
+
+using namespace test::contracts;
+using test::Way;
+
+/// A device for each rank, and short delays of NCCL.
+struct Machine {
+  Machine() { cuda_on_cpu::nccl_world().longest_delay = std::chrono::microseconds(20); }
+
+  const cuda_on_cpu::WorldScope world;
+  const test::Devices devices{8};
+};
+
+/// Returns all paths, or a sample: every `every`-th, and those planned ones that have one rank per
+/// vector. Instrumented code takes every fifth, without the six ranks for which TSan has no memory.
+std::vector<CommunicatorOptions> sample_of_paths(int every) {
+  static const std::vector<CommunicatorOptions> all = paths(on_devices());
+  std::vector<CommunicatorOptions> some;
+  for (int i = 0; i < std::ssize(all); ++i) {
+    const bool is_small = ranks_of(all[i], 1) == 1;
+    const bool is_taken = test::kInstrumented
+                              ? i % 5 == 0 && (is_small || !test::kTsan)
+                              : i % test::stride(every) == 0 || (all[i].planned && is_small);
+    if (is_taken) some.push_back(all[i]);
+  }
+  return some;
+}
+
+using Signal = std::function<void()>;
+
+/// Starts the check of the next path once a check only waits, so that their timeouts overlap but
+/// their work does not.
+void check_overlapping(
+    const std::vector<CommunicatorOptions>& some,
+    const std::function<void(const CommunicatorOptions&, const Signal&)>& check) {
+  std::deque<std::latch> turns;
+  for (std::size_t i = 0; i <= some.size(); ++i) turns.emplace_back(i == 0 ? 0 : 1);
+  const auto check_path = [&](int i) {
+    turns[i].wait();
+    std::once_flag once;
+    const Signal start_next = [&] { std::call_once(once, [&] { turns[i + 1].count_down(); }); };
+    const std::shared_ptr<void> at_end(nullptr, [&](void*) { start_next(); });
+    check(some[i], start_next);
+  };
+  CHECK_NOTHROW(test::run(static_cast<int>(some.size()), check_path, std::chrono::minutes(10)));
+}
+
+TEST_CASE_METHOD(Machine, "paths: devices accept those of the host and six fused ones") {
+  CHECK(paths(on_devices()).size() == paths({}).size() + 6);
+}
+
+TEST_CASE_METHOD(Machine, "results: every path of devices gives that of aggregate on every rank") {
+  int first = 0;
+  for (const CommunicatorOptions& path : sample_of_paths(1)) {
+    const auto check = [&](int n, int stride) {
+      CHECK_NOTHROW(check_results(on_devices(), path, n, stride, first += 17));
+    };
+    check(test::kTsan ? 2 : 3, is_basic(path) && !test::kTsan ? 37 : test::kSampled ? 229 : 89);
+    for (const int n : {1, 2, 5}) {
+      if (!test::kSampled && (is_basic(path) || n < 5)) check(n, is_basic(path) ? 37 : 229);
+      if (test::kSampled && is_basic(path) && n < 3) check(n, 173);
+    }
+  }
+}
+
+TEST_CASE_METHOD(Machine, "mismatch: every rank raises it on every path of devices") {
+  for (const CommunicatorOptions& path : sample_of_paths(4)) {
+    CHECK_NOTHROW(check_mismatch(on_devices(), path));
+  }
+}
+
+TEST_CASE_METHOD(Machine, "missing rank: every rank names it on every path of devices") {
+  const std::chrono::seconds timeout(test::kInstrumented ? 15 : 8);
+  check_overlapping(sample_of_paths(4), [&](const auto& path, const Signal& is_waiting) {
+    check_missing_rank(on_devices(), path, timeout, is_waiting);
+  });
+}
+
+TEST_CASE_METHOD(Machine, "abort: it leaves NaN and is named on every path of devices") {
+  check_overlapping(sample_of_paths(1), [](const auto& path, const Signal& is_waiting) {
+    check_abort(path, Way::kControl, is_waiting);
+  });
+}
+
+TEST_CASE("groups from an id or from a parent communicator keep the contracts") {
+  const Platform from_id = on_devices(Way::kId);
+  const int n = test::kTsan ? 3 : 8;
+  CHECK_NOTHROW(check_results(from_id, {.fused = Fused::kNever}, n, 397, 0));
+  CHECK_NOTHROW(check_results(on_devices(Way::kSplit), {.fused = Fused::kNever}, n, 397, 150));
+  const CommunicatorOptions audited{
+      .fused = Fused::kNever, .integrity = Integrity::kAudited, .audit_rate = 1};
+  CHECK_NOTHROW(check_results(from_id, audited, 3, 173, 0));
+  CHECK_NOTHROW(check_mismatch(from_id, {}));
+}
+
+}  // namespace
+}  // namespace byzccl::device_contract_test
