@@ -11,11 +11,11 @@ import sys
 import textwrap
 from typing import Any, NoReturn
 
-import byzccl
+from byzccl import catalog
 from byzccl._inputs.user_input import error_line, printable, user_path
 
 
-def _signature(name: str, parameters: tuple[byzccl.ParameterInfo, ...]) -> str:
+def _signature(name: str, parameters: tuple[catalog.ParameterInfo, ...]) -> str:
     parts = [p.name if p.required else f"{p.name}=" for p in parameters]
     return f"{name}({', '.join(parts)})" if parts else name
 
@@ -23,14 +23,14 @@ def _signature(name: str, parameters: tuple[byzccl.ParameterInfo, ...]) -> str:
 def print_rules_as_json() -> int:
     """Prints the lists of byzccl.rules() and byzccl.steps()."""
 
-    def content(info: byzccl.RuleInfo | byzccl.StepInfo) -> dict[str, Any]:
+    def content(info: catalog.RuleInfo | catalog.StepInfo) -> dict[str, Any]:
         found = {k: v for k, v in vars(info).items() if k not in ("rule", "step", "parameters")}
         parameters = [vars(p) | {"type": p.type.__name__} for p in info.parameters]
         return found | {"parameters": parameters}
 
     print(json.dumps({
-        "rules": [content(rule) for rule in byzccl.rules()],
-        "steps": [content(step) for step in byzccl.steps()],
+        "rules": [content(rule) for rule in catalog.rules()],
+        "steps": [content(step) for step in catalog.steps()],
     }))  # fmt: skip
     return 0
 
@@ -43,13 +43,13 @@ def list_rules(width: int) -> int:
         print(textwrap.fill(advice, width, initial_indent="    ", subsequent_indent="    "))
 
     print(f"{'rule':35} {'needs':14} cost\n")
-    for rule in byzccl.rules():
+    for rule in catalog.rules():
         # A long bound would push the cost out of its column.
         bound, _, more = rule.bound.partition(" and ")
         advice = f"{rule.advice}; needs {more} too" if more else rule.advice
         entry(_signature(rule.name, rule.parameters), bound, rule.cost, advice)
     print("\npre-aggregations before a rule, in this order:\n")
-    for step in byzccl.steps():
+    for step in catalog.steps():
         entry(_signature(step.name, step.parameters), step.bound, "", step.advice)
     notes = (
         "A parameter that ends in = may be left out. n: ranks, f: Byzantine ranks tolerated. cost: "

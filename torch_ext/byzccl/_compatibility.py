@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -24,22 +22,6 @@ class WrongType(InvalidArgument, TypeError, AttributeError):
 
 class UnknownGroup(InvalidArgument, RuntimeError):
     """No process group has that name. Release 0.1.0 raised RuntimeError."""
-
-
-def injecting(**faults: Any) -> AbstractContextManager[None]:
-    """Adds the deprecated arguments `tamper`, `delay_ms` and `deceit` to the injected faults."""
-    from byzccl._distributed import injection  # which imports this module
-
-    absent = vars(injection.Injection())
-    given = {name: value for name, value in faults.items() if value != absent[name]}
-    if given:
-        names = ", ".join(f"{name}=" for name in given)
-        warnings.warn(
-            f"{names} is deprecated here: use `with byzccl.attack.inject({names}...)`",
-            DeprecationWarning,
-            stacklevel=3,
-        )
-    return injection.inject(**vars(injection.current()) | given)
 
 
 def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:

@@ -8,15 +8,22 @@ import weakref
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from typing_extensions import Unpack
 
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._inputs.arguments import group_of, is_no_member
-from byzccl._inputs.timeouts import Timeout
 from byzccl._inputs.votes import flag_of
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.options import CommunicatorOptions, RanksPerVoter, StepOptions, collect
+from byzccl.options import (
+    AllReduceKeywords,
+    CommunicatorOptions,
+    StepOptions,
+    collect,
+    complete,
+    shows,
+)
 from byzccl.pending import Pending
 from byzccl.rule import RuleLike, core_rule
 
@@ -83,6 +90,7 @@ def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
     return devices[-1] if devices else torch.device("cpu")
 
 
+@shows(AllReduceKeywords)
 def all_reduce(
     tensor: torch.Tensor,
     rule: RuleLike,
@@ -90,18 +98,7 @@ def all_reduce(
     async_op: bool = False,
     *,
     previous: torch.Tensor | None = None,
-    algorithm: str = CommunicatorOptions.algorithm,
-    timeout: Timeout = CommunicatorOptions.timeout,
-    integrity: str = CommunicatorOptions.integrity,
-    audit_rate: float | None = CommunicatorOptions.audit_rate,
-    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-    ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
-    planned: bool = CommunicatorOptions.planned,
-    weights: float | None = StepOptions.weights,
-    participating: bool = StepOptions.participating,
-    weight_cap: float = StepOptions.weight_cap,
-    enforce: bool = StepOptions.enforce,
-    survive: bool = StepOptions.survive,
+    **keywords: Unpack[AllReduceKeywords],
 ) -> Pending | None:
     """Replaces `tensor` by the aggregate of all ranks' tensors, bitwise identical on every rank.
 
@@ -126,13 +123,13 @@ def all_reduce(
         previous: centered_clipping only: the rule's output of the previous step. It must be the
             same on all ranks and must not overlap `tensor`.
     """
-    arguments = locals()
+    arguments = complete("all_reduce", AllReduceKeywords, keywords)
     if is_no_member(group):
         c10d._warn_not_in_group("byzccl.all_reduce")
         return None
     member = group_of(group)
     options = collect(CommunicatorOptions, arguments)
-    survive = flag_of(survive, "survive")
+    survive = flag_of(arguments["survive"], "survive")
     communicator = communicator_of(member, device_of(tensor, member), options, survive)
     with communicator._given():
         ballot = collect(StepOptions, arguments)._ballot()

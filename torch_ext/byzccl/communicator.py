@@ -13,8 +13,9 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from typing_extensions import Unpack
 
-from byzccl import _C, _compatibility
+from byzccl import _C
 from byzccl._distributed import injection, launch_order
 from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
@@ -30,11 +31,13 @@ from byzccl._inputs.timeouts import Timeout, resolve
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.machine import Machine, this_machine, with_index
 from byzccl.options import (
+    CommunicatorKeywords,
     CommunicatorOptions,
-    RanksPerVoter,
     StepOptions,
-    collect,
+    VoteKeywords,
+    complete,
     core_ranks_per_voter,
+    shows,
 )
 from byzccl.pending import Exchange, Pending
 from byzccl.rule import RuleLike, core_rule
@@ -55,6 +58,7 @@ class Communicator:
     Threads may share a communicator, but must keep the calls in the same order on all ranks.
     """
 
+    @shows(CommunicatorKeywords)
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
@@ -63,15 +67,9 @@ class Communicator:
         chunk_bytes: int | None = CommunicatorOptions.chunk_bytes,
         *,
         device: torch.device | str = "cpu",
-        fused: str = CommunicatorOptions.fused,
-        parts: int = CommunicatorOptions.parts,
-        integrity: str = CommunicatorOptions.integrity,
-        audit_rate: float | None = CommunicatorOptions.audit_rate,
-        sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-        ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
-        planned: bool = CommunicatorOptions.planned,
         delay_ms: int = 0,
         deceit: str = "none",
+        **keywords: Unpack[CommunicatorKeywords],
     ) -> None:
         """Connects to the other ranks of the group. This is a collective operation.
 
@@ -84,10 +82,11 @@ class Communicator:
             delay_ms: deprecated; use byzccl.attack.inject.
             deceit: deprecated; use byzccl.attack.inject.
         """
-        options = collect(CommunicatorOptions, locals())
+        given = complete("Communicator", CommunicatorKeywords, keywords)
+        options = CommunicatorOptions(algorithm, timeout, chunk_bytes=chunk_bytes, **given)
         group = group_of(group)
         timeout = resolve(options.timeout, group)
-        with _compatibility.injecting(delay_ms=delay_ms, deceit=deceit):
+        with injection.with_deprecated(delay_ms=delay_ms, deceit=deceit):
             faults = injection.current()
         prefix = f"byzccl/{group.group_name}"
         store = _C.next_store(group, c10d._get_process_group_store(group), prefix)
@@ -135,16 +134,13 @@ class Communicator:
         """Maps a group rank to a communicator rank. HSDP overrides this to use mesh order."""
         return rank
 
+    @shows(VoteKeywords)
     def all_reduce(
         self,
         tensor: torch.Tensor,
         rule: RuleLike,
         previous: torch.Tensor | None = None,
-        *,
-        weights: float | None = StepOptions.weights,
-        participating: bool = StepOptions.participating,
-        weight_cap: float = StepOptions.weight_cap,
-        enforce: bool = StepOptions.enforce,
+        **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Replaces `tensor` by the aggregate over all ranks, bitwise identical on every rank.
 
@@ -152,9 +148,7 @@ class Communicator:
         the same on all ranks and must not overlap `tensor`. Do not change it until the reduction is
         done. byzccl.options.StepOptions describes the keywords.
         """
-        with self._given():
-            ballot = collect(StepOptions, locals())._ballot()
-        return self._all_reduce(tensor, rule, previous, ballot)
+        return self._all_reduce(tensor, rule, previous, self._ballot("all_reduce", vote))
 
     def _all_reduce(
         self, tensor: torch.Tensor, rule: RuleLike, previous: torch.Tensor | None, ballot: _C.Ballot
@@ -177,24 +171,19 @@ class Communicator:
             flat = contiguous(target)
         return Pending(self._open().reduce(flat, core, root), self, target, flat)
 
+    @shows(VoteKeywords)
     def reduce_scatter(
         self,
         output: torch.Tensor,
         input: torch.Tensor,
         rule: RuleLike,
-        *,
-        weights: float | None = StepOptions.weights,
-        participating: bool = StepOptions.participating,
-        weight_cap: float = StepOptions.weight_cap,
-        enforce: bool = StepOptions.enforce,
+        **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n].
 
         The keywords are those of all_reduce().
         """
-        with self._given():
-            ballot = collect(StepOptions, locals())._ballot()
-        return self._reduce_scatter(output, input, rule, ballot)
+        return self._reduce_scatter(output, input, rule, self._ballot("reduce_scatter", vote))
 
     def _reduce_scatter(
         self, output: torch.Tensor, input: torch.Tensor, rule: RuleLike, ballot: _C.Ballot
@@ -207,23 +196,14 @@ class Communicator:
             flat, source = contiguous(target), contiguous(source)
         return Pending(self._open().reduce_scatter(flat, source, core, ballot), self, target, flat)
 
-    def begin(
-        self,
-        rule: RuleLike,
-        *,
-        weights: float | None = StepOptions.weights,
-        participating: bool = StepOptions.participating,
-        weight_cap: float = StepOptions.weight_cap,
-        enforce: bool = StepOptions.enforce,
-    ) -> Exchange:
+    @shows(VoteKeywords)
+    def begin(self, rule: RuleLike, **vote: Unpack[VoteKeywords]) -> Exchange:
         """Begins an exchange: add() each bucket, a contiguous tensor, then call finish().
 
         The rule selects once, over everything that was added. Finish one exchange before you begin
         the next. The keywords are those of all_reduce(), and apply to all buckets.
         """
-        with self._given():
-            ballot = collect(StepOptions, locals())._ballot()
-        return self._begin(rule, ballot)
+        return self._begin(rule, self._ballot("begin", vote))
 
     def _begin(self, rule: RuleLike, ballot: _C.Ballot) -> Exchange:
         with self._given():
@@ -287,6 +267,14 @@ class Communicator:
     def refuse(self, mistake: str) -> None:
         """Reports an error to the other ranks in place of a call that this rank cannot make."""
         self._open().refuse(mistake)
+
+    def _ballot(self, method: str, vote: VoteKeywords) -> _C.Ballot:
+        with self._given():
+            return StepOptions(**complete(method, VoteKeywords, vote))._ballot()
+
+    def _fail(self, error: TransportError) -> None:
+        """Stores a copy without the traceback, which would keep the caller's locals alive."""
+        self.failure = TransportError(str(error), error.suspects, error.contested)
 
     @contextlib.contextmanager
     def _given(self) -> Iterator[None]:

@@ -1,18 +1,20 @@
 # SPDX-License-Identifier: MIT
 """The options of robust reductions: the default, the type check and the meaning of each.
 
-Public functions list the keywords that they take, with the defaults from here. Each collects its
-arguments into these objects first, and passes the objects on.
+A new option is a field of CommunicatorOptions or StepOptions, and a key in one of the lists of
+keywords below them. Public functions take their keywords from those lists, collect them into these
+objects, and pass the objects on.
 """
 
 from __future__ import annotations
 
+import inspect
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from functools import cache
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -65,6 +67,7 @@ RanksPerVoter: TypeAlias = int | str
 """A number of ranks, or "node"."""
 
 _Options = TypeVar("_Options", "CommunicatorOptions", "StepOptions")
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 _COMPRESSED = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
@@ -302,20 +305,124 @@ def _lowers_f(threat: str) -> bool:
     return bool(_C.setting_against(threat, LEAST_MAJORITY)["lowers_f"])
 
 
-def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
-    """Returns the options of that kind among a function's `arguments`, its locals() at entry."""
-    return kind(**{name: arguments[name] for name in kind.__match_args__ if name in arguments})
+class VoteKeywords(TypedDict, total=False):
+    """The keywords of one reduction."""
+
+    weights: float | None
+    participating: bool
+    weight_cap: float
+    enforce: bool
 
 
-def refuse(function: str, given: Mapping[str, object], reasons: Mapping[str, str]) -> None:
-    """Rejects the extra keywords that `function` received, unless they have their defaults.
+class _ProtocolKeywords(TypedDict, total=False):
+    """Every function that creates a communicator takes these."""
 
-    Raises InvalidArgument with the reason for an option in `reasons`, and TypeError for all others.
+    integrity: str
+    audit_rate: float | None
+    sketch_seed: int | None
+    planned: bool
+
+
+class CommunicatorKeywords(_ProtocolKeywords, total=False):
+    """The keywords of Communicator that cannot be positional."""
+
+    fused: str
+    parts: int
+    ranks_per_voter: RanksPerVoter
+
+
+class BackendKeywords(_ProtocolKeywords, total=False):
+    """The keywords of byzccl.Options."""
+
+    algorithm: str
+    ranks_per_voter: RanksPerVoter
+
+
+class AllReduceKeywords(BackendKeywords, VoteKeywords, total=False):
+    """The keywords of byzccl.all_reduce."""
+
+    timeout: Timeout
+    survive: bool
+
+
+class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
+    """The keywords of robustify for every kind of model."""
+
+    against: str | None
+    algorithm: str
+    timeout: Timeout
+    fused: str
+
+
+class FsdpKeywords(TrainingKeywords, total=False):
+    """The keywords of byzccl.fsdp.robustify."""
+
+    probe_every: int
+    exclude_file: str | os.PathLike[str] | None
+
+
+class DdpKeywords(FsdpKeywords, total=False):
+    """The keywords of byzccl.ddp.robustify."""
+
+    ranks_per_voter: RanksPerVoter
+    survive: bool
+    momentum: float
+    compress: str | None
+    robust_buffers: bool
+
+
+_DEFAULTS: dict[str, Any] = {
+    field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
+} | {"probe_every": 0, "exclude_file": None, "mesh": None}
+
+
+def shows(keywords: type, *, unsupported: bool = False) -> Callable[[_Function], _Function]:
+    """Makes inspect.signature() and help() list `keywords` in place of a function's `**` parameter.
+
+    With `unsupported` they also show that the function takes other options, to reject them.
     """
+
+    def decorate(function: _Function) -> _Function:
+        signature, parameter = inspect.signature(function), inspect.Parameter
+        *named, _ = signature.parameters.values()
+        named += [
+            parameter(
+                name, parameter.KEYWORD_ONLY, default=_DEFAULTS[name], annotation=t.__forward_arg__
+            )
+            for name, t in keywords.__annotations__.items()
+            if name not in signature.parameters
+        ]
+        if unsupported:
+            named.append(parameter("unsupported", parameter.VAR_KEYWORD, annotation="object"))
+        vars(function)["__signature__"] = signature.replace(parameters=named)
+        return function
+
+    return decorate
+
+
+def complete(
+    function: str,
+    keywords: type,
+    given: Mapping[str, Any],
+    reasons: Mapping[str, str] | None = None,
+) -> dict[str, Any]:
+    """Returns the value of each of `keywords`: the one that `function` was given, or the default.
+
+    Raises InvalidArgument for an option in `reasons` that does not have its default, and TypeError
+    for any other name.
+    """
+    taken = keywords.__annotations__
     for name, value in given.items():
-        if name not in reasons:
+        if name in taken:
+            continue
+        if reasons is None or name not in reasons:
             raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
-        other = 0 if name == "probe_every" else None
-        default = getattr(CommunicatorOptions, name, getattr(StepOptions, name, other))
+        default = _DEFAULTS[name]
         if not (value is default or (isinstance(value, (int, float, str)) and value == default)):
             raise InvalidArgument(f"{name} {reasons[name]}")
+    return {name: given.get(name, _DEFAULTS[name]) for name in taken}
+
+
+def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
+    """Returns the options of that kind among a function's `arguments`."""
+    return kind(**{name: arguments[name] for name in kind.__match_args__ if name in arguments})

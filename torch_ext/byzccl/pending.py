@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 
@@ -15,8 +15,11 @@ from byzccl._distributed.lifetime import check_process
 from byzccl._inputs.arguments import optional_tensor_of, tensor_of
 from byzccl.errors import Error, InvalidArgument, TransportError
 
-if TYPE_CHECKING:
-    from byzccl.communicator import Communicator
+
+class _Owner(Protocol):
+    """The Communicator that has started a reduction."""
+
+    def _fail(self, error: TransportError) -> None: ...
 
 
 class Pending:
@@ -29,12 +32,12 @@ class Pending:
     def __init__(
         self,
         core: _C.Pending,
-        owner: Communicator,
+        owner: _Owner,
         target: torch.Tensor | None = None,
         flat: torch.Tensor | None = None,
     ) -> None:
         self._core = core
-        self._owner: Communicator | None = owner  # keeps a temporary communicator alive
+        self._owner: _Owner | None = owner  # keeps a temporary communicator alive
         self._target = target
         self._flat = flat
         self._maker = os.getpid()
@@ -53,10 +56,8 @@ class Pending:
         try:
             self._core.wait(records_stream)
         except TransportError as error:
-            owner = self._owner
-            if owner is not None:
-                # Store a copy without the traceback, which would keep the caller's locals alive.
-                owner.failure = TransportError(str(error), error.suspects, error.contested)
+            if (owner := self._owner) is not None:
+                owner._fail(error)
             raise
         with self._copy_lock:  # another thread may wait, too
             target, flat = self._target, self._flat
@@ -87,7 +88,7 @@ class Exchange:
     If you drop it before finish(), the other ranks get a MismatchError.
     """
 
-    def __init__(self, core: _C.Exchange, owner: Communicator) -> None:
+    def __init__(self, core: _C.Exchange, owner: _Owner) -> None:
         self._core = core
         self._owner = owner
         self._maker = os.getpid()

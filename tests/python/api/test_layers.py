@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""A module of the package imports only from its own layer and from those below it."""
+"""The imports of the package, including those inside functions and under TYPE_CHECKING."""
 
 import ast
+from graphlib import TopologicalSorter
 from pathlib import Path
+
+import pytest
 
 import byzccl
 
@@ -10,37 +13,67 @@ PACKAGE = Path(byzccl.__file__).parent
 LAYERS = [  # from the bottom up
     "_C errors machine _compiler",
     "_compatibility _inputs",
-    "rule report options",
+    "rule report options _page",
     "catalog column_rules distance_rules pre_aggregations local",
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
     "_watch",
     "_probe",
+    "_robust",
     "ddp fsdp _elastic",
     "models integrations",
     "lab",
     "__init__ __main__",
 ]
 LAYER = {name: number for number, names in enumerate(LAYERS) for name in names.split()}
-UPWARD = {
-    ("_compatibility.py", "_distributed"),  # Deprecated arguments inject faults.
-    ("_watch/run_page.py", "lab"),  # The report of a run is drawn like the lab's.
+MODULES = {
+    ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in PACKAGE.rglob("*.py")
 }
 
 
 def imported(path):
+    """Yields the modules of byzccl that a file names. `from a import b` names a.b if it is one."""
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.ImportFrom):
-            names = [f"{node.module}.{alias.name}" for alias in node.names]
-        else:
-            names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
-        yield from (name.split(".")[1] for name in names if name.startswith("byzccl."))
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names if alias.name in MODULES)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{path} has a relative import"
+            for alias in node.names if node.module in MODULES else ():
+                inner = f"{node.module}.{alias.name}"
+                yield inner if inner in MODULES or inner == "byzccl._C" else node.module
+
+
+IMPORTS = {name: set(imported(path)) for name, path in MODULES.items()}
+EDGES = sorted((name, other) for name, others in IMPORTS.items() for other in others)
+
+
+def layer(module):
+    return LAYER[[*module.split("."), "__init__"][1]]
+
+
+def is_in_lab(module):
+    """The lab is a client of the public API, and `import byzccl` does not load it."""
+    return module.startswith("byzccl.lab")
 
 
 def test_imports_point_downward():
-    upward = set()
-    for path in PACKAGE.rglob("*.py"):
-        file = path.relative_to(PACKAGE)
-        layer = LAYER[file.parts[0].removesuffix(".py")]
-        upward |= {(str(file), name) for name in imported(path) if LAYER[name] > layer}
-    assert upward == UPWARD
+    upward = [(name, other) for name, other in EDGES if layer(other) > layer(name)]
+    assert [edge for edge in upward if not (is_in_lab(edge[0]) and edge[1] == "byzccl")] == []
+
+
+def test_imports_never_name_an_enclosing_package():
+    found = [(name, other) for name, other in EDGES if name.startswith(f"{other}.")]
+    assert [edge for edge in found if not is_in_lab(edge[0])] == []
+
+
+def test_imports_form_no_cycle():
+    """A cycle raises CycleError, which lists its modules."""
+    assert set(TopologicalSorter(IMPORTS).static_order()) == {*MODULES, "byzccl._C"}
+
+
+@pytest.mark.parametrize("package", ["ddp", "fsdp", "integrations"])
+def test_init_only_exports(package):
+    _docstring, *statements = ast.parse(MODULES[f"byzccl.{package}"].read_text()).body
+    others = [ast.unparse(node) for node in statements if not isinstance(node, ast.ImportFrom)]
+    assert [text for text in others if not text.startswith("__all__ = ")] == []

@@ -5,6 +5,7 @@ import ast
 import dataclasses
 import inspect
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,32 @@ def test_signatures_show_the_options_with_their_defaults(entry):
             assert parameters[name].default is DEFAULTS[name], name
         elif name != "algorithm":
             assert parameters[name].default == DEFAULTS[name], name
+
+
+@pytest.mark.parametrize("entry", TAKEN, ids=lambda e: f"{e.__module__}.{e.__qualname__}")
+def test_signatures_give_each_option_the_type_of_its_field(entry):
+    types = CommunicatorOptions.__annotations__ | StepOptions.__annotations__
+    parameters = inspect.signature(entry).parameters
+    for name in TAKEN[entry] - ({"algorithm"} if entry is functional.all_reduce else set()):
+        assert parameters[name].annotation == types[name], name
+
+
+def test_keywords_of_another_function_are_a_type_error():
+    def body(rank):
+        x, communicator = torch.ones(2), byzccl.Communicator()
+        for call in (
+            byzccl.Communicator,
+            partial(byzccl.all_reduce, x, "mean"),
+            partial(communicator.all_reduce, x, "mean"),
+            partial(communicator.reduce_scatter, x, x, "mean"),
+            partial(communicator.begin, "mean"),
+        ):
+            with pytest.raises(TypeError, match="unexpected keyword argument 'momentum'"):
+                call(momentum=0.9)
+        with pytest.raises(TypeError, match="unexpected keyword argument 'tamper'"):
+            byzccl.robustify(DistributedDataParallel(model()), tamper=None)
+
+    run(1, body)
 
 
 def test_the_integrations_have_the_default_rule():

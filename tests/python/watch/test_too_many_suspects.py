@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """More suspects than the rule tolerates cause a warning or an error. Healthy runs continue."""
 
+import gc
 import json
 import math
 import os
@@ -240,6 +241,31 @@ def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(m
         steps.train(1)
     with pytest.raises(byzccl.SuspectError, match="step 19"):
         steps.watching.look()
+
+
+def test_watch_finishes_its_steps_if_the_garbage_collector_could_free_its_owner(tmp_path):
+    steps, owners, log = Steps(), [Steps()], tmp_path / "run.jsonl"
+    steps.watching.close()
+    steps.train(6)
+
+    def drop_owner(record):
+        owners.clear()
+        gc.collect()
+        assert not watch._closed
+
+    owners[0].watching.close()  # This leaves only a reference cycle.
+    watch = Watch(owners[0], steps, steps.watching.voters, log=log, on_suspect=drop_owner)
+    assert [suspect.rank for suspect in watch.suspects()] == [1]
+    gc.collect()
+    assert watch._closed and log.read_text().count('"event":"step"') == 6
+
+
+def test_watch_may_be_closed_by_on_suspect_before_it_has_logged_another_suspect(tmp_path):
+    steps = Steps(7, log=tmp_path / "run.jsonl", on_suspect=lambda _: steps.watching.close())
+    stack = torch.randn(7, 50, generator=torch.Generator().manual_seed(0))
+    stack[:2] = torch.nan
+    steps.take(byzccl.explain(stack, "guarded_mean(f=2)"))
+    assert steps.suspects() == [0, 1]
 
 
 def test_healthy_training_with_small_batches_goes_on():

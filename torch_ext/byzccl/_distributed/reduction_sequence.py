@@ -23,7 +23,7 @@ def _run(exchange: _C.BlockingReduction, communicator: Communicator) -> None:
     except QuorumLostError:  # the communicator stays usable with a rule that needs fewer ranks
         raise
     except TransportError as error:
-        communicator.failure = TransportError(str(error), error.suspects, error.contested)
+        communicator._fail(error)
         raise
 
 

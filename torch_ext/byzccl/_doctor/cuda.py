@@ -143,9 +143,9 @@ def machine(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
         yield Finding("devices", f"GPU {index}", value, problem, remedy, broken=broken)
 
 
-def _rule(index: int) -> str:
+def check_rule(device: str) -> str:
     x = torch.tensor([[8.0, 2], [8, 5], [4, 6], [2, 4], [9, 2], [4, 2], [2, 1]])
-    out = aggregate(x.to(f"cuda:{index}"), "krum(f=2)").tolist()
+    out = aggregate(x.to(device), "krum(f=2)").tolist()
     if out != [2, 4]:  # the first worked case of docs/rules.md
         raise RuntimeError(f"krum(f=2) gave {out}, expected [2, 4]")
     return "krum chooses what docs/rules.md says"
@@ -186,7 +186,9 @@ def work(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
         why = "over NCCL; there is no GPU to try it"
     if info["cuda"]:
         for index in range(len(devices)):
-            yield tried("work", f"a rule on GPU {index}", partial(_rule, index), BUILD_AGAIN)
+            yield tried(
+                "work", f"a rule on GPU {index}", partial(check_rule, f"cuda:{index}"), BUILD_AGAIN
+            )
     if info["nccl"]:
         yield fused()
     if info["nccl"] and (order := launch_order.problem()):

@@ -22,8 +22,6 @@ from torch._C._distributed_c10d import HashStore, PrefixStore
 from byzccl import _C
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding, tried
-from byzccl.distance_rules import Krum
-from byzccl.local import aggregate
 from byzccl.options import ALGORITHMS, CommunicatorOptions, default_algorithm
 
 ENVIRONMENT = {
@@ -174,14 +172,9 @@ def _exchange(algorithm: str) -> str:
 
 
 def _work() -> Iterator[Finding]:
-    def rule() -> str:
-        x = torch.tensor([[8.0, 2], [8, 5], [4, 6], [2, 4], [9, 2], [4, 2], [2, 1]])
-        out = aggregate(x, Krum(f=2)).tolist()
-        if out != [2, 4]:  # the first worked case of docs/rules.md
-            raise RuntimeError(f"krum(f=2) gave {out}, expected [2, 4]")
-        return "krum chooses what docs/rules.md says"
-
-    yield tried("work", "a rule", rule, "build byzccl again on this machine")
+    yield tried(
+        "work", "a rule", partial(cuda.check_rule, "cpu"), "build byzccl again on this machine"
+    )
     algorithm = default_algorithm()
     why = "BYZCCL_ALGORITHM" if "BYZCCL_ALGORITHM" in os.environ else "the default"
     known = algorithm in ALGORITHMS

@@ -40,6 +40,11 @@ def _keeps_statistics(module: torch.nn.Module) -> bool:
     return getattr(module, "track_running_stats", False) is True
 
 
+def _waiting(communicators: Sequence[Communicator]) -> tuple[int, ...]:
+    cores = [communicator._core for communicator in communicators]  # None if closed
+    return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
+
+
 class Rendezvous:
     """Forms the process group of a training job, at the start and whenever a process rejoins.
 
@@ -92,8 +97,7 @@ class Rendezvous:
     @property
     def waiting(self) -> tuple[int, ...]:
         """The processes that are waiting to rejoin. The same on all ranks after each step."""
-        cores = [communicator._core for communicator in self._communicators]  # None if closed
-        return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
+        return _waiting(list(self._communicators))
 
     def train(
         self,
@@ -207,8 +211,9 @@ class Rendezvous:
           and the other errors of check_replicas
         """
         step = integer_of(step, "step")
-        left = [rank for each in self._communicators for rank in each.left]
-        return self._join(Replica(module, optimizer, state), step, left, self.waiting)
+        communicators = list(self._communicators)  # The garbage collector may change that set.
+        left = [rank for each in communicators for rank in each.left]
+        return self._join(Replica(module, optimizer, state), step, left, _waiting(communicators))
 
     def _join(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain
 
 import torch
@@ -17,7 +17,7 @@ from byzccl import _C
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import Part, parts_of
-from byzccl._inputs.arguments import group_of, integer_of, is_no_member, type_name
+from byzccl._inputs.arguments import count_of, group_of, is_no_member, type_name
 from byzccl._inputs.timeouts import Timeout
 from byzccl.collectives import communicator_of
 from byzccl.communicator import Communicator
@@ -111,39 +111,6 @@ def _check(
     return drift.check(exchanges, found, heal)
 
 
-class _EveryFewSteps:
-    """Checks the replicas of one DDP when enough reductions have begun.
-
-    The check is due on all ranks before the same forward pass: the next one that leads to a
-    reduction. A signal handler may interrupt it between any two lines. The check then resumes when
-    the forward pass is repeated.
-    """
-
-    def __init__(
-        self, replicas: Replicas, every: int, run: Callable[[ReductionSequence], object]
-    ) -> None:
-        self._every = every
-        self._run = run
-        self._due = replicas.begun() + every
-        self._last: tuple[int, ReductionSequence] | None = None
-
-    def __call__(self, replicas: Replicas, model: DistributedDataParallel) -> None:
-        begun = replicas.begun()
-        reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
-        # Under Join, ranks that have joined take no steps, and the end of the context cannot be
-        # detected.
-        if begun < self._due or not reduces or model._join_config.enable:
-            return
-        if self._last is None or self._last[0] != begun:
-            self._last = (begun, ReductionSequence(replicas.communicator))
-        try:
-            self._run(self._last[1])
-        except Error:  # all ranks raise it, so none resumes this check
-            self._due = begun + self._every
-            raise
-        self._due = begun + self._every
-
-
 class _InACopy:
     """A forward pre-hook in models that release 0.2.0 pickled."""
 
@@ -167,6 +134,17 @@ def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communi
     return Communicator(group, device=communicator.device, **vars(options))
 
 
+@dataclass
+class _Schedule:
+    """A check that repeats after every few gradient reductions."""
+
+    every: int
+    run: Callable[[ReductionSequence], object]
+    due: int
+    last: tuple[int, ReductionSequence] | None = None
+    """The newest check, with the number of reductions that had begun before it."""
+
+
 class Replicas:
     """The replicas of one robustified DDP, compared over the communicator of its gradients.
 
@@ -180,11 +158,7 @@ class Replicas:
         self.communicator = communicator
         self._hook = hook
         self._split = _split_parameters(model)
-        self._checks: _EveryFewSteps | None = None
-
-    def begun(self) -> int:
-        """Returns the number of gradient reductions so far, equal on all ranks between steps."""
-        return self._hook.begun
+        self._schedule: _Schedule | None = None
 
     def check(
         self, optimizer: torch.optim.Optimizer | None, every: int | None, heal: bool
@@ -195,9 +169,7 @@ class Replicas:
             raise Error("the model whose replicas were to be checked is gone")
         self.communicator = among_ranks(self.communicator, model.process_group)
         with self.communicator._given():
-            steps = None if every is None else integer_of(every, "every")
-            if steps is not None and steps < 0:
-                raise InvalidArgument(f"every must not be negative, got {steps}")
+            steps = None if every is None else count_of(every, "every")
         module, ignored, split = model.module, model.parameters_to_ignore, self._split
 
         def run(exchanges: ReductionSequence) -> tuple[Drift, ...]:
@@ -205,13 +177,32 @@ class Replicas:
 
         drifts = run(ReductionSequence(self.communicator))
         if steps is not None:
-            self._checks = _EveryFewSteps(self, steps, run) if steps else None
+            self._schedule = _Schedule(steps, run, self._hook.begun + steps) if steps else None
         return drifts
 
     def is_scheduled(self) -> bool:
-        return self._checks is not None
+        return self._schedule is not None
 
     def check_if_due(self, model: DistributedDataParallel) -> None:
-        """Runs the periodic check if it is due. Called before each forward pass."""
-        if self._checks is not None:
-            self._checks(self, model)
+        """Runs the periodic check if it is due. Called before each forward pass.
+
+        It is due on all ranks before the same pass: the next one that leads to a reduction. A
+        signal handler may interrupt it between any two lines. The check then resumes when the
+        forward pass is repeated.
+        """
+        if (schedule := self._schedule) is None:
+            return
+        begun = self._hook.begun
+        reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
+        # Under Join, ranks that have joined take no steps, and the end of the context cannot be
+        # detected.
+        if begun < schedule.due or not reduces or model._join_config.enable:
+            return
+        if schedule.last is None or schedule.last[0] != begun:
+            schedule.last = (begun, ReductionSequence(self.communicator))
+        try:
+            schedule.run(schedule.last[1])
+        except Error:  # all ranks raise it, so none resumes this check
+            schedule.due = begun + schedule.every
+            raise
+        schedule.due = begun + schedule.every

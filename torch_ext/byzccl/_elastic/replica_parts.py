@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils import _pytree as pytree
 
-from byzccl._inputs.arguments import dense_of, type_name
+from byzccl._inputs.arguments import dense_of, to_local, type_name
 from byzccl.errors import InvalidArgument
 
 
@@ -30,19 +30,13 @@ class Part(NamedTuple):
             self.put(flat)
 
 
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns this rank's shard of a DTensor, and any other tensor unchanged."""
-    shard = getattr(tensor, "to_local", None)
-    return tensor if shard is None else shard()
-
-
 def _of_module(module: torch.nn.Module, ignored: Collection[str]) -> Iterator[Part]:
     for name, parameter in module.named_parameters():
         if name not in ignored:
-            yield Part(name, dense_of(_local(parameter.detach()), name))
+            yield Part(name, dense_of(to_local(parameter.detach()), name))
     for name, buffer in module.named_buffers():
         if name not in ignored:
-            yield Part(name, dense_of(_local(buffer.detach()), name), is_buffer=True)
+            yield Part(name, dense_of(to_local(buffer.detach()), name), is_buffer=True)
 
 
 def _split(number: float) -> tuple[float, float]:
@@ -85,7 +79,7 @@ def _of_mapping(
         for path, leaf in pytree.tree_leaves_with_path(holder[key]):
             if isinstance(leaf, torch.Tensor):
                 name = f"{key}{pytree.keystr(path)} of {whose}"
-                yield Part(name, dense_of(_local(leaf.detach()), name))
+                yield Part(name, dense_of(to_local(leaf.detach()), name))
         if numbers := _numbers(f"{key} of {whose}", holder, key):
             yield numbers
 

@@ -8,7 +8,7 @@ import logging
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
@@ -18,9 +18,6 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from byzccl._distributed.gloo_failures import is_connection_error
 from byzccl.ddp import Robust
 from byzccl.errors import InvalidArgument, TransportError
-
-if TYPE_CHECKING:
-    from byzccl._elastic.rendezvous import Rendezvous
 
 _logger = logging.getLogger("byzccl")
 
@@ -79,6 +76,14 @@ class _GroupFailed(Exception):
         self.error, self.suspects = error, suspects
 
 
+class _Members(Protocol):
+    """The processes of a job, as Rendezvous knows them."""
+
+    @property
+    def ranks(self) -> tuple[int, ...]: ...
+    def _returned(self) -> list[int]: ...
+
+
 @dataclass
 class Loop:
     """Trains in one group after another.
@@ -88,7 +93,7 @@ class Loop:
     wait for them in a collective of the program, until the timeout.
     """
 
-    rendezvous: Rendezvous
+    rendezvous: _Members
     optimizer: torch.optim.Optimizer
     progress: Progress
     take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object]

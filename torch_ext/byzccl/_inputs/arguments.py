@@ -58,6 +58,11 @@ def dense_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
     return tensor
 
 
+def to_local(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns this rank's shard of a DTensor, and any other tensor unchanged."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
 def contiguous(tensor: torch.Tensor) -> torch.Tensor:
     """Makes a strided tensor contiguous. Others are left for the core to reject on all ranks."""
     if tensor.layout != torch.strided or tensor.is_contiguous():
@@ -92,6 +97,13 @@ def integer_of(value: object, name: str, bits: int = 64) -> int:
     if isinstance(value, int) and not -most <= value < most:
         raise InvalidArgument(f"{name} must be an integer of {bits} bits, got a larger one")
     return value  # type: ignore[return-value]
+
+
+def count_of(value: object, name: str) -> int:
+    """Returns `value` as an integer of at least 0. Raises InvalidArgument."""
+    if (count := integer_of(value, name)) < 0:
+        raise InvalidArgument(f"{name} must not be negative, got {count}")
+    return count
 
 
 def is_no_member(group: object) -> bool:

@@ -20,7 +20,7 @@ import torch
 from byzccl import _C
 from byzccl._compiler import outside_compiler
 from byzccl._distributed import jobs
-from byzccl._inputs.arguments import integer_of, type_name
+from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._probe.evidence import Evidence
@@ -40,6 +40,10 @@ from byzccl.options import LEAST_MAJORITY
 
 _logger = logging.getLogger("byzccl")
 
+NEEDS = (
+    "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
+    "elsewhere, an extra pass would disturb the framework's own reductions"
+)
 MAX_BYTES = 256 * MIB
 """The limit for the inputs and buffers that one rank sends."""
 _SOME_BATCHES = 3
@@ -64,8 +68,7 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     every, file = arguments["probe_every"], arguments["exclude_file"]
     if isinstance(every, bool):
         raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
-    if (every := integer_of(every, "probe_every")) < 0:
-        raise InvalidArgument(f"probe_every must not be negative, got {every}")
+    every = count_of(every, "probe_every")
     if every and arguments.get("survive"):
         raise InvalidArgument("probe_every needs all ranks, so it cannot be used with survive=True")
     if file is not None and not isinstance(file, (str, os.PathLike)):

@@ -17,7 +17,7 @@ import torch
 
 def parameter_groups(module: Any) -> list[Any]:
     """Returns FSDP's own parameter groups of one module; none if it is not under fully_shard."""
-    if not _is_sharded(module):
+    if not is_sharded(module):
         return []
     state = module._get_fsdp_state()
     has_list = torch.__version__ >= "2.15" or hasattr(state, "_fsdp_param_groups")
@@ -25,8 +25,8 @@ def parameter_groups(module: Any) -> list[Any]:
     return [group for group in found if group is not None]
 
 
-def _is_sharded(module: torch.nn.Module) -> bool:
-    """It avoids FSDP's slow import."""
+def is_sharded(module: torch.nn.Module) -> bool:
+    """Returns whether fully_shard was applied to this module, without FSDP's slow import."""
     return isinstance(module, getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ()))
 
 
@@ -53,7 +53,7 @@ def gathered(modules: Iterable[torch.nn.Module]) -> dict[int, torch.Tensor | Non
 
 def reshard(modules: Iterable[torch.nn.Module]) -> list[Any]:
     """Puts the shards back into the modules, parents first. Returns those under fully_shard."""
-    found: list[Any] = [module for module in modules if _is_sharded(module)]
+    found: list[Any] = [module for module in modules if is_sharded(module)]
     for module in found:
         module._get_fsdp_state()._lazy_init()
         for group in parameter_groups(module):

@@ -17,6 +17,7 @@ from torch.nn.modules import module as modules
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _pytree, checkpoint
 
+from byzccl._inputs.arguments import to_local
 from byzccl._probe import random_state, sharded
 from byzccl._probe.peers import Impossible
 from byzccl._probe.saved_state import SavedState
@@ -254,7 +255,7 @@ def _differentiable(output: Any) -> list[torch.Tensor]:
     for find in (lambda: [loss], lambda: _pytree.tree_leaves(output), lambda: _inside(output)):
         found = {id(x): x for x in find() if isinstance(x, torch.Tensor) and x.requires_grad}
         if found:
-            return [x.to_local() if hasattr(x, "to_local") else x for x in found.values()]
+            return [to_local(x) for x in found.values()]
     raise InvalidArgument("no output of the forward pass requires a gradient")
 
 

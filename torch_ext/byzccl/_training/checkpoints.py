@@ -13,6 +13,7 @@ from typing import Protocol
 
 import torch
 
+from byzccl._inputs.arguments import to_local
 from byzccl.errors import Error
 
 
@@ -39,8 +40,7 @@ class _Guard:
         # The parameters are sound if the step was skipped or a checkpoint has been loaded since.
         for name, parameter in module.named_parameters():
             # A test of the whole DTensor would be a collective, in which a rank may be missing.
-            local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
-            if parameter.requires_grad and local.isnan().any():
+            if parameter.requires_grad and to_local(parameter).isnan().any():
                 raise Error(
                     f"the parameter {name} contains NaN after a failed reduction, so the model "
                     f"must not be saved; load the last checkpoint instead. The failure: {error}"

@@ -18,6 +18,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
+from byzccl._inputs.arguments import to_local
 from byzccl._training import capture
 
 _logger = logging.getLogger("byzccl")
@@ -304,7 +305,7 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
     """Returns whether any element is not zero. It uses no collective, and waits for the device."""
     if capture.is_capturing(gradients[0].device):
         return False
-    local = [g.to_local() if hasattr(g, "to_local") else g for g in gradients]
+    local = map(to_local, gradients)
     return bool(torch.nn.utils.get_total_norm([g for g in local if not g.is_sparse], 1) != 0)
 
 

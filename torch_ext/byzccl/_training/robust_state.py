@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
-from byzccl._inputs.arguments import integer_of, tensor_of, type_name
+from byzccl._inputs.arguments import count_of, tensor_of, type_name
 from byzccl._training import dcp_planner
 from byzccl.errors import InvalidArgument
 
@@ -71,13 +71,13 @@ def read(state: object, size: int) -> State:
         got = version if isinstance(version, int) else type_name(version)
         raise InvalidArgument(f"state of version {got}, expected {_VERSION}")
     counts = _C.StepCounts(
-        _count(_entry(entries, "steps"), "steps"),
+        count_of(_entry(entries, "steps"), "steps"),
         _counts(_entry(entries, "excluded"), "excluded", size),
         _counts(_entry(entries, "broken"), "broken", size),
         # States of earlier releases lack the entries from here on.
         _counts(entries.get("altered", [0] * size), "altered", size),
-        _count(entries.get("unguarded", 0), "unguarded"),
-        _count(entries.get("passes", 0), "passes"),
+        count_of(entries.get("unguarded", 0), "unguarded"),
+        count_of(entries.get("passes", 0), "passes"),
     )
     outputs = []
     for name, kept in _by_name(_entry(entries, "parameters"), "parameters"):
@@ -197,16 +197,9 @@ def _entry(entries: Mapping[Any, Any], name: str) -> object:
     return entries[name]
 
 
-def _count(value: object, name: str) -> int:
-    count = integer_of(value, name)
-    if count < 0:
-        raise InvalidArgument(f"{name} must not be negative, got {count}")
-    return count
-
-
 def _counts(value: object, name: str, size: int) -> list[int]:
     if not isinstance(value, Sequence) or isinstance(value, (str, bytes)):
         raise InvalidArgument(f"{name} must be a list of integers, got {type_name(value)}")
     if len(value) != size:
         raise InvalidArgument(f"state of {len(value)} ranks, the group has {size}")
-    return [_count(each, name) for each in value]
+    return [count_of(each, name) for each in value]

@@ -18,6 +18,7 @@ from byzccl.options import (
     CommunicatorOptions,
     StepOptions,
     collect,
+    complete,
     core_ranks_per_voter,
     is_default,
 )
@@ -32,10 +33,26 @@ class Setting(NamedTuple):
     step: StepOptions
 
 
+def arguments_of(
+    rule: RuleLike,
+    keywords: type,
+    given: Mapping[str, Any],
+    reasons: Mapping[str, str],
+    function: str = "robustify",
+) -> dict[str, Any]:
+    """Checks what robustify was `given`, and returns `rule` with the value of each of `keywords`.
+
+    `reasons` says why other options cannot apply. Raises InvalidArgument and TypeError.
+    """
+    arguments = complete(function, keywords, given, reasons) | {"rule": rule}
+    choose(arguments)
+    return arguments
+
+
 def choose(
     arguments: Mapping[str, Any], ranks: int | None = None, device: torch.device | None = None
 ) -> Setting:
-    """Returns the setting for a function's `arguments`, which are its locals() at entry.
+    """Returns the setting for the result of arguments_of().
 
     A function without the keyword `momentum` or `ranks_per_voter` gets a setting without it.
     Without `ranks` the result serves only to check the arguments. Raises InvalidArgument.

@@ -46,7 +46,9 @@ class Alterations:
         ranks = {rank for rank in flagged if rank not in suspects}
         if not ranks:
             return ""
-        flags = [bucket.flagged for report in reports for bucket in report.buckets or [report]]
+        flags: list[Sequence[int]] = []
+        for report in reports:
+            flags += [bucket.flagged for bucket in report.buckets] or [report.flagged]
         where = [name for name, rows in zip(buckets, flags, strict=True) if ranks & set(rows)]
         self._altered_steps += 1
         self._ranks |= ranks

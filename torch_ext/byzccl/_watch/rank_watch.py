@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
 from itertools import groupby
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
 from byzccl._compiler import outside_compiler
@@ -115,24 +115,20 @@ def _ordinal(count: int) -> str:
     return f"{count}{'th' if count % 100 in (11, 12, 13) else endings.get(count % 10, 'th')}"
 
 
-class Reduction(Protocol):
-    """One reduction of a step, of which there may be several."""
+class Selected(NamedTuple):
+    """One reduction of a step, for a source that does not record its steps in the core."""
 
-    @property
-    def step(self) -> int: ...
-    @property
-    def report(self) -> Reported: ...
-    @property
-    def own(self) -> _C.NotFinite | SelfReport | None:
-        """Where this rank's own gradient was not finite, if that is known."""
+    step: int
+    report: _C.Report
+    own: SelfReport | None = None
+    """Where this rank's own gradient was not finite, if that is known."""
+    deviating_parameter: str = ""
+    """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
+    bucket_names: Sequence[str] = ()
+    """What each bucket of the report holds, if that is known."""
 
-    @property
-    def deviating_parameter(self) -> str:
-        """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
 
-    @property
-    def bucket_names(self) -> Sequence[str]:
-        """What each bucket of the report holds, if that is known."""
+Reduction: TypeAlias = _C.StepReport | Selected
 
 
 def _bucket_names(reductions: Sequence[Reduction], reports: Sequence[Reported]) -> list[str]:
@@ -369,9 +365,12 @@ class Watch:
         return OrderTest(len(self.voters.machines), self.limits.threshold, self.voters.momentum)
 
     def _take_in(self, all: bool = False) -> None:
+        # The garbage collector would close the watch in the middle of a step if it freed the owner.
+        owner = self._owner()
         with self._lock:
             if not self._closed and not self._is_in_callback:
                 self._process_steps(all)
+        del owner
 
     def _call_back(self, on_suspect: Callable[[RankRecord], object], record: RankRecord) -> None:
         """Replays arrive in batches, which the callback must neither cut short nor repeat."""
@@ -412,11 +411,11 @@ class Watch:
             self._rule = reports[0].rule
             suspects = self._suspicion.suspects()
             if said := self._alterations.observe(sights, reports, buckets, suspects, self._names):
-                self._report_altered(step, said)
+                self._announce("altered", step, said)
             self._tell(step)
             self._count_lasting()
-            for ranks in self._equal_gradients.observe(reports):
-                self._report_equal(step, ranks)
+            for equal in self._equal_gradients.observe(reports):
+                self._report_equal(step, equal)
 
     def _start(self, log: RunLog, report: Reported) -> None:
         voters = self.voters
@@ -474,26 +473,21 @@ class Watch:
             said = f"{record} {why}{self._consequence(record)}"
             if not record.enforced:
                 said += f"; {not_enforced(self._rule, self._suspicion.sight(rank))}"
-            if self.voters.speaks():
-                _logger.warning("step %d: %s", step, said)
-            if self._log:
-                self._log.write("suspect", step=step, said=said, **asdict(record))
+            self._announce("suspect", step, said, **asdict(record))
             if self._on_suspect:
                 self._call_back(self._on_suspect, record)
 
-    def _report_altered(self, step: int, said: str) -> None:
+    def _announce(self, event: str, step: int, said: str, advice: str = "", /, **more: Any) -> None:
+        """Logs a warning on one rank, and writes it to the run log without `advice`."""
         if self.voters.speaks():
-            _logger.warning("step %d: %s", step, said)
+            _logger.warning("step %d: %s", step, said + advice)
         if self._log:
-            self._log.write("altered", step=step, said=said)
+            self._log.write(event, step=step, said=said, **more)
 
     def _report_equal(self, step: int, ranks: Sequence[int]) -> None:
         """Reports ranks with equal gradients, which usually indicate equal data, not a fault."""
         said = f"{self._names(ranks)} have sent the same gradient {self.limits.k} times in a row"
-        if self.voters.speaks():
-            _logger.warning("step %d: %s: do they read the same data?", step, said)
-        if self._log:
-            self._log.write("equal", step=step, said=said, ranks=ranks)
+        self._announce("equal", step, said, ": do they read the same data?", ranks=ranks)
 
     def _count_lasting(self) -> None:
         """Checks whether more ranks are lasting outliers than the rule tolerates.

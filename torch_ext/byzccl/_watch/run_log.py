@@ -96,7 +96,7 @@ class RunLog:
 
     def write(self, event: str, **content: Any) -> None:
         entry = {"event": event, "time": round(time.time(), 3), **content}
-        if self._file is None:
+        if self._file is None or self._file.closed:  # on_suspect may close the watch.
             return
         try:
             # Write the line in one call, because a reader may read the file at any moment.

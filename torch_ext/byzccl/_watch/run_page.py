@@ -14,13 +14,10 @@ from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
 from byzccl._inputs.user_input import open_lines
+from byzccl._page import Cell, Picture, Section, Table, html, literal, picture
 from byzccl._watch.run_log import Damage, Entry, entries
 from byzccl._watch.run_top import far
 from byzccl._watch.run_view import RunView, follow
-from byzccl.lab.report import page
-from byzccl.lab.report.page import Section
-from byzccl.lab.report.pictures import Picture, literal, picture
-from byzccl.lab.tables import Cell, Table
 
 COLUMNS = 400
 """The maximum number of columns in the heat map. In a longer run several steps share one."""
@@ -137,7 +134,7 @@ def write(log: Path, out: Path, damage: Damage | None = None) -> dict[str, objec
         sentences.append(f"Too many suspects in {view.exceeded}.")
     if not measured:
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
-    text = page.html(f"byzccl: {log.name}", sentences, sections)
+    text = html(f"byzccl: {log.name}", sentences, sections)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
     return {"page": str(out), "steps": len(steps), "suspects": view.said, **damage.content()}
 

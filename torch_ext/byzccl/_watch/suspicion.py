@@ -7,65 +7,18 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, TypeAlias
 
 import torch
 
+from byzccl import _C
 from byzccl.machine import Machine
 from byzccl.options import LEAST_MAJORITY
+from byzccl.report import Report
 
 Floats = Sequence[float] | torch.Tensor
 Cause = Literal["frequent", "rare", "zeros", "altered", "order"]
-
-
-class Decided(Protocol):
-    """A report, or one of its buckets."""
-
-    @property
-    def flagged(self) -> Sequence[int]: ...
-
-
-class Reported(Protocol):
-    """The fields that a watch reads from a byzccl.Report or from a report of the C++ core."""
-
-    @property
-    def rule(self) -> str: ...
-    @property
-    def n(self) -> int: ...
-    @property
-    def failed(self) -> bool: ...
-    @property
-    def typical_reach(self) -> float: ...
-    @property
-    def weights(self) -> Floats: ...
-    @property
-    def scores(self) -> Floats: ...
-    @property
-    def reach(self) -> Floats: ...
-    @property
-    def distances(self) -> Floats: ...
-    @property
-    def waits(self) -> Floats: ...
-    @property
-    def healed(self) -> Sequence[tuple[int, Sequence[int]]]: ...
-    @property
-    def participating(self) -> Sequence[int]: ...
-    @property
-    def flagged(self) -> Sequence[int]: ...
-    @property
-    def zeros(self) -> Sequence[int]: ...
-    @property
-    def norms(self) -> Floats: ...
-    @property
-    def ranks_per_voter(self) -> int: ...
-    @property
-    def enforced(self) -> bool: ...
-    @property
-    def buckets(self) -> Sequence[Decided]: ...
-    @property
-    def step_reach(self) -> Floats: ...
-    @property
-    def typical_step_reach(self) -> float: ...
+Reported: TypeAlias = _C.Report | Report
 
 
 class Limits(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._inputs.arguments import count_of, integer_of, text_of, type_name
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks, tolerated
@@ -87,9 +87,7 @@ def watch(
     if log is not None and not isinstance(log, (str, os.PathLike)):
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
     limits = _limits(threshold, k, m)
-    every = integer_of(measure_every, "measure_every")
-    if every < 0:
-        raise InvalidArgument(f"measure_every must not be negative, got {every}")
+    every = count_of(measure_every, "measure_every")
     if text_of(policy, "policy") not in ("warn", "ignore", "raise"):
         raise InvalidArgument(f'policy must be "warn", "ignore" or "raise", got {policy!r}')
     if text_of(on_exceed, "on_exceed") not in ("raise", "warn"):

@@ -10,13 +10,14 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d as core
 from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
+from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl.errors import InvalidArgument
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, RanksPerVoter, collect, refuse
+from byzccl.options import DEFAULT_RULE, BackendKeywords, CommunicatorOptions, complete, shows
 from byzccl.rule import RuleLike, core_rule
 
 NAME = "byzccl"
@@ -66,6 +67,7 @@ class Options(_C.BackendOptions):
     that cannot apply to a process group.
     """
 
+    @shows(BackendKeywords, unsupported=True)
     def __init__(
         self,
         rule: RuleLike | None = DEFAULT_RULE,
@@ -74,16 +76,10 @@ class Options(_C.BackendOptions):
         min_numel: int = 2,
         collectives: Collection[str] = COLLECTIVES,
         assume_gradients: bool = False,
-        algorithm: str = CommunicatorOptions.algorithm,
-        integrity: str = CommunicatorOptions.integrity,
-        audit_rate: float | None = CommunicatorOptions.audit_rate,
-        sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-        planned: bool = CommunicatorOptions.planned,
-        ranks_per_voter: RanksPerVoter = CommunicatorOptions.ranks_per_voter,
-        **unsupported: object,
+        **keywords: Unpack[BackendKeywords],
     ) -> None:
-        options = collect(CommunicatorOptions, locals())
-        refuse("Options", unsupported, _UNSUPPORTED)
+        given = complete("Options", BackendKeywords, keywords, _UNSUPPORTED)
+        options = CommunicatorOptions(**given)
         if not isinstance(collectives, Iterable):
             raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
         names = list(map(str, collectives))

@@ -8,13 +8,9 @@ one of them, its sums are no longer recognized, and they cause a warning.
 
 from __future__ import annotations
 
-import gc
-import inspect
 import logging
-import sys
-from collections.abc import Iterator, Mapping
-from itertools import chain
-from types import FrameType, FunctionType, ModuleType
+from collections.abc import Mapping
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -69,7 +65,7 @@ _PARTIAL_IS_PLAIN = (
     "which does not warn"
 )
 _UNPROTECTED = "this sum may be a gradient, but byzccl does not protect it, because "
-_OBSTACLES = {
+_REASONS = {
     "collectives": "the group's option `collectives` does not include this collective",
     "min_numel": "it has fewer than min_numel elements: use byzccl.Options(rule, min_numel=1) for "
     "gradients, and a group with byzccl.Options(None) for losses",
@@ -80,7 +76,6 @@ _Site = tuple[str, int]
 """A file and a line."""
 
 _warned: set[tuple[_Site | None, str]] = set()
-_searched: set[tuple[tuple[_Site, ...], tuple[int, ...]]] = set()
 
 
 class _Stack(NamedTuple):
@@ -88,33 +83,31 @@ class _Stack(NamedTuple):
     """The modules and functions of torch on the stack."""
     nearest: set[str]
     """The subset that is inside the program's innermost frame, and so called no program code."""
-    sites: tuple[_Site, ...]
-    """The program's own frames, the innermost first."""
+    site: _Site | None
+    """The program's innermost frame, if it has one."""
     zero_3: FrameType | None
     """The frame in which DeepSpeed's ZeRO-3 reduce-scatters gradients, if it is on the stack."""
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def review(
-    caller: FrameType | None, shape: list[int], address: int, obstacle: str, assume_gradients: bool
+    caller: FrameType | None, shape: list[int], address: int, reason: str, assume_gradients: bool
 ) -> bool:
     """Returns whether a sum may get the rule. The backend calls this for each floating-point sum.
 
     Args:
         caller: the innermost Python frame of the calling thread, if it has one.
-        shape, address: the shape and the data address of the sum's first tensor.
-        obstacle: a key of _OBSTACLES if the sum is plain in any case, and otherwise empty.
+        shape, address: describe the sum's first tensor, which does not affect the answer.
+        reason: a key of _REASONS if the sum is plain in any case, and otherwise empty.
         assume_gradients: as in byzccl.Options.
     """
     stack = _read_stack(caller)
     if stack.names & _EXACT:
         return False
     is_gradient = stack.zero_3 is not None or _is_gradient(caller, stack)
-    if obstacle:
-        if obstacle == "min_numel":
-            is_gradient = is_gradient or _is_like_a_gradient(caller, stack, shape, address)
-        if is_gradient or obstacle == "sparse":
-            _warn_once(stack, _UNPROTECTED + _OBSTACLES[obstacle])
+    if reason:
+        if is_gradient or reason == "sparse":
+            _warn_once(stack, _UNPROTECTED + _REASONS[reason])
         return False
     if not (is_gradient or assume_gradients):
         if _PARTIAL in stack.names:
@@ -143,20 +136,18 @@ def _clear_zero_3_padding(variables: Mapping[str, Any]) -> None:
 def _read_stack(frame: FrameType | None) -> _Stack:
     names: set[str] = set()
     nearest = names
-    sites: list[_Site] = []
-    zero_3 = None
+    site = zero_3 = None
     while frame is not None:
         module = frame.f_globals.get("__name__") or "torch"  # Code that torch generates has none.
         if module.partition(".")[0] == "torch":
             names.update((module, f"{module}.{frame.f_code.co_name}"))
         else:
-            if not sites:
-                nearest = set(names)
-            sites.append((frame.f_code.co_filename, frame.f_lineno))
+            if site is None:
+                nearest, site = set(names), (frame.f_code.co_filename, frame.f_lineno)
             if (module, frame.f_code.co_name) == _ZERO_3:
                 zero_3 = frame
         frame = frame.f_back
-    return _Stack(names, nearest, tuple(sites), zero_3)
+    return _Stack(names, nearest, site, zero_3)
 
 
 def _is_gradient(caller: FrameType | None, stack: _Stack) -> bool:
@@ -180,66 +171,9 @@ def _is_accumulator(node: torch.autograd.graph.Node | None) -> bool:
     return node is not None and node.name() == "torch::autograd::AccumulateGrad"
 
 
-def _is_like_a_gradient(
-    caller: FrameType | None, stack: _Stack, shape: list[int], address: int
-) -> bool:
-    """Returns whether some parameter has this shape, or has its gradient at this address.
-
-    A gradient does not know its parameter, so this searches all objects, once for each call path.
-    The answer may differ between ranks, so it may only control a warning.
-    """
-    key = (stack.sites, tuple(shape))
-    if key in _searched:
-        return False
-    _searched.add(key)
-    # gc.get_objects() omits the objects that gc.freeze() has frozen.
-    for found in chain(gc.get_objects(), _reachable(caller) if gc.get_freeze_count() else ()):
-        if type(found) not in (torch.nn.Parameter, torch.Tensor):
-            continue
-        if not (found.requires_grad and found.is_leaf):
-            continue
-        grad = found.grad
-        is_dense = type(grad) is torch.Tensor and grad.layout == torch.strided
-        if list(found.shape) == shape or (is_dense and grad.data_ptr() == address):
-            return True
-    return False
-
-
-def _reachable(frame: FrameType | None) -> Iterator[Any]:
-    """Yields the objects that the variables on the stack refer to, directly or indirectly.
-
-    It does not enter modules, classes and functions, which lead to all imported code.
-    """
-    level: list[object] = []
-    while frame is not None:
-        level += _variables(frame)
-        frame = frame.f_back
-    seen: dict[int, object] = {}
-    while level:
-        new = {
-            id(each): each
-            for each in filter(gc.is_tracked, level)
-            if id(each) not in seen and not issubclass(type(each), (ModuleType, type, FunctionType))
-        }
-        seen |= new
-        yield from new.values()
-        level = gc.get_referents(*new.values())
-
-
-def _variables(frame: FrameType) -> list[object]:
-    variables = frame.f_locals
-    values = [*variables.values(), *frame.f_globals.values()]
-    # Before Python 3.13, a function's frame keeps this copy of its variables, which would keep
-    # their tensors alive. A fourth reference means that the program holds it, from locals().
-    is_copy = frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(variables, dict)
-    if is_copy and sys.getrefcount(variables) == 3:
-        variables.clear()
-    return values
-
-
 def _warn_once(stack: _Stack, text: str) -> None:
     """Logs, because a warning that is turned into an error would fail a collective on one rank."""
-    site = stack.sites[0] if stack.sites else None
+    site = stack.site
     if (site, text) not in _warned:
         _warned.add((site, text))
         where = "a thread without Python code" if site is None else f"{site[0]}:{site[1]}"

@@ -192,7 +192,7 @@ class RobustBuffers:
         try:
             medians.run()
         except TransportError as error:
-            communicator.failure = TransportError(str(error), error.suspects, error.contested)
+            communicator._fail(error)
             raise
         values = medians.land(buffers)
         self._agreed = {n: v for n, v in values.items() if v.is_floating_point() or v.is_complex()}

@@ -46,7 +46,7 @@ def prober_of(
 
     if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
         # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
-        ranks = _tensor_parallel.TensorParallel(ddp).ranks
+        ranks = _tensor_parallel.TensorParallel(ddp).layout.ranks
         options = replace(communicator._options, parts=ranks.size(1))
         communicator = MeshCommunicator(ranks, communicator.device, options)
     parts = communicator._options.parts

@@ -23,7 +23,7 @@ def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | 
         return
     raise TransportError(
         f"ranks {', '.join(map(str, lost))} were lost in the first steps, in which DDP itself "
-        "needs every rank: rebuild it over a group of the others",
+        "needs every rank: create a new DDP model on the surviving ranks",
         lost,
     )
 

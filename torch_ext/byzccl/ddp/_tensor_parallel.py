@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""Tensor parallelism beside DDP: the ranks of a tensor-parallel group share one vote.
+"""Tensor parallelism beside DDP, whose hook reduces the buckets in place as usual.
 
-The communicator's `parts` adds distances over these ranks, and the hook reduces DDP's buckets in
-place as usual. A replicated gradient must count once, so only the first rank of the group sends it,
+A replicated gradient must count once, so only the first rank of a tensor-parallel group sends it,
 and the others send zeros. That rank then broadcasts the aggregate, which keeps the copies bitwise
 equal even if one of them had a faulty gradient.
 """
@@ -10,26 +9,19 @@ equal even if one of them had a faulty gradient.
 from __future__ import annotations
 
 import weakref
-import zlib
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch._C._distributed_c10d import _broadcast_coalesced
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl._compiler import outside_compiler
 from byzccl._training.backward_pass import at_end_of_backward
-from byzccl._training.replicated import check_copies, is_copy
+from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.ddp._managed import managed_parameters
 from byzccl.errors import InvalidArgument
-from byzccl.options import refuse
-
-_REASONS = {
-    "survive": "a lost rank takes its part of the model along",
-    "ranks_per_voter": "the ranks of a replica vote as one already",
-}
+from byzccl.options import CommunicatorOptions, StepOptions
 
 
 def _spec_of(parameter: torch.Tensor) -> Any:
@@ -51,10 +43,15 @@ def meshes_of(model: DistributedDataParallel) -> list[Any]:
     return [spec.device_mesh for spec in specs if spec is not None]
 
 
-def check_options(**options: object) -> None:
+def check_options(options: CommunicatorOptions, step: StepOptions) -> None:
     """Raises InvalidArgument if an option is set that a vote of several ranks cannot have."""
-    reasons = {name: f"cannot apply with tensor parallelism: {r}" for name, r in _REASONS.items()}
-    refuse("robustify", {name: options[name] for name in reasons if name in options}, reasons)
+    cannot = "cannot apply with tensor parallelism"
+    if step.survive:
+        raise InvalidArgument(f"survive {cannot}: a lost rank takes its part of the model along")
+    if options.ranks_per_voter != 1:
+        raise InvalidArgument(
+            f"ranks_per_voter {cannot}: the ranks of a replica vote as one already"
+        )
 
 
 def check_rule(rule: _C.Rule, n: int) -> None:
@@ -64,12 +61,6 @@ def check_rule(rule: _C.Rule, n: int) -> None:
             f"{rule.text} needs its previous output, which is not kept with tensor parallelism; "
             "clip(tau=..)+mean clips around zero"
         )
-
-
-def _gather(own: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
-    rows = [torch.empty_like(own) for _ in range(group.size())]
-    dist.all_gather(rows, own, group)
-    return torch.stack(rows)
 
 
 class TensorParallel:
@@ -84,14 +75,20 @@ class TensorParallel:
                 "with tensor parallelism, all split parameters must have the same one-dimensional "
                 "mesh. Otherwise the ranks that share a vote differ between parameters"
             )
-        self._peers, self._data_parallel = meshes[0].get_group(), model.process_group
+        self._peers = meshes[0].get_group()
         self._copies = {
             id(parameter): parameter
             for parameter in self._parameters
             if (spec := _spec_of(parameter)) is None or is_copy(spec.placements[0], "the model")
         }
-        self.ranks = self._find_ranks()
-        """The global ranks [voters, parts]. The ranks of a column hold the same part."""
+        shares = [Share(p.numel(), p.dtype, id(p) in self._copies) for p in self._parameters]
+        self.layout = Layout(shares, self._peers, [model.process_group], self._parameters[0].device)
+        if (self.layout.sizes != self.layout.sizes[0]).any():
+            raise InvalidArgument(
+                "the ranks of a tensor-parallel group need equal buckets under DDP, so each "
+                "parameter must have the same size on all of them. Make the split dimensions "
+                f"multiples of {self._peers.size()}, or use fully_shard, which takes uneven shards"
+            )
         self._unchecked = [p for p in self._copies.values() if _spec_of(p) is None]
         """Only their gradients can show that these parameters are copies."""
         self._local: dict[int, torch.Tensor] = {}
@@ -101,25 +98,6 @@ class TensorParallel:
         self._awaited: set[int] | None = None
         """The parameters whose gradients DDP still expects; None if it reduces nothing."""
         self._is_scheduled = False
-
-    def _find_ranks(self) -> torch.Tensor:
-        layout = [(p.numel(), p.dtype, id(p) in self._copies) for p in self._parameters]
-        facts = [dist.get_rank(), self._peers.rank(), zlib.crc32(str(layout).encode())]
-        own = torch.tensor(facts, device=self._parameters[0].device)
-        table = _gather(_gather(own, self._data_parallel), self._peers).cpu()
-        ranks, places, layouts = table.permute(2, 1, 0).unbind()
-        if (places != places[0]).any():
-            raise InvalidArgument(
-                "with tensor parallelism, DDP must reduce over ranks that hold the same shards: "
-                "give it the data-parallel dimension of the mesh as device_mesh"
-            )
-        if (layouts != layouts[0, 0]).any():
-            raise InvalidArgument(
-                "the ranks of a tensor-parallel group need equal buckets under DDP, so each "
-                "parameter must have the same size on all of them. Make the split dimensions "
-                f"multiples of {self._peers.size()}, or use fully_shard, which takes uneven shards"
-            )
-        return ranks
 
     def attach(self, model: DistributedDataParallel) -> None:
         """Registers hooks that run before the Reducer's, for as long as the Reducer lives."""
@@ -170,5 +148,5 @@ class TensorParallel:
         if self._unchecked:
             local, self._local = self._local, {}
             own = [local[id(p)] if id(p) in local else torch.zeros_like(p) for p in self._unchecked]
-            check_copies(own, self._peers, [self._data_parallel], "the model")
+            self.layout.check_copies(own, "the model")
             self._unchecked = []

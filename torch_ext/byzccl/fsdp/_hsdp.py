@@ -20,7 +20,7 @@ from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
-from byzccl.fsdp._tensor_parallel import Layout, TensorParallel
+from byzccl.fsdp._tensor_parallel import Packing, TensorParallel
 from byzccl.pending import Exchange, Pending
 
 _logger = logging.getLogger("byzccl")
@@ -44,8 +44,10 @@ class Unreduced(dist.ProcessGroup):
 class _Reduced:
     """The gradient of one parameter group, from FSDP's reduction until the rule has selected."""
 
-    def __init__(self, group: ParameterGroup, buffer: torch.Tensor, layout: Layout | None) -> None:
-        self._layout = layout
+    def __init__(
+        self, group: ParameterGroup, buffer: torch.Tensor, packing: Packing | None
+    ) -> None:
+        self._packing = packing
         self._sent = buffer
         self.buffer = buffer
         """[d] The output of FSDP's reduction, from which FSDP creates the gradients."""
@@ -65,14 +67,14 @@ class _Reduced:
         if self._stream is not None:
             torch.cuda.current_stream(self.buffer.device).wait_stream(self._stream)
         self._new = [parameter.grad for parameter in self._parameters]
-        if self._layout is not None:
-            self._sent = self._layout.pack(self.buffer)[0]
+        if self._packing is not None:
+            self._sent = self._packing.pack(self.buffer)[0]
         return self._sent
 
     def land(self) -> None:
         """Copies the aggregate from the buffer into the gradients that are not views of it."""
-        if self._layout is not None:
-            self._layout.unpack(self._sent, self.buffer)
+        if self._packing is not None:
+            self._packing.unpack(self._sent, self.buffer)
         for gradient in self._new:
             if gradient is None:
                 continue
@@ -138,11 +140,11 @@ class Replicas:
             # next reduction would overwrite it.
             buffer.record_stream(torch.cuda.current_stream(buffer.device))
         self._selections.begin(buffer)
-        layout = None if self._split is None else self._split.layouts[group]
+        packing = None if self._split is None else self._split.packings[group]
         reason = _why_not_wait(group)
         if not reason:
             self._send()
-            self._reduced.append(_Reduced(group, buffer, layout))
+            self._reduced.append(_Reduced(group, buffer, packing))
             at_end_of_backward(self._finish)
         else:
             if reason not in self._reasons:
@@ -154,14 +156,14 @@ class Replicas:
                     reason,
                 )
             self._finish()
-            sent = buffer if layout is None else layout.pack(buffer)[0]
+            sent = buffer if packing is None else packing.pack(buffer)[0]
             self._copy(sent)
             ballot = self._selections.ballot()
             succeeded = self._select(
                 group.name, lambda rule: self._communicator._all_reduce(sent, rule, None, ballot)
             )
-            if succeeded and layout is not None:
-                layout.unpack(sent, buffer)
+            if succeeded and packing is not None:
+                packing.unpack(sent, buffer)
 
     def _send(self) -> None:
         """Adds the most recently reduced gradient to the exchange, which starts to send it."""

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl._probe import sharded
-from byzccl._probe.prober import Prober, Settings
+from byzccl._probe.prober import NEEDS, Prober, Settings
 from byzccl._probe.survey import Layout
 from byzccl._probe.trial import Model
 from byzccl.communicator import Communicator
@@ -18,11 +18,6 @@ from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
-
-NEEDS = (
-    "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
-    "elsewhere, an extra pass would disturb the framework's own reductions"
-)
 
 
 def check(groups: Sequence[ParameterGroup]) -> None:
@@ -47,6 +42,6 @@ def prober_of(
             raise Error("the model that was to be probed is gone")
         return Model(root, sharded.shards(root))
 
-    computing = 1 if split is None else split.size
+    computing = 1 if split is None else split.layout.peers.size()
     holding = communicator._options.parts if has_replicas else communicator.size
     return Prober(communicator, Layout(computing, holding), describe, selections.watched, settings)

@@ -5,10 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import torch
 
-from byzccl import _C, report
+from byzccl import _C
 from byzccl._distributed import injection
 from byzccl._training import capture
 from byzccl._training.backward_pass import at_end_of_backward, is_in_backward
@@ -18,6 +19,7 @@ from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._watch import WatchedSelections
 from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
+from byzccl.report import Report, read
 from byzccl.rule import RuleLike, core_rule
 
 
@@ -39,10 +41,10 @@ class Selections:
         self.n = n
         self._options = options
         self._is_captured = False
-        self.use_step(step)
+        self.step = step
         self.rule = ""
         """The rule's canonical text."""
-        self.use(rule)
+        self.use_rule(core_rule(rule))
         self.tally = _C.StepStatistics(n)
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
@@ -61,24 +63,30 @@ class Selections:
         """The autograd graph task that was seen last."""
         self._in_step = False
 
-    def use(self, rule: RuleLike) -> None:
+    def use_rule(self, rule: _C.Rule) -> None:
         """Sets the rule for later selections. Raises InvalidArgument if it is unusable here."""
-        core = core_rule(rule)
-        core.check_ranks(self.n * self._options.parts, self._options._core())
-        if core.needs_previous(self.n):
+        rule.check_ranks(self.n * self._options.parts, self._options._core())
+        if rule.needs_previous(self.n):
             raise InvalidArgument(
-                f"{core.text} needs its previous output, which only DDP keeps; "
+                f"{rule.text} needs its previous output, which only DDP keeps; "
                 "clip(tau=..)+mean clips around zero"
             )
-        if self._is_captured and core.text != self.rule:
+        if self._is_captured and rule.text != self.rule:
             raise capture.unchangeable("the rule")
-        self.rule = core.text
+        self.rule = rule.text
 
-    def use_step(self, step: StepOptions) -> None:
-        """Sets the options for later selections. Raises InvalidArgument if they cannot apply."""
+    def use_vote(self, participates: bool, weight: float | None) -> None:
+        """Sets this rank's vote in later selections. Raises InvalidArgument after a capture."""
+        step = replace(self.step, participating=participates, weights=weight)
         if self._is_captured and step != self.step:
             raise capture.unchangeable("weights and participating")
-        self.step: StepOptions = step
+        self.step = step
+
+    def report(self) -> _C.Report | None:
+        return self.tally.last()
+
+    def counts(self) -> _C.StepCounts:
+        return self.tally.counts()
 
     def follow_replays(self, communicators: Sequence[Communicator], watch: Watch | None) -> None:
         """Prepares for a CUDA graph's capture. Raises InvalidArgument if an option forbids it."""
@@ -180,7 +188,7 @@ class Selections:
             self._pending[name] = pending._core
         return True
 
-    def reports(self) -> dict[str, report.Report]:
+    def reports(self) -> dict[str, Report]:
         last = {name: pending.report() for name, pending in self._pending.items()}
         if self._captured:
             self.tally.last()  # It waits for the replays.
@@ -189,7 +197,7 @@ class Selections:
                 replayed = pending.report()
                 if name not in last or replayed.step > last[name].step:
                     last[name] = replayed
-        return {name: report.read(each) for name, each in last.items()}
+        return {name: read(each) for name, each in last.items()}
 
     def fail_later(self, error: Exception) -> None:
         """Defers `error` to the end of the backward pass. Only the first error is raised.

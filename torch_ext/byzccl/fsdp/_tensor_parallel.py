@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""Tensor parallelism beside FSDP2 or HSDP: the ranks of a tensor-parallel group share one vote.
+"""Tensor parallelism beside FSDP2 or HSDP, whose buffers are packed into parts of equal size.
 
-The communicator's `parts` adds distances over these ranks. It needs disjoint parts of equal size,
-but FSDP's buffers also hold replicated parameters, and shards may be uneven. So each rank sends its
+These buffers also hold replicated parameters, and shards may be uneven. So each rank sends its
 shards, padded with zeros, and one slice of the replicated gradients. The ranks then gather the
 slices of the aggregate, which leaves their copies bitwise equal even if one rank's was faulty.
 """
@@ -16,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from byzccl._training.replicated import check_copies, is_copy
+from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup
 
@@ -30,7 +29,7 @@ class _Segment(NamedTuple):
     is_replicated: bool
 
 
-class Layout:
+class Packing:
     """Converts between FSDP's buffer of one reduction and this rank's part of the vote."""
 
     def __init__(self, segments: list[_Segment], peers: dist.ProcessGroup) -> None:
@@ -114,32 +113,18 @@ class TensorParallel:
 
     def __init__(self, groups: list[ParameterGroup]) -> None:
         """This is a collective operation. Raises InvalidArgument for an unsupported mesh."""
-        mesh = _mesh_of(groups)
-        self.ranks: torch.Tensor = mesh.mesh.flatten(1)
-        """The global ranks [voters, parts]. The ranks of a column hold the same part."""
-        *self._data_parallel, self._peers = mesh.get_all_groups()
-        self.size = self._peers.size()
-        own = [
-            [(n, _is_replicated(p, g)) for n, p in zip(g.shard_sizes, g.parameters, strict=True)]
-            for g in groups
+        *data_parallel, peers = _mesh_of(groups).get_all_groups()
+        shares = [
+            (group, Share(size, parameter.dtype, _is_replicated(parameter, group)))
+            for group in groups
+            for size, parameter in zip(group.shard_sizes, group.parameters, strict=True)
         ]
-        everybody: list[Any] = [None] * self._peers.size()
-        dist.all_gather_object(everybody, own, group=self._peers)
-        copies = [[[n if same else None for n, same in g] for g in each] for each in everybody]
-        if any(each != copies[0] for each in copies):
-            raise InvalidArgument(
-                "the ranks of a tensor-parallel group must have the same parameters, and those "
-                "that are not sharded DTensors must have the same size, as they count as copies"
-            )
-        self._segments = {
-            group: [
-                _Segment(size, max(each[g][p][0] for each in everybody), is_replicated)
-                for p, (size, is_replicated) in enumerate(own[g])
-            ]
-            for g, group in enumerate(groups)
-        }
-        self.layouts: dict[ParameterGroup, Layout] = {}
-        """The layout of each group's current reduction."""
+        self.layout = Layout([share for _, share in shares], peers, data_parallel, groups[0].device)
+        self._segments: dict[ParameterGroup, list[_Segment]] = {group: [] for group in groups}
+        for (group, share), largest in zip(shares, self.layout.sizes.amax(0).tolist(), strict=True):
+            self._segments[group].append(_Segment(share.size, largest, share.is_copy))
+        self.packings: dict[ParameterGroup, Packing] = {}
+        """The packing of each group's current reduction."""
         self._checked: set[ParameterGroup] = set()
 
     def prepare(self, group: ParameterGroup) -> None:
@@ -147,8 +132,8 @@ class TensorParallel:
         # FSDP's buffer leaves out frozen and unused parameters, which may change in every step.
         gradients = group.unreduced_gradients()
         pairs = zip(self._segments[group], gradients, strict=True)
-        self.layouts[group] = Layout([s for s, g in pairs if g is not None], self._peers)
+        self.packings[group] = Packing([s for s, g in pairs if g is not None], self.layout.peers)
         plain = [g for g in gradients if g is not None and not isinstance(g, DTensor)]
         if plain and group not in self._checked:
-            check_copies(plain, self._peers, self._data_parallel, f'"{group.name}"')
+            self.layout.check_copies(plain, f'"{group.name}"')
             self._checked.add(group)

@@ -14,33 +14,29 @@ import torch.distributed as dist
 from byzccl import fsdp
 from byzccl._training import setting
 from byzccl._training.backward_pass import is_in_backward
-from byzccl._training.voters import ranks
-from byzccl.communicator import Communicator
 from byzccl.errors import Error
-from byzccl.fsdp._selections import Selections
-from byzccl.integrations._resume import resumable
+from byzccl.fsdp._robust import over_groups
+from byzccl.options import TrainingKeywords
 from byzccl.pending import Pending
+from byzccl.rule import RuleLike
 
 
-def unsupported_options(framework: str) -> dict[str, str]:
-    """Returns the options of DDP and HSDP, each with the reason why `framework` rejects it."""
+def arguments_of(
+    framework: str, rule: RuleLike, given: Mapping[str, Any], function: str = "robustify"
+) -> dict[str, Any]:
+    """Checks the keywords of an adapter, and rejects those that only DDP and FSDP2 support."""
     names = ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh")
+    reasons = dict.fromkeys(names, f"does not apply to {framework}")
     probes = f"does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass"
-    return dict.fromkeys(names, f"does not apply to {framework}") | dict.fromkeys(
-        ("probe_every", "exclude_file"), probes
-    )
+    reasons |= dict.fromkeys(("probe_every", "exclude_file"), probes)
+    return setting.arguments_of(rule, TrainingKeywords, given, reasons, function)
 
 
 def connect(
     group: dist.ProcessGroup, device: torch.device, arguments: Mapping[str, Any]
 ) -> BucketReducer:
-    """Returns a reducer for the rule and the keywords among a function's `arguments`."""
-    rule, options, step = chosen = setting.choose(arguments, group.size(), device)
-    selections = Selections(rule, group.size(), group.rank(), options, step)
-    communicator = Communicator(group, device=device, **vars(options))
-    voters = ranks(communicator)
-    setting.announce(chosen, voters)
-    return BucketReducer(resumable(fsdp.Robust(selections, [communicator], voters)))
+    """Returns a reducer for the result of arguments_of()."""
+    return BucketReducer(over_groups([(group, device)], arguments)._resizable())
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple
 
 import torch
 from torch._C._distributed_c10d import AllgatherOptions, PrefixStore, ProcessGroup, Work
@@ -49,16 +50,17 @@ def _split(result: torch.Tensor, sums: Sequence[tuple[torch.Tensor, int]]) -> No
             tensor.mul_(factor)
 
 
-class Sums(Protocol):
+class Sums:
     """The sums that one replica group has in flight."""
 
-    content: Content
+    content: Content = "gradients"
     """It applies to all sums in flight."""
     options: CommunicatorOptions
 
     def connect(self, voters: Voters) -> None:
         """Joins a quorum. All its members must call this."""
 
+    @abstractmethod
     def start(self, tensor: torch.Tensor, factor: int, votes: bool, ignored: Sequence[int]) -> None:
         """Starts to replace `tensor` by `factor` times the aggregate, without blocking.
 
@@ -71,6 +73,7 @@ class Sums(Protocol):
     def begin_step(self) -> None:
         """Marks the start of a training step."""
 
+    @abstractmethod
     def finish(self) -> Iterator[Explain]:
         """Writes all results, and yields each selection over more than one number.
 
@@ -80,6 +83,7 @@ class Sums(Protocol):
     def abort(self, reason: str) -> None:
         """Makes the sums in flight fail. Any thread may call this at any time."""
 
+    @abstractmethod
     def close(self) -> None:
         """Leaves the quorum, and drops the sums in flight."""
 
@@ -113,18 +117,17 @@ class _Gather(NamedTuple):
         return bool(begins.any()), _Ballots(voters, others, self.rows.device)
 
 
-class GatheredSums:
-    """Gathers all tensors over torchft's process group, and applies the rule locally."""
+class GatheredSums(Sums):
+    """Gathers all tensors over torchft's process group, and applies the rule locally.
+
+    torchft connects and aborts that group, and each selection stands alone.
+    """
 
     def __init__(self, group: ProcessGroup, rules: Rules) -> None:
-        self.content: Content = "gradients"
         self.options = CommunicatorOptions("ring")  # Each rank gets all vectors there too.
         self._group = group
         self._rules = rules
         self._in_flight: list[_Gather] = []
-
-    def connect(self, voters: Voters) -> None:
-        """torchft connects the process group."""
 
     def start(self, tensor: torch.Tensor, factor: int, votes: bool, ignored: Sequence[int]) -> None:
         n = self._group.size()
@@ -133,12 +136,6 @@ class GatheredSums:
         rows = own.new_empty(n, len(own))
         work = self._group.allgather([list(rows)], [own], AllgatherOptions())
         self._in_flight.append(_Gather(tensor, rows, work, factor))
-
-    def send(self) -> None:
-        """start() holds nothing back."""
-
-    def begin_step(self) -> None:
-        """Each selection stands alone."""
 
     def finish(self) -> Iterator[Explain]:
         """If one group waited between two sums, all groups select separately for them."""
@@ -154,9 +151,6 @@ class GatheredSums:
             stack = self._select(batch, ballots, rule)
             if stack.size(1) > 1:
                 yield partial(_explain, stack, rule, ballots.voters)
-
-    def abort(self, reason: str) -> None:
-        """torchft aborts the process group."""
 
     def close(self) -> None:
         self._in_flight = []
@@ -196,7 +190,7 @@ class _Bucket(NamedTuple):
     center: torch.Tensor | None
 
 
-class SketchedSums:
+class SketchedSums(Sums):
     """Makes a communicator for each quorum. The sums in flight are the buckets of one exchange.
 
     The tensors of an outer step are one bucket, so that the rule decides once for all of them.
@@ -205,7 +199,6 @@ class SketchedSums:
     def __init__(
         self, rules: Rules, options: CommunicatorOptions, device: torch.device, lowers_f: bool
     ) -> None:
-        self.content: Content = "gradients"
         self._rules = rules
         self.options = options
         self._device = with_index(device)

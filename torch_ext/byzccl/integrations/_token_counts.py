@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from byzccl import ddp, fsdp
+from byzccl._robust import Robust
 from byzccl.integrations._token_votes import TokenVotes
 
 _MASKED = -100
@@ -27,7 +27,7 @@ def _depends_on(loss: torch.Tensor, tensor: torch.Tensor) -> bool:
 class TokenCounts:
     """The counts of the current step, and the votes of one Robust that follow from them."""
 
-    def __init__(self, trainer: Any, robust: ddp.Robust | fsdp.Robust) -> None:
+    def __init__(self, trainer: Any, robust: Robust) -> None:
         self._trainer = trainer
         self._counts: torch.Tensor | None = None
         """[ranks, batches] the labels that are not masked, in the batches of this step."""

@@ -15,7 +15,8 @@ import statistics
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from byzccl import _C, ddp, fsdp
+from byzccl import _C
+from byzccl._robust import Robust
 from byzccl._watch.rule_traits import alters_only_outliers
 from byzccl.errors import InvalidArgument
 from byzccl.rule import core_rule
@@ -42,13 +43,13 @@ def _weights_of(counts: Sequence[int], voters: Sequence[int], carries_count: boo
 class TokenVotes:
     """Sets the vote of one rank's Robust."""
 
-    def __init__(self, robust: ddp.Robust | fsdp.Robust) -> None:
+    def __init__(self, robust: Robust) -> None:
         self._robust = robust
-        first = robust.communicator if isinstance(robust, ddp.Robust) else robust.communicators[0]
+        first = robust._communicators[0]
         self._is_planned = first._options.planned
         self._speaks = first.rank == 0
         self._has_warned = False
-        self.voter = first.rank * len(robust.excluded) // first.size
+        self.voter = first.rank * robust._voters // first.size
         """The index of the voter to which this rank belongs."""
 
     @contextmanager

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from byzccl._robust import Robust
 from byzccl._training import robust_state
-from byzccl.integrations import needs
-from byzccl.integrations._resume import resumable
+from byzccl.integrations._needs import needs
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.models import _robustify
 from byzccl.options import DEFAULT_RULE
@@ -63,17 +63,17 @@ class _Checkpoints:
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = weakref.proxy(accelerator)
         self._models: object = None
-        self._robusts: list[weakref.ref[ddp.Robust | fsdp.Robust]] = []
+        self._robusts: list[weakref.ref[Robust]] = []
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
 
-    def add(self, robust: ddp.Robust | fsdp.Robust) -> None:
+    def add(self, robust: Robust) -> None:
         # free_memory() replaces this list before a retry, and Accelerate then counts from 0 again.
         if self._accelerator._models is not self._models:
             self._models, self._robusts = self._accelerator._models, []
         self._robusts.append(weakref.ref(robust))
 
-    def _each(self, folder: str) -> Iterator[tuple[int, ddp.Robust | fsdp.Robust, Path, Path]]:
+    def _each(self, folder: str) -> Iterator[tuple[int, Robust, Path, Path]]:
         """Yields each Robust with its number, the file of rank 0's state, and this rank's file."""
         rank = self._accelerator.process_index
         for number, reference in enumerate(self._robusts):
@@ -127,7 +127,7 @@ def robustify(
     byzccl, or by another number of ranks, loads with a warning. Under DeepSpeed, convert the latter
     with ds_to_universal, and put the result in place of its folder `pytorch_model`.
     """
-    robust = resumable(_robustify(model, rule, against=against, **options))
+    robust = _robustify(model, rule, against=against, **options)._resizable()
     if accelerator not in _checkpoints:
         _checkpoints[accelerator] = _Checkpoints(accelerator)
     _checkpoints[accelerator].add(robust)

@@ -21,17 +21,12 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage, setting
+from byzccl._training import coverage
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations import needs
-from byzccl.integrations._buckets import (
-    BucketReducer,
-    before_each_pass,
-    connect,
-    unsupported_options,
-)
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
+from byzccl.integrations._buckets import BucketReducer, arguments_of, before_each_pass, connect
+from byzccl.integrations._needs import needs
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
 with needs("deepspeed"):
@@ -207,15 +202,15 @@ class _Steps:
         self._reduced = self._missed = 0
         self._take_model_step = engine._take_model_step
         engine._take_model_step = self._checked_step
-        _after(engine, "step", self._look)
-        before_each_pass(engine, self._look)
+        _after(engine, "step", self._begin_step)
+        before_each_pass(engine, self._begin_step)
         _after(engine, "buffered_allreduce_fallback", self._compare)
         if hasattr(optimizer, "independent_gradient_partition_epilogue"):
             _after(optimizer, "independent_gradient_partition_epilogue", self._compare)
 
-    def _look(self) -> None:
+    def _begin_step(self) -> None:
         self._backend.buckets = 0
-        self._robust._look()
+        self._robust._begin_step()
 
     def _compare(self) -> None:
         reduced, self._backend.elements = self._backend.elements, 0
@@ -241,6 +236,8 @@ class _Steps:
         self._take_model_step(*arguments, **keywords)
 
 
+# tests/released/check.py reads the released keywords from this source. Later ones need no line.
+@shows(TrainingKeywords, unsupported=True)
 def robustify(
     engine: Any,
     rule: RuleLike = DEFAULT_RULE,
@@ -286,9 +283,8 @@ def robustify(
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
-    arguments = dict(locals())
-    setting.choose(arguments)  # It checks the keywords before anything else.
-    refuse("robustify", unsupported, unsupported_options("DeepSpeed"))
+    named = {k: v for k, v in locals().items() if k in TrainingKeywords.__annotations__}
+    arguments = arguments_of("DeepSpeed", rule, named | unsupported)
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):

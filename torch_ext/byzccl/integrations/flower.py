@@ -17,7 +17,7 @@ from byzccl import _C
 from byzccl._inputs import votes
 from byzccl._inputs.user_input import error_line
 from byzccl.errors import InvalidArgument
-from byzccl.integrations import needs
+from byzccl.integrations._needs import needs
 from byzccl.local import explain
 from byzccl.options import DEFAULT_RULE, LEAST_MAJORITY, StepOptions, is_default
 from byzccl.rule import RuleLike, core_rule

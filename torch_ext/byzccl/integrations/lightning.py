@@ -14,8 +14,7 @@ from byzccl._training import robust_state
 from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
-from byzccl.integrations import needs
-from byzccl.integrations._resume import resumable
+from byzccl.integrations._needs import needs
 from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
@@ -73,7 +72,7 @@ class RobustDDPStrategy(DDPStrategy):
 
     def configure_ddp(self) -> None:
         super().configure_ddp()
-        self.robust = resumable(robustify(self.model, self._rule, **self._options))
+        self.robust = robustify(self.model, self._rule, **self._options)._resizable()
         if self._watch is not None:
             watching.watch(self.robust, **self._watch)
         state, own, self._state, self._own = self._state, self._own, None, None
@@ -156,7 +155,7 @@ class RobustModelParallelStrategy(ModelParallelStrategy):
         # A second fit() may train the same module.
         if _is_fitting(self) and self.model is not self._guarded:
             assert self.model is not None
-            self.robust = resumable(fsdp.robustify(self.model, self._rule, **self._options))
+            self.robust = fsdp.robustify(self.model, self._rule, **self._options)._resizable()
             self._guarded = self.model
             if self._watch is not None:
                 watching.watch(self.robust, **self._watch)

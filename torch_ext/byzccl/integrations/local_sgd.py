@@ -14,9 +14,9 @@ from torch.distributed.algorithms.model_averaging.utils import get_params_to_ave
 from byzccl._inputs.arguments import integer_of
 from byzccl._training import coverage
 from byzccl.errors import InvalidArgument
-from byzccl.integrations._buckets import connect, joined, unsupported_options
+from byzccl.integrations._buckets import arguments_of, connect, joined
 from byzccl.integrations._parameters import center_rule
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
+from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 
@@ -55,11 +55,8 @@ class RobustModelAverager(ModelAverager):
         parameters = list(model.parameters())
         if not parameters:
             raise InvalidArgument("the model has no parameters")
-        unsupported = unsupported_options("a model averager")
-        known = {*CommunicatorOptions.__match_args__, *StepOptions.__match_args__} - {*unsupported}
-        refuse("RobustModelAverager", {k: options[k] for k in options.keys() - known}, unsupported)
-        arguments = {k: options[k] for k in options.keys() & known}
-        arguments |= {"rule": rule, "against": against}
+        given = options | {"against": against}
+        arguments = arguments_of("a model averager", rule, given, "RobustModelAverager")
         self._reducer = connect(self.process_group, parameters[0].device, arguments)
         self.robust = self._reducer.robust
         """Reports and counts, in which each average is one step."""
@@ -87,4 +84,4 @@ class RobustModelAverager(ModelAverager):
             self._reducer.all_reduce("parameters", values, 1)()
             if center is not None:
                 values += center
-        self.robust._look()
+        self.robust._begin_step()

@@ -20,17 +20,12 @@ from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage, setting
+from byzccl._training import coverage
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations import needs
-from byzccl.integrations._buckets import (
-    BucketReducer,
-    before_each_pass,
-    connect,
-    unsupported_options,
-)
+from byzccl.integrations._buckets import BucketReducer, arguments_of, before_each_pass, connect
+from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, refuse
+from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
 with needs("megatron-core"):
@@ -157,7 +152,7 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
         has_started = getattr(group.grad_reduce_handle, "has_started", False)
         if has_started and not group.is_last_microbatch and torch.is_grad_enabled():
             warn_of_late_pass()
-        reducer.robust._look()
+        reducer.robust._begin_step()
 
     @functools.wraps(zero_grad_buffer)
     def watched_zero(*arguments: Any, **keywords: Any) -> None:
@@ -170,7 +165,7 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
         zero_grad_buffer(*arguments, **keywords)
         if tokens is not None:
             tokens.forget()
-        reducer.robust._look()
+        reducer.robust._begin_step()
 
     @functools.wraps(finish_grad_sync)
     def checked_finish(*arguments: Any, **keywords: Any) -> None:
@@ -190,6 +185,8 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
     before_each_pass(model, before_pass)
 
 
+# tests/released/check.py reads the released keywords from this source. Later ones need no line.
+@shows(TrainingKeywords, unsupported=True)
 def robustify(
     model: Any,
     rule: RuleLike = DEFAULT_RULE,
@@ -235,9 +232,8 @@ def robustify(
     `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
     A warning names trainable parameters that Megatron does not reduce.
     """
-    arguments = dict(locals())
-    setting.choose(arguments)  # It checks the keywords before anything else.
-    refuse("robustify", unsupported, unsupported_options("Megatron-Core"))
+    named = {k: v for k, v in locals().items() if k in TrainingKeywords.__annotations__}
+    arguments = arguments_of("Megatron-Core", rule, named | unsupported)
     if not isinstance(model, DistributedDataParallel):
         raise WrongType(
             f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"

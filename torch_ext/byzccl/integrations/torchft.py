@@ -29,11 +29,11 @@ from byzccl._inputs.arguments import text_of
 from byzccl._training import coverage, setting
 from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import Voters
-from byzccl._watch.rank_watch import Watch
+from byzccl._watch.rank_watch import Selected, Watch
 from byzccl._watch.rule_traits import alters_only_outliers, measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.integrations import needs
+from byzccl.integrations._needs import needs
 from byzccl.integrations._quorum_sums import Content, GatheredSums, SketchedSums, Sums
 from byzccl.machine import Machine
 from byzccl.options import (
@@ -82,16 +82,6 @@ def _machine(member: bytes) -> Machine:
     return Machine(f"{replica_id.rpartition(':')[0] or replica_id} on {host}")
 
 
-class _Selected(NamedTuple):
-    """One selection. It implements byzccl._watch.rank_watch.Reduction."""
-
-    step: int
-    report: _C.Report
-    own: None = None
-    deviating_parameter: str = ""
-    bucket_names: Sequence[str] = ()
-
-
 class _Selections:
     """The selections of the committed steps. It implements byzccl._watch.rank_watch.Source."""
 
@@ -101,10 +91,10 @@ class _Selections:
         """The members of the quorum that the watch numbers."""
         self.ignored: Sequence[int] = ()
         self.schedule = _C.WatchSchedule()
-        self.uncommitted: list[_Selected] = []
-        self.last: _Selected | None = None
+        self.uncommitted: list[Selected] = []
+        self.last: Selected | None = None
         self.altered: Counter[int] = Counter()
-        self._kept: list[_Selected] | None = None
+        self._kept: list[Selected] | None = None
 
     def commit(self) -> None:
         if self.uncommitted:
@@ -119,7 +109,7 @@ class _Selections:
     def watch(self, on: bool) -> None:
         self._kept = [] if on else None
 
-    def steps(self, first: int, all: bool = False) -> Sequence[_Selected]:
+    def steps(self, first: int, all: bool = False) -> Sequence[Selected]:
         if not self._kept:
             return ()
         found, self._kept = self._kept, []
@@ -345,7 +335,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
                 for explain in self._sums.finish():
                     if selections is not None:
                         report = explain(selections.schedule.measures(step))
-                        selections.uncommitted.append(_Selected(step, report))
+                        selections.uncommitted.append(Selected(step, report))
             except Exception as error:
                 self._end(error)
                 return error

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from byzccl.integrations._resume import resumable
 from byzccl.models import _robustify
 from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
@@ -29,4 +28,4 @@ def robustify(
     The keywords are those of byzccl.robustify. The returned objects skip a state of another number
     of ranks, with a warning.
     """
-    return [resumable(_robustify(part, rule, against=against, **options)) for part in model_parts]
+    return [_robustify(part, rule, against=against, **options)._resizable() for part in model_parts]

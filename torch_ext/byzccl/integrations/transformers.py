@@ -20,9 +20,8 @@ from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._groups import groups_of
-from byzccl.integrations import needs
 from byzccl.integrations._buckets import BucketReducer, joined
-from byzccl.integrations._resume import resumable
+from byzccl.integrations._needs import needs
 from byzccl.integrations._token_counts import TokenCounts
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.models import _is_parallel, _robustify
@@ -194,7 +193,7 @@ class RobustCallback(TrainerCallback):
                 "train alone. transformers does that after evaluate() or predict(): call train() "
                 "first, with eval_on_start=True if you need that, or build a new Trainer"
             )
-        robust = resumable(_robustify(trainer, self._rule, **self._options))
+        robust = _robustify(trainer, self._rule, **self._options)._resizable()
         if self._watch is not None:
             watching.watch(robust, **self._watch)
         # The gather of the counts needs all ranks, so it could not survive the loss of one.

@@ -1,0 +1,280 @@
+# SPDX-License-Identifier: MIT
+"""The communication hook of a DistributedDataParallel, and the checks between its steps."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from byzccl import _C, _robust
+from byzccl._distributed import injection, jobs, launch_order
+from byzccl._distributed.injection import Tamper
+from byzccl._elastic.replica_checks import Replicas
+from byzccl._probe import prober
+from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training.voters import ranks
+from byzccl._watch.rank_watch import Watch
+from byzccl.communicator import Communicator
+from byzccl.ddp import _buffers, _probes, _tensor_parallel
+from byzccl.ddp._copies import Copied, connect
+from byzccl.ddp._managed import managed_parameters
+from byzccl.ddp._survival import check_start
+from byzccl.errors import Drift, Error, QuorumLostError, TransportError
+from byzccl.options import (
+    StepOptions,
+    collect,
+)
+from byzccl.rule import RuleLike, core_rule
+
+
+class Robust(_robust.Robust):
+    """The communication hook of one DDP module: one selection per step, over the whole gradient.
+
+    Each bucket is exchanged as soon as DDP hands it over, while the backward pass continues. The
+    rule selects when every parameter that DDP manages has been seen; then all buckets become the
+    aggregate. With `algorithm="sketched"` or `planned`, guarded_mean and clipped_mean decide for
+    each bucket instead, within a budget for the whole step. With `mean` a step equals DDP's own up
+    to rounding.
+
+    The hook runs no Python, except an injected `tamper`. So an exception from a signal handler
+    (KeyboardInterrupt, a timer, a preemption) is raised when `backward()` is complete, as with
+    plain DDP.
+
+    A failed reduction raises RuntimeError from `backward()`; the original is in `error`. The
+    gradients of that step are unspecified, so skip the optimizer's step. The next step begins
+    cleanly, unless the error was a TransportError other than QuorumLostError: then rebuild the
+    model's DDP. An exception from `tamper` is raised when the step is complete: an Exception as
+    RuntimeError, and any other unchanged.
+
+    On a CUDA device a reduction can also fail after `backward()` has returned. The gradients then
+    become NaN and the next step raises. If the optimizer has applied them, the model's
+    `state_dict()` raises Error.
+
+    With `planned`, a CUDA graph can capture a step, except with `tamper`, `robust_buffers`,
+    `check_replicas(every=...)`, `probe_every`, byzccl.Replay, or a watch that measures, ignores or
+    raises. After a capture, report(), `excluded` and state_dict() wait for the whole device, and
+    momentum that a loaded state lacks restarts from zero.
+    """
+
+    def __init__(
+        self,
+        model: DistributedDataParallel,
+        rule: RuleLike,
+        communicator: Communicator,
+        tamper: Tamper | None = None,
+        *,
+        compress: torch.dtype | None = None,
+        weights: float | None = StepOptions.weights,
+        participating: bool = StepOptions.participating,
+        weight_cap: float = StepOptions.weight_cap,
+        momentum: float = StepOptions.momentum,
+        enforce: bool = StepOptions.enforce,
+        against: str | None = StepOptions.against,
+    ) -> None:
+        step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
+        self.communicator = communicator
+        self._compress = compress
+        self._assigned_error: tuple[int, BaseException | None] | None = None
+        with injection.with_deprecated(tamper=tamper):
+            tamper = injection.current().tamper
+        self._tampers = tamper is not None
+        self._split: _tensor_parallel.TensorParallel | None = None
+        self._has_momentum = step.momentum > 0
+        self._global_rank = jobs.own_rank()
+        parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
+        self._shapes = {name: parameter.shape for name, parameter in parameters}
+        ids = set(map(id, managed))
+        self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
+        """This holds only the parameters whose gradients are reduced."""
+        on_cuda = communicator.device.type == "cuda"
+        # Tensor parallelism launches collectives in the backward pass.
+        order_matters = communicator._options.parts > 1 or launch_order.matters_for(model)
+        self._hook = _C.ReducerHook(
+            model.reducer,
+            communicator._open(),
+            core_rule(rule),
+            parameters,
+            bool(model.skip_all_reduce_unused_params),
+            tamper,
+            compress=compress,
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
+            keeps_launch_order=on_cuda and order_matters,
+            lowers_f=step._lowers_f,
+        )
+        n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
+        super().__init__(self._hook, [communicator], rule, step, n)
+        if on_cuda:
+            checkpoints.guard(model.module, self)
+        self._torch_reducer = weakref.ref(model.reducer)
+        self._coverage = coverage.Coverage([model.module])
+        self._replicas = Replicas(model, communicator, self._hook)
+        self._use_vote(step)
+        if model.logger is not None:  # DDP's constructor makes it
+            model.logger._set_comm_hook_name("byzccl")
+        voters = ranks(communicator, self._replicas.model)._replace(momentum=step.momentum)
+        self.watch = Watch(self, self._hook, voters, on_exceed="warn")
+        self._probe_with(model, [], prober.Settings())
+        coverage.guard(model.reducer, managed, self._reductions)
+        connect(model, self._before_forward)
+
+    def _use_rule(self, rule: _C.Rule) -> None:
+        if self._split is not None:
+            _tensor_parallel.check_rule(rule, self._voters)
+        super()._use_rule(rule)
+
+    @property
+    def error(self) -> BaseException | None:
+        """The exception of the last step; None if it succeeded.
+
+        An assigned value lasts until the next step begins, and hides no error after a capture.
+        """
+        error = self._hook.error()
+        if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
+            self.communicator.failure = error
+        if error is not None and self.watch._follows_replays:  # Replays do not advance `begun`.
+            return error
+        if self._assigned_error is not None and self._assigned_error[0] == self._hook.begun:
+            return self._assigned_error[1]
+        return error
+
+    @error.setter
+    def error(self, error: BaseException | None) -> None:
+        self._assigned_error = (self._hook.begun, error)
+
+    def _reductions(self) -> int | None:
+        """The replays of a CUDA graph are not counted, so the number is then unknown."""
+        return None if self.watch._follows_replays else self._hook.begun
+
+    def _wait_for_failure(self) -> BaseException | None:
+        self._hook.report()  # stores the error of a step that fails on the device
+        return self.error
+
+    @property
+    def lost(self) -> tuple[int, ...]:
+        """The lost ranks, without which training has continued."""
+        left = self.communicator.left
+        return tuple(rank for rank in range(self.communicator.size) if rank not in left)
+
+    def check_replicas(
+        self,
+        optimizer: torch.optim.Optimizer | None = None,
+        *,
+        every: int | None = None,
+        heal: bool = True,
+    ) -> tuple[Drift, ...]:
+        """Compares the model on all ranks bit for bit and heals it, like byzccl.check_replicas.
+
+        It uses the communicator of the gradients, and trusts owners and relays as much as gradient
+        reductions do. With `ranks_per_voter` or tensor parallelism, the first call creates a second
+        communicator, among the ranks of DDP's group.
+
+        With `every`, the check repeats after every that many gradient reductions. It runs before a
+        forward pass, which then raises the errors that this call would raise. Steps in between cost
+        nothing. Another call with `every` replaces the schedule, and 0 ends it.
+
+        Parameters and buffers that DDP ignores are left out. A model that was in a Join context is
+        checked only by explicit calls: ranks that have joined hold older values until the context
+        ends.
+        """
+        if self.watch._follows_replays and every:
+            raise capture.unchangeable("check_replicas(every=...)")
+        return self._replicas.check(optimizer, every, heal)
+
+    def _probe_with(
+        self,
+        model: DistributedDataParallel,
+        holders: list[torch.nn.Module],
+        settings: prober.Settings,
+    ) -> None:
+        self._prober = _probes.prober_of(model, holders, self.communicator, self._hook, settings)
+        self._root = weakref.ref(self._prober.model().root)
+
+    def _continue_at(self, step: int) -> None:
+        """Gives the first backward pass this number in messages and in the run log."""
+        self.watch._first_step = step - self._hook.counts().passes
+
+    def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        model = self._replicas.model()
+        assert model is not None  # the model is the caller, so it is alive
+        if model.reducer is not self._torch_reducer():
+            raise Error(
+                "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
+                "gradients: build a new DistributedDataParallel, and call robustify on that"
+            )
+        if self.communicator.survives:
+            check_start(self.lost, self._hook.begun, model)
+        if torch.is_grad_enabled():
+            self._coverage.check()
+            is_reduced = model.require_backward_grad_sync
+            coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
+        self.watch.look()
+        if not capture.is_capturing(self.communicator.device):
+            self._replicas.check_if_due(model)
+        elif torch.is_grad_enabled():
+            self._before_capture(model)
+        if self._prober is not None and (root := self._root()) is not None:
+            self._prober.before_forward(self.watch, root, args, kwargs)
+        if self._split is not None:
+            self._split.before_forward(model)
+
+    def _before_capture(self, model: DistributedDataParallel) -> None:
+        if not model.require_backward_grad_sync:
+            return
+        if not self.communicator._options.planned:
+            raise capture.refusal("without planned=True")
+        if self._tampers:
+            raise capture.needs_host("tamper")
+        if self._replicas.is_scheduled():
+            raise capture.needs_host("check_replicas(every=...)")
+        if _buffers.are_robust(model):
+            raise capture.needs_host("robust_buffers")
+        self.watch._follow_replays()
+
+    def __reduce__(self) -> tuple[type[Copied], tuple[()]]:
+        return Copied, ()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the counts, the rule's state and this rank's momentum, for a checkpoint.
+
+        Only the momentum differs between ranks. The keys are complete before the first step, so
+        torch.distributed.checkpoint can load into a new job.
+        """
+        counts = self._hook.counts()  # It waits for replays, which write the tensors below.
+        outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
+        if self._rule.needs_previous(self._voters):
+            outputs = self._or_zeros(outputs)  # the rule starts from zero
+        own = {}
+        if self._has_momentum:
+            own = robust_state.owned_by(self._global_rank, momentum)
+            if self._hook.begun == 0:
+                momentum = self._or_zeros(momentum)
+        state = robust_state.State(counts, outputs, momentum, [self._hook.budget.history()])
+        return robust_state.write(self.rule, state) | own
+
+    def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
+        """Adds zeros for the reduced parameters that have no tensor yet."""
+        known, device = dict(tensors), self.communicator.device
+        for name, dtype in self._dtypes.items():
+            if name not in known:
+                known[name] = torch.zeros(self._shapes[name], dtype=dtype, device=device)
+        return list(known.items())
+
+    def _load(self, loaded: robust_state.State, state: Mapping[str, Any]) -> None:
+        counts, outputs, shown, _ = loaded
+        if error := robust_state.misfit(outputs, self._shapes):
+            if self._rule.needs_previous(self._voters):
+                raise error
+            outputs = []
+        momentum = []
+        if self._has_momentum:
+            if error := robust_state.misfit(shown, self._shapes):
+                raise error
+            momentum = robust_state.momentum_of(self._global_rank, state)
+        self._hook.load(counts, outputs, momentum)
+        robust_state.load_budgets([self._hook.budget], loaded)

@@ -1,0 +1,145 @@
+# SPDX-License-Identifier: MIT
+"""byzccl.ddp.robustify: checks a model and the options, and connects the ranks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch.nn.parallel import DistributedDataParallel
+from typing_extensions import Unpack
+
+from byzccl._distributed import injection, jobs
+from byzccl._distributed.injection import Tamper
+from byzccl._elastic.replica_checks import among_ranks
+from byzccl._probe import prober
+from byzccl._training import coverage, setting
+from byzccl._training.voters import MeshCommunicator
+from byzccl.communicator import Communicator
+from byzccl.ddp import _buffers, _tensor_parallel
+from byzccl.ddp._copies import release
+from byzccl.ddp._managed import managed_device
+from byzccl.ddp._robust import Robust
+from byzccl.ddp._survival import check_survival
+from byzccl.ddp._wrappers import ddp_of, modules_of
+from byzccl.options import (
+    DEFAULT_RULE,
+    DdpKeywords,
+    compressed_dtype,
+    shows,
+)
+from byzccl.rule import RuleLike, core_rule
+
+_UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
+
+
+@shows(DdpKeywords, unsupported=True)
+def robustify(
+    model: DistributedDataParallel | object,
+    rule: RuleLike = DEFAULT_RULE,
+    *,
+    tamper: Tamper | None = None,
+    delay_ms: int = 0,
+    deceit: str = "none",
+    **keywords: Unpack[DdpKeywords],
+) -> Robust:
+    """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
+
+    `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
+    torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
+    first backward pass. If `model` has trainable parameters that no rule guards, now or later, the
+    next step logs a warning that names them. To try an adversary, use byzccl.attack.inject;
+    `tamper`, `delay_ms` and `deceit` are deprecated forms of it.
+
+    With tensor parallelism, call it on all ranks of the mesh, before the first forward pass. The
+    ranks of a replica then share one vote, and parameters that are not sharded count as copies.
+
+    byzccl.options describes the keywords. If `weights` or `participating` change, set the
+    attributes of the returned object before each backward pass.
+
+    Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
+    rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
+    communicator, whatever the backend of the model's group is. No step waits for the device, except
+    with `survive`, with `integrity`, and without `planned` for a rule that keeps its previous
+    output (centered_clipping). With `planned`, a CUDA graph can capture a whole step.
+
+    Raises InvalidArgument if
+
+    - the hook would not see every gradient: the Python reducer, delayed all-reduce, DDP's mixed
+      precision, an optimizer in the backward pass
+    - a gradient is sparse, complex or on another device
+    - the model has another hook
+    - tensor parallelism has uneven shards or several meshes, or is combined with `survive`,
+      `ranks_per_voter` or centered_clipping
+    - `robust_buffers` is set and a buffer is sparse or quantized
+    - `survive` is set and the rule has no f, or DDP needs all ranks in every step: it broadcasts
+      buffers, or looks for unused parameters
+    - the rule is unknown, needs more voters, or cannot run with the algorithm
+    - `survive` is combined with `probe_every`
+    - an option cannot apply, such as `mesh`
+
+    Args:
+        probe_every: tests all devices with a probe once in this many steps, and whenever a rank
+            becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
+            confirmed devices no longer count. It takes three ranks, or else has no effect.
+        exclude_file: a file to which rank 0 adds the host of each device that a probe confirms,
+            one per line, unless `enforce` is False.
+    """
+    arguments = setting.arguments_of(rule, DdpKeywords, keywords, _UNSUPPORTED)
+    probes = prober.settings_of(arguments)
+    ddp = ddp_of(model)
+    device, group = managed_device(ddp), ddp.process_group
+    rule, options, step = setting.choose(arguments, group.size(), device)
+    core_rule(rule).check_ranks(group.size(), options._core())
+    split = None
+    if step.enforce and _tensor_parallel.meshes_of(ddp):  # A shared vote overwrites gradients.
+        _tensor_parallel.check_options(options, step)
+        _tensor_parallel.check_rule(core_rule(rule), group.size())
+        split = _tensor_parallel.TensorParallel(ddp)
+    if step.robust_buffers:
+        _buffers.check_buffers(ddp)
+    if step.survive:
+        core_rule(rule).check_surviving()
+        check_survival(ddp, step.robust_buffers)
+    with injection.with_deprecated(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
+        faults = injection.current()
+        if split is None:
+            communicator = Communicator(group, device=device, **vars(options))
+        else:
+            options = replace(options._for_group(group), parts=split.layout.ranks.size(1))
+            communicator = MeshCommunicator(split.layout.ranks, device, options)
+    # The size of a node is known only now.
+    arguments["ranks_per_voter"] = communicator.ranks_per_voter
+    rule = (chosen := setting.choose(arguments, group.size(), device)).rule
+    core_rule(rule).check_ranks(communicator.size, communicator._options._core())
+    if step.survive:
+        jobs.survive(communicator, group)
+    of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
+    release(ddp)
+    _buffers.detach(ddp)
+    with injection.inject(**vars(faults)):
+        robust = Robust(
+            ddp,
+            rule,
+            communicator,
+            compress=compressed_dtype(step.compress),
+            weights=step.weights,
+            participating=step.participating,
+            weight_cap=step.weight_cap,
+            momentum=step.momentum,
+            enforce=step.enforce,
+            against=step.against,
+        )
+    setting.announce(chosen, robust.watch.voters)
+    if split is not None:
+        robust._split = split
+        split.attach(ddp)
+    holders = modules_of(model)
+    robust._probe_with(ddp, holders, probes)
+    robust._coverage = coverage.Coverage([ddp.module, *holders])
+    if of_buffers is not None:
+        robust._replicas.communicator = of_buffers
+        _buffers.attach(ddp, of_buffers, robust._hook)
+        _buffers.warn_of_unreached(ddp, holders)
+    else:
+        _buffers.warn_of_broadcasts(ddp)
+    return robust

@@ -1,0 +1,127 @@
+# SPDX-License-Identifier: MIT
+"""The Robust of FSDP2, HSDP and the frameworks that reduce in buckets, and how it is made."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore
+
+from byzccl import _C, _robust
+from byzccl._training import robust_state, setting
+from byzccl._training.voters import MeshCommunicator, Voters, ranks
+from byzccl._watch.rank_watch import Watch
+from byzccl.communicator import Communicator
+from byzccl.errors import Error
+from byzccl.fsdp._groups import ParameterGroup
+from byzccl.fsdp._selections import Selections
+from byzccl.machine import this_machine
+from byzccl.report import Report
+
+
+class Robust(_robust.Robust):
+    """The robust gradient reduction of one FSDP2 or HSDP model.
+
+    Under FSDP the rule selects in each reduce-scatter: once for every parameter group, over the
+    gradients of all ranks. Under HSDP it selects once per backward pass, over the gradients of all
+    replicas (docs/guide/fsdp.md has the exceptions). With `mean` a step equals FSDP's own up to
+    rounding.
+
+    A failed reduction raises its error from `backward()`, and stores it in `error`. The gradients
+    of that step are unspecified, so skip the optimizer's step. The next step begins cleanly, unless
+    the error was a TransportError: then rebuild the model.
+    """
+
+    def __init__(
+        self,
+        selections: Selections,
+        communicators: Sequence[Communicator],
+        voters: Voters | None,
+    ) -> None:
+        """`voters` is None if the voters differ between selections."""
+        super().__init__(selections, communicators, selections.rule, selections.step, selections.n)
+        self.communicators = self._communicators
+        """One communicator for each mesh whose ranks share parameters."""
+        self._selections = selections
+        if voters is not None:
+            self.watch = Watch(self, selections.watched, voters, on_exceed="warn")
+
+    @property
+    def error(self) -> Exception | None:
+        """The exception of the last backward pass; None if it succeeded."""
+        return self._selections.error or self._selections.tally.late_error()
+
+    def reports(self) -> dict[str, Report]:
+        """Returns each parameter group's last report, by the name of its module.
+
+        A selection over the whole model has the name "", like the root module.
+        """
+        return self._selections.reports()
+
+    def _wait_for_failure(self) -> Exception | None:
+        try:
+            self.reports()
+        except Error as error:
+            return error
+        return self.error
+
+    def _begin_step(self) -> None:
+        """Ends the last step, and lets the watch process it. Raises SuspectError."""
+        self._selections.begin_step()
+        if self._watch is not None:
+            self._watch.look()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the counts and the budget, for a checkpoint. They are the same on every rank."""
+        counts = self._selections.counts()  # It waits for the selections.
+        budgets = [budget.history() for budget in self._selections.budgets]
+        return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets))
+
+    def _load(self, loaded: robust_state.State, state: Mapping[str, Any]) -> None:
+        self._selections.tally.load(loaded.counts)
+        robust_state.load_budgets(self._selections.budgets, loaded)
+        self._selections.begin_step()
+
+
+def over_groups(
+    places: Sequence[tuple[dist.ProcessGroup, torch.device]], arguments: Mapping[str, Any]
+) -> Robust:
+    """Makes each rank one voter, with a communicator for each of the equally large groups."""
+    first, device = places[0]
+    rule, options, step = chosen = setting.choose(arguments, first.size(), device)
+    selections = Selections(rule, first.size(), first.rank(), options, step)
+    communicators = [Communicator(group, device=on, **vars(options)) for group, on in places]
+    selections.budgets = [_C.StepBudget() for _ in places]
+    voters = ranks(communicators[0])
+    setting.announce(chosen, voters)
+    members = {tuple(dist.get_process_group_ranks(group)) for group, _ in places}
+    return Robust(selections, communicators, voters if len(members) == 1 else None)
+
+
+def over_rows(rows: torch.Tensor, like: ParameterGroup, arguments: Mapping[str, Any]) -> Robust:
+    """Makes each of the `rows` [voters, parts] of global ranks one voter."""
+    n, parts = rows.shape
+    rule, options, step = chosen = setting.choose(arguments, n, like.device)
+    own = (rows == dist.get_rank()).any(dim=1).nonzero().item()
+    options = replace(options, parts=parts)
+    selections = Selections(rule, n, int(own), options, step)
+    group = like.replicate_group if like.shard_group is None else like.shard_group
+    assert group is not None
+    communicator = MeshCommunicator(rows, like.device, options._for_group(group))
+    voters = ranks(communicator)
+    setting.announce(chosen, voters)
+    return Robust(selections, [communicator], voters)
+
+
+def alone(arguments: Mapping[str, Any]) -> Robust:
+    """Returns a Robust that has nothing to reduce. Frameworks wrap no model in a single process."""
+    rule, options, step = chosen = setting.choose(arguments, 1)
+    selections = Selections(rule, 1, 0, options, step)
+    machines = (this_machine(torch.device("cpu")),)
+    voters = Voters(0, True, lambda: (0,), machines, HashStore(), "rank")
+    setting.announce(chosen, voters)
+    return Robust(selections, [], voters)
