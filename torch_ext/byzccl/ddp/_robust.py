@@ -24,10 +24,7 @@ from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import check_start
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
-from byzccl.options import (
-    StepOptions,
-    collect,
-)
+from byzccl.options import StepOptions, collect
 from byzccl.rule import RuleLike, core_rule
 
 
@@ -118,7 +115,7 @@ class Robust(_robust.Robust):
         if model.logger is not None:  # DDP's constructor makes it
             model.logger._set_comm_hook_name("byzccl")
         voters = ranks(communicator, self._replicas.model)._replace(momentum=step.momentum)
-        self.watch = Watch(self, self._hook, voters, on_exceed="warn")
+        self._watch = Watch(self, self._hook, voters, on_exceed="warn")
         self._probe_with(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)

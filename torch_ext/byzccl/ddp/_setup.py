@@ -21,12 +21,7 @@ from byzccl.ddp._managed import managed_device
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
 from byzccl.ddp._wrappers import ddp_of, modules_of
-from byzccl.options import (
-    DEFAULT_RULE,
-    DdpKeywords,
-    compressed_dtype,
-    shows,
-)
+from byzccl.options import DEFAULT_RULE, DdpKeywords, compressed_dtype, shows
 from byzccl.rule import RuleLike, core_rule
 
 _UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}

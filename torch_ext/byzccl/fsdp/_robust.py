@@ -48,7 +48,7 @@ class Robust(_robust.Robust):
         """One communicator for each mesh whose ranks share parameters."""
         self._selections = selections
         if voters is not None:
-            self.watch = Watch(self, selections.watched, voters, on_exceed="warn")
+            self._watch = Watch(self, selections.watched, voters, on_exceed="warn")
 
     @property
     def error(self) -> Exception | None:

@@ -283,7 +283,7 @@ def robustify(
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
-    named = {k: v for k, v in locals().items() if k in TrainingKeywords.__annotations__}
+    named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
     arguments = arguments_of("DeepSpeed", rule, named | unsupported)
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")

@@ -232,7 +232,7 @@ def robustify(
     `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
     A warning names trainable parameters that Megatron does not reduce.
     """
-    named = {k: v for k, v in locals().items() if k in TrainingKeywords.__annotations__}
+    named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
     arguments = arguments_of("Megatron-Core", rule, named | unsupported)
     if not isinstance(model, DistributedDataParallel):
         raise WrongType(
