@@ -15,7 +15,7 @@ namespace {
 
 using namespace test::contracts;
 
-TEST_CASE("paths: the host accepts 28, none of which is fused") { CHECK(paths({}).size() == 28); }
+TEST_CASE("paths: the host accepts 33, none of which is fused") { CHECK(paths({}).size() == 33); }
 
 TEST_CASE("results: every path of the host gives that of aggregate on every rank") {
   const int n = test::kInstrumented ? 3 : GENERATE(1, 2, 3, 4, 5, 8, 11);

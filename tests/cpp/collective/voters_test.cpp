@@ -197,7 +197,6 @@ TEST_CASE("what cannot go with ranks_per_voter is refused with the reason") {
   CHECK(says(error_of({.ranks_per_voter = 0}), "between 1 and 256"));
   CHECK(says(error_of({.ranks_per_voter = kRanksOfNode}), "give ranks_per_voter as a number"));
   CHECK(says(error_of({.parts = 2, .ranks_per_voter = 2}), "cannot be combined with parts"));
-  CHECK(says(error_of({.integrity = Integrity::kChecked, .ranks_per_voter = 2}), "unchecked"));
   CHECK(says(error_of({.ranks_per_voter = 2}), "supports only all_reduce"));
   CHECK(says(test::message_of<InvalidArgument>([] { plan(Rule(), 264); }), "with ranks_per_voter"));
 }

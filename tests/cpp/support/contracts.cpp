@@ -9,6 +9,7 @@
 #include <random>
 #include <stdexcept>
 
+#include "csrc/path/resolve.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "support/every_rule.hpp"
 #include "support/reduced.hpp"
@@ -20,17 +21,12 @@ constexpr DType kFloat = DType::kFloat32;
 constexpr int kVectors = 3;  // in the groups that fail
 
 bool is_accepted(const Platform& platform, const CommunicatorOptions& options) {
-  const auto reduce = [](Communicator& communicator) {
-    float x = 0;
-    communicator.all_reduce(&x, 1, kFloat, Rule()).report();
-  };
   try {
-    const Communicator constructed(local_transports(4)[0], options);
-    if (options.fused == Fused::kRequire) platform.run(ranks_of(options, 2), options, reduce);
+    const Path path = resolve(options, {.ranks = 4, .on_device = platform.is_device});
+    return options.fused == Fused::kNever || (platform.is_device && path.may_fuse);
   } catch (const InvalidArgument&) {
     return false;
   }
-  return true;
 }
 
 enum class Collective { kAllReduce, kReduce, kScatter, kScatterInPlace, kBuckets };

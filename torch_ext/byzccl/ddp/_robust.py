@@ -223,8 +223,7 @@ class Robust(_robust.Robust):
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:
             return
-        if not self.communicator._options.planned:
-            raise capture.refusal("without planned=True")
+        self.communicator._open().check_capture()
         if self._tampers:
             raise capture.needs_host("tamper")
         if self._replicas.is_scheduled():

@@ -92,8 +92,8 @@ class Selections:
         """Prepares for a CUDA graph's capture. Raises InvalidArgument if an option forbids it."""
         if self._is_captured:
             return
-        if not self._options.planned:
-            raise capture.refusal("without planned=True")
+        for communicator in communicators:
+            communicator._open().check_capture()
         if self._tamper is not None:
             raise capture.needs_host("tamper")
         if len(communicators) > 1 or watch is None:

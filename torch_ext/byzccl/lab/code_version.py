@@ -25,7 +25,7 @@ WITHOUT_EFFECT = (
     "lab/commands.py", "lab/fields.py",
     "lab/code_version.py", "lab/environment.py", "lab/plan.py", "lab/store.py", "lab/sweep.py",
     "lab/choice.py", "lab/results.py", "lab/console.py", "lab/demo/*", "lab/style.py",
-    "lab/tables.py", "lab/spelling.py",
+    "_page.py", "lab/spelling.py",
 )  # fmt: skip
 
 

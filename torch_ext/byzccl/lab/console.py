@@ -26,11 +26,11 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from byzccl._inputs.user_input import printable
+from byzccl._page import Cell, Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.plan import DONE, Plan, Planned
 from byzccl.lab.results import telling
 from byzccl.lab.store import Row, Store
-from byzccl.lab.tables import Cell, Table
 
 Content = dict[str, Any]
 

@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 import byzccl
 from byzccl._inputs.input_limits import MOST_RANKS, check_at_most
 from byzccl._inputs.user_input import error_line, printable
+from byzccl._page import Section, html, picture
 from byzccl.lab import adversary, data, model
 from byzccl.lab.checks import check_sizes
 from byzccl.lab.console import bars, exit_on_sigterm, show_table, terminal
@@ -27,8 +28,6 @@ from byzccl.lab.engines.launcher import RankFailed
 from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome, json_content
-from byzccl.lab.report import page
-from byzccl.lab.report.pictures import picture
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
 
@@ -154,11 +153,11 @@ def write(
     text = json.dumps(json_content(content), allow_nan=False)
     (out / "results.json").write_text(text, encoding="utf-8")
 
-    def section(name: str, figure: Figure, heading: str, note: str) -> page.Section:
+    def section(name: str, figure: Figure, heading: str, note: str) -> Section:
         """The page embeds the picture, which is also saved for use elsewhere."""
         shown = picture(figure, name, note)
         (out / name).write_bytes(base64.b64decode(shown.png))
-        return page.Section(heading, [shown], note)
+        return Section(heading, [shown], note)
 
     title = f"{dataset}, {settings.workers} ranks, up to {settings.byzantine} Byzantine"
     note = "Test accuracy over the training steps, with one panel for each attack."
@@ -172,8 +171,8 @@ def write(
         note = side_by_side.caption(settings)
         sections.append(section("systems.png", plots.systems(compared), "Systems", note))
     note = "results.json, beside this page, has all settings, curves and weights."
-    sections.append(page.Section("Tables", tables.both(results), note))
+    sections.append(Section("Tables", tables.both(results), note))
     title = f"byzccl: training with {settings.byzantine} Byzantine ranks of {settings.workers}"
     sentences = [describe(settings, dataset), *tables.verdict(results)]
-    (out / "index.html").write_text(page.html(title, sentences, sections), encoding="utf-8")
+    (out / "index.html").write_text(html(title, sentences, sections), encoding="utf-8")
     return text

@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
+from byzccl._page import Cell, Table
 from byzccl.lab.adversary import on_messages
 from byzccl.lab.demo.runs import BASELINE, DemoResult
 from byzccl.lab.results import attack_label, grouped
-from byzccl.lab.tables import Cell, Table
 
 FAILED = 0.5  # mark an accuracy below this fraction of the plain mean's without attack
 

@@ -6,10 +6,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from byzccl import _C
+from byzccl._page import Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot
 from byzccl.lab.results import Result, grouped
-from byzccl.lab.tables import Table
 
 BASE = Experiment(system="sharded", rule="mean", workers=8, byzantine=2, steps=120, lr=0.2)
 SKEWED = "dirichlet(alpha=0.1)"

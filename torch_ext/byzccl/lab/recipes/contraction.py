@@ -6,11 +6,11 @@ from __future__ import annotations
 import statistics
 from dataclasses import replace
 
+from byzccl._page import Cell, Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes.against import with_setting
 from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import Result, grouped, mean_of
-from byzccl.lab.tables import Cell, Table
 
 PLAIN = Experiment(
     system="parameter_server", rule="mean", workers=10, byzantine=0, steps=150, lr=0.2,

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from byzccl._page import Cell, Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, pivot, rule_of
 from byzccl.lab.results import Result, grouped
-from byzccl.lab.tables import Cell, Table
 
 BASE = Experiment(system="gossip", workers=16, byzantine=0, steps=150, lr=0.2, momentum=0.9)
 RULES = ["metropolis", "self_clip", "trimmed_mean", "geometric_median", "monna"]

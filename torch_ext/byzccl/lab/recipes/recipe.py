@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from byzccl._page import Cell, Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.results import Mean, Result, attack_label, grouped, mean_of
-from byzccl.lab.tables import Cell, Table
 
 SEEDS = (1, 2, 3)
 QUICK: dict[str, Any] = {

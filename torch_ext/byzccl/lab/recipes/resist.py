@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
+from byzccl._page import Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot, rule_of
 from byzccl.lab.results import Result
-from byzccl.lab.tables import Table
 
 ATTACKS = [
     "none", "sign_flip(scale=10)", "gaussian(sigma=10)", "alie(z=1.5)", "ipm(scale=0.5)",

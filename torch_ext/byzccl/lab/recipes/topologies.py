@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from byzccl._page import Cell, Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot
 from byzccl.lab.results import Result, grouped
-from byzccl.lab.tables import Cell, Table
 
 BASE = Experiment(workers=10, byzantine=2, steps=120, lr=0.2, momentum=0.9)
 ATTACKS = ["none", "sign_flip(scale=10)", "alie(z=1.5)", "ipm(scale=0.5)", "min_max"]

@@ -7,15 +7,13 @@ import os
 from pathlib import Path
 from typing import Any
 
+from byzccl._page import Picture, Section, Table, html
 from byzccl.lab import choice
-from byzccl.lab.report import heat, page, pictures, tables
+from byzccl.lab.report import heat, pictures, tables
 from byzccl.lab.report.comparison import Comparison, comparisons, task
-from byzccl.lab.report.page import Section
-from byzccl.lab.report.pictures import Picture
 from byzccl.lab.report.throughput import Throughput
 from byzccl.lab.results import HYPER, Result, differing, done, settings_of
 from byzccl.lab.store import Store
-from byzccl.lab.tables import Table
 
 MOST = 12  # tasks whose curves are drawn; the tables have all
 
@@ -53,7 +51,7 @@ def write(store: Store, path: Path) -> dict[str, Any]:
         ),
         Section("Trouble", present(trouble)),
     ]  # fmt: skip
-    text = page.html("byzccl: experiments", summary(results, several, store), sections)
+    text = html("byzccl: experiments", summary(results, several, store), sections)
     new = path.with_suffix(".new")
     size = new.write_bytes(text.encode(errors="backslashreplace"))
     os.replace(new, path)

@@ -6,8 +6,8 @@ from __future__ import annotations
 import numpy as np
 from matplotlib.figure import Figure
 
+from byzccl._page import Picture, literal, picture
 from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.report.pictures import Picture, literal, picture
 from byzccl.lab.results import Mean, grouped, heterogeneity, mean_of, worst_of
 
 Cells = dict[tuple[str, str], Mean]

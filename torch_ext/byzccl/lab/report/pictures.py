@@ -3,10 +3,7 @@
 
 from __future__ import annotations
 
-import base64
-import io
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -15,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
-from byzccl._inputs.user_input import printable
+from byzccl._page import Picture, literal, picture
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.results import Mean, Result, attack_label, worst_of
@@ -25,26 +22,6 @@ Points = tuple[NDArray[np.float64], NDArray[np.float64]]
 Curves = Mapping[str, list[Points]]
 """The curves of each line, one for each seed."""
 Styles = Mapping[str, Mapping[str, Any]]
-
-
-@dataclass(frozen=True)
-class Picture:
-    """An image that is embedded in the page."""
-
-    title: str
-    alt: str  # alt text
-    png: str  # base64
-
-
-def picture(figure: Figure, title: str, alt: str) -> Picture:
-    buffer = io.BytesIO()
-    figure.savefig(buffer, dpi=110, format="png")
-    return Picture(title, alt, base64.b64encode(buffer.getvalue()).decode())
-
-
-def literal(text: str) -> str:
-    """Escapes text so that matplotlib does not read dollar signs as a formula."""
-    return printable(text).replace("$", r"\$")
 
 
 def styles(lines: list[str]) -> dict[str, dict[str, object]]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from byzccl._page import Cell, Table
 from byzccl.lab.choice import Choice
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import LINE
 from byzccl.lab.results import ATTACK, TASK, Result, grouped, mean_of, settings_of, telling
 from byzccl.lab.store import Row, text_of
 from byzccl.lab.systems import system_of
-from byzccl.lab.tables import Cell, Table
 
 SEED = ("seed",)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from matplotlib.figure import Figure
 
+from byzccl._page import Cell, Picture, Table, literal, picture
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.report.pictures import Picture, has_times, literal, picture, styles
+from byzccl.lab.report.pictures import has_times, styles
 from byzccl.lab.report.tables import SEED, cells, names_of
 from byzccl.lab.results import Result, grouped
-from byzccl.lab.tables import Cell, Table
 
 PLAIN = {"system": "sharded", "rule": "mean", "attack": "none"}
 SAME = ("data", "model", "workers", "batch", "engine", "delays", "local_steps")

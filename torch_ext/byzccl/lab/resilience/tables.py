@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable, Hashable, Iterable
 from typing import TypeVar
 
+from byzccl._page import Cell as Entry
+from byzccl._page import Table
 from byzccl.lab.resilience.adversaries import KINDS
 from byzccl.lab.resilience.bounds import LIMITS
 from byzccl.lab.resilience.matrix import Cell
-from byzccl.lab.tables import Cell as Entry
-from byzccl.lab.tables import Table
 
 Key = TypeVar("Key", bound=Hashable)
 
