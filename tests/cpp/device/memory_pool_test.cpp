@@ -50,7 +50,7 @@ TEST_CASE("MemoryPool: sizes that alternate are both kept") {
 
 TEST_CASE("an idle block serves whoever needs at least half of it") {
   const auto pool = MemoryPool::make();
-  pool->allocate(8 * kBlock);  // The peak leaves room for an idle block beside a new one.
+  pool->allocate(16 * kBlock);  // The peak leaves room for an idle block beside a new one.
   pool->allocate(4 * kBlock);
   const std::shared_ptr<void> less = pool->allocate(2 * kBlock - 1);
   CHECK(pool->kept() == 4 * kBlock);

@@ -152,7 +152,7 @@ TEST_CASE("checked voters: ranks of one voter that send different headers are bl
     auto header = m.read<Header>();
     if (lie == 0) header.abstains = 1;
     if (lie == 1) header.weight = std::bit_cast<std::uint64_t>(1.0);
-    if (lie == 2) header.count += 1;
+    if (lie == 2) header.zero = 1;
     m.write(header);
   };
   const Outcome outcome = reduce({.before_send = two_faced}, "mean",
