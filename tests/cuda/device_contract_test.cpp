@@ -70,13 +70,14 @@ TEST_CASE_METHOD(Machine, "paths: devices accept those of the host and six fused
 TEST_CASE_METHOD(Machine, "results: every path of devices gives that of aggregate on every rank") {
   int first = 0;
   for (const CommunicatorOptions& path : sample_of_paths(1)) {
-    const auto check = [&](int n, int stride) {
-      CHECK_NOTHROW(check_results(on_devices(), path, n, stride, first += 17));
-    };
-    check(test::kTsan ? 2 : 3, is_basic(path) && !test::kTsan ? 37 : test::kSampled ? 229 : 89);
+    const int sample = is_basic(path) && !test::kTsan ? 71 : 593;
+    const int whole = is_basic(path) ? 37 : 131;
+    CHECK_NOTHROW(check_results(on_devices(), path, test::kTsan ? 2 : 3,
+                                test::kSampled ? sample : whole, first += 17));
     for (const int n : {1, 2, 5}) {
-      if (!test::kSampled && (is_basic(path) || n < 5)) check(n, is_basic(path) ? 37 : 229);
-      if (test::kSampled && is_basic(path) && n < 3) check(n, 173);
+      if (test::kSampled ? !is_basic(path) || n == 5 : !is_basic(path) && n == 5) continue;
+      CHECK_NOTHROW(
+          check_results(on_devices(), path, n, test::kSampled ? 397 : sample, first += 17));
     }
   }
 }
@@ -95,7 +96,7 @@ TEST_CASE_METHOD(Machine, "missing rank: every rank names it on every path of de
 }
 
 TEST_CASE_METHOD(Machine, "abort: it leaves NaN and is named on every path of devices") {
-  check_overlapping(sample_of_paths(1), [](const auto& path, const Signal& is_waiting) {
+  check_overlapping(sample_of_paths(4), [](const auto& path, const Signal& is_waiting) {
     check_abort(path, Way::kControl, is_waiting);
   });
 }

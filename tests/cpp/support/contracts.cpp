@@ -325,7 +325,8 @@ void check_mismatch(const Platform& platform, const CommunicatorOptions& path) {
         const Call& own = communicator.rank() == culprit ? other : usual;
         const std::string said =
             error_of<MismatchError>([&] { return own(communicator, x); }, name).what();
-        expect(said.find(concat("from rank ", culprit)) != std::string::npos, name + ": " + said);
+        expect(said.find(concat("from rank ", culprit)) != std::string::npos,
+               concat(name, ": ", said));
         return own.is_intact(x);
       };
       for (const Call& other : {longer, Call{.dtype = DType::kBFloat16}, Call{.rule = "mean"}}) {
@@ -375,7 +376,8 @@ void check_missing_rank(const Platform& platform, CommunicatorOptions path,
     }
     const auto error = error_of<TransportError>(reduce, name);
     const std::string said = error.what();
-    expect(error.suspects() == std::vector{culprit} && !error.contested(), name + ": " + said);
+    expect(error.suspects() == std::vector{culprit} && !error.contested(),
+           concat(name, ": ", said));
     expect(is_nan(x) || !platform.is_device || !path.planned, name + ": the output is not NaN");
     expect(error_of<TransportError>(reduce, name).what() == said, name + ": a later call");
   });

@@ -67,6 +67,9 @@ void check_abort(const CommunicatorOptions& path, Way way,
     if (aborts == is_fused) gate.emplace(stream);
     Pending pending = call();
     if (!host_waits) pending.wait();
+    const auto await_release = [&] {
+      while (pending.in_use()) std::this_thread::sleep_for(std::chrono::milliseconds(2));
+    };
     enqueued.arrive_and_wait();
     if (aborts) {
       const std::jthread abort([&] {  // It waits for the device.
@@ -76,7 +79,8 @@ void check_abort(const CommunicatorOptions& path, Way way,
       is_waiting();
       ended.wait();
       if (gate) gate->open();
-      return cuda::synchronize(stream);
+      cuda::synchronize(stream);
+      return await_release();
     }
     if (gate) {
       aborted.wait();
@@ -89,10 +93,10 @@ void check_abort(const CommunicatorOptions& path, Way way,
       pending.report();
     });
     ended.count_down();
+    await_release();
     expect(said.starts_with(concat("rank ", ranks - 1, " gave up: it was preempted")),
            name + ": " + said);
     expect(sees_nan || host_waits, name + ": the output is not NaN");
-    while (pending.in_use()) std::this_thread::sleep_for(std::chrono::milliseconds(2));
   });
 }
 
