@@ -10,7 +10,7 @@ endif()
 set(never_sanitized layers_test conformance_test message_count_test golden_bits_test)
 
 # Each of these takes from 15 seconds to many minutes under that sanitizer.
-set(slow_under_asan block_test cuda_device_test fault_matrix_test
+set(slow_under_asan block_test cuda_device_test device_contract_test fault_matrix_test
   fused_adds_test fused_collective_faults_test fused_faults_test losses_test
   nccl_collective_faults_test nccl_devices_test nccl_survival_test planned_test pre_aggregations_test
   rules_test)
