@@ -52,19 +52,12 @@ def layer(module):
     return LAYER[[*module.split("."), "__init__"][1]]
 
 
-def is_in_lab(module):
-    """The lab is a client of the public API, and `import byzccl` does not load it."""
-    return module.startswith("byzccl.lab")
-
-
 def test_imports_point_downward():
-    upward = [(name, other) for name, other in EDGES if layer(other) > layer(name)]
-    assert [edge for edge in upward if not (is_in_lab(edge[0]) and edge[1] == "byzccl")] == []
+    assert [(name, other) for name, other in EDGES if layer(other) > layer(name)] == []
 
 
 def test_imports_never_name_an_enclosing_package():
-    found = [(name, other) for name, other in EDGES if name.startswith(f"{other}.")]
-    assert [edge for edge in found if not is_in_lab(edge[0])] == []
+    assert [(name, other) for name, other in EDGES if name.startswith(f"{other}.")] == []
 
 
 def test_imports_form_no_cycle():

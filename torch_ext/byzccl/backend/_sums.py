@@ -90,14 +90,11 @@ class _Stack(NamedTuple):
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def review(
-    caller: FrameType | None, shape: list[int], address: int, reason: str, assume_gradients: bool
-) -> bool:
+def review(caller: FrameType | None, reason: str, assume_gradients: bool) -> bool:
     """Returns whether a sum may get the rule. The backend calls this for each floating-point sum.
 
     Args:
         caller: the innermost Python frame of the calling thread, if it has one.
-        shape, address: describe the sum's first tensor, which does not affect the answer.
         reason: a key of _REASONS if the sum is plain in any case, and otherwise empty.
         assume_gradients: as in byzccl.Options.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import torch
 
-import byzccl
+from byzccl import attack as adversaries
 from byzccl._inputs import input_limits as limits
 from byzccl.lab import graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
@@ -73,14 +73,14 @@ def _check_attack(text: str, n: int, f: int) -> None:
         return
     if text not in ("none", LABEL_FLIP):
         try:
-            byzccl.attack.canonical(text)
+            adversaries.canonical(text)
         except ValueError as error:
-            if text.partition("(")[0] in {info.name for info in byzccl.attack.attacks()}:
+            if text.partition("(")[0] in {info.name for info in adversaries.attacks()}:
                 raise
             own = ", ".join((LABEL_FLIP, *fault.FAULTS))
             raise ValueError(f"{error}; the lab also has {own}") from None
     if f > 0 and on_gradient(text) and not asks_rule(text):
-        byzccl.attack.Adversary(text).craft(torch.zeros(n - f, 64), n=n, f=f, rank=n - 1)
+        adversaries.Adversary(text).craft(torch.zeros(n - f, 64), n=n, f=f, rank=n - 1)
 
 
 def _one_of(name: str, value: str, known: tuple[str, ...]) -> None:

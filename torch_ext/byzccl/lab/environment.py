@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import torch
 
-import byzccl
+from byzccl import _C
 
 
 def environment() -> dict[str, Any]:
     return {
-        "byzccl": byzccl.__version__,
+        "byzccl": _C.version,
         "torch": torch.__version__,
         "numpy": np.__version__,
         "python": platform.python_version(),

@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cache
 from typing import Any
 
-import byzccl
+from byzccl import catalog
 
 ALL_REDUCES = ("ring", "sharded", "sketched")
 """The systems that are algorithms of byzccl.Communicator."""
@@ -22,7 +22,7 @@ INTEGRITY = ("none", "checked", "audited")
 @cache
 def _takes_f(rule: str) -> bool:
     return any(
-        p.name == "f" for info in byzccl.rules() if info.name == rule for p in info.parameters
+        p.name == "f" for info in catalog.rules() if info.name == rule for p in info.parameters
     )
 
 

@@ -12,7 +12,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
-import byzccl
+from byzccl import attack as adversaries
+from byzccl import catalog
+from byzccl.catalog import RuleInfo, StepInfo
 from byzccl.lab import data, graph, model, named, partition
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS
@@ -102,12 +104,12 @@ def _data(text: str) -> str:
 
 @cache
 def _rules() -> Forms:
-    infos: list[byzccl.RuleInfo | byzccl.StepInfo] = [*byzccl.rules(), *byzccl.steps()]
+    infos: list[RuleInfo | StepInfo] = [*catalog.rules(), *catalog.steps()]
     forms = {info.name: [p.name for p in info.parameters] for info in infos}
     return {**forms, PLAIN: (), CLIP: ("tau",)}
 
 
 @cache
 def _attacks() -> Forms:
-    forms = {info.name: [p.name for p in info.parameters] for info in byzccl.attack.attacks()}
+    forms = {info.name: [p.name for p in info.parameters] for info in adversaries.attacks()}
     return {**forms, **fault.FAULTS, LABEL_FLIP: ()}

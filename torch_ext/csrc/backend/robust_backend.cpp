@@ -93,8 +93,7 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
     obstacle = "min_numel";
   }
   // The review runs even with an obstacle, so that the host can warn of an unprotected gradient.
-  const bool takes_rule =
-      !host_.review || host_.review({tensors.front(), obstacle, options_->assume_gradients});
+  const bool takes_rule = !host_.review || host_.review({obstacle, options_->assume_gradients});
   return takes_rule && obstacle.empty() ? sum : std::nullopt;
 }
 

@@ -39,7 +39,6 @@ struct BackendOptions : c10d::Backend::Options {
 
 /// A floating-point sum requested from a group that has a rule.
 struct SumCall {
-  const at::Tensor& first;  ///< the first tensor of the call
   /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
   std::string_view obstacle;
   bool assume_gradients;

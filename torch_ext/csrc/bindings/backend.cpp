@@ -33,10 +33,9 @@ bool review_sum(const SumCall& call) {
   if (Py_IsInitialized() == 0) return true;
   const py::gil_scoped_acquire gil;
   PyObject* const frame = reinterpret_cast<PyObject*>(PyEval_GetFrame());
-  const void* const data = call.first.has_storage() ? call.first.const_data_ptr() : nullptr;
   return py::module_::import("byzccl.backend._sums")
-      .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.first.sizes().vec(),
-                      reinterpret_cast<std::uintptr_t>(data), call.obstacle, call.assume_gradients)
+      .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.obstacle,
+                      call.assume_gradients)
       .cast<bool>();
 }
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from matplotlib.figure import Figure
 
-import byzccl
+from byzccl import attack as adversaries
 from byzccl._inputs.input_limits import MOST_RANKS, check_at_most
 from byzccl._inputs.user_input import error_line, printable
 from byzccl._page import Section, html, picture
@@ -28,6 +28,7 @@ from byzccl.lab.engines.launcher import RankFailed
 from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome, json_content
+from byzccl.local import explain
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
 
@@ -113,12 +114,12 @@ def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: i
             rule, f = fit(name, n, settings.byzantine)
             # Try each rule and attack on zeros, so that errors are reported before training starts.
             if rule != BASELINE:
-                byzccl.explain(torch.zeros(n, 1), rule)
+                explain(torch.zeros(n, 1), rule)
                 core_rule(rule).check_ranks(n, CommunicatorOptions(settings.algorithm)._core())
             if adversary.on_messages(attack):
-                byzccl.attack.canonical(attack)
+                adversaries.canonical(attack)
             elif f > 0 and adversary.on_gradient(attack):
-                trial = byzccl.attack.Adversary(attack)
+                trial = adversaries.Adversary(attack)
                 trial.craft(torch.zeros(n - f, d), n=n, f=f, rank=n - 1, rule=rule)
             runs.append(Run(rule, attack, list(range(n - f, n))))
     return runs

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import argparse
 
-import byzccl
+from byzccl import attack as adversaries
 from byzccl._inputs.user_input import user_path
 from byzccl.lab import model, spelling
 from byzccl.lab.adversary import LABEL_FLIP
@@ -32,7 +32,7 @@ class Help(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFo
 
 def known_attacks() -> list[tuple[str, str]]:
     """Every attack as it may be written, with its description."""
-    listed = [(info.signature, info.description) for info in byzccl.attack.attacks()]
+    listed = [(info.signature, info.description) for info in adversaries.attacks()]
     return [*listed, (LABEL_FLIP, "honest gradients of labels 9 - y: poisoned data")]
 
 

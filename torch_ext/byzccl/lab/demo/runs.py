@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-import byzccl
+from byzccl import catalog
 
 # Plain DistributedDataParallel: torch's own all-reduce, no byzccl in the path.
 BASELINE = "mean"
@@ -83,7 +83,7 @@ def fit(name: str, workers: int, byzantine: int) -> tuple[str, int]:
     """
     if name == BASELINE or "(" in name:
         return name, byzantine
-    known = {rule.name: rule.bound for rule in byzccl.rules()}
+    known = {rule.name: rule.bound for rule in catalog.rules()}
     if name not in known:
         raise ValueError(f'unknown rule "{name}"; known: {", ".join(known)}')
     bound = re.fullmatch(r"n >= (\d+) f \+ (\d+)", known[name])

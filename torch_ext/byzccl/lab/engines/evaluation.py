@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
-import byzccl
+from byzccl.errors import QuorumError
 from byzccl.lab.engines.member import Member
 from byzccl.lab.observer import Observer
 from byzccl.lab.outcome import Outcome, Progress
@@ -37,7 +37,7 @@ def answer(member: Member, store: Store) -> None:
 def _is_asked(member: Member, step: int) -> bool:
     try:
         member.node.collect(int(Kind.ASKED), step, 1, 3 * member.e.timeout, sources=(0,))
-    except byzccl.QuorumError:
+    except QuorumError:
         return False  # node 0 is gone, or no longer waits for this node
     return True
 

@@ -12,7 +12,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-import byzccl
+from byzccl import attack as adversaries
+from byzccl.communicator import Communicator
+from byzccl.errors import Error, QuorumError, TransportError
 from byzccl.lab.adversary import on_messages
 from byzccl.lab.engines.history import History
 from byzccl.lab.engines.setup import Setup
@@ -34,6 +36,7 @@ from byzccl.lab.systems.requests import (
     Record,
     advance,
 )
+from byzccl.node import Node
 
 
 class Member:
@@ -43,7 +46,7 @@ class Member:
         """Only node 0 calls `progress`; its steps represent the whole run."""
         self.setup, self.e, self.progress = setup, setup.e, progress
         self.number = dist.get_rank()
-        self.node = byzccl.Node(count=setup.start.numel(), kinds=len(Kind), timeout=self.e.timeout)
+        self.node = Node(count=setup.start.numel(), kinds=len(Kind), timeout=self.e.timeout)
         self.communicator = self._communicator()
         workers = setup.nodes.workers
         self.learner = setup.learner(self.number) if self.number in workers else None
@@ -53,14 +56,14 @@ class Member:
         self.silent: set[int] = set()  # nodes that missed a deadline and have sent nothing since
         self.begin = 0.0
 
-    def _communicator(self) -> byzccl.Communicator | None:
+    def _communicator(self) -> Communicator | None:
         e = self.e
         if e.system not in ALL_REDUCES:
             return None
         attack = self.setup.nodes.attack_of(self.number)
         deceit = attack if on_messages(attack) else "none"
-        with byzccl.attack.inject(deceit=deceit):
-            return byzccl.Communicator(
+        with adversaries.inject(deceit=deceit):
+            return Communicator(
                 algorithm=e.system,
                 timeout=e.timeout,
                 integrity=e.integrity,
@@ -77,7 +80,7 @@ class Member:
                 request = advance(role, answer)
             except StopIteration:
                 return
-            except (QuorumLost, Overtaken, byzccl.Error) as error:
+            except (QuorumLost, Overtaken, Error) as error:
                 self.account.failed = f"node {self.number} ended: {error}"
                 return
             answer = self.handle(request)
@@ -134,7 +137,7 @@ class Member:
                     self.e.timeout if expected else 0.0,
                     sources=request.sources, own=request.own,
                 )  # fmt: skip
-            except byzccl.QuorumError as error:
+            except QuorumError as error:
                 possible = sources - {*error.gone, *error.passed}
                 if not error.timed_out and len(possible) >= q:
                     return Overtaken(error.next_step)  # a whole quorum is at a later step
@@ -159,7 +162,7 @@ class Member:
             pending = self.communicator.all_reduce(vector, self.e.rule_text, request.previous)
             pending.wait()
             report = pending.report()
-        except byzccl.TransportError as error:
+        except TransportError as error:
             return QuorumLost(str(error))
         if self.setup.nodes.is_honest(self.number):
             self.account.bytes_sent += self.communicator.bytes_sent - before

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-import byzccl
+from byzccl.errors import Error
 from byzccl.lab.engines.history import History
 from byzccl.lab.engines.inbox import Inbox
 from byzccl.lab.engines.reduction import Reduction
@@ -119,7 +119,7 @@ class Simulation:
             except StopIteration:
                 node.done = True
                 return
-            except (QuorumLost, Overtaken, byzccl.Error) as error:
+            except (QuorumLost, Overtaken, Error) as error:
                 node.done = True
                 if self.nodes.is_honest(node.number) and self.outcome.failed is None:
                     self.outcome.failed = f"node {node.number} ended: {error}"

@@ -11,7 +11,7 @@ from typing import Any
 
 from byzccl._inputs.user_input import user_path
 from byzccl.lab.environment import environment
-from byzccl.lab.recipes import RECIPES
+from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import done
 from byzccl.lab.store import Store

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 import torch
 
-import byzccl
+from byzccl import catalog
+from byzccl.errors import InvalidArgument
 from byzccl.lab.adversary import asks_rule
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.resilience.adversaries import (
@@ -20,6 +21,7 @@ from byzccl.lab.resilience.adversaries import (
     tailored,
 )
 from byzccl.lab.resilience.bounds import ZERO, bound
+from byzccl.local import aggregate
 from byzccl.rule import core_rule
 
 SIZES = ((3, 1), (4, 1), (5, 2), (7, 2), (8, 1), (8, 3), (11, 2), (16, 7), (64, 8))
@@ -39,7 +41,7 @@ COMBINED = (
 
 def rules() -> tuple[str, ...]:
     """Every rule of the library, and the combinations; without an f they get the true one."""
-    return (*(ARGUMENTS.get(info.name, info.name) for info in byzccl.rules()), *COMBINED)
+    return (*(ARGUMENTS.get(info.name, info.name) for info in catalog.rules()), *COMBINED)
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,7 @@ def _cells(names: list[str], n: int, f: int, seed: int) -> Iterator[Cell]:
                 x = sent.get(attack)
                 if x is None:
                     x = torch.cat([tailored(attack, honest, f, text), honest])
-                outputs.append(byzccl.aggregate(x, text, own=own, step=STEP))
+                outputs.append(aggregate(x, text, own=own, step=STEP))
             # sign_majority sees only the signs of the vectors.
             seen = honest.sign() if name == "sign_majority" else honest
             most = bound(text, n, f)
@@ -134,6 +136,6 @@ def allowed(rule: str, n: int) -> bool:
     core = core_rule(rule)
     try:
         core.plan(n)
-    except byzccl.InvalidArgument:
+    except InvalidArgument:
         return False
     return True

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import torch
 
-import byzccl
+from byzccl.errors import InvalidArgument
 from byzccl.lab.systems.requests import Heard, QuorumLost
+from byzccl.local import aggregate, explain
 from byzccl.rule import core_rule
 
 
@@ -27,12 +28,12 @@ class Aggregator:
         rows = heard.rows
         previous = self.previous
         try:
-            report = byzccl.explain(rows, self.rule, own=own, step=step, previous=previous)
-        except byzccl.InvalidArgument as error:
+            report = explain(rows, self.rule, own=own, step=step, previous=previous)
+        except InvalidArgument as error:
             raise QuorumLost(f"{len(rows)} answers are too few: {error}") from None
         if report.failed:
             return None, ()
-        result = byzccl.aggregate(rows, self.rule, own=own, step=step, previous=previous)
+        result = aggregate(rows, self.rule, own=own, step=step, previous=previous)
         self.previous = result
         left_out = tuple(
             node for node, weight in zip(heard.nodes, report.weights, strict=False) if weight == 0
@@ -44,5 +45,5 @@ def check_rule(rule: str, rows: int) -> None:
     """Raises InvalidArgument if `rule` cannot take so many rows: its message has the bound."""
     try:
         core_rule(rule).plan(rows)
-    except byzccl.InvalidArgument as error:
-        raise byzccl.InvalidArgument(f"rule {rule}: {error}") from None
+    except InvalidArgument as error:
+        raise InvalidArgument(f"rule {rule}: {error}") from None

@@ -18,7 +18,6 @@ from functools import partial
 
 import torch
 
-import byzccl
 from byzccl.lab.systems.aggregator import Aggregator, check_rule
 from byzccl.lab.systems.byzantine import lying_server, lying_worker
 from byzccl.lab.systems.filters import Filters, is_gather
@@ -37,6 +36,7 @@ from byzccl.lab.systems.requests import (
     Role,
     each_step,
 )
+from byzccl.local import aggregate
 
 
 class ByzSgd(System):
@@ -103,7 +103,7 @@ def median_model(nodes: Nodes, kind: Kind, step: int, own: torch.Tensor | None =
     q = e.server_quorum or e.servers
     least = max(1, min(q, e.servers - e.declared_f_servers))
     heard: Heard = yield Collect(kind, step, nodes.servers, q, least, own=own)
-    return byzccl.aggregate(heard.rows, f"median(f={e.declared_f_servers})")
+    return aggregate(heard.rows, f"median(f={e.declared_f_servers})")
 
 
 def work_with_filters(nodes: Nodes, number: int, start: torch.Tensor) -> Role:

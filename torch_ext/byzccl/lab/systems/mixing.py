@@ -7,7 +7,7 @@ import math
 
 import torch
 
-import byzccl
+from byzccl.errors import InvalidArgument
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.graph import Graph
 from byzccl.lab.named import form
@@ -93,7 +93,7 @@ def check_mixing(e: Experiment, graph: Graph) -> None:
         rows = 1 + min(len(others), e.quorum or len(others))
         try:
             check_rule(e.rule_text, rows)
-        except byzccl.InvalidArgument as error:
+        except InvalidArgument as error:
             raise ValueError(
                 f"node {node} of {graph.text} hears {len(others)} neighbours and itself: {error}"
             ) from None
