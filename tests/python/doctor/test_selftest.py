@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from byzccl import _C
+from byzccl import _C, aggregate
 from byzccl._doctor import doctor, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
 from ranks import free_port, hosted_store, run
@@ -48,7 +48,7 @@ def test_the_answers_are_known(n):
         for dtype in selftest.DTYPES:
             stack = torch.stack(rows).to(dtype)
             assert torch.equal(stack.long(), torch.stack(rows))
-            out = doctor.aggregate(stack, rule)
+            out = aggregate(stack, rule)
             assert torch.equal(out.long(), selftest.answer(300)), (rule, dtype)
 
 
