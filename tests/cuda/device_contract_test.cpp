@@ -102,7 +102,7 @@ TEST_CASE_METHOD(Machine, "abort: it leaves NaN and is named on every path of de
 }
 
 TEST_CASE("groups from an id or from a parent communicator keep the contracts") {
-  const Platform from_id = on_devices(Way::kId);
+  const Testbed from_id = on_devices(Way::kId);
   const int n = test::kTsan ? 3 : 8;
   CHECK_NOTHROW(check_results(from_id, {.fused = Fused::kNever}, n, 397, 0));
   CHECK_NOTHROW(check_results(on_devices(Way::kSplit), {.fused = Fused::kNever}, n, 397, 150));

@@ -27,7 +27,7 @@ TEST_CASE("results: every path of the host gives that of aggregate on every rank
     if (!test::kTsan && (!is_basic(path) || n != 3)) simulation.emplace(n);
     const int sample = is_basic(path) && !test::kInstrumented ? 13 : n == 3 || n == 5 ? 71 : 173;
     const int stride = test::kSampled ? sample : is_basic(path) ? 9 : n <= 5 ? 43 : 173;
-    const Platform host{.longest = is_basic(path) ? 70'001 : 5000};
+    const Testbed host{.longest = is_basic(path) ? 70'001 : 5000};
     if (n <= 5 || is_basic(path) || !test::kSampled) {
       CHECK_NOTHROW(check_results(host, path, n, stride, first += 17));
     }

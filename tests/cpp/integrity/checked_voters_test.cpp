@@ -85,7 +85,7 @@ void check_results(const Outcome& outcome, const std::string& rule, Algorithm al
 
 TEST_CASE("checked voters: the result has the same bits as without checks") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
-  const DType dtype = GENERATE(kFloat, DType::kBFloat16);
+  const DType dtype = GENERATE(DType::kFloat32, DType::kBFloat16);
   const std::int64_t d = GENERATE(2, 5000);
   const bool is_sketched = algorithm == Algorithm::kSketched;
   const test::Simulation simulation(1);

@@ -20,10 +20,10 @@ namespace {
 constexpr DType kFloat = DType::kFloat32;
 constexpr int kVectors = 3;  // in the groups that fail
 
-bool is_accepted(const Platform& platform, const CommunicatorOptions& options) {
+bool is_accepted(const Testbed& testbed, const CommunicatorOptions& options) {
   try {
-    const Path path = resolve(options, {.ranks = 4, .on_device = platform.is_device});
-    return options.fused == Fused::kNever || (platform.is_device && path.may_fuse);
+    const Path path = resolve(options, {.ranks = 4, .on_device = testbed.is_device});
+    return options.fused == Fused::kNever || (testbed.is_device && path.may_fuse);
   } catch (const InvalidArgument&) {
     return false;
   }
@@ -92,15 +92,15 @@ std::vector<Bytes> whole_vectors(const CommunicatorOptions& path, const Case& c)
 }
 
 /// Case k is step k. A planned path makes each call twice, so that the second one has a plan.
-std::vector<Case> cases_of(const Platform& platform, const CommunicatorOptions& path, int n,
+std::vector<Case> cases_of(const Testbed& testbed, const CommunicatorOptions& path, int n,
                            int stride, int first) {
   const std::array<std::int64_t, 7> lengths{
-      1000, 0, platform.longest, 1, std::int64_t{1024} * n + 3, n - 1, 7};
+      1000, 0, testbed.longest, 1, std::int64_t{1024} * n + 3, n - 1, 7};
   const std::vector<Rule> rules = every_rule(n);
   std::vector<Case> cases;
   for (int i = first % stride; i < 35 * std::ssize(rules);) {
     Case c{rules[i / 35], static_cast<Collective>(i % 5), static_cast<DType>(i % 4),
-           std::min(lengths[i % 7], platform.longest)};
+           std::min(lengths[i % 7], testbed.longest)};
     const bool is_used = applies(path, c, n);
     i += is_used ? stride : 1;
     if (!is_used) continue;
@@ -114,7 +114,7 @@ std::vector<Case> cases_of(const Platform& platform, const CommunicatorOptions& 
     for (int call = 0; call < (path.planned ? 2 : 1); ++call) {
       if (call == 0 || c.rule.before.bucketing) {
         const Caller caller{.step = std::ssize(cases)};
-        c.expected = platform.aggregate(whole, c.d * path.parts, c.dtype, c.rule, caller);
+        c.expected = testbed.aggregate(whole, c.d * path.parts, c.dtype, c.rule, caller);
         c.expected.report.d = c.d;
       }
       cases.push_back(c);
@@ -225,7 +225,7 @@ int culprit_of(const CommunicatorOptions& path) { return ranks_of(path, 2) - 1; 
 
 }  // namespace
 
-std::vector<CommunicatorOptions> paths(const Platform& platform) {
+std::vector<CommunicatorOptions> paths(const Testbed& testbed) {
   std::string in_shards;  // Without this table, short vectors take the one-shot kernel.
   for (int n = 1; n <= 8; ++n) in_shards += concat(n, " sharded 0 kernel\n");
   std::vector<CommunicatorOptions> accepted;
@@ -239,7 +239,7 @@ std::vector<CommunicatorOptions> paths(const Platform& platform) {
                              .ranks_per_voter = (i / 9 & 4) != 0 ? 2 : 1,
                              .sketch_seed = 5,
                              .planned = (i / 9 & 8) != 0};
-    if (!is_accepted(platform, path)) continue;
+    if (!is_accepted(testbed, path)) continue;
     accepted.push_back(path);
     if (path.fused == Fused::kNever || path.algorithm != Algorithm::kSharded) continue;
     path.fused_table = in_shards;
@@ -267,9 +267,8 @@ bool is_basic(const CommunicatorOptions& path) {
 
 bool is_nan(const Bytes& x) { return x == Bytes(x.size(), std::byte{0xff}); }
 
-void check_results(const Platform& platform, CommunicatorOptions path, int n, int stride,
-                   int first) {
-  const std::vector<Case> cases = cases_of(platform, path, n, stride, first);
+void check_results(const Testbed& testbed, CommunicatorOptions path, int n, int stride, int first) {
+  const std::vector<Case> cases = cases_of(testbed, path, n, stride, first);
   expect(!cases.empty(), name_of(path) + ": no case applies");
   const auto describe = [&](const Case& c) {
     return concat(name_of(path), ": ", kCollectives[static_cast<std::size_t>(c.collective)], " ",
@@ -278,7 +277,7 @@ void check_results(const Platform& platform, CommunicatorOptions path, int n, in
   const bool fuses = path.fused != Fused::kNever;
   if (fuses) path.fused = Fused::kAuto;  // The cases without a kernel then send messages.
   std::vector<std::vector<Expected>> outcomes(ranks_of(path, n));
-  platform.run(ranks_of(path, n), path, [&](Communicator& communicator) {
+  testbed.run(ranks_of(path, n), path, [&](Communicator& communicator) {
     for (std::int64_t step = 0; step < std::ssize(cases); ++step) {
       const Case& c = cases[step];
       const std::string name = describe(c);
@@ -287,9 +286,9 @@ void check_results(const Platform& platform, CommunicatorOptions path, int n, in
       expect(report.step == step && report.algorithm == to_text(path.algorithm),
              name + ": step or algorithm");
       expect(report.fused == (fuses && c.collective != Collective::kReduce &&
-                              platform.has_kernel(c.rule, n, c.dtype)),
+                              testbed.has_kernel(c.rule, n, c.dtype)),
              name + ": fused");
-      expect(report.planned || !platform.is_device || !path.planned || step % 2 == 0,
+      expect(report.planned || !testbed.is_device || !path.planned || step % 2 == 0,
              name + ": the repeated call has no plan");
     }
   });
@@ -306,15 +305,15 @@ void check_results(const Platform& platform, CommunicatorOptions path, int n, in
   }
 }
 
-void check_mismatch(const Platform& platform, const CommunicatorOptions& path) {
+void check_mismatch(const Testbed& testbed, const CommunicatorOptions& path) {
   const std::string name = name_of(path);
   const int culprit = culprit_of(path);
-  const bool compares_on_device = platform.is_device && path.planned;
+  const bool compares_on_device = testbed.is_device && path.planned;
   const Call usual;
   const Call longer{.d = 8000};  // A fused kernel has several blocks for it.
   for (const bool has_plan : {false, true}) {
     if (has_plan && !compares_on_device) break;
-    platform.run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
+    testbed.run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
       Bytes x;
       // Returns whether the vector is intact.
       const auto differ = [&](const Call& other) {
@@ -343,7 +342,7 @@ void check_mismatch(const Platform& platform, const CommunicatorOptions& path) {
   }
 }
 
-void check_missing_rank(const Platform& platform, CommunicatorOptions path,
+void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
                         std::chrono::milliseconds timeout,
                         const std::function<void()>& is_waiting) {
   const std::string name = name_of(path);
@@ -356,7 +355,7 @@ void check_missing_rank(const Platform& platform, CommunicatorOptions path,
   std::mutex mutex;
   Condition changed;
   int waiting = ranks_of(path, kVectors) - 1;
-  platform.run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
+  testbed.run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
     Bytes x;
     const auto reduce = [&] { return Call()(communicator, x); };
     std::shared_ptr<void> leaves(nullptr, [&](void*) {  // Also after a failed check.
@@ -374,7 +373,7 @@ void check_missing_rank(const Platform& platform, CommunicatorOptions path,
     const std::string said = error.what();
     expect(error.suspects() == std::vector{culprit} && !error.contested(),
            concat(name, ": ", said));
-    expect(is_nan(x) || !platform.is_device || !path.planned, name + ": the output is not NaN");
+    expect(is_nan(x) || !testbed.is_device || !path.planned, name + ": the output is not NaN");
     expect(error_of<TransportError>(reduce, name).what() == said, name + ": a later call");
   });
   // The ranks of other voters exchange their headers only after those inside each voter.

@@ -16,7 +16,7 @@
 namespace byzccl::test::contracts {
 
 /// Where the ranks run. The defaults describe the host.
-struct Platform {
+struct Testbed {
   using Body = std::function<void(Communicator&)>;
 
   bool is_device = false;
@@ -31,8 +31,8 @@ struct Platform {
   std::function<bool(const Rule& rule, int n, DType dtype)> has_kernel = {};
 };
 
-/// Returns the options of every path that the library accepts on the platform.
-std::vector<CommunicatorOptions> paths(const Platform& platform);
+/// Returns the options of every path that the library accepts on the testbed.
+std::vector<CommunicatorOptions> paths(const Testbed& testbed);
 
 std::string name_of(const CommunicatorOptions& path);
 /// The number of ranks that hold n vectors.
@@ -45,19 +45,18 @@ bool is_nan(const Bytes& x);
 /// The result is that of aggregate() over n vectors, and has the same bits on all ranks. The cases
 /// combine each rule, collective and length. Every `stride`-th runs, beginning with `first`; a
 /// stride without the factors 2, 5 and 7 visits all dtypes, collectives and lengths in turn.
-void check_results(const Platform& platform, CommunicatorOptions path, int n, int stride,
-                   int first);
+void check_results(const Testbed& testbed, CommunicatorOptions path, int n, int stride, int first);
 
 /// If one rank calls differently, every rank gets a MismatchError that names it. The vectors are
 /// unchanged and the next call works, except that a repeated planned call on devices leaves NaN and
 /// ends the communicator.
-void check_mismatch(const Platform& platform, const CommunicatorOptions& path);
+void check_mismatch(const Testbed& testbed, const CommunicatorOptions& path);
 
 /// If one rank does not call, every rank blames it alone, and so does every later call. A planned
 /// call on devices leaves NaN.
 /// @param is_waiting  is called once the group only waits for its timeout
 void check_missing_rank(
-    const Platform& platform, CommunicatorOptions path, std::chrono::milliseconds timeout,
+    const Testbed& testbed, CommunicatorOptions path, std::chrono::milliseconds timeout,
     const std::function<void()>& is_waiting = [] {});
 
 }  // namespace byzccl::test::contracts

@@ -26,9 +26,8 @@ void run_on_streams(int ranks, const CommunicatorOptions& options, Way way,
 
 }  // namespace
 
-Platform on_devices(Way way) {
-  const auto run = [way](int ranks, const CommunicatorOptions& options,
-                         const Platform::Body& body) {
+Testbed on_devices(Way way) {
+  const auto run = [way](int ranks, const CommunicatorOptions& options, const Testbed::Body& body) {
     run_on_streams(ranks, options, way,
                    [&](Communicator& communicator, cudaStream_t) { body(communicator); });
   };

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The emulated devices as a platform of support/contracts.hpp, and the contract that only they
+// The emulated devices as a testbed of support/contracts.hpp, and the contract that only they
 // have.
 
 #pragma once
@@ -12,7 +12,7 @@
 namespace byzccl::test::contracts {
 
 /// Ranks over the NCCL emulator, each with a stream of its own. Fused paths need a device per rank.
-Platform on_devices(Way way = Way::kControl);
+Testbed on_devices(Way way = Way::kControl);
 
 /// If a rank aborts during a call, every other rank blames it, and the caller's work behind wait()
 /// sees only NaN. With integrity checks, wait() itself raises the error.
