@@ -8,7 +8,7 @@
 #include <ATen/ops/lerp.h>
 #include <ATen/ops/where.h>
 
-#include <utility>
+#include <cmath>
 
 namespace byzccl::torch {
 
@@ -17,13 +17,15 @@ namespace byzccl::torch {
 /// Rouault, "Distributed Momentum for Byzantine-resilient Stochastic Gradient Descent", ICLR 2021,
 /// omit the factor 1 - beta.
 ///
-/// Returns the m to send and the m to store. A non-finite element is sent but not stored, so the
-/// next step continues from its value in `last`, which has the shape and dtype of `gradient`.
-inline std::pair<at::Tensor, at::Tensor> advance_momentum(const at::Tensor& last,
-                                                          const at::Tensor& gradient, double beta,
-                                                          bool is_first) {
-  const at::Tensor sent = is_first ? gradient : at::lerp(last, gradient, 1 - beta);
-  return {sent, at::where(at::isfinite(sent), sent, last)};
+/// Replaces `gradient` with the m to send, and returns the m to store, which may be the same
+/// tensor. A non-finite element is sent but not stored, so the next step continues from its value
+/// in `last`, which has the shape and dtype of `gradient`.
+inline at::Tensor advance_momentum(const at::Tensor& last, at::Tensor gradient, double beta,
+                                   bool is_first) {
+  if (!is_first) at::lerp_out(gradient, last, gradient, 1 - beta);
+  // A sum takes one pass, where isfinite() and where() take five. A GPU must not be waited for.
+  if (gradient.is_cpu() && std::isfinite(gradient.sum().item<double>())) return gradient;
+  return at::where(at::isfinite(gradient), gradient, last);
 }
 
 }  // namespace byzccl::torch

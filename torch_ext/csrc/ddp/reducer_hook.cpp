@@ -130,9 +130,9 @@ void WorkerMomentum::add(const c10d::GradBucket& bucket) {
   const at::Tensor& gradient = bucket.getBuffer();
   const at::ScalarType type = at::toOpMathType(gradient.scalar_type());
   const PreviousOutputs::Room last = last_.recall(bucket, type);
-  const auto [sent, stored] = advance_momentum(last.flat, gradient.to(type), beta_, !last.known);
-  last_.keep(stored, last);
-  gradient.copy_(sent);
+  const at::Tensor sent = gradient.to(type);
+  last_.keep(advance_momentum(last.flat, sent, beta_, !last.known), last);
+  if (!sent.is_same(gradient)) gradient.copy_(sent);
 }
 
 using c10::ivalue::Future;

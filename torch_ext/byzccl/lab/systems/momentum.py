@@ -22,5 +22,6 @@ class Momentum:
         if self.beta == 0:
             return gradient
         last = torch.zeros_like(gradient) if self.value is None else self.value
-        sent, self.value = _C.advance_momentum(last, gradient, self.beta, self.value is None)
+        sent = gradient.clone()
+        self.value = _C.advance_momentum(last, sent, self.beta, self.value is None).clone()
         return sent
