@@ -28,10 +28,10 @@ def _span(numbers: Sequence[float], digits: int = 0) -> str:
 def hosts(rows: list[Row]) -> str:
     lines = []
     for row in rows:
-        cluster, plain = row["cluster"].replace("x", " hosts of "), row["variant"] in _BASELINES
+        cluster, plain = row["cluster"].replace("x", " x "), row["variant"] in _BASELINES
         sent = f"{row['link_bytes'] / 1e6:.1f} MB" if plain else f"{row['bytes_ratio']:.3f}"
-        lines.append([f"{cluster} ranks: {row['variant']}", _time(row), sent])
-    return table(["", "time", "bytes on the busiest link"], lines)
+        lines.append([f"{cluster}: {row['variant']}", _time(row), sent])
+    return table(["hosts x ranks", "time", "bytes on the busiest link"], lines)
 
 
 sites = hosts
