@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "csrc/collective/differences.hpp"
+#include "csrc/pipeline/decide.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -44,39 +45,93 @@ Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, 
   return agreement;
 }
 
+/// Echoes detect a rank that lies about its header, but unchecked `sketched` assumes that no rank
+/// does. Ranks that disagree still echo, because some of them may run another algorithm and expect
+/// echoes.
+bool trusts_peers(const Header& own) {
+  return own.algorithm == Algorithm::kSketched && own.integrity == Integrity::kNone;
+}
+
+bool has_summary(const Header& header) {
+  return header.version == kVersion && header.has_summary != 0;
+}
+
+bool is_on_device(Subgroup& among) { return &among.transport().control() != &among.transport(); }
+
 }  // namespace
 
-Agreement agree(Subgroup& among, Echoes& echoes, std::vector<Header>& headers,
-                std::exception_ptr refusal) {
-  const int n = among.size();
-  const bool on_device = &among.transport().control() != &among.transport();
-  among.clear();
-  // Echoes detect a rank that lies about its header, but unchecked `sketched` assumes that no rank
-  // does. Ranks that disagree still echo, because some of them may run another algorithm and expect
-  // echoes.
-  const Header& own = headers[among.rank()];
-  const bool trusts = own.algorithm == Algorithm::kSketched && own.integrity == Integrity::kNone;
-  if (!on_device && !trusts) echoes.expect();
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < n; ++offset) {
-    in.push_back({among.peer(-offset), &headers[among.peer(-offset)], sizeof(Header)});
-    out.push_back({among.peer(offset), &headers[among.rank()], sizeof(Header)});
+HeaderExchange::HeaderExchange(Subgroup& among, Device& device)
+    : among_(among),
+      device_(device),
+      echoes_(among),
+      headers_(static_cast<std::size_t>(among.size())),
+      arriving_(headers_) {}
+
+void HeaderExchange::post(const Header& own, const rules::SketchedView* summarized) {
+  among_.clear();
+  if (!is_on_device(among_) && !trusts_peers(own)) echoes_.expect();
+  arriving_[among_.rank()] = own;
+  arriving_[among_.rank()].has_summary = summarized != nullptr ? 1 : 0;
+  summaries_ = {};
+  summary_parcels_ = {};
+  const Gathering all = among_.gathering(arriving_.data(), sizeof(Header));
+  header_parcels_ = among_.post_early(Channel::kHeaders, all.out, all.in);
+  if (summarized != nullptr) post_summary(summarized);
+}
+
+/// A posted message cannot be canceled, so a rank without a summary sends zeros to each rank whose
+/// header has announced one. Summaries use the channel of digests, which is idle without integrity
+/// checks, because their order among the payload of the bucket before would differ between ranks.
+void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
+  constexpr std::size_t kBytes = rules::kSummaryValues * sizeof(float);
+  summaries_ = {allocate_zeros(device_, kBytes * headers_.size()), kBytes, among_.size()};
+  Gathering all = among_.gathering(summaries_.memory.get(), kBytes);
+  if (summarized != nullptr) {
+    device_.summarize(*summarized, summaries_.row_of(among_.rank()));
+  } else {
+    const auto expects_none = [&](const auto& parcel) {
+      return !has_summary(headers_[parcel.peer]);
+    };
+    std::erase_if(all.out, expects_none);
+    std::erase_if(all.in, expects_none);
   }
-  const Deadline deadline = among.deadline();
-  const Parcels parcels = among.post_uncut(Channel::kHeaders, out, in);
-  among.wait_received(parcels, deadline);
-  for (int r = 0; r < n; ++r) {
-    const std::string fault = find_fault(headers[r], among.rank_of(r));
-    if (!fault.empty()) throw ProtocolError(among.rank_of(r), fault);
+  summary_parcels_ = among_.post_early(Channel::kDigests, all.out, all.in);
+}
+
+void HeaderExchange::await_summaries(Deadline deadline) {
+  among_.are_due(summary_parcels_);
+  among_.wait_received(summary_parcels_, deadline);
+  among_.wait_sent(summary_parcels_, deadline);
+  if (!std::all_of(headers_.begin(), headers_.end(), has_summary)) summaries_ = {};
+}
+
+Agreement HeaderExchange::agree(std::exception_ptr refusal) {
+  const Deadline deadline = among_.deadline();
+  among_.are_due(header_parcels_);
+  among_.wait_received(header_parcels_, deadline);
+  for (int r = 0; r < among_.size(); ++r) {
+    const std::string fault = find_fault(arriving_[r], among_.rank_of(r));
+    if (!fault.empty()) throw ProtocolError(among_.rank_of(r), fault);
+    if (has_summary(arriving_[r]) && is_on_device(among_)) {
+      throw ProtocolError(among_.rank_of(r), "a header with a summary, which no device sends");
+    }
   }
-  among.wait_sent(parcels, deadline);
-  Agreement agreement = outcome_of(among, headers, echoes.compare(headers), std::move(refusal));
-  if (trusts && !agreement.error) return agreement;
-  echoes.post(headers);
-  // If payload follows, the echoes overlap with it. On a device they are settled first, because
-  // enqueued work cannot be canceled.
-  if (agreement.error || on_device) echoes.settle();
+  among_.wait_sent(header_parcels_, deadline);
+  headers_ = arriving_;
+  Agreement agreement = outcome_of(among_, headers_, echoes_.compare(headers_), std::move(refusal));
+  const bool trusts = trusts_peers(headers_[among_.rank()]);
+  if (!trusts || agreement.error) {
+    echoes_.post(headers_);
+    // If payload follows, the echoes overlap with it. On a device they are settled first, because
+    // enqueued work cannot be canceled.
+    if (agreement.error || is_on_device(among_)) echoes_.settle();
+  }
+  // In any other call, a header that announces a summary is false, and its echoes show that.
+  if (!trusts && !agreement.error) return agreement;
+  if (!summaries_.memory && std::any_of(headers_.begin(), headers_.end(), has_summary)) {
+    post_summary(nullptr);
+  }
+  await_summaries(among_.deadline());
   return agreement;
 }
 

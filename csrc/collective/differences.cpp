@@ -113,6 +113,8 @@ const Field kOwnFields[] = {
     {"vote", describe_vote},
     {"refusal", describe_refusal},
     {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); }},
+    {"summary",
+     [](const Header& h) { return std::string(h.has_summary != 0 ? "with it" : "apart"); }},
     {"nonce", [](const Header& h) { return std::to_string(h.nonce); }},
     {"finish", [](const Header& h) { return std::string(h.last != 0 ? "with it" : "apart"); }}};
 /// Fields that the call does not use, but in which a rank may still send peers different values.

@@ -40,7 +40,7 @@ std::vector<Incoming> Echoes::incoming() {
 }
 
 void Echoes::expect() {
-  arriving_ = among_.post_early(Channel::kEchoes, incoming());
+  arriving_ = among_.post_early(Channel::kEchoes, {}, incoming());
   expects_ = true;
 }
 

@@ -79,7 +79,7 @@ std::string find_fault(const Header& header, int peer) {
       header.refused > 1 || header.last > 1 || header.fused > Fused::kRequire ||
       header.integrity > Integrity::kAudited || header.abstains > 1 || header.weighs > 1 ||
       header.path > FusedPath::kKernel || header.observes > 1 || header.zero > 1 ||
-      header.planned > 1 || header.lowers_f > 1 ||
+      header.planned > 1 || header.lowers_f > 1 || header.has_summary > 1 ||
       (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }

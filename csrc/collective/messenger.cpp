@@ -23,12 +23,12 @@ Messenger::PostedPair Messenger::post_pair(const ContentTag& tag, const Outgoing
 std::size_t Messenger::keep(int peer, std::unique_ptr<Work> work, std::size_t bytes,
                             std::atomic<std::int64_t>& as) {
   posted_.push_back({peer, std::move(work), bytes, &as});
-  return posted_.size() - 1;
+  return end() - 1;
 }
 
-void Messenger::wait(std::size_t index, Deadline deadline) {
-  Posted& posted = posted_[index];
-  if (!posted.work) return;
+void Messenger::wait(std::size_t number, Deadline deadline) {
+  if (number < first_ || !at(number).work) return;
+  Posted& posted = at(number);
   {
     const Waits::Scope scope(waits_, posted.peer);
     posted.work->wait(deadline);
@@ -73,28 +73,34 @@ std::size_t Messenger::post(const ContentTag& tag, std::span<const Outgoing> out
                             std::span<const Incoming> in) {
   Transport& over = is_of_host(tag) ? transport_.control() : transport_;
   post_cut(over, Channel::kPayload, tag, out, in, path_.chunk_bytes);
-  return posted_.size();
+  return end();
 }
 
 void Messenger::wait_through(std::size_t end) {
-  for (; waited_ < end; ++waited_) wait(waited_);
+  for (; waited_ < end; ++waited_) {
+    if (!at(waited_).detached) wait(waited_);
+  }
 }
 
 Parcels Messenger::post_uncut(Channel channel, std::span<const Outgoing> out,
                               std::span<const Incoming> in) {
-  const std::size_t first = posted_.size();
+  const std::size_t first = end();
   post_cut(transport_.control(), channel, {}, out, in, std::numeric_limits<std::ptrdiff_t>::max());
-  return {first, first + in.size(), posted_.size()};
+  return {first, first + in.size(), end()};
 }
 
-Parcels Messenger::post_early(Channel channel, std::span<const Incoming> in) {
-  const Parcels parcels = post_uncut(channel, {}, in);
-  for (std::size_t i = parcels.first; i < parcels.end; ++i) posted_[i].due = false;
+Parcels Messenger::post_early(Channel channel, std::span<const Outgoing> out,
+                              std::span<const Incoming> in) {
+  const Parcels parcels = post_uncut(channel, out, in);
+  for (std::size_t i = parcels.first; i < parcels.end; ++i) {
+    at(i).due = false;
+    detach(i);
+  }
   return parcels;
 }
 
 void Messenger::are_due(Parcels parcels) {
-  for (std::size_t i = parcels.first; i < parcels.end; ++i) posted_[i].due = true;
+  for (std::size_t i = parcels.first; i < parcels.end; ++i) at(i).due = true;
 }
 
 void Messenger::wait_received(Parcels parcels, Deadline deadline) {
@@ -141,8 +147,16 @@ std::vector<int> Messenger::lost() {
 }
 
 void Messenger::clear() {
+  waited_ = end();
+  for (Posted& posted : posted_) {
+    if (!posted.detached) posted.work.reset();
+  }
+  for (; !posted_.empty() && !posted_.front().work; ++first_) posted_.pop_front();
+}
+
+void Messenger::drop_all() {
+  first_ = waited_ = end();
   posted_.clear();
-  waited_ = 0;
 }
 
 }  // namespace byzccl::collective

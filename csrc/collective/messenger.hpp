@@ -7,6 +7,7 @@
 #include <byzccl/transport.hpp>
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <memory>
 #include <span>
 #include <vector>
@@ -45,8 +46,8 @@ struct Parcels {
   std::size_t end = 0;
 };
 
-/// Owns posted messages until they complete or, after a failure, until clear(). The transport may
-/// access their buffers until then, so the buffers must outlive a failure too.
+/// Owns posted messages until they complete or, after a failure, until drop_all(). The transport
+/// may access their buffers until then, so the buffers must outlive a failure too.
 class Messenger {
  public:
   Messenger(Transport& transport, const Path& path, Traffic& traffic)
@@ -73,10 +74,12 @@ class Messenger {
   /// Posts short control parcels from host to host. They are not split and must not be empty.
   /// Complete them with wait_received() and wait_sent().
   Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
-  /// Posts receives for parcels that a peer sends only in response to this rank. Until are_due() is
-  /// called, they do not make a peer count as missing.
-  Parcels post_early(Channel channel, std::span<const Incoming> in);
+  /// Like post_uncut(), for parcels that a peer need not have posted yet. They are detached, and do
+  /// not make a peer count as missing until are_due() is called.
+  Parcels post_early(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
   void are_due(Parcels parcels);
+  /// Leaves a message in flight while later ones come and go: wait_through() and clear() skip it.
+  void detach(std::size_t posted) { at(posted).detached = true; }
   /// These wait for `parcels` only, whatever else is in flight. Wait for the receives first, so
   /// that a peer that sends but does not receive is diagnosed by its messages. @throws PeerError
   void wait_received(Parcels parcels, Deadline deadline);
@@ -107,8 +110,10 @@ class Messenger {
   /// The subset of missing() that is known to be disconnected. Calling it terminates nothing.
   std::vector<int> lost();
 
-  /// Drops all posted messages. They must all be complete, or the transport must have been aborted.
+  /// Drops the messages that are not detached. They must all be complete.
   void clear();
+  /// Drops all messages. The transport must have been aborted.
+  void drop_all();
 
  private:
   struct Posted {
@@ -117,7 +122,12 @@ class Messenger {
     std::size_t bytes;
     std::atomic<std::int64_t>* counter;
     bool due = true;
+    bool detached = false;
   };
+
+  /// Messages are numbered consecutively, so a number stays valid while earlier ones are dropped.
+  Posted& at(std::size_t number) { return posted_[number - first_]; }
+  std::size_t end() const { return first_ + posted_.size(); }
 
   void wait(std::size_t posted, Deadline deadline);
   void post_cut(Transport& over, Channel channel, const ContentTag& tag,
@@ -129,8 +139,9 @@ class Messenger {
   const Path& path_;
   Traffic& traffic_;
   Waits waits_;
-  std::vector<Posted> posted_;
-  std::size_t waited_ = 0;  // wait_through() has completed all messages before this index
+  std::deque<Posted> posted_;
+  std::size_t first_ = 0;   // the number of the first message in `posted_`
+  std::size_t waited_ = 0;  // wait_through() has passed all messages before this number
 };
 
 }  // namespace byzccl::collective

@@ -43,6 +43,8 @@ struct Tools {
   /// Waits until the device has finished all enqueued work. It does nothing on the CPU.
   /// @throws PeerError  if the device waits for another rank that does not respond
   std::function<void()> drain;
+  /// Sends the header of the exchange's next task, if the path allows it and the task is waiting.
+  std::function<void()> send_next_header;
   const std::int64_t* device_step = nullptr;  ///< PlannedDevice::step(), if there is one
 };
 
@@ -52,7 +54,8 @@ bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path)
 /// Before each add() and finish(), this rank has received matching headers from all ranks and has
 /// echoed them; both functions settle the echoes before they write a result. A reduction that
 /// defers_results() keeps the vectors until finish(), decides over all buckets, and then writes the
-/// results. Any other writes each bucket's result before add() returns. On a device that enqueues
+/// results. Any other writes each bucket's result before add() returns, or with Path::overlaps_sums
+/// before the next add() or drain() does. On a device that enqueues
 /// its work, a reduction only enqueues too: it neither waits for the device nor reads the decision.
 ///
 /// After a PeerError the object must live until the transport has been aborted, because messages
@@ -68,6 +71,8 @@ class Reduction {
   /// before finish().
   virtual void forget_previous() { forgets_previous_ = true; }
   virtual void finish() = 0;
+  /// Completes the messages that add() has left in flight. All ranks call it, or else finish().
+  virtual void drain() {}
   /// Valid after finish().
   virtual PendingReport pending_report() const;
   virtual bool defers_results() const { return keeps_vectors() && !decides_per_bucket(); }
@@ -76,7 +81,8 @@ class Reduction {
   virtual bool takes_summaries(const Bucket& /*bucket*/) const { return false; }
   /// Whether it also takes CheckTable::measures with them.
   virtual bool takes_measures() const { return false; }
-  /// Gives the next add() the summaries [ranks] that have traveled with the plan check.
+  /// Gives the next add() the summaries [ranks] that have traveled with the headers or the plan
+  /// check.
   virtual void use_summaries(const CheckTable& /*summaries*/) {}
   /// Takes over the report of the buckets that `other` has decided and reduced one by one.
   void continue_after(const Reduction& other);
@@ -165,6 +171,12 @@ class Reduction {
   std::shared_ptr<void> totals_;    // [parts, sums_count()], if vectors are split into parts
   std::vector<std::uint8_t> done_;  // [ranks of the communicator]
 };
+
+/// Whether the summary of a bucket fits a message that is posted before the ranks agree on the
+/// call.
+inline bool can_send_summary_early(const Bucket& bucket) {
+  return bucket.dtype != DType::kFloat64 && bucket.previous == nullptr;
+}
 
 /// The view that `sketched` summarizes for a rank's bucket. It depends on the headers' nonces.
 /// @param device_step  as in Tools; it takes the place of `step`

@@ -42,9 +42,9 @@ class RingSum::Pass {
  public:
   /// @param whole  [d] the buffer in which shards are summed and gathered. If it is null, partial
   ///     sums alternate between two buffers, and this rank's shard ends up in bucket.out
-  Pass(RingSum& ring, Subgroup& among, void* share, const Bucket& bucket, void* whole)
+  Pass(RingSum& ring, Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole)
       : ring_(ring),
-        among_(among),
+        among_(std::move(among)),
         share_(share),
         bucket_(bucket),
         whole_(whole),
@@ -54,11 +54,44 @@ class RingSum::Pass {
         whole_pieces_(longest_ / piece_),
         short_piece_(short_piece_columns()),
         pieces_(whole_pieces_ + (longest_ % piece_ + short_piece_ - 1) / short_piece_),
-        half_((n_ - 1) * pieces_) {}
+        half_((n_ - 1) * pieces_),
+        first_(steps == Steps::kGather ? half_ : 0),
+        end_(steps == Steps::kScatter ? half_ : 2 * half_),
+        next_(first_) {
+    if (first_ >= half_) return;
+    arriving_ = ring_.device_.allocate(bytes_of(bucket_, kWindow * piece_));
+    if (whole_ == nullptr) partial_ = ring_.device_.allocate(bytes_of(bucket_, 2 * longest_));
+  }
 
-  void scatter() { run(0, half_); }
-  void gather() { run(half_, 2 * half_); }
-  void scatter_and_gather() { run(0, 2 * half_); }
+  /// Posts the messages that need not wait for the next to arrive. Returns whether more remain.
+  bool post() {
+    // A piece can be sent once it has arrived in the step before.
+    const std::int64_t sends = std::min(end_, next_ + std::min(kWindow, pieces_));
+    const std::int64_t receives = std::min(end_, next_ + std::min(kWindow, half_));
+    // A transport may hold a copy of a piece until its send is awaited.
+    await_send(next_ - kWindow);
+    post_until(sends, receives);
+    return sends < end_ || receives < end_;
+  }
+
+  /// Waits for the next message, and adds this rank's term to a partial sum.
+  void receive() {
+    const std::int64_t m = next_++;
+    among_.wait(receives_[static_cast<std::size_t>(m - first_)]);
+    if (m >= half_) return;
+    if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is reused.
+    ring_.add_term(share_, bucket_, sent(m + pieces_), target(m), source(m + pieces_));
+    if (next_ == half_) arriving_.reset();
+  }
+
+  void finish() {
+    while (next_ < end_) {
+      post();
+      receive();
+    }
+    for (const std::size_t send : sends_) among_.wait(send);
+    among_.clear();
+  }
 
  private:
   std::int64_t piece_columns() const {
@@ -92,38 +125,13 @@ class RingSum::Pass {
     if (whole_ != nullptr) return column_of(bucket_, whole_, sent(m).begin);
     const std::int64_t offset = offset_of(m % pieces_);
     if (m >= half_) return column_of(bucket_, bucket_.out, std::min(offset, longest_));
-    return column_of(bucket_, ring_.partial_.get(), m / pieces_ % 2 * longest_ + offset);
+    return column_of(bucket_, partial_.get(), m / pieces_ % 2 * longest_ + offset);
   }
 
   /// The address at which message m is received.
   std::byte* target(std::int64_t m) const {
     if (m >= half_) return source(m + pieces_);
-    return column_of(bucket_, ring_.arriving_.get(), m % kWindow * piece_);
-  }
-
-  void run(std::int64_t first, std::int64_t end) {
-    if (first == end) return;
-    first_ = first;
-    if (first < half_) {
-      ring_.arriving_ = ring_.device_.allocate(bytes_of(bucket_, kWindow * piece_));
-      if (whole_ == nullptr)
-        ring_.partial_ = ring_.device_.allocate(bytes_of(bucket_, 2 * longest_));
-    }
-    for (std::int64_t m = first; m < end; ++m) {
-      // A piece can be sent once it has arrived in the step before.
-      const std::int64_t sends = std::min(end, m + std::min(kWindow, pieces_));
-      const std::int64_t receives = std::min(end, m + std::min(kWindow, half_));
-      await_send(m - kWindow);  // A transport may hold a copy of a piece until its send is awaited.
-      post_until(sends, receives);
-      among_.wait(receives_[static_cast<std::size_t>(m - first)]);
-      if (m >= half_) continue;
-      if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is reused.
-      ring_.add_term(share_, bucket_, sent(m + pieces_), target(m), source(m + pieces_));
-    }
-    for (const std::size_t send : sends_) among_.wait(send);
-    among_.clear();
-    ring_.arriving_.reset();
-    ring_.partial_.reset();
+    return column_of(bucket_, arriving_.get(), m % kWindow * piece_);
   }
 
   void await_send(std::int64_t m) {
@@ -147,15 +155,15 @@ class RingSum::Pass {
       }
       const Content content = send < half_ ? Content::kOwn : Content::kCombined;
       const auto posted = among_.post_pair({content, bucket_.dtype}, out, in);
-      if (send < sends) sends_.push_back(posted.out);
-      if (receive < receives) receives_.push_back(posted.in);
+      if (send < sends) among_.detach(sends_.emplace_back(posted.out));
+      if (receive < receives) among_.detach(receives_.emplace_back(posted.in));
     }
   }
 
   RingSum& ring_;
-  Subgroup& among_;
+  Subgroup among_;
   void* const share_;
-  const Bucket& bucket_;
+  const Bucket bucket_;
   void* const whole_;
   const int n_;
   const std::int64_t longest_;  // columns of a shard
@@ -164,10 +172,23 @@ class RingSum::Pass {
   const std::int64_t short_piece_;  // columns of each piece of the remainder
   const std::int64_t pieces_;       // pieces per shard
   const std::int64_t half_;         // messages of the reduce-scatter
-  std::int64_t first_ = 0;
+  const std::int64_t first_;
+  const std::int64_t end_;
+  std::int64_t next_;  // the next message to arrive
+  std::shared_ptr<void> arriving_;
+  std::shared_ptr<void> partial_;
   std::vector<std::size_t> sends_;
   std::vector<std::size_t> receives_;
 };
+
+RingSum::RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
+RingSum::~RingSum() = default;
+
+void RingSum::run(Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole) {
+  running_ = std::make_unique<Pass>(*this, std::move(among), steps, share, bucket, whole);
+  running_->finish();
+  running_.reset();
+}
 
 std::shared_ptr<void> RingSum::share_of(const Selection& selection, const rules::ShareOf& whose) {
   std::shared_ptr<void> share = device_.allocate(sizeof(rules::Share));
@@ -227,42 +248,61 @@ void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
   among_.sum({tail, tail, bucket.d - head, bucket.dtype});
 }
 
-/// Each rank sends as much as in one ring, but only the middle pass crosses the network.
-void RingSum::sum_by_nodes(const Bucket& bucket, void* out) {
-  const int local_rank = among_.rank() % ranks_per_node_;
-  Subgroup node = among_.subgroup(among_.rank() - local_rank, 1, ranks_per_node_);
-  Subgroup across = among_.subgroup(local_rank, ranks_per_node_, among_.size() / ranks_per_node_);
-  Pass(*this, node, own_share(), bucket, out).scatter();
-  const Range own = ring_shard(bucket.d, ranks_per_node_, local_rank);
-  std::byte* const part = column_of(bucket, out, own.begin);
-  const Bucket of_node{part, part, own.size(), bucket.dtype};
-  Pass(*this, across, whole_share_.get(), of_node, part).scatter_and_gather();
-  Pass(*this, node, nullptr, bucket, out).gather();
+Subgroup RingSum::node() const {
+  return among_.subgroup(among_.rank() - among_.rank() % ranks_per_node_, 1, ranks_per_node_);
 }
 
-void RingSum::all_reduce(const Bucket& bucket) {
+/// Returns the pass that sums this rank's shard across the nodes. With the scatter before it and
+/// the gather in drain(), each rank sends as much as in one ring, but only it crosses the network.
+std::unique_ptr<RingSum::Pass> RingSum::scatter_in_node(const Bucket& bucket, void* out) {
+  run(node(), Steps::kScatter, own_share(), bucket, out);
+  const int local_rank = among_.rank() % ranks_per_node_;
+  const Range own = ring_shard(bucket.d, ranks_per_node_, local_rank);
+  std::byte* const part = column_of(bucket, out, own.begin);
+  return std::make_unique<Pass>(
+      *this, among_.subgroup(local_rank, ranks_per_node_, among_.size() / ranks_per_node_),
+      Steps::kBoth, whole_share_.get(), Bucket{part, part, own.size(), bucket.dtype}, part);
+}
+
+void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& between_messages) {
   if (bucket.d == 0) return;
   void* out = bucket.out;
   if (out == nullptr) {
     unwanted_ = device_.allocate(bytes_of(bucket, bucket.d));
     out = unwanted_.get();
   }
-  if (among_.size() == 1) {
-    add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
-  } else if (among_.has_sum()) {
-    sum_by_transport(bucket, out);
-  } else if (ranks_per_node_ > 1) {
-    sum_by_nodes(bucket, out);
-  } else {
-    Pass(*this, among_, own_share(), bucket, out).scatter_and_gather();
+  if (among_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
+  if (among_.has_sum()) return sum_by_transport(bucket, out);
+  starting_ = ranks_per_node_ > 1
+                  ? scatter_in_node(bucket, out)
+                  : std::make_unique<Pass>(*this, among_, Steps::kBoth, own_share(), bucket, out);
+  starting_->post();  // These messages keep the link busy while the bucket before ends.
+  between_messages();
+  end_previous();
+  while (starting_->post()) {
+    between_messages();
+    starting_->receive();
   }
+  ending_ = std::move(starting_);
+  ending_bucket_ = {out, out, bucket.d, bucket.dtype};
+}
+
+void RingSum::end_previous() {
+  if (!ending_) return;
+  ending_->finish();
+  ending_.reset();
+  if (ranks_per_node_ > 1) run(node(), Steps::kGather, nullptr, ending_bucket_, ending_bucket_.out);
+}
+
+void RingSum::drain() {
+  end_previous();
   unwanted_.reset();
 }
 
 void RingSum::reduce_scatter(const Bucket& bucket) {
   if (bucket.d == 0) return;
   if (among_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, bucket.out);
-  if (!among_.has_sum()) return Pass(*this, among_, own_share(), bucket, nullptr).scatter();
+  if (!among_.has_sum()) return run(among_, Steps::kScatter, own_share(), bucket, nullptr);
   // NCCL could multiply by a weight itself, but would turn 0 times NaN into NaN.
   partial_ = device_.allocate(bytes_of(bucket, bucket.d));
   add_term(own_share(), bucket, {0, bucket.d}, nullptr, partial_.get());
@@ -273,7 +313,7 @@ void RingSum::reduce_scatter(const Bucket& bucket) {
 
 /// NCCL's shards have equal sizes, so other vectors are padded in a copy.
 void RingSum::scatter_in_place(const Bucket& bucket) {
-  if (!among_.has_sum()) return Pass(*this, among_, own_share(), bucket, bucket.out).scatter();
+  if (!among_.has_sum()) return run(among_, Steps::kScatter, own_share(), bucket, bucket.out);
   if (bucket.d == 0) return;
   const int n = among_.size();
   const std::int64_t longest = ring_shard(bucket.d, n, 0).size();
@@ -311,7 +351,7 @@ void RingSum::scatter_in_place(const Bucket& bucket, const Step& step) {
 }
 
 void RingSum::all_gather(const Bucket& bucket) {
-  if (!among_.has_sum()) return Pass(*this, among_, nullptr, bucket, bucket.out).gather();
+  if (!among_.has_sum()) return run(among_, Steps::kGather, nullptr, bucket, bucket.out);
   if (bucket.d == 0) return;
   const int n = among_.size();
   const std::int64_t longest = ring_shard(bucket.d, n, 0).size();

@@ -20,14 +20,17 @@ namespace byzccl::collective {
 Range ring_shard(std::int64_t d, int n, int k);
 
 /// Each column is summed once, in an order fixed by d and n, so all ranks get bitwise identical
-/// results. Every partial sum may be rounded to the dtype of the vectors. Each call returns when
-/// its result is written or enqueued, and leaves no message posted. The echoes must be settled
-/// first.
+/// results. Every partial sum may be rounded to the dtype of the vectors. Each call but
+/// all_reduce() returns when its result is written or enqueued, and leaves no message posted. The
+/// echoes must be settled first.
 ///
 /// After a PeerError the object must live until the transport has been aborted.
 class RingSum {
  public:
-  RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
+  RingSum(Subgroup& among, Device& device);
+  ~RingSum();
+  RingSum(const RingSum&) = delete;
+  RingSum& operator=(const RingSum&) = delete;
 
   /// From now on this rank's vectors are multiplied by their net weight in `selection`, which stays
   /// on the device.
@@ -40,8 +43,11 @@ class RingSum {
   /// too.
   void use_nodes(int ranks_per_node);
 
-  /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part.
-  void all_reduce(const Bucket& bucket);
+  /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part. It returns
+  /// once the last messages are posted, and the next all_reduce() or drain() completes the result.
+  /// @param between_messages  is called repeatedly while messages are in flight
+  void all_reduce(const Bucket& bucket, const std::function<void()>& between_messages);
+  void drain();
   /// out = this rank's ring_shard() of the sum. The rest of x does not change.
   void reduce_scatter(const Bucket& bucket);
   /// The first half of all_reduce() in place: this rank's ring_shard() of x gets the sum, and the
@@ -57,13 +63,20 @@ class RingSum {
 
  private:
   class Pass;
+  enum class Steps : std::uint8_t { kScatter, kGather, kBoth };
+
+  /// Runs a whole Pass.
+  void run(Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole);
+  /// The ranks of this rank's node.
+  Subgroup node() const;
 
   std::shared_ptr<void> share_of(const Selection& selection, const rules::ShareOf& whose);
   void* own_share();
   /// out = the weight in `share` times `columns` of the bucket, plus `partial` unless that is null.
   void add_term(void* share, const Bucket& bucket, Range columns, const void* partial, void* out);
   void sum_by_transport(const Bucket& bucket, void* out);
-  void sum_by_nodes(const Bucket& bucket, void* out);
+  std::unique_ptr<Pass> scatter_in_node(const Bucket& bucket, void* out);
+  void end_previous();
 
   Subgroup& among_;
   Device& device_;
@@ -73,6 +86,10 @@ class RingSum {
   int ranks_per_node_ = 1;
   std::shared_ptr<void> whole_share_;  // a weight of 1, for data that is already weighted
   // These are members, because messages may still use them after a failure.
+  std::unique_ptr<Pass> running_;   // the pass in run()
+  std::unique_ptr<Pass> starting_;  // the pass in all_reduce()
+  std::unique_ptr<Pass> ending_;    // the pass that all_reduce() has left in flight
+  Bucket ending_bucket_;
   std::shared_ptr<void> arriving_;
   std::shared_ptr<void> partial_;
   std::shared_ptr<void> unwanted_;  // the sum, on a rank that has no `out`

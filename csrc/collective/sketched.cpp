@@ -15,6 +15,9 @@
 //
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
+//
+// On the host, consecutive buckets overlap so that the link does not wait for round trips: 1 and 2
+// of the next bucket run during 5 (Path::sends_ahead), and the end of 5 during the next bucket.
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>
@@ -109,8 +112,7 @@ class Sketched final : public Reduction {
   bool defers_results() const override { return call_.enforces && Reduction::defers_results(); }
 
   bool takes_summaries(const Bucket& bucket) const override {
-    return keeps_vectors() && tools_.parts.size() == 1 && bucket.dtype != DType::kFloat64 &&
-           bucket.previous == nullptr;
+    return keeps_vectors() && tools_.parts.size() == 1 && can_send_summary_early(bucket);
   }
 
   /// On a device, the usual rules take a shorter way than the general pipeline.
@@ -141,6 +143,8 @@ class Sketched final : public Reduction {
     if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries = {};
   }
 
+  void drain() override { sum_.drain(); }
+
   void finish() override {
     if (!of_adds_.empty()) {
       take_decision(with_all_distances(of_adds_.front().selection));
@@ -155,6 +159,10 @@ class Sketched final : public Reduction {
     tools_.echoes.settle();
     if (defers_results()) {
       for (Add& add : adds_) sum(add);  // 5.
+    }
+    if (tools_.vectors.path().overlaps_sums) {
+      const Timed timed(tools_.phases.exchange);
+      sum_.drain();
     }
     if (checks_.on() && votes_.ranks > 1) {  // 6.
       comparison_.run();
@@ -348,7 +356,8 @@ class Sketched final : public Reduction {
     if (!has_previous(add)) bucket.previous = nullptr;
     if (call_.operation == Operation::kReduceScatter) return sum_.reduce_scatter(bucket);
     if (call_.operation == Operation::kReduce && rank != call_.root) bucket.out = nullptr;
-    sum_.all_reduce(bucket);
+    sum_.all_reduce(bucket, tools_.send_next_header);
+    if (!tools_.vectors.path().overlaps_sums) sum_.drain();
     if (call_.operation != Operation::kAllReduce) return;
     for (int owner = 0; owner < votes_.ranks; ++owner) {
       const Range columns = ring_shard(bucket.d, votes_.ranks, owner);

@@ -36,8 +36,9 @@ Parcels Subgroup::post_uncut(Channel channel, std::span<const Outgoing> out,
   return messenger_.post_uncut(channel, in_communicator(out), in_communicator(in));
 }
 
-Parcels Subgroup::post_early(Channel channel, std::span<const Incoming> in) {
-  return messenger_.post_early(channel, in_communicator(in));
+Parcels Subgroup::post_early(Channel channel, std::span<const Outgoing> out,
+                             std::span<const Incoming> in) {
+  return messenger_.post_early(channel, in_communicator(out), in_communicator(in));
 }
 
 void Subgroup::wait_for(Parcels parcels, Deadline deadline) {

@@ -51,7 +51,8 @@ class Subgroup {
                    std::span<const Incoming> in);
   void wait_through(std::size_t end) { messenger_.wait_through(end); }
   Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
-  Parcels post_early(Channel channel, std::span<const Incoming> in);
+  Parcels post_early(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  void detach(std::size_t posted) { messenger_.detach(posted); }
   void are_due(Parcels parcels) { messenger_.are_due(parcels); }
   void wait_received(Parcels parcels, Deadline deadline) {
     messenger_.wait_received(parcels, deadline);

@@ -41,11 +41,8 @@ Header as_planned(const Request& request, Header own) {
 CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> drain)
     : group_(group),
       drain_(std::move(drain)),
-      peers_(group.path.has_voters() ? group.vectors : group.everybody),
-      headers_(static_cast<std::size_t>(peers_.size())),
-      echoes_(peers_),
-      member_headers_(static_cast<std::size_t>(group.path.ranks_per_voter)),
-      member_echoes_(group.parts),
+      across_(group.path.has_voters() ? group.vectors : group.everybody, *group.device),
+      inside_(group.parts, *group.device),
       voter_claims_(group.parts),
       plan_check_(group.everybody, *group.device),
       step_(group.path.first_step),
@@ -75,11 +72,16 @@ const CallPlan* CallAgreement::find_plan(const Request& request, const Header& o
   return plans_.find(request.position, as_planned(request, own));
 }
 
+void CallAgreement::send_ahead(const Task& task, const Declaration& mine) {
+  post_header(task, mine);
+  sent_ahead_ = mine;
+}
+
 CallAgreement::Outcome CallAgreement::agree(const Task& task, const Declaration& mine) {
   Request& request = *task.request;
   const CallPlan* const plan =
       plan_check_.has_started() ? check_plan(task, find_plan(request, mine.header)) : nullptr;
-  Outcome outcome{plan != nullptr ? recall(*plan, request) : exchange_headers(mine), plan};
+  Outcome outcome{plan != nullptr ? recall(*plan, request) : exchange_headers(task, mine), plan};
   request.planned = request.planned && plan != nullptr;
   // The device counts the replays of a captured call.
   if (plan == nullptr || task.capture == 0) step_ = outcome.agreement.next_step;
@@ -95,6 +97,10 @@ void CallAgreement::start_plans(const Task& task, bool fused) {
 void CallAgreement::conclude(const Task& task, const Header& own, const Outcome& outcome) {
   if (outcome.plan == nullptr) {
     if (group_.path.uses_plans) keep_plan(task, own, outcome.agreement.last);
+    const CheckTable summaries = across_.take_summaries();
+    if (summaries.memory && task.request->reduction->takes_summaries(task.bucket)) {
+      task.request->reduction->use_summaries(summaries);
+    }
   } else if (outcome.plan->takes_summaries) {
     task.request->reduction->use_summaries(plan_check_.take_summaries());
   }
@@ -103,7 +109,7 @@ void CallAgreement::conclude(const Task& task, const Header& own, const Outcome&
 std::vector<int> CallAgreement::declared_zeros() const {
   const int parts = group_.path.parts;
   std::vector<int> zeros;
-  auto part = headers_.begin();
+  auto part = headers().begin();
   for (int vector = 0; vector < group_.path.voters; ++vector, part += parts) {
     const auto says_zero = [](const Header& header) { return header.zero != 0; };
     if (std::all_of(part, part + parts, says_zero)) zeros.push_back(vector);
@@ -111,24 +117,52 @@ std::vector<int> CallAgreement::declared_zeros() const {
   return zeros;
 }
 
+/// Whether the summary travels beside the header, which saves it a round trip.
+bool CallAgreement::sends_summary(const Task& task, const Header& own) const {
+  if (with_nonces_.empty() || own.message != MessageKind::kAdd || own.refused != 0 ||
+      own.algorithm != Algorithm::kSketched || !collective::can_send_summary_early(task.bucket)) {
+    return false;
+  }
+  try {
+    const Plan planned = plan(task.request->call.rule, group_.path.voters);
+    return planned.needs_norms || planned.needs_distances;
+  } catch (const InvalidArgument&) {  // The reduction reports that, unless the votes lower f.
+    return false;
+  }
+}
+
+void CallAgreement::post_header(const Task& task, const Declaration& mine) {
+  if (!sends_summary(task, mine.header)) return across_.post(mine.header);
+  Request& request = *task.request;
+  const Timed timed(request.phases.distances, static_cast<int>(request.adds));
+  const rules::SketchedView view = collective::sketched_view(
+      task.bucket, static_cast<int>(request.adds), with_nonces_, 0, request.step, nullptr);
+  across_.post(mine.header, &view);
+}
+
+collective::Agreement CallAgreement::exchange_headers(const Task& task, const Declaration& mine) {
+  if (group_.path.has_voters()) return exchange_headers_of_voters(mine);
+  if (!std::exchange(sent_ahead_, std::nullopt)) post_header(task, mine);
+  collective::Agreement agreement = across_.agree(mine.refusal);
+  if (group_.path.sends_ahead && !agreement.error &&
+      mine.header.algorithm == Algorithm::kSketched) {
+    with_nonces_ = headers();
+  }
+  return agreement;
+}
+
 /// Every group of counterparts has one rank of each voter, and so learns of any voter whose ranks
 /// disagree. All ranks thus reach the same outcome, although most pairs of them exchange nothing.
-collective::Agreement CallAgreement::exchange_headers(Declaration mine) {
-  std::exception_ptr inner_mismatch;
-  bool compares_voters = false;
-  if (group_.path.has_voters()) {
-    member_headers_[group_.parts.rank()] = mine.header;
-    const collective::Agreement inside =
-        collective::agree(group_.parts, member_echoes_, member_headers_, mine.refusal);
-    member_echoes_.settle();
-    if (inside.error != mine.refusal) inner_mismatch = inside.error;
-    // After an error the ranks of this voter may differ in the option itself.
-    compares_voters = group_.path.is_checked() && !inside.error;
-    mine = declare_for_voter(std::move(mine), member_headers_, inside);
-  }
-  headers_[peers_.rank()] = mine.header;
-  collective::Agreement agreement = collective::agree(peers_, echoes_, headers_, mine.refusal);
-  if (compares_voters) voter_claims_.compare(headers_);
+collective::Agreement CallAgreement::exchange_headers_of_voters(Declaration mine) {
+  inside_.post(mine.header);
+  const collective::Agreement inside = inside_.agree(mine.refusal);
+  inside_.echoes().settle();
+  const std::exception_ptr inner_mismatch = inside.error != mine.refusal ? inside.error : nullptr;
+  mine = declare_for_voter(std::move(mine), member_headers(), inside);
+  across_.post(mine.header);
+  collective::Agreement agreement = across_.agree(mine.refusal);
+  // After an error the ranks of this voter may differ in the option itself.
+  if (group_.path.is_checked() && !inside.error) voter_claims_.compare(headers());
   // A header carries only the beginning of the error text.
   if (inner_mismatch) agreement.error = inner_mismatch;
   return agreement;
@@ -154,8 +188,8 @@ const CallPlan* CallAgreement::check_plan(const Task& task, const CallPlan* plan
 }
 
 collective::Agreement CallAgreement::recall(const CallPlan& plan, Request& request) {
-  headers_ = plan.headers;
-  member_headers_ = plan.member_headers;
+  across_.recall(plan.headers);
+  inside_.recall(plan.member_headers);
   request.position = plan.number;
   return {.next_step = std::min(request.step + 1, collective::kMaxStep),
           .error = nullptr,
@@ -174,7 +208,7 @@ void CallAgreement::keep_plan(const Task& task, const Header& own, bool last) {
       request.votes_on_device || (plan_check_.on_device() != nullptr && own.previous != 0);
   request.position =
       plans_.add(request.position, as_planned(request, own),
-                 {headers_, member_headers_, last, takes_summaries,
+                 {headers(), member_headers(), last, takes_summaries,
                   request.reduction->takes_measures(), has_device_data, defers_check});
 }
 

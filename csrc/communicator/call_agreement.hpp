@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <vector>
 
 #include "csrc/collective/agreement.hpp"
@@ -35,6 +36,10 @@ class CallAgreement {
     collective::Agreement agreement;
     const CallPlan* plan = nullptr;  ///< null if the ranks have exchanged headers
   };
+  /// Sends the header of a task ahead of its agree(), which must be the next call.
+  void send_ahead(const Task& task, const Declaration& mine);
+  /// Returns the declaration that was sent ahead, if there is one.
+  const std::optional<Declaration>& sent_ahead() const { return sent_ahead_; }
   /// Either all ranks continue, or the outcome has an error on all of them. @throws PeerError
   Outcome agree(const Task& task, const Declaration& mine);
   /// Call it after the first agreement without an error, in which the ranks compared their options.
@@ -42,23 +47,26 @@ class CallAgreement {
   void start_plans(const Task& task, bool fused);
   bool must_start_plans() const { return group_.path.uses_plans && !plan_check_.has_started(); }
   /// Call it once the request has its reduction. It keeps a new agreement as a plan, or gives the
-  /// reduction what has traveled with the check of an old one.
+  /// reduction the summaries that have traveled with the headers or the check of a plan.
   void conclude(const Task& task, const collective::Header& own, const Outcome& outcome);
 
   /// The step of the next exchange.
   std::int64_t step() const { return step_; }
   /// The latest header of each rank, or of each voter.
-  const std::vector<collective::Header>& headers() const { return headers_; }
+  const std::vector<collective::Header>& headers() const { return across_.headers(); }
   /// The latest header of each rank in this rank's voter.
-  const std::vector<collective::Header>& member_headers() const { return member_headers_; }
+  const std::vector<collective::Header>& member_headers() const { return inside_.headers(); }
   /// Returns the vectors whose parts are all zero according to the latest headers.
   std::vector<int> declared_zeros() const;
-  collective::Echoes& echoes() { return echoes_; }
+  collective::Echoes& echoes() { return across_.echoes(); }
   collective::PlanCheck& plan_check() { return plan_check_; }
   const CallPlans& plans() const { return plans_; }
 
  private:
-  collective::Agreement exchange_headers(Declaration mine);
+  void post_header(const Task& task, const Declaration& mine);
+  bool sends_summary(const Task& task, const collective::Header& own) const;
+  collective::Agreement exchange_headers(const Task& task, const Declaration& mine);
+  collective::Agreement exchange_headers_of_voters(Declaration mine);
   const CallPlan* check_plan(const Task& task, const CallPlan* plan);
   collective::Agreement recall(const CallPlan& plan, Request& request);
   void keep_plan(const Task& task, const collective::Header& own, bool last);
@@ -67,11 +75,12 @@ class CallAgreement {
   const std::function<void(const Request&)> drain_;
   // Headers go to all ranks. With `ranks_per_voter` they go to the ranks of this voter, and then
   // from each of these to its counterpart in the other voters.
-  collective::Subgroup& peers_;
-  std::vector<collective::Header> headers_;
-  collective::Echoes echoes_;
-  std::vector<collective::Header> member_headers_;
-  collective::Echoes member_echoes_;
+  collective::HeaderExchange across_;
+  collective::HeaderExchange inside_;
+  std::optional<Declaration> sent_ahead_;
+  // The headers of the latest `sketched` call. Their nonces seed a summary that is sent before the
+  // headers of its own bucket have arrived.
+  std::vector<collective::Header> with_nonces_;
   collective::VoterClaims voter_claims_;
   CallPlans plans_;
   collective::PlanCheck plan_check_;

@@ -86,7 +86,10 @@ void Executor::run_as_busy(std::unique_lock<std::mutex>& lock, Task task) {
 void Executor::carry_out(const Task& task) {
   Request& request = *task.request;
   collective::Waits& waits = group_.messenger.waits();
-  if (const std::exception_ptr error = failure_.error()) return fail(request, error);
+  if (const std::exception_ptr error = failure_.error()) {
+    if (request.reduction) request.reduction->drain();  // The abort ends its messages.
+    return fail(request, error);
+  }
   if (request.step < 0) {
     request.step = agreement_.step();
     request.bytes_sent_before = group_.traffic.sent;
@@ -106,8 +109,8 @@ void Executor::carry_out(const Task& task) {
     if (!previous.finite) request.reduction->forget_previous();
     collective::Bucket bucket = task.bucket;
     if (has_previous) bucket.previous = take_previous(task);
+    ++request.adds;  // The next header may be sent during add().
     request.reduction->add(bucket);
-    ++request.adds;
     if (device().enqueues()) request.outputs.push_back(output_of(task));
     if (!task.finishes) return;
     if (!all_finish) agree(task, MessageKind::kFinish, 0);
@@ -128,10 +131,11 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   Request& request = *task.request;
   const bool adds = message == MessageKind::kAdd;
   const Timed timed(request.phases.headers, adds ? static_cast<int>(request.adds) : -1);
-  const Declaration mine = declare(task, message, previous);
+  const std::optional<Declaration>& ahead = agreement_.sent_ahead();
+  const Declaration mine = ahead ? *ahead : declare(task, message, previous);
   const CallAgreement::Outcome outcome = agreement_.agree(task, mine);
   if (outcome.agreement.error) {
-    if (request.reduction) drain_device(request);  // Earlier buckets may still be in flight.
+    drain(request);
     fail(request, outcome.agreement.error);
     return false;
   }
@@ -152,6 +156,24 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   return outcome.agreement.last && (request.fused != nullptr || !path().confirms_finish);
 }
 
+/// Every rank sends one more header after an agreed bucket, so sending it early changes nothing but
+/// the time. The digest of a previous output is not worth computing early.
+void Executor::send_next_header(const Request& request) {
+  if (!path().sends_ahead || agreement_.sent_ahead()) return;
+  const std::optional<Task> next = peek_next_task();
+  if (!next || next->request.get() != &request || next->bucket.previous != nullptr) return;
+  // With this header, a rank that has all its data may leave.
+  if (next->last()) group_.messenger.waits().enter(Stage::kLeaving);
+  agreement_.send_ahead(*next, declare(*next, next->message, 0));
+}
+
+/// Waits for the earlier buckets of a request, which may still be in flight.
+void Executor::drain(const Request& request) {
+  if (!request.reduction) return;
+  request.reduction->drain();
+  drain_device(request);
+}
+
 /// Creates or prepares the Reduction for the task. If that is impossible, which all ranks find
 /// alike, the request fails.
 void Executor::prepare_reduction(const Task& task, bool whole) {
@@ -164,7 +186,7 @@ void Executor::prepare_reduction(const Task& task, bool whole) {
     }
   } catch (const InvalidArgument&) {
     agreement_.echoes().settle();  // Otherwise the Reduction would have done this.
-    if (request.reduction) drain_device(request);
+    drain(request);
     fail(request, std::current_exception());
   }
 }
@@ -242,6 +264,7 @@ collective::Tools Executor::tools_for(Request& request) {
       .phases = request.phases,
       .budget = request.budget,
       .drain = [this, &request] { drain_device(request); },
+      .send_next_header = [this, &request] { send_next_header(request); },
       .device_step = agreement_.plan_check().device_step()};
 }
 

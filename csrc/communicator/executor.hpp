@@ -11,6 +11,7 @@
 #include <exception>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <span>
 #include <string_view>
 
@@ -70,6 +71,8 @@ class Executor {
   virtual void await_in_flights() = 0;
   /// Returns what the header says about the previous output, which the task must have.
   virtual Digest digest_previous(const Task& task) = 0;
+  /// Returns the task that runs next, if it has been submitted.
+  virtual std::optional<Task> peek_next_task() { return std::nullopt; }
   /// Returns the previous output that the reduction is to read.
   virtual const void* take_previous(const Task& task) { return task.bucket.previous; }
   /// Enqueues the work that ends an exchange, and sets Result::in_flight.
@@ -114,6 +117,8 @@ class Executor {
 
  private:
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
+  void send_next_header(const Request& request);
+  void drain(const Request& request);
   void prepare_reduction(const Task& task, bool whole);
   void finish(const Task& task);
   std::shared_ptr<void> check_completion(Request& request);

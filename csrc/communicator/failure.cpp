@@ -104,7 +104,7 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
   const bool held = !transport_->let_go();
   if (held) error = held_up(error);
   in_flights_.fail_all(error, held ? transport_ : nullptr);
-  messenger_.clear();
+  messenger_.drop_all();
   transport_->control().stay_for_others(suspects_in(error, transport_->rank()));
   error_ = std::move(error);
 }

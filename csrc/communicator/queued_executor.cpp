@@ -93,6 +93,11 @@ class QueuedExecutor final : public Executor {
     }
   }
 
+  std::optional<Task> peek_next_task() override {
+    const std::lock_guard lock(mutex_);
+    return tasks_.empty() ? std::nullopt : std::optional(tasks_.front());
+  }
+
   void await_in_flights() override { in_flights_.watch_all(*group_.transport); }
 
   Digest digest_previous(const Task& task) override {

@@ -48,10 +48,15 @@ struct Path {
   int voters = 0;  ///< the rule's n; 0 if the ranks are not known
   ExecutorKind executor = ExecutorKind::kQueued;
   /// Whether a repeated call sends the number of its plan instead of a header. On the host it does
-  /// only if that saves a round of messages.
+  /// only if summaries travel with the number.
   bool uses_plans = false;
   /// Whether the summaries of `sketched` travel with that number.
   bool plan_check_has_summaries = false;
+  /// Whether the sum of a bucket under `sketched` may still be in flight when the next one begins.
+  bool overlaps_sums = false;
+  /// Whether the summaries of `sketched` travel beside the headers, and both are sent while the
+  /// bucket before is summed.
+  bool sends_ahead = false;
   /// Whether `sharded` decides for each bucket under guarded_mean and clipped_mean.
   bool sharded_decides_per_bucket = false;
   /// Whether `sharded` may use the transport's all-gather, in which other ranks relay the result

@@ -71,6 +71,24 @@ def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity
     assert_same_bits(run(N, body, limit=60))
 
 
+@pytest.mark.parametrize("parts", [1, 2])
+def test_checks_find_no_fault_in_buckets_that_overlap(parts):
+    """Unlike the transport of the C++ tests, Gloo completes a buffer only when it is awaited."""
+
+    def body(rank):
+        communicator = byzccl.Communicator(algorithm="sketched", integrity="checked", parts=parts)
+        for rule, enforce in (("clipped_mean(f=1)", True), ("cge(f=1)", False)):
+            buckets = [torch.full((D,), 8.0 + rank // parts * 0.5 + i) for i in range(3)]
+            exchange = communicator.begin(rule, enforce=enforce)
+            for bucket in buckets:
+                exchange.add(bucket)
+            assert not exchange.finish().report().healed
+            for i, bucket in enumerate(buckets):
+                assert_close(bucket, torch.full((D,), 8.0 + (6 // parts - 1) * 0.25 + i))
+
+    run(6, body)
+
+
 def test_a_seed_repeats_the_sketches_and_without_one_they_differ():
     x = rows()[:3]
 
