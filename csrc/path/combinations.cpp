@@ -80,6 +80,14 @@ constexpr Feature kCapture{"a CUDA graph",
     [](const Query& q) { return q.use.is_captured; }};
 constexpr Feature kNoSum{"a C++ transport without a sum",
     [](const Query& q) { return q.use.lacks_sum; }};
+
+// These belong to a model and its training.
+constexpr Feature kProbes{"probes, `Replay`",
+    [](const Query& q) { return q.use.probes; }};
+constexpr Feature kTensorParallel{"tensor parallelism",
+    [](const Query& q) { return q.use.is_tensor_parallel; }};
+constexpr Feature kShardedModel{"FSDP2, HSDP, DeepSpeed, Megatron-Core",
+    [](const Query& q) { return q.use.is_sharded; }};
 // clang-format on
 
 struct Conflict {
@@ -120,6 +128,18 @@ constexpr Conflict kConflicts[] = {
      "survive=True needs a rule with f, such as trimmed_mean(f=1), and not {}: the rule's bound on "
      "n says how many ranks must be left"},
     {&kSurvive, &kPrevious, "survive=True needs an all_reduce without previous"},
+    {&kSurvive, &kProbes,
+     "a probe or a Replay needs all ranks, so it cannot be used with survive=True"},
+    {&kTensorParallel, &kSurvive,
+     "survive cannot apply with tensor parallelism: a lost rank takes its part of the model along"},
+    {&kTensorParallel, &kVoters,
+     "ranks_per_voter cannot apply with tensor parallelism: the ranks of a replica vote as one "
+     "already"},
+    {&kTensorParallel, &kNeedsPrevious,
+     "{} needs its previous output, which is not kept with tensor parallelism; clip(tau=..)+mean "
+     "clips around zero"},
+    {&kShardedModel, &kNeedsPrevious,
+     "{} needs its previous output, which only DDP keeps; clip(tau=..)+mean clips around zero"},
     {&kFused, &kReduce, "only all_reduce and reduce_scatter can"},
     {&kFused, &kSketched, "the algorithm is sketched"},
     {&kFused, &kNotEnforced, "the rule is not enforced"},

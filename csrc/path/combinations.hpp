@@ -29,6 +29,9 @@ struct Use {
   bool abstains_unannounced = false;  ///< This rank stays out, and no device would learn of it.
   bool is_captured = false;           ///< A CUDA graph captures the call.
   bool survives = false;              ///< The group continues without lost ranks.
+  bool probes = false;                ///< The ranks compute the same batch to compare gradients.
+  bool is_tensor_parallel = false;    ///< Each replica of a DDP model spans several ranks.
+  bool is_sharded = false;            ///< Each rank keeps only a shard of the result, as in FSDP2.
   bool lacks_sum = false;             ///< The transport has no sum of its own.
 };
 

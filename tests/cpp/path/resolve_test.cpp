@@ -74,6 +74,8 @@ TEST_CASE("resolve: the device decides on the executor, the plans and the defaul
   CHECK(on_host.fused == Fused::kNever);
   CHECK(on_host.chunk_bytes == 4U << 20);
   CHECK(resolve({.algorithm = Algorithm::kSketched, .planned = true}, kHost).uses_plans);
+  CHECK(resolve({.algorithm = Algorithm::kSketched}, kHost).sends_ahead);
+  CHECK_FALSE(resolve({.algorithm = Algorithm::kSketched}, kDevice).overlaps_sums);
 
   const Path on_device = resolve({.planned = true}, kDevice);
   CHECK(on_device.executor == ExecutorKind::kPlanned);
@@ -109,6 +111,11 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal(planned, kHost, {.survives = true}),
       refusal({}, kHost, {.rule = &median, .survives = true}),
       refusal({}, kHost, {.has_previous = true, .survives = true}),
+      refusal({}, kHost, {.survives = true, .probes = true}),
+      refusal({}, kHost, {.survives = true, .is_tensor_parallel = true}),
+      refusal(voters, kHost, {.is_tensor_parallel = true}),
+      refusal({}, kHost, {.rule = &clipping, .is_tensor_parallel = true}),
+      refusal({}, kHost, {.rule = &clipping, .is_sharded = true}),
       why_not_fused(plain, reduce),
       why_not_fused(plain, {.enforces = false}),
       why_not_fused(plain, {.has_unequal_votes = true}),

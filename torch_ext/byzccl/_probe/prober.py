@@ -69,8 +69,7 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     if isinstance(every, bool):
         raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
     every = count_of(every, "probe_every")
-    if every and arguments.get("survive"):
-        raise InvalidArgument("probe_every needs all ranks, so it cannot be used with survive=True")
+    _C.check_training(probes=every > 0, survives=bool(arguments.get("survive")))
     if file is not None and not isinstance(file, (str, os.PathLike)):
         raise InvalidArgument(f"exclude_file must be a path, got {type_name(file)}")
     enforce = arguments["enforce"]
@@ -207,8 +206,7 @@ class Prober:
             raise InvalidArgument("a batch needs a function: call probe(loss, batch)")
         if is_in_backward() or capture.is_capturing(self.site.device):
             raise InvalidArgument("probe() cannot run in a backward pass or a CUDA graph's capture")
-        if self._communicator.survives:
-            raise InvalidArgument("a probe needs all ranks, so it cannot be used with survive=True")
+        _C.check_training(probes=True, survives=self._communicator.survives)
         if self._obstacle:
             raise InvalidArgument(f"no more probes run, because {self._obstacle}")
         if loss is not None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl import _C
 from byzccl._inputs.arguments import integer_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._probe import random_state
@@ -225,8 +226,7 @@ def _prober_of(robust: Any) -> Prober:
         )
     if robust.communicator.size < 3:
         raise InvalidArgument(f"Replay needs at least 3 ranks, got {robust.communicator.size}")
-    if robust.communicator.survives:
-        raise InvalidArgument("Replay needs all ranks, so it cannot be used with survive=True")
+    _C.check_training(probes=True, survives=robust.communicator.survives)
     if isinstance(model.module, torch.nn.ParameterList):
         raise InvalidArgument("Replay cannot reach the buffers of a model under replicate()")
     if any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()) or any(

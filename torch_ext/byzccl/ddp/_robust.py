@@ -122,7 +122,7 @@ class Robust(_robust.Robust):
 
     def _use_rule(self, rule: _C.Rule) -> None:
         if self._split is not None:
-            _tensor_parallel.check_rule(rule, self._voters)
+            _C.check_training(is_tensor_parallel=True, rule=rule, voters=self._voters)
         super()._use_rule(rule)
 
     @property

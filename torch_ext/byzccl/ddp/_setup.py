@@ -8,6 +8,7 @@ from dataclasses import replace
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import Unpack
 
+from byzccl import _C
 from byzccl._distributed import injection, jobs
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import among_ranks
@@ -87,8 +88,9 @@ def robustify(
     core_rule(rule).check_ranks(group.size(), options._core())
     split = None
     if step.enforce and _tensor_parallel.meshes_of(ddp):  # A shared vote overwrites gradients.
-        _tensor_parallel.check_options(options, step)
-        _tensor_parallel.check_rule(core_rule(rule), group.size())
+        has_voters = options.ranks_per_voter != 1
+        _C.check_training(is_tensor_parallel=True, survives=step.survive, has_voters=has_voters)
+        _C.check_training(is_tensor_parallel=True, rule=core_rule(rule), voters=group.size())
         split = _tensor_parallel.TensorParallel(ddp)
     if step.robust_buffers:
         _buffers.check_buffers(ddp)

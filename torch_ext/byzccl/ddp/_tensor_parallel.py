@@ -15,13 +15,11 @@ import torch
 from torch._C._distributed_c10d import _broadcast_coalesced
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl import _C
 from byzccl._compiler import outside_compiler
 from byzccl._training.backward_pass import at_end_of_backward
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.ddp._managed import managed_parameters
 from byzccl.errors import InvalidArgument
-from byzccl.options import CommunicatorOptions, StepOptions
 
 
 def _spec_of(parameter: torch.Tensor) -> Any:
@@ -41,26 +39,6 @@ def meshes_of(model: DistributedDataParallel) -> list[Any]:
     parameters = [p for p in model._module_parameters if p.requires_grad or hasattr(p, "_st_info")]
     specs = map(_spec_of, parameters)
     return [spec.device_mesh for spec in specs if spec is not None]
-
-
-def check_options(options: CommunicatorOptions, step: StepOptions) -> None:
-    """Raises InvalidArgument if an option is set that a vote of several ranks cannot have."""
-    cannot = "cannot apply with tensor parallelism"
-    if step.survive:
-        raise InvalidArgument(f"survive {cannot}: a lost rank takes its part of the model along")
-    if options.ranks_per_voter != 1:
-        raise InvalidArgument(
-            f"ranks_per_voter {cannot}: the ranks of a replica vote as one already"
-        )
-
-
-def check_rule(rule: _C.Rule, n: int) -> None:
-    """Raises InvalidArgument if the rule cannot combine n votes of several ranks each."""
-    if rule.needs_previous(n):
-        raise InvalidArgument(
-            f"{rule.text} needs its previous output, which is not kept with tensor parallelism; "
-            "clip(tau=..)+mean clips around zero"
-        )
 
 
 class TensorParallel:

@@ -66,11 +66,7 @@ class Selections:
     def use_rule(self, rule: _C.Rule) -> None:
         """Sets the rule for later selections. Raises InvalidArgument if it is unusable here."""
         rule.check_ranks(self.n * self._options.parts, self._options._core())
-        if rule.needs_previous(self.n):
-            raise InvalidArgument(
-                f"{rule.text} needs its previous output, which only DDP keeps; "
-                "clip(tau=..)+mean clips around zero"
-            )
+        _C.check_training(is_sharded=True, rule=rule, voters=self.n)
         if self._is_captured and rule.text != self.rule:
             raise capture.unchangeable("the rule")
         self.rule = rule.text

@@ -15,6 +15,7 @@
 
 #include "torch_ext/csrc/common/backward_errors.hpp"
 #include "torch_ext/csrc/common/completion_stream.hpp"
+#include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/refusal.hpp"
 
@@ -159,7 +160,7 @@ void ReductionQueue::push(std::unique_ptr<Reduction> reduction,
 bool ReductionQueue::runs_here() {
   const std::lock_guard lock(mutex_);
   const bool is_idle = pending_.empty() || pending_.back()->has_ended();
-  return is_idle && communicator_ && options_.planned && !device_.is_cpu();
+  return is_idle && launches_from_caller_;
 }
 
 std::vector<c10::intrusive_ptr<ReductionWork>> ReductionQueue::pending() {
@@ -266,6 +267,7 @@ void ReductionQueue::replace_communicator() {
   old.reset();  // A transport serves one communicator at a time.
   auto made = std::make_unique<Communicator>(transport_, options_, device_);
   const std::lock_guard lock(mutex_);
+  launches_from_caller_ = device_.is_cuda() && launches_from_caller(made->options(), made->size());
   communicator_ = std::move(made);
   if (aborted_) communicator_->abort(*aborted_);
 }

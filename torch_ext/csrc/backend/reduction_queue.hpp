@@ -134,8 +134,9 @@ class ReductionQueue {
   std::shared_ptr<Transport> transport_;
   std::exception_ptr failure_;  // set if the rendezvous failed or a rank was lost
 
-  std::mutex mutex_;  // guards the next four
+  std::mutex mutex_;  // guards the next five
   std::unique_ptr<Communicator> communicator_;
+  bool launches_from_caller_ = false;  // It is false until there is a communicator.
   std::optional<std::string> aborted_;
   std::deque<c10::intrusive_ptr<ReductionWork>> pending_;
   std::thread::id thread_id_;

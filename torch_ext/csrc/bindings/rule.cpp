@@ -83,6 +83,17 @@ py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ran
   return keywords;
 }
 
+/// The refusals that depend on the model, which a wrapper checks before it has a communicator.
+void check_training(const Rule* rule, int voters, bool has_voters, bool survives, bool probes,
+                    bool is_tensor_parallel, bool is_sharded) {
+  check({.ranks_per_voter = has_voters ? 2 : 1, .voters = voters},
+        {.rule = rule,
+         .survives = survives,
+         .probes = probes,
+         .is_tensor_parallel = is_tensor_parallel,
+         .is_sharded = is_sharded});
+}
+
 }  // namespace
 
 void bind_rule(py::module_& m) {
@@ -109,6 +120,9 @@ void bind_rule(py::module_& m) {
         return to_text(rule_against(parse_threat(threat), voters));
       },
       py::arg("threat"), py::arg("voters"));
+  m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
+        py::arg("has_voters") = false, py::arg("survives") = false, py::arg("probes") = false,
+        py::arg("is_tensor_parallel") = false, py::arg("is_sharded") = false);
   m.def("excluded_combinations", &excluded_combinations);
   m.def("rule_table", [] { return table_of(rule_table()); });
   m.def("pre_aggregation_table", [] { return table_of(pre_aggregation_table()); });

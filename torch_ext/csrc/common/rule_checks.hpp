@@ -24,6 +24,11 @@ inline void check_surviving_call(const Rule& rule, bool has_previous = false) {
   check({}, {.rule = &rule, .has_previous = has_previous, .survives = true});
 }
 
+/// Whether the calling thread launches the reductions of such a communicator on a CUDA device.
+inline bool launches_from_caller(const CommunicatorOptions& options, int ranks) {
+  return resolve(options, {.ranks = ranks, .on_device = true}).executor == ExecutorKind::kPlanned;
+}
+
 /// Returns why a CUDA graph cannot capture the calls of such a communicator, or "" if it can.
 inline std::string find_capture_refusal(const CommunicatorOptions& options, int ranks) {
   return find_refusal(resolve(options, {ranks}), {.is_captured = true});

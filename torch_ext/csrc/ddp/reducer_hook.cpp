@@ -154,7 +154,7 @@ class ReducerHook::Impl {
         survival_(open()->survival()),
         device_(open()->device()),
         stream_(completion_stream(device_)),
-        is_planned_(device_.is_cuda() && open()->options().planned),
+        is_planned_(device_.is_cuda() && launches_from_caller(open()->options(), open()->size())),
         parts_(open()->options().parts),
         voter_(open()->rank() / open()->options().ranks_per_voter / parts_),
         reads_late_(device_.is_cuda() && !survival_),
