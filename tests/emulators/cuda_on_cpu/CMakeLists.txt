@@ -18,6 +18,10 @@ target_link_libraries(nccl_on_cpu PUBLIC cuda_on_cpu PRIVATE byzccl_flags)
 target_link_libraries(cuda_on_cpu PUBLIC Threads::Threads fibers PRIVATE byzccl_flags)
 # TSan does not know fences: what os_threads.cpp makes of that is meant.
 target_compile_options(cuda_on_cpu PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-tsan>)
+# Emulated kernels spend most of their time switching between lanes.
+foreach(target fibers cuda_on_cpu)
+  target_compile_options(${target} PRIVATE $<$<CONFIG:Release>:-O2>)
+endforeach()
 # Kernels say to nvcc what is unrolled.
 target_compile_options(cuda_on_cpu PUBLIC -Wno-unknown-pragmas)
 

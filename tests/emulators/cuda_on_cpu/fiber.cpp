@@ -132,13 +132,12 @@ Fiber& FiberPool::at(std::size_t i) {
   return fibers_[i];
 }
 
-void FiberPool::clear() {
+FiberPool::~FiberPool() {
   fibers_.clear();
   for (std::byte* memory : stacks_) {
     clear_marks(memory, kGrowth * stack_bytes_);  // these addresses may be reused
     munmap(memory, kGrowth * stack_bytes_);
   }
-  stacks_.clear();
 }
 
 }  // namespace cuda_on_cpu

@@ -53,18 +53,17 @@ class Fiber {
   void* caller_history_ = nullptr;
 };
 
-/// Fibers and their stacks, for one thread. Only the stack pages that are touched use memory.
+/// Fibers and their stacks, for one thread at a time. Only the stack pages that are touched use
+/// memory.
 class FiberPool {
  public:
   explicit FiberPool(std::size_t stack_bytes = Fiber::kStackBytes) : stack_bytes_(stack_bytes) {}
-  ~FiberPool() { clear(); }
+  ~FiberPool();
   FiberPool(const FiberPool&) = delete;
   FiberPool& operator=(const FiberPool&) = delete;
 
   /// Returns fiber `i`, growing the pool if necessary.
   Fiber& at(std::size_t i);
-  /// Discards all fibers, including suspended ones.
-  void clear();
 
  private:
   const std::size_t stack_bytes_;

@@ -4,6 +4,8 @@
 
 #include <chrono>
 #include <deque>
+#include <memory>
+#include <mutex>
 #include <random>
 #include <thread>
 
@@ -198,16 +200,34 @@ void run_lanes(const GridShape& shape, const std::function<void()>& lane, FiberP
   }
 }
 
+/// The pools that no grid uses. Entering a new stack costs more than most kernels, and many streams
+/// run only a few, so a pool serves one thread after another.
+class IdlePools {
+ public:
+  std::unique_ptr<FiberPool> take() {
+    const std::lock_guard lock(mutex_);
+    if (pools_.empty()) return std::make_unique<FiberPool>();
+    std::unique_ptr<FiberPool> pool = std::move(pools_.back());
+    pools_.pop_back();
+    return pool;
+  }
+  void give_back(std::unique_ptr<FiberPool> pool) {
+    const std::lock_guard lock(mutex_);
+    pools_.push_back(std::move(pool));
+  }
+
+ private:
+  std::mutex mutex_;
+  std::vector<std::unique_ptr<FiberPool>> pools_;
+};
+
 }  // namespace
 
 void run_fibers(const GridShape& shape, const std::function<void()>& lane) {
-  thread_local FiberPool pool;  // entering a new stack costs more than most kernels
-  try {
-    run_lanes(shape, lane, pool);
-  } catch (...) {
-    pool.clear();  // some lanes will never be resumed
-    throw;
-  }
+  static auto& idle = *new IdlePools;  // never destroyed: streams outlive main
+  std::unique_ptr<FiberPool> pool = idle.take();
+  run_lanes(shape, lane, *pool);  // An error discards the pool, whose lanes never resume.
+  idle.give_back(std::move(pool));
 }
 
 }  // namespace cuda_on_cpu
