@@ -123,9 +123,9 @@ void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
 TEST_CASE("a rank that stops, and its device with it, is the only one that others name") {
   const std::string shards = "3 sharded 0 kernel";
   const int several = test::kTsan ? 1 : 3;  // under TSan, more kernels would exceed the timeout
+  // The test of the next communicator stops a rank in a one-shot call.
   const Way way =
-      GENERATE_COPY(Way{Algorithm::kSharded, "", 1},  // in one shot
-                    Way{Algorithm::kSharded, shards, 1}, Way{Algorithm::kSharded, shards, several},
+      GENERATE_COPY(Way{Algorithm::kSharded, shards, 1}, Way{Algorithm::kSharded, shards, several},
                     Way{Algorithm::kRing, "", 1});
   CAPTURE(to_text(way.algorithm), way.table, way.adds);
   stop_a_rank(way);

@@ -87,13 +87,14 @@ void check_cells(int n) {
   CHECK(cut.warps * kWarp <= kTiledThreads);
   std::vector<int> seen(static_cast<std::size_t>(rules::pair_count(n)));
   int most = 0;
+  int wrong = 0;  // Millions of assertions would take seconds.
   for (int index = 0; index < cut.chunks; ++index) {
     const Chunk chunk = cut.chunk(index);
     const int count = cut.count(chunk);
     most = std::max(most, count);
     CHECK(cut.rows(chunk) <= Stages<C>::kRows);
     for (int staged = 0; staged < 2 * cut.panel; ++staged) {
-      CHECK((cut.row(chunk, staged) < n) == (staged < cut.rows(chunk)));
+      wrong += (cut.row(chunk, staged) < n) != (staged < cut.rows(chunk));
     }
     CHECK(cut.cell(chunk, count).first < 0);
     for (int warp = 0; warp < count; ++warp) {
@@ -105,21 +106,21 @@ void check_cells(int n) {
         const PairInCell pair = pair_in_cell(cell, cut.group, k);
         const int i = cut.row(chunk, cell.first) + pair.first;
         const int j = cut.row(chunk, cell.second) + pair.second;
-        CHECK(pair.first < cut.group);
-        CHECK(i < j);
+        wrong += pair.first >= cut.group || i >= j;
         if (j >= n) continue;
         // Check the index at which the kernel stores the pair.
-        CHECK(k == (cell.is_triangle() ? rules::pair_index(pair.first, pair.second, cut.group)
-                                       : pair.first * kOctet + pair.second));
+        wrong += k != (cell.is_triangle() ? rules::pair_index(pair.first, pair.second, cut.group)
+                                          : pair.first * kOctet + pair.second);
         ++seen[static_cast<std::size_t>(rules::pair_index(i, j, n))];
         has_pair = true;
       }
       for (int k = pairs; k < kCellPairs<C>; ++k) {
-        CHECK(pair_in_cell(cell, cut.group, k).first >= cut.group);
+        wrong += pair_in_cell(cell, cut.group, k).first < cut.group;
       }
       CHECK(has_pair);
     }
   }
+  CHECK(wrong == 0);
   CHECK(most == cut.warps);
   CHECK(std::count(seen.begin(), seen.end(), 1) == rules::pair_count(n));
 }

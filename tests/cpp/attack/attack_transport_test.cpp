@@ -11,6 +11,7 @@
 #include <cstring>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -18,6 +19,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
+#include "support/simulation.hpp"
 
 namespace byzccl::test::attack_transport_test {
 namespace {
@@ -61,6 +63,9 @@ Bytes vector_of(int rank, std::size_t add, const Setting& s) {
 
 Results all_reduce(const Setting& s, const std::string& rule,
                    const std::vector<std::shared_ptr<Transport>>& ends, const Alter& alter) {
+  // Simulated threads switch much faster, but only real ones can race.
+  std::optional<Simulation> simulation;
+  if (!kTsan) simulation.emplace(1);
   Results results(kRanks);
   run(kRanks, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);

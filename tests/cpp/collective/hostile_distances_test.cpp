@@ -7,6 +7,7 @@
 #include <cmath>
 #include <cstddef>
 #include <limits>
+#include <map>
 #include <random>
 #include <string>
 #include <vector>
@@ -71,27 +72,28 @@ std::vector<Case> hostile(int n) {
   return cases;
 }
 
-void check_weights(const Plan& plan, const rules::Decision& decision) {
+/// Whether the weights are bounded and not negative, and no score or reach is NaN.
+bool is_valid(const Plan& plan, const rules::Decision& decision) {
   const rules::Outcome& outcome = *decision.outcome;
-  REQUIRE((outcome.rows >= 0 && outcome.rows <= plan.rows));
-  for (int row = 0; row < outcome.rows; ++row) {
+  bool valid = outcome.rows >= 0 && outcome.rows <= plan.rows;
+  for (int row = 0; valid && row < outcome.rows; ++row) {
     double sum = outcome.previous_weight;
     for (int i = 0; i < plan.ranks; ++i) {
       const double weight = decision.weights[row * plan.ranks + i];
-      CHECK(weight >= 0);
+      valid = valid && weight >= 0;
       sum += weight;
     }
-    CHECK(sum < 1 + plan.ranks);
     // Scaling can shrink the weights to zero.
-    if (!plan.needs_norms) CHECK(sum > 0.5);
+    valid = valid && sum < 1 + plan.ranks && (plan.needs_norms || sum > 0.5);
   }
   for (int i = 0; i < plan.n; ++i) {
-    CHECK_FALSE(std::isnan(decision.scores[i]));
-    CHECK_FALSE(std::isnan(decision.reach[i]));
+    valid = valid && !std::isnan(decision.scores[i]) && !std::isnan(decision.reach[i]);
   }
+  return valid;
 }
 
 TEST_CASE("Whatever the distances are, what has not failed has weights that are numbers") {
+  std::map<int, std::vector<Case>> cases;  // by the number of rows
   for (const int n : {2, 5, 9, 40}) {
     for (const std::string& text : every_rule_pre_aggregated(n)) {
       if (n == 40 && text.find("caf") == std::string::npos) continue;  // for its power iteration
@@ -102,14 +104,16 @@ TEST_CASE("Whatever the distances are, what has not failed has weights that are 
         std::vector<double> memory(rules::decision_bytes(plan) / 8 + 1);
         std::vector<double> scratch(rules::select_scratch_bytes(plan) / 8 + 1);
         const rules::Decision decision = rules::decision_at(plan, memory.data());
-        for (const Case& given : hostile(plan.n)) {
-          CAPTURE(text, n, to_text(dtype), given.name);
+        CAPTURE(text, n, to_text(dtype));
+        if (!cases.contains(plan.n)) cases[plan.n] = hostile(plan.n);
+        for (const Case& given : cases[plan.n]) {
           if (plan.needs_norms) {
             std::vector<double> norms(given.D.end() - plan.n, given.D.end());
             rules::scale_rows(rules::Solo{}, plan, norms.data(), decision);
           }
           rules::select(rules::Solo{}, plan, {given.D.data(), dtype}, decision, scratch.data());
-          if (decision.outcome->failure == rules::Failure::kNone) check_weights(plan, decision);
+          const bool has_failed = decision.outcome->failure != rules::Failure::kNone;
+          if (!has_failed && !is_valid(plan, decision)) FAIL_CHECK(given.name);
         }
       }
     }

@@ -20,12 +20,15 @@ TEST_CASE("A result is NaN only where the report says failed or counts the colum
   const std::int64_t d = 9;
   for (const int n : {1, 2, 7, 12}) {
     if (test::kInstrumented && n == 12) continue;
-    for (const std::string& text : test::every_rule_pre_aggregated(n)) {
-      const Rule rule = Rule::parse(text);
-      for (const DType dtype : test::kEveryDType) {
-        if (test::passes_nan(rule, plan(rule, n))) continue;
-        for (const test::Awkward& input : test::awkward_inputs(n, d, dtype)) {
+    for (const DType dtype : test::kEveryDType) {
+      const std::vector<test::Awkward> inputs = test::awkward_inputs(n, d, dtype);
+      for (const std::string& text : test::every_rule_pre_aggregated(n)) {
+        const Rule rule = Rule::parse(text);
+        const Plan planned = plan(rule, n);
+        if (test::passes_nan(rule, planned)) continue;
+        for (const test::Awkward& input : inputs) {
           for (const int own : {0, n - 1}) {
+            if (own > 0 && !planned.needs_own) continue;
             CAPTURE(text, n, to_text(dtype), input.name, own);
             Row out(d, dtype);
             const Report report = explain(test::pointers(input.rows), d, dtype, rule, out.data(),

@@ -76,9 +76,8 @@ TEST_CASE("A score stays within its bounds while shares are taken off") {
     const rules::ScoreBounds bounds{&least, &most};
     rules::set_bounds(bounds, 0, add_up());
     while (!shares.empty()) {
-      CAPTURE(repeat, shares.size());
-      REQUIRE(least <= add_up());
-      REQUIRE(add_up() <= most);
+      const double sum = add_up();
+      if (!(least <= sum && sum <= most)) FAIL(repeat << " with " << shares.size() << " shares");
       const auto share = shares.begin() + static_cast<int>(random() % shares.size());
       rules::take_off(bounds, 0, *share);
       shares.erase(share);

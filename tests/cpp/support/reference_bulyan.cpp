@@ -13,28 +13,43 @@
 
 namespace byzccl::test {
 
-std::vector<double> krum_scores(const Geometry& g, const std::vector<int>& rows, std::size_t q) {
-  std::vector<double> scores(g.broken.size(), kInfinity);
+// For each of `rows`, its distances to the others in ascending order.
+static Matrix sorted_distances(const Geometry& g, const std::vector<int>& rows) {
+  Matrix lines(g.broken.size());
   for (const int i : rows) {
-    std::vector<double> row;
     for (const int j : rows) {
-      if (j != i) row.push_back(g.distances[i][j]);
+      if (j != i) lines[i].push_back(g.distances[i][j]);
     }
-    std::sort(row.begin(), row.end());
-    scores[i] = std::accumulate(row.begin(), row.begin() + std::min(q, row.size()), 0.0);
+    std::sort(lines[i].begin(), lines[i].end());
+  }
+  return lines;
+}
+
+static std::vector<double> sums_of_first(const Matrix& lines, const std::vector<int>& rows,
+                                         std::size_t q) {
+  std::vector<double> scores(lines.size(), kInfinity);
+  for (const int i : rows) {
+    const Column& line = lines[i];
+    scores[i] = std::accumulate(line.begin(), line.begin() + std::min(q, line.size()), 0.0);
   }
   return scores;
+}
+
+std::vector<double> krum_scores(const Geometry& g, const std::vector<int>& rows, std::size_t q) {
+  return sums_of_first(sorted_distances(g, rows), rows, q);
 }
 
 void bulyan(Answer& answer, const Geometry& g, const Matrix& x) {
   const int theta = g.n - 2 * g.f;
   std::vector<int> left = g.unbroken();
+  Matrix lines = sorted_distances(g, left);
   std::vector<int> chosen;
   for (int there = g.n; static_cast<int>(chosen.size()) < theta; --there) {
     const std::size_t q = static_cast<std::size_t>(std::max(1, there - g.f - 2));
-    const int winner = lowest(left, krum_scores(g, left, q), 1, answer.margin)[0];
+    const int winner = lowest(left, sums_of_first(lines, left, q), 1, answer.margin)[0];
     chosen.push_back(winner);
     std::erase(left, winner);
+    for (const int i : left) lines[i].erase(std::ranges::find(lines[i], g.distances[i][winner]));
   }
   columns(answer, x, chosen, 0, [&](const Column& sorted, double& margin) {
     return nearest(sorted, middle(sorted), static_cast<std::size_t>(theta - 2 * g.f), margin);
@@ -66,14 +81,14 @@ void multi_bulyan(Answer& answer, const Geometry& g, const Matrix& x) {
     std::vector<double> scores(x.size(), kInfinity);
     for (const int i : left) {
       scores[i] = 0;
-      for (const int j : neighbors[i]) {
-        if (std::find(left.begin(), left.end(), j) != left.end()) scores[i] += g.distances[i][j];
-      }
+      for (const int j : neighbors[i]) scores[i] += g.distances[i][j];
     }
     Answer mean;
     average(mean, x, lowest(left, scores, first - static_cast<std::size_t>(k), answer.margin));
     y.push_back(mean.out);
-    std::erase(left, lowest(left, scores, 1, answer.margin)[0]);
+    const int winner = lowest(left, scores, 1, answer.margin)[0];
+    std::erase(left, winner);
+    for (std::vector<int>& rows : neighbors) std::erase(rows, winner);
   }
   answer.mixed_columns = true;
   const bool exact = has_exact_sums(x);
