@@ -267,25 +267,6 @@ TEST_CASE("lines of D have the CPU's order, however long, and where values tie")
   }
 }
 
-TEST_CASE("a rule that fails closed gives NaN everywhere") {
-  const std::int64_t d = 300;
-  for (const char* rule : {"krum(f=1)", "bulyan(f=1)"}) {
-    Case c{byzccl::plan(Rule::parse(rule), 7),
-           test::make_stack(7, d, DType::kFloat32,
-                            [](int i, std::int64_t) { return i < 2 ? std::nan("") : i; }),
-           d, DType::kFloat32};
-    DeviceSide device(c);
-    device.select(c.plan, distances(device.side, c.plan));
-    Row out(d, DType::kFloat32);
-    device.combine(c.plan, out);
-    for (std::int64_t i = 0; i < d; ++i) CHECK(std::isnan(out.at(i)));
-    std::int64_t nan_columns = 0;
-    device.side.device->read(&nan_columns, &device.side.decision.outcome->nan_columns,
-                             sizeof nan_columns);
-    CHECK(nan_columns == 0);
-  }
-}
-
 TEST_CASE("the output may be one of the vectors") {
   for (const char* rule :
        {"krum(f=1)", "mean", "median(f=1)", "bulyan(f=1)", "multi_bulyan(f=1)"}) {

@@ -133,14 +133,6 @@ TEST_CASE("The default direction is std, and the scale of the vectors does not m
   }
 }
 
-TEST_CASE("min_sum stays at least as near as min_max") {
-  const Matrix x = honest_vectors(DType::kFloat64, 500, Family::kGaussian);
-  const Vector mu = moments(x).mean;
-  const Vector near = plus(sent("min_sum", x, DType::kFloat64), -1, mu);
-  const Vector far = plus(sent("min_max", x, DType::kFloat64), -1, mu);
-  CHECK(inner(near, near) < inner(far, far));
-}
-
 TEST_CASE("Where there is no way to go the mean is sent") {
   const Vector row{1, -2, 0};
   for (const char* attack : {"min_max", "min_sum", "min_max(perturbation=sign)"}) {

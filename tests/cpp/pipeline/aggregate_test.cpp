@@ -77,19 +77,6 @@ TEST_CASE("the shares of a rule with several rows of W are their mean") {
   CHECK(chosen == 5);
 }
 
-TEST_CASE("too many broken vectors fail closed, in every coordinate and in the report") {
-  auto rows = test::random_stack(7, 40, DType::kFloat16);
-  for (const int i : {0, 3, 6}) rows[static_cast<std::size_t>(i)].set(11, std::nan(""));
-  Row out(40, DType::kFloat16);
-  const Report report = explain(test::pointers(rows), 40, DType::kFloat16,
-                                Rule::parse("guarded_mean(f=2)"), out.data());
-  CHECK(report.failed);
-  CHECK_FALSE(report.failure.empty());
-  CHECK(report.broken.size() == 7);
-  CHECK(report.weights == std::vector<double>(7, 0.0));
-  for (std::int64_t i = 0; i < 40; ++i) CHECK(std::isnan(out.at(i)));
-}
-
 TEST_CASE("columns with more than f bad values are counted and NaN") {
   auto rows = test::random_stack(5, 40, DType::kFloat32);
   for (const int i : {0, 3}) rows[static_cast<std::size_t>(i)].set(11, std::nan(""));

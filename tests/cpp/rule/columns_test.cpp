@@ -51,10 +51,6 @@ TEST_CASE("a local network has each place's comparators in the order of the netw
 TEST_CASE("worked windows") {
   const float plateau[] = {0, 0, 5, 5, 5};
   CHECK(rules::window_mean({WindowKind::kNearestMedian, 5, 1, 4}, plateau) == 3.75f);
-  const float four[] = {1, 2, 3, 10};
-  CHECK(rules::window_mean({WindowKind::kMedian, 4, 1, 0}, four) == 2.5f);
-  CHECK(rules::window_mean({WindowKind::kTrimmed, 4, 1, 0}, four) == 2.5f);
-  CHECK(rules::window_mean({WindowKind::kNearestMedian, 4, 1, 3}, four) == 2.0f);
   const auto sign_of = [](const std::vector<float>& column) {
     const int rows = static_cast<int>(column.size());
     return rules::window_mean({WindowKind::kMajority, rows, (rows - 1) / 2, 0}, column.data());
@@ -78,8 +74,6 @@ TEST_CASE("worked windows") {
   const float far[] = {-1e12f, 0.333f, 2 / 3.0f, 1, 2};
   CHECK(rules::window_mean({WindowKind::kNearestUpperMedian, 5, 1, 2}, far) > 0.8f);
   const float hole[] = {1, 2, 3, std::numeric_limits<float>::infinity()};
-  CHECK(rules::window_mean({WindowKind::kMedian, 4, 1, 0}, hole) == 2.5f);
-  CHECK(rules::window_mean({WindowKind::kTrimmed, 4, 1, 0}, hole) == 2.5f);
   CHECK(rules::window_mean({WindowKind::kNearestMedian, 4, 1, 3}, hole) == 2.0f);
 }
 

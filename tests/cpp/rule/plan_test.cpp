@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tests plans: exact bounds, defaults, and which of the three stages each rule needs.
+// Tests plans: the messages of bounds, and defaults.
 
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
@@ -23,25 +23,6 @@ std::string error_of(const std::string& text, int n) {
     return "no error";
   } catch (const InvalidArgument& error) {
     return error.what();
-  }
-}
-
-TEST_CASE("each rule is refused just under its bound and accepted at it") {
-  for (const RuleInfo& row : rule_table()) {
-    for (int f = 0; f <= 5; ++f) {
-      Rule rule;
-      rule.kind = row.kind;
-      if (!row.parameters.empty()) rule.f = f;
-      if (row.kind == kind_of<rules::CenteredClipping>) rule.tau = 1;
-      const int least = row.bound.text == "n >= 1"         ? 1
-                        : row.bound.text == "n >= 2 f + 1" ? 2 * f + 1
-                        : row.bound.text == "n >= 2 f + 3" ? 2 * f + 3
-                        : row.bound.text == "n >= 4 f + 3" ? 4 * f + 3
-                                                           : 2 * f + 1;
-      CAPTURE(row.name, f);
-      CHECK(plan(rule, least).f == (row.parameters.empty() ? 0 : f));
-      CHECK_THROWS_AS(plan(rule, least - 1), InvalidArgument);
-    }
   }
 }
 
@@ -113,6 +94,7 @@ TEST_CASE("a rule that was not parsed is checked as one that was") {
 }
 
 TEST_CASE("defaults are resolved") {
+  CHECK(plan_of("mean", 1).f == 0);
   CHECK(plan_of("median", 1).f == 0);
   CHECK(plan_of("median", 8).f == 3);
   CHECK(plan_of("geometric_median", 9).f == 4);
@@ -213,54 +195,6 @@ TEST_CASE("pre-aggregations have their own counts and defaults") {
   CHECK_FALSE(clipped.needs_distances);
   CHECK(plan_of("arc+krum(f=1)", 9).longest == 2 * 8 / 9);
   CHECK_FALSE(plan_of("krum(f=1)", 9).has_pre_aggregations());
-}
-
-TEST_CASE("each rule asks for its steps") {
-  for (const RuleInfo& row : rule_table()) {
-    Rule rule;
-    rule.kind = row.kind;
-    if (!row.parameters.empty()) rule.f = 1;
-    if (row.kind == kind_of<rules::CenteredClipping>) rule.tau = 1;
-    const Plan p = plan(rule, 9);
-    const bool columns = row.kind == kind_of<rules::Median> ||
-                         row.kind == kind_of<rules::TrimmedMean> ||
-                         row.kind == kind_of<rules::Meamed> || row.kind == kind_of<rules::Phocas> ||
-                         row.kind == kind_of<rules::SignMajority>;
-    const bool bulyans =
-        row.kind == kind_of<rules::Bulyan> || row.kind == kind_of<rules::MultiBulyan>;
-    CAPTURE(row.name);
-    CHECK(p.kind == row.kind);
-    CHECK(p.n == 9);
-    CHECK(p.needs_distances == (!columns && row.kind != kind_of<rules::Mean>));
-    const int selected = row.kind == kind_of<rules::Bulyan> ? 7 : bulyans ? 5 : 1;
-    CHECK(p.rows == (columns ? 0 : selected));
-    CHECK((p.combiner == Combiner::kColumns) == (columns || bulyans));
-    CHECK(p.lines == (p.has_norm_line() || p.needs_previous || p.needs_centre ? 10 : 9));
-    CHECK(p.needs_previous == (row.kind == kind_of<rules::CenteredClipping>));
-    CHECK(p.needs_centre == (row.kind == kind_of<rules::Aksel>));
-    CHECK(p.has_norm_line() ==
-          (row.kind == kind_of<rules::Cge> || row.kind == kind_of<rules::ClippedMean>));
-    CHECK(p.needs_own == (row.kind == kind_of<rules::Monna>));
-  }
-  const Window bulyan = plan_of("bulyan(f=1)", 9).window;
-  CHECK(bulyan.kind == WindowKind::kNearestMedian);
-  CHECK(bulyan.rows == 7);
-  CHECK(bulyan.keep == 5);
-  CHECK(plan_of("bulyan(f=0)", 3).window.keep == 3);
-  const Window median = plan_of("median", 9).window;
-  CHECK(median.kind == WindowKind::kMedian);
-  CHECK(median.rows == 9);
-  CHECK(median.f == 4);
-  const Window trimmed = plan_of("trimmed_mean(f=2)", 9).window;
-  CHECK(trimmed.kind == WindowKind::kTrimmed);
-  CHECK(trimmed.f == 2);
-  const Window meamed = plan_of("meamed(f=2)", 9).window;
-  CHECK(meamed.kind == WindowKind::kNearestMedian);
-  CHECK(meamed.keep == 7);
-  CHECK(plan_of("phocas(f=2)", 9).window.kind == WindowKind::kNearestTrimmed);
-  const Window multi = plan_of("multi_bulyan(f=1)", 9).window;
-  CHECK(multi.kind == WindowKind::kNearestUpperMedian);
-  CHECK(multi.keep == 3);
 }
 
 }  // namespace

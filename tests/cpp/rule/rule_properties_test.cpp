@@ -12,7 +12,6 @@
 
 #include "support/catch.hpp"
 #include "support/reference_columns.hpp"
-#include "support/reference_geometry.hpp"
 #include "support/vectors_run.hpp"
 
 namespace rule_properties_test {
@@ -75,18 +74,22 @@ double value_of(const std::string& rule, const std::vector<double>& values) {
 TEST_CASE("Bounds on n are those of the definitions, and a refusal gives the numbers") {
   for (const byzccl::RuleInfo& info : byzccl::rule_table()) {
     if (info.kind == kind_of<rules::Mean>) continue;
-    for (int n = 1; n <= 20; ++n) {
+    const int least = fewest(info.kind, 0);
+    CHECK(info.bound.text.starts_with(
+        byzccl::concat("n >= ", fewest(info.kind, 1) - least, " f + ", least)));
+    for (int n = 0; n <= std::max(20, fewest(info.kind, 5)); ++n) {
       for (int f = 0; f <= 10; ++f) {
         CAPTURE(info.name, n, f);
         std::string message;
         try {
-          plan(with_f(info.kind, f), n);
+          const int planned_f = plan(with_f(info.kind, f), n).f;
+          CHECK(planned_f == f);
         } catch (const byzccl::InvalidArgument& error) {
           message = error.what();
         }
         CHECK(message.empty() == (n >= fewest(info.kind, f)));
         const std::string numbers = byzccl::concat("got n = ", n, ", f = ", f);
-        CHECK((message.empty() || message.find(numbers) != std::string::npos));
+        CHECK((message.empty() || n == 0 || message.find(numbers) != std::string::npos));
       }
     }
   }
@@ -170,15 +173,20 @@ TEST_CASE("More than f bad rows: a rule over distances fails closed and says so"
     if (info.kind == kind_of<rules::Mean>) continue;
     for (int f = 0; f <= 3; ++f) {
       const int n = fewest(info.kind, f) + 1;  // a single row has no distances that could fail
-      Matrix x = draw(Family::kGaussian, n, f, 7, kFloat, random).x;
+      const DType dtype = f == 2 ? DType::kFloat16 : kFloat;
+      Matrix x = draw(Family::kGaussian, n, f, 7, dtype, random).x;
       for (int bad = 0; bad <= f; ++bad) x[n - 1 - bad].assign(7, kNan);
-      const auto got = run(with_f(info.kind, f), x, kFloat);
+      // For a rule over distances, one bad column spoils the row.
+      if (uses_distances(info.kind)) std::fill_n(x[n - 1].begin(), 6, 0.5);
+      const auto got = run(with_f(info.kind, f), x, dtype);
       CAPTURE(info.name, n, f);
       CHECK(std::all_of(got.out.begin(), got.out.end(), [](double v) { return std::isnan(v); }));
       if (uses_distances(info.kind)) {
         CHECK(got.report.failed);
         CHECK(!got.report.failure.empty());
         CHECK(static_cast<int>(got.report.broken.size()) == n);
+        CHECK(got.report.weights == std::vector<double>(n, 0.0));
+        CHECK(got.report.nan_columns == 0);
       } else {
         CHECK(got.report.nan_columns == 7);
       }
@@ -213,23 +221,6 @@ TEST_CASE("A permutation of the ranks permutes the choice and keeps the output")
     for (std::size_t c = 0; c < x[0].size(); ++c) {
       CHECK(std::fabs(before.out[c] - after.out[c]) < 1e-9);
     }
-  }
-}
-
-TEST_CASE("The two references of mda agree") {
-  Random random(9);
-  for (int round = 0; round < 300; ++round) {
-    const int n = 1 + static_cast<int>(random() % 12);
-    const int f = static_cast<int>(random() % static_cast<unsigned>((n - 1) / 2 + 1));
-    const auto family = static_cast<Family>(random() % byzccl::test::kFamilies);
-    const auto g =
-        byzccl::test::geometry(draw(family, n, f, 1 + round % 3, kFloat, random).x, f, kFloat);
-    if (std::isinf(g.typical_reach)) continue;
-    const auto walked = smallest_set_by_enumeration(g);
-    const auto covered = smallest_set_by_cover(g);
-    CAPTURE(n, f, name(family));
-    CHECK(walked.rows == covered.rows);
-    CHECK(walked.diameter == covered.diameter);
   }
 }
 

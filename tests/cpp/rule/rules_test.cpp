@@ -110,6 +110,7 @@ void check_report(const byzccl::test::Result& result, const Answer& want, DType 
   CHECK(report.flagged == want.flagged);
   if (!want.failed) CHECK(report.nan_columns == want.nan_columns);
   if (want.selected) CHECK(result.selected() == *want.selected);
+  CHECK(report.distances.empty() == !want.has_distances);
   if (!want.has_distances) return;
   const double tolerance = dtype == DType::kFloat64 ? 1e-12 : 2e-5;
   const double largest = dtype == DType::kFloat64 ? DBL_MAX : static_cast<double>(FLT_MAX);

@@ -5,86 +5,24 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/all.hpp>
-#include <cfloat>
 #include <numeric>
 #include <random>
 #include <string>
 
 #include "support/catch.hpp"
 #include "support/decided.hpp"
+#include "support/reference_geometry.hpp"
 #include "support/selector_rules.hpp"
 
 namespace byzccl::test::select_reference_test {
 namespace {
 
 using Indices = std::vector<int>;
-constexpr double kInf = std::numeric_limits<double>::infinity();
 constexpr double kNaN = std::numeric_limits<double>::quiet_NaN();
 
 Indices all_rows(int n) {
   Indices rows(n);
   std::iota(rows.begin(), rows.end(), 0);
-  return rows;
-}
-
-/// Sorts where the library counts positions, and scans all rows where the library keeps lists.
-struct Reference {
-  int n, f;
-  const Distances& D;
-  std::vector<double> reach;
-  double M = 0;
-  std::vector<bool> out;  ///< broken
-  double at(int i, int j) const { return D[static_cast<std::size_t>(i) * n + j]; }
-
-  Reference(const Distances& distances, int count, int bad) : n(count), f(bad), D(distances) {
-    for (int i = 0; i < n; ++i) {
-      std::vector<double> line;
-      for (int j = 0; j < n; ++j) {
-        if (j != i) line.push_back(at(i, j) > static_cast<double>(FLT_MAX) / 8 ? kInf : at(i, j));
-      }
-      std::sort(line.begin(), line.end());
-      reach.push_back(n - f - 1 == 0 ? 0 : line[n - f - 2]);
-    }
-    std::vector<double> sorted = reach;
-    std::sort(sorted.begin(), sorted.end());
-    M = sorted[n - f - 1];
-    for (double r : reach) out.push_back(r == kInf || r > 1e8 * M);
-  }
-
-  double score(int i, const std::vector<bool>& gone, int q) const {
-    std::vector<double> line;
-    for (int j = 0; j < n; ++j) {
-      if (j != i && !gone[j]) line.push_back(at(i, j));
-    }
-    std::sort(line.begin(), line.end());
-    line.resize(std::min<std::size_t>(line.size(), q));
-    return std::accumulate(line.begin(), line.end(), 0.0);
-  }
-
-  Indices lowest_scores(const std::vector<bool>& gone, int q, int m) const {
-    Indices rows;
-    for (int i = 0; i < n; ++i) {
-      if (!gone[i]) rows.push_back(i);
-    }
-    std::stable_sort(rows.begin(), rows.end(),
-                     [&](int a, int b) { return score(a, gone, q) < score(b, gone, q); });
-    rows.resize(m);
-    return rows;
-  }
-
-  Indices bulyan() const {
-    std::vector<bool> gone = out;
-    Indices winners;
-    for (int k = 0; k < n - 2 * f; ++k) {
-      winners.push_back(lowest_scores(gone, std::max(1, n - k - f - 2), 1)[0]);
-      gone[winners.back()] = true;
-    }
-    return winners;
-  }
-};
-
-Indices sorted(Indices rows) {
-  std::sort(rows.begin(), rows.end());
   return rows;
 }
 
@@ -102,32 +40,27 @@ TEST_CASE("selectors agree with the reference, ties and broken rows included") {
           x[random() % n][0] = bad % 2 == 0 ? 1e12 * (1 + bad) : kNaN;
         }
         const Distances D = distances(x);
-        const Reference reference(D, n, f);
-        Indices broken;
-        for (int i = 0; i < n; ++i) {
-          if (reference.out[i]) broken.push_back(i);
-        }
+        const Geometry g = geometry(x, f, DType::kFloat32);
+        Indices broken = all_rows(n);
+        for (const int i : g.unbroken()) std::erase(broken, i);
         for (const std::string& rule : rules_at(n, f)) {
           const Decided decided(rule, D);
           CAPTURE(rule, n, round);
           REQUIRE(decided.outcome().failure == rules::Failure::kNone);
-          REQUIRE(decided.reach() == reference.reach);
-          REQUIRE(decided.outcome().typical_reach == reference.M);
+          REQUIRE(decided.reach() == g.reach);
+          REQUIRE(decided.outcome().typical_reach == g.typical_reach);
           REQUIRE(decided.broken() == broken);
           const Plan& plan = decided.plan();
+          const auto wanted = [&] { return reference(Rule::parse(rule), x, DType::kFloat32); };
           if (plan.kind == kind_of<rules::Krum> || plan.kind == kind_of<rules::MultiKrum>) {
-            REQUIRE(decided.selected() ==
-                    sorted(reference.lowest_scores(reference.out, plan.q, plan.m)));
+            REQUIRE(decided.selected() == wanted().selected.value());
             REQUIRE(decided.outcome().divisor == plan.m);
           } else if (plan.kind == kind_of<rules::Bulyan>) {
-            REQUIRE(decided.selected() == reference.bulyan());
+            REQUIRE(decided.selected() == wanted().winners);
             REQUIRE(decided.outcome().divisor == 0);
             REQUIRE(decided.outcome().rows == n - 2 * f);
           } else if (plan.kind == kind_of<rules::GuardedMean>) {
-            Indices kept;
-            for (int i = 0; i < n; ++i) {
-              if (!reference.out[i] && reference.reach[i] <= 9 * reference.M) kept.push_back(i);
-            }
+            const Indices kept = wanted().selected.value();
             REQUIRE(decided.selected() == kept);
             REQUIRE(static_cast<int>(kept.size()) >= n - f);
           } else if (plan.kind == kind_of<rules::ClippedMean>) {
@@ -151,10 +84,10 @@ TEST_CASE("geometric_median follows the points themselves") {
       const Distances D = distances(x);
       const int f = (n - 1) / 2;
       // Weiszfeld on coordinates, from the mean of the n - f rows of smallest reach.
-      const Reference reference(D, n, f);
+      const std::vector<double> reach = geometry(x, f, DType::kFloat32).reach;
       Indices order = all_rows(n);
       std::stable_sort(order.begin(), order.end(),
-                       [&](int a, int b) { return reference.reach[a] < reference.reach[b]; });
+                       [&](int a, int b) { return reach[a] < reach[b]; });
       std::vector<double> a(n, 0);
       for (int i = 0; i < n - f; ++i) a[order[i]] = 1.0 / (n - f);
       const auto distance = [&](int i) {

@@ -31,6 +31,7 @@ struct Answer {
   std::vector<double> out;                   ///< [d]
   std::vector<double> magnitude;             ///< [d] largest |value| that entered the column
   std::int64_t nan_columns = 0;
+  std::vector<int> winners;  ///< bulyan only: the row of each round
 
   /// The smallest relative gap that separates a decision made from D from a different one. Exact
   /// equality does not count as a gap: it is a tie, which the lower index wins.

@@ -43,7 +43,7 @@ void bulyan(Answer& answer, const Geometry& g, const Matrix& x) {
   const int theta = g.n - 2 * g.f;
   std::vector<int> left = g.unbroken();
   Matrix lines = sorted_distances(g, left);
-  std::vector<int> chosen;
+  std::vector<int>& chosen = answer.winners;
   for (int there = g.n; static_cast<int>(chosen.size()) < theta; --there) {
     const std::size_t q = static_cast<std::size_t>(std::max(1, there - g.f - 2));
     const int winner = lowest(left, sums_of_first(lines, left, q), 1, answer.margin)[0];
