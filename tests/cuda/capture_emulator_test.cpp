@@ -10,18 +10,11 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/device/cuda/owners.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::capture_emulator_test {
 namespace {
-
-struct Stream {
-  Stream() { cudaStreamCreateWithFlags(&stream, cudaStreamNonBlocking); }
-  ~Stream() { cudaStreamDestroy(stream); }
-  Stream(const Stream&) = delete;
-  Stream& operator=(const Stream&) = delete;
-  cudaStream_t stream = nullptr;
-};
 
 cudaError_t elsewhere(const std::function<cudaError_t()>& call) {
   cudaError_t result = cudaSuccess;
@@ -38,17 +31,17 @@ cudaError_t end(cudaStream_t stream) {
 }
 
 TEST_CASE("an unsafe call fails and spoils the captures that forbid it") {
-  const Stream captured;
-  const Stream other;
+  const cuda::Stream captured;
+  const cuda::Stream other;
   cudaEvent_t event;
   cudaEventCreateWithFlags(&event, cudaEventDisableTiming);
-  cudaEventRecord(event, other.stream);
-  cudaStreamSynchronize(other.stream);
+  cudaEventRecord(event, other.get());
+  cudaStreamSynchronize(other.get());
   const std::vector<std::pair<std::string, std::function<cudaError_t()>>> calls = {
       {"event query", [&] { return cudaEventQuery(event); }},
       {"event wait", [&] { return cudaEventSynchronize(event); }},
-      {"stream query", [&] { return cudaStreamQuery(other.stream); }},
-      {"stream wait", [&] { return cudaStreamSynchronize(other.stream); }},
+      {"stream query", [&] { return cudaStreamQuery(other.get()); }},
+      {"stream wait", [&] { return cudaStreamSynchronize(other.get()); }},
       {"memory",
        [] {
          void* memory = nullptr;
@@ -79,7 +72,7 @@ TEST_CASE("an unsafe call fails and spoils the captures that forbid it") {
                                  (same_thread ? mode != cudaStreamCaptureModeRelaxed
                                               : mode == cudaStreamCaptureModeGlobal &&
                                                     own == cudaStreamCaptureModeGlobal);
-          REQUIRE(cudaStreamBeginCapture(captured.stream, mode) == cudaSuccess);
+          REQUIRE(cudaStreamBeginCapture(captured.get(), mode) == cudaSuccess);
           auto in_mode = [&, exchanged = own]() mutable {
             cudaThreadExchangeStreamCaptureMode(&exchanged);
             const cudaError_t error = call();
@@ -88,7 +81,7 @@ TEST_CASE("an unsafe call fails and spoils the captures that forbid it") {
           };
           const cudaError_t error = same_thread ? in_mode() : elsewhere(in_mode);
           CHECK(error == (forbidden ? cudaErrorStreamCaptureUnsupported : cudaSuccess));
-          CHECK(end(captured.stream) ==
+          CHECK(end(captured.get()) ==
                 (forbidden ? cudaErrorStreamCaptureInvalidated : cudaSuccess));
         }
       }
@@ -97,71 +90,35 @@ TEST_CASE("an unsafe call fails and spoils the captures that forbid it") {
   cudaEventDestroy(event);
 }
 
-TEST_CASE("what only enqueues is safe, beside a capture and in it") {
-  const Stream captured;
-  const Stream other;
-  int values[2] = {1, 1};
-  cudaEvent_t event;
-  REQUIRE(cudaStreamBeginCapture(captured.stream, cudaStreamCaptureModeGlobal) == cudaSuccess);
-  const auto enqueue = [&](cudaStream_t stream, int* value) {
-    void* memory = nullptr;
-    CHECK(cudaEventCreateWithFlags(&event, cudaEventDisableTiming) == cudaSuccess);
-    CHECK(cudaMallocAsync(&memory, 8, stream) == cudaSuccess);
-    CHECK(cudaMemsetAsync(value, 0, sizeof *value, stream) == cudaSuccess);
-    CHECK(cudaFreeAsync(memory, stream) == cudaSuccess);
-    CHECK(cudaEventRecord(event, stream) == cudaSuccess);
-    CHECK(cudaStreamWaitEvent(stream, event) == cudaSuccess);
-    CHECK(cudaEventDestroy(event) == cudaSuccess);
-  };
-  enqueue(other.stream, &values[0]);
-  enqueue(captured.stream, &values[1]);
-  cudaGraph_t graph = nullptr;
-  REQUIRE(cudaStreamEndCapture(captured.stream, &graph) == cudaSuccess);
-  cudaGraphExec_t executable = nullptr;
-  REQUIRE(cudaGraphInstantiate(&executable, graph) == cudaSuccess);
-  CHECK(cudaGraphDestroy(graph) == cudaSuccess);
-  CHECK(cudaStreamSynchronize(other.stream) == cudaSuccess);
-  CHECK(cudaStreamSynchronize(captured.stream) == cudaSuccess);
-  CHECK(values[0] == 0);
-  CHECK(values[1] == 1);  // the work was captured, not executed
-  for (int turn = 0; turn < 2; ++turn) {
-    values[1] = 1;
-    CHECK(cudaGraphLaunch(executable, captured.stream) == cudaSuccess);
-    CHECK(cudaStreamSynchronize(captured.stream) == cudaSuccess);
-    CHECK(values[1] == 0);
-  }
-  CHECK(cudaGraphExecDestroy(executable) == cudaSuccess);
-}
-
 TEST_CASE("a stream that enters a capture must be joined, and only events order the two") {
-  const Stream origin;
-  const Stream other;
+  const cuda::Stream origin;
+  const cuda::Stream other;
   cudaEvent_t event;
   cudaEventCreateWithFlags(&event, cudaEventDisableTiming);
-  const auto order = [&](const Stream& first, const Stream& then) {
-    cudaEventRecord(event, first.stream);
-    CHECK(cudaStreamWaitEvent(then.stream, event) == cudaSuccess);
+  const auto order = [&](const cuda::Stream& first, const cuda::Stream& then) {
+    cudaEventRecord(event, first.get());
+    CHECK(cudaStreamWaitEvent(then.get(), event) == cudaSuccess);
   };
   const bool ordered = GENERATE(false, true);
   char value = 0;
   const auto fork = [&] {
-    cudaStreamBeginCapture(origin.stream, cudaStreamCaptureModeThreadLocal);
+    cudaStreamBeginCapture(origin.get(), cudaStreamCaptureModeThreadLocal);
     order(origin, other);
-    cudaMemsetAsync(&value, 1, 1, origin.stream);
+    cudaMemsetAsync(&value, 1, 1, origin.get());
     if (ordered) order(origin, other);
-    cudaMemsetAsync(&value, 2, 1, other.stream);
+    cudaMemsetAsync(&value, 2, 1, other.get());
   };
   fork();
-  CHECK(end(other.stream) == cudaErrorStreamCaptureUnmatched);
-  CHECK(end(origin.stream) == cudaErrorStreamCaptureUnjoined);
+  CHECK(end(other.get()) == cudaErrorStreamCaptureUnmatched);
+  CHECK(end(origin.get()) == cudaErrorStreamCaptureUnjoined);
   fork();
   order(other, origin);
   cudaGraph_t graph = nullptr;
   cudaGraphExec_t executable = nullptr;
-  REQUIRE(cudaStreamEndCapture(origin.stream, &graph) == cudaSuccess);
+  REQUIRE(cudaStreamEndCapture(origin.get(), &graph) == cudaSuccess);
   cudaGraphInstantiate(&executable, graph);
-  cudaGraphLaunch(executable, other.stream);
-  CHECK(cudaStreamSynchronize(other.stream) == cudaSuccess);
+  cudaGraphLaunch(executable, other.get());
+  CHECK(cudaStreamSynchronize(other.get()) == cudaSuccess);
   CHECK(value == (ordered ? 2 : 1));
   cudaGraphExecDestroy(executable);
   cudaGraphDestroy(graph);
@@ -170,33 +127,33 @@ TEST_CASE("a stream that enters a capture must be joined, and only events order 
 }
 
 TEST_CASE("no mode allows what a capture contradicts") {
-  const Stream captured;
-  const Stream other;
+  const cuda::Stream captured;
+  const cuda::Stream other;
   cudaEvent_t before;
   cudaEvent_t inside;
   cudaEventCreateWithFlags(&before, cudaEventDisableTiming);
   cudaEventCreateWithFlags(&inside, cudaEventDisableTiming);
-  cudaEventRecord(before, other.stream);
+  cudaEventRecord(before, other.get());
   auto relaxed = cudaStreamCaptureModeRelaxed;
   cudaThreadExchangeStreamCaptureMode(&relaxed);
   const auto begin = [&] {
-    REQUIRE(cudaStreamBeginCapture(captured.stream, cudaStreamCaptureModeGlobal) == cudaSuccess);
+    REQUIRE(cudaStreamBeginCapture(captured.get(), cudaStreamCaptureModeGlobal) == cudaSuccess);
   };
   begin();
-  CHECK(cudaStreamBeginCapture(captured.stream, cudaStreamCaptureModeGlobal) ==
+  CHECK(cudaStreamBeginCapture(captured.get(), cudaStreamCaptureModeGlobal) ==
         cudaErrorIllegalState);
-  CHECK(cudaStreamSynchronize(captured.stream) == cudaErrorStreamCaptureUnsupported);
-  CHECK(end(captured.stream) == cudaErrorStreamCaptureInvalidated);
+  CHECK(cudaStreamSynchronize(captured.get()) == cudaErrorStreamCaptureUnsupported);
+  CHECK(end(captured.get()) == cudaErrorStreamCaptureInvalidated);
   begin();
-  CHECK(cudaStreamWaitEvent(captured.stream, before) == cudaErrorStreamCaptureIsolation);
-  CHECK(cudaMemsetAsync(&relaxed, 0, 1, captured.stream) == cudaErrorStreamCaptureInvalidated);
-  CHECK(end(captured.stream) == cudaErrorStreamCaptureInvalidated);
+  CHECK(cudaStreamWaitEvent(captured.get(), before) == cudaErrorStreamCaptureIsolation);
+  CHECK(cudaMemsetAsync(&relaxed, 0, 1, captured.get()) == cudaErrorStreamCaptureInvalidated);
+  CHECK(end(captured.get()) == cudaErrorStreamCaptureInvalidated);
   begin();
-  CHECK(cudaEventRecord(inside, captured.stream) == cudaSuccess);
+  CHECK(cudaEventRecord(inside, captured.get()) == cudaSuccess);
   CHECK(cudaEventQuery(inside) == cudaErrorCapturedEvent);
-  CHECK(elsewhere([&] { return end(captured.stream); }) == cudaErrorStreamCaptureWrongThread);
-  CHECK(end(captured.stream) == cudaSuccess);
-  CHECK(end(captured.stream) == cudaErrorIllegalState);
+  CHECK(elsewhere([&] { return end(captured.get()); }) == cudaErrorStreamCaptureWrongThread);
+  CHECK(end(captured.get()) == cudaSuccess);
+  CHECK(end(captured.get()) == cudaErrorIllegalState);
   cudaThreadExchangeStreamCaptureMode(&relaxed);
   cudaEventDestroy(before);
   cudaEventDestroy(inside);

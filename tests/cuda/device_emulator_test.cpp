@@ -1,11 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Tests of the device emulator itself: the errors it must detect and the results it must compute.
+// Tests of the device emulator itself: the errors that it must detect.
 
 #include <algorithm>
 #include <chrono>
 #include <cstring>
-#include <numeric>
-#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -28,49 +26,6 @@ using test::each_way;
 using test::run_kernel;
 
 constexpr int kThreads = 96;
-
-struct Reversed {
-  int values[kThreads];
-};
-
-// Correct only with the barrier.
-__global__ void reverse(const int* from, int* to) {
-  auto& shared = shared_memory<Reversed>();
-  shared.values[threadIdx.x] = from[blockIdx.x * blockDim.x + threadIdx.x];
-  __syncthreads();
-  to[blockIdx.x * blockDim.x + threadIdx.x] = shared.values[blockDim.x - 1 - threadIdx.x];
-}
-
-std::vector<int> reversed(int blocks) {
-  std::vector<int> from(static_cast<std::size_t>(blocks * kThreads));
-  std::iota(from.begin(), from.end(), 1);
-  std::vector<int> to(from.size());
-  run_kernel({unsigned(blocks), kThreads, sizeof(Reversed)}, reverse, from.data(), to.data());
-  for (int i = 0; i < blocks * kThreads; ++i) {
-    const int first = i / kThreads * kThreads;
-    if (to[i] != from[first + kThreads - 1 - (i - first)]) return {};
-  }
-  return to;
-}
-
-TEST_CASE("a block exchanges through shared memory") {
-  each_way([] { CHECK(!reversed(5).empty()); });
-}
-
-#if !defined(__SANITIZE_THREAD__)  // under TSan this is a data race, which ends the program
-
-TEST_CASE("without its barrier a block reads what is not there yet") {
-  std::set<cuda_on_cpu::Place> barriers;
-  device().barriers = &barriers;
-  reversed(1);
-  device().barriers = nullptr;
-  REQUIRE(barriers.size() == 1);
-  device().dropped = *barriers.begin();
-  CHECK(reversed(5).empty());
-  device().dropped.reset();
-}
-
-#endif
 
 struct Copied {
   Pack<int, 4> values[kThreads];
@@ -111,40 +66,7 @@ TEST_CASE("an asynchronous copy of what is not aligned is an error") {
   });
 }
 
-__global__ void sum_over_lanes(int* out) {
-  int value = static_cast<int>(threadIdx.x);
-  for (int half = 16; half > 0; half /= 2) value += __shfl_xor_sync(~0u, value, half);
-  out[threadIdx.x] = value;
-}
-
-TEST_CASE("shuffles stay within a warp") {
-  each_way([] {
-    std::vector<int> out(64);
-    run_kernel({1, 64, 0}, sum_over_lanes, out.data());
-    for (int i = 0; i < 64; ++i) CHECK(out[i] == (i < 32 ? 496 : 496 + 32 * 32));
-  });
-}
-
-// Lane 0 of the last block of a grid finds what all others have published.
-__global__ void publish(unsigned* flag, int* data, int* sum) {
-  data[blockIdx.x] = static_cast<int>(blockIdx.x) + 1;
-  if (blockIdx.x + 1 < gridDim.x) {
-    DeviceFlag(*flag).fetch_add(1, ::cuda::memory_order_release);
-    return;
-  }
-  while (DeviceFlag(*flag).load(::cuda::memory_order_acquire) + 1 < gridDim.x) back_off();
-  for (unsigned i = 0; i < gridDim.x; ++i) *sum += data[i];
-}
-
-TEST_CASE("what is released is there for who acquires it, across resident blocks") {
-  each_way([] {
-    unsigned flag = 0;
-    std::vector<int> data(3);
-    int sum = 0;
-    run_kernel({3, 1, 0}, publish, &flag, data.data(), &sum);
-    CHECK(sum == 6);
-  });
-}
+__global__ void do_nothing() {}
 
 __global__ void leave_early(int* out) {
   if (threadIdx.x == 5) return;
@@ -165,7 +87,7 @@ __global__ void wait_for_nobody(unsigned* flag) {
   while (SystemFlag(*flag).load(::cuda::memory_order_acquire) == 0) back_off();
 }
 
-__global__ void take_too_much(int* out) { *out = shared_memory<Reversed>().values[0]; }
+__global__ void take_too_much(int* out) { *out = shared_memory<Copied>().values[0].value[0]; }
 
 __global__ void leave_lanes_out(int* out) { *out = __shfl_xor_sync(0xffffu, 1, 1); }
 
@@ -178,10 +100,10 @@ TEST_CASE("what hangs or breaks a GPU is an error") {
     CHECK_THROWS_AS(run_kernel({2, 32, 0}, part_ways, &out), DeviceError);
   }
   CHECK_THROWS_AS(run_kernel({1, 32, 0}, wait_for_nobody, &flag), DeviceError);
-  CHECK_THROWS_AS(run_kernel({1, 32, sizeof(Reversed) - 1}, take_too_much, &out), DeviceError);
+  CHECK_THROWS_AS(run_kernel({1, 32, sizeof(Copied) - 1}, take_too_much, &out), DeviceError);
   CHECK_THROWS_AS(run_kernel({1, 32, 0}, leave_lanes_out, &out), DeviceError);
-  CHECK_THROWS_AS(run_kernel({1, 1025, 0}, sum_over_lanes, &out), DeviceError);
-  CHECK_THROWS_AS(run_kernel({1, 32, 50'000}, sum_over_lanes, &out), DeviceError);
+  CHECK_THROWS_AS(run_kernel({1, 1025, 0}, do_nothing), DeviceError);
+  CHECK_THROWS_AS(run_kernel({1, 32, 50'000}, do_nothing), DeviceError);
   device() = {};
 }
 

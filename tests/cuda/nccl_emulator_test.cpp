@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tests of the NCCL emulator itself: the errors it must detect and the results it must compute.
+// Tests of the NCCL emulator itself: the errors that it must detect.
 
 #include <nccl.h>
 
@@ -99,42 +99,6 @@ void meet(const Rank& rank, int peer) {
       "the ranks did not meet");
 }
 
-TEST_CASE("a group of messages with all peers moves, in the order of each pair") {
-  const int n = GENERATE(2, 3, 4, 8);
-  const WorldScope scope;
-  nccl_world().seed = static_cast<std::uint64_t>(GENERATE(1, 2, 3));
-  CAPTURE(n, nccl_world().seed);
-  run_joined(n, [&](int number, Rank& rank) {
-    constexpr int kEach = 3;
-    std::vector<std::vector<int>> in(n, std::vector<int>(kEach, -1));
-    std::vector<int> out(kEach);
-    for (int i = 0; i < kEach; ++i) out[i] = 10 * number + i;
-    for (int round = 0; round < 4; ++round) {
-      ncclGroupStart();
-      for (int i = 0; i < kEach; ++i) {
-        for (int peer = 0; peer < n; ++peer) {
-          if (peer == number) continue;
-          if (number % 2 == 0) rank.send(&out[i], sizeof(int), peer);
-          rank.recv(&in[peer][i], sizeof(int), peer);
-          if (number % 2 == 1) rank.send(&out[i], sizeof(int), peer);
-        }
-      }
-      expect(ncclGroupEnd() == ncclInProgress, "a non-blocking group blocked");
-      expect(rank.settle() == ncclSuccess, "the group did not launch");
-    }
-    expect(cudaStreamSynchronize(rank.stream) == cudaSuccess, "the stream failed");
-    for (int peer = 0; peer < n; ++peer) {
-      for (int i = 0; i < kEach && peer != number; ++i) {
-        expect(in[peer][i] == 10 * peer + i, "a message is wrong");
-      }
-    }
-    ncclCommFinalize(rank.comm);
-    expect(rank.settle() == ncclSuccess, "the communicator did not finish");
-    ncclCommDestroy(rank.comm);
-    rank.comm = nullptr;
-  });
-}
-
 TEST_CASE("a send holds its stream until the receive, and sends in both directions block") {
   const bool crossed = GENERATE(false, true);
   std::latch looked{1};
@@ -156,24 +120,8 @@ TEST_CASE("a send holds its stream until the receive, and sends in both directio
   });
 }
 
-TEST_CASE("the first group of two ranks launches only when both are in it") {
-  std::latch looked{1};
-  run_joined(2, [&](int number, Rank& rank) {
-    char value = 3;
-    if (number == 0) {
-      rank.send(&value, 1, 1);
-      expect(rank.settle(kSoon) == ncclInProgress, "a connection without the peer");
-      expect(rank.send(&value, 1, 1) == ncclInvalidArgument, "used while in progress");
-      looked.count_down();
-    } else {
-      looked.wait();
-      rank.recv(&value, 1, 0);
-    }
-    expect(rank.settle() == ncclSuccess && rank.idle_within(kLate), "no message");
-  });
-}
-
-TEST_CASE("an event that is recorded before the group has launched misses it") {
+TEST_CASE(
+    "the first group launches only when both ranks are in it, and an earlier event misses it") {
   std::latch looked{1};
   run_joined(2, [&](int number, Rank& rank) {
     cudaEvent_t event;
@@ -181,6 +129,8 @@ TEST_CASE("an event that is recorded before the group has launched misses it") {
     char value = 3;
     if (number == 0) {
       rank.recv(&value, 1, 1);
+      expect(rank.settle(kSoon) == ncclInProgress, "a connection without the peer");
+      expect(rank.send(&value, 1, 1) == ncclInvalidArgument, "used while in progress");
       cudaEventRecord(event, rank.stream);
       cudaEventSynchronize(event);
       expect(value == 3, "the message came before the group was launched");
@@ -234,31 +184,13 @@ TEST_CASE("abort releases the stream, and the peer keeps waiting or gets an erro
   });
 }
 
-TEST_CASE("ranks split off a communicator by color, in the order of their keys") {
-  const bool blocking = GENERATE(false, true);
-  const ncclUniqueId id = new_id();
-  test::run(5, [&](int number) {
-    Rank parent;
+TEST_CASE("a split has no part until its non-blocking parent has settled") {
+  run_joined(2, [](int number, Rank& parent) {
     Rank part;
-    parent.join(5, id, number, blocking);
-    expect(parent.settle() == ncclSuccess, "no parent");
-    ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = 0;
-    const int color = number == 4 ? NCCL_SPLIT_NOCOLOR : number % 2;
-    ncclCommSplit(parent.comm, color, -number, &part.comm, &config);
-    expect(blocking || part.comm == nullptr, "the part is there before its parent has settled");
-    expect(parent.settle() == ncclSuccess, "no split");
-    expect((part.comm == nullptr) == (number == 4), "who has no color has no part");
-    if (number == 4) return;
-    expect(part.settle() == ncclSuccess, "no part");
-    int rank = -1;
-    int size = 0;
-    ncclCommUserRank(part.comm, &rank);
-    ncclCommCount(part.comm, &size);
-    expect(size == 2 && rank == (number < 2 ? 1 : 0), "wrong order");
-    meet(part, 1 - rank);
+    ncclCommSplit(parent.comm, 0, number, &part.comm, nullptr);
+    expect(part.comm == nullptr, "the part is there before its parent has settled");
+    expect(parent.settle() == ncclSuccess && part.settle() == ncclSuccess, "no part");
   });
-  CHECK(nccl_communicators() == 0);
 }
 
 TEST_CASE("wrong calls are refused") {

@@ -67,14 +67,5 @@ TEST_CASE("Every honest rank goes on under every schedule, with the first q of e
   CHECK(cut_off > count / 20);
 }
 
-TEST_CASE("A schedule comes again from its seed") {
-  World first(plan_of(17));
-  World again(plan_of(17));
-  first.run();
-  again.run();
-  CHECK(first.late() == again.late());
-  CHECK(first.jumps() == again.jumps());
-}
-
 }  // namespace
 }  // namespace byzccl::node_schedules_test

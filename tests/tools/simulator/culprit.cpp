@@ -39,14 +39,14 @@ void Culprit::deliver(FaultyTransport& rank, Letter letter) {
 
 void Culprit::strike(FaultyTransport& rank, Letter letter) {
   const Letter meant = letter;
-  const int before = std::exchange(struck_in_, struck() ? struck_in_ : step_);
+  const bool before = std::exchange(struck_, true);
   posted_.emplace();
   fault_->strike(*this, rank, std::move(letter));
   const std::vector<Letter> posted = *std::exchange(posted_, std::nullopt);
   const bool as_meant = posted.size() == 1 && posted.front().peer == meant.peer &&
                         posted.front().channel == meant.channel &&
                         posted.front().bytes == meant.bytes;
-  if (as_meant && fault_->shows()) struck_in_ = before;
+  if (as_meant && fault_->shows()) struck_ = before;
 }
 
 bool Culprit::is_aimed_at(const Letter& letter) {

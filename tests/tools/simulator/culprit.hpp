@@ -51,10 +51,9 @@ class Culprit {
   /// Implements FaultPlan::strike.
   void send(FaultyTransport& rank, Letter letter);
 
-  /// Whether the fault has taken effect, and in which call first. It has not if it sent exactly the
-  /// intended message, such as zeros instead of zeros.
-  bool struck() const { return struck_in_ >= 0; }
-  int struck_in() const { return struck_in_; }
+  /// Whether the fault has taken effect. It has not if it sent exactly the intended message, such
+  /// as zeros instead of zeros.
+  bool struck() const { return struck_; }
   /// Whether the rank changed its vote in a header, as any rank may, or sent a vector other than
   /// its own.
   bool has_voted() const { return has_voted_; }
@@ -92,7 +91,7 @@ class Culprit {
   const int parts_;
   std::mt19937_64 random_;
   int step_ = 0;
-  int struck_in_ = -1;
+  bool struck_ = false;
   bool has_voted_ = false;
   std::map<int, int> aimed_at_;                               // messages so far, by peer
   std::optional<std::vector<Letter>> posted_;                 // posted by the running Fault::strike
