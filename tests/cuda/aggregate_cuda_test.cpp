@@ -52,6 +52,49 @@ std::vector<Row> attacked(int n, std::int64_t d, DType dtype) {
   });
 }
 
+/// Compares the device's report and result with the CPU's. Returns the largest difference of the
+/// results.
+/// @param has_previous  whether the last row is the previous output
+double check_as_cpu(const std::vector<Row>& rows, std::int64_t d, DType dtype, const Rule& rule,
+                    Caller caller = {}, bool has_previous = false) {
+  const Uploaded device(rows);
+  const std::vector<const void*> host = test::pointers(rows);
+  const std::size_t n = rows.size() - (has_previous ? 1 : 0);
+  caller.own = static_cast<int>(n) - 3;
+  Row want(d, dtype), got(d, dtype);
+  if (has_previous) caller.previous = host[n];
+  const Report cpu = explain(std::span(host).first(n), d, dtype, rule, want.data(), caller);
+  const auto out = cuda::allocate(want.bytes(), device.stream());
+  if (has_previous) caller.previous = device.x()[n];
+  const Report gpu = cuda::explain(std::span(device.x()).first(n), d, dtype, rule, out.get(),
+                                   device.stream(), caller)
+                         .read();
+  device.download(out.get(), got);
+
+  CHECK(gpu.rule == cpu.rule);
+  CHECK(gpu.d == d);
+  CHECK(gpu.failed == cpu.failed);
+  CHECK(gpu.broken == cpu.broken);
+  CHECK(gpu.participating == cpu.participating);
+  CHECK(gpu.nan_columns == cpu.nan_columns);
+  CHECK(gpu.distances.size() == cpu.distances.size());
+  if (d <= 1) return 0;  // with at most one column, selection margins are arbitrary
+  REQUIRE(gpu.weights.size() == cpu.weights.size());
+  for (std::size_t i = 0; i < cpu.weights.size(); ++i) {
+    CHECK(std::fabs(gpu.weights[i] - cpu.weights[i]) < 1e-5);
+  }
+  CHECK(std::fabs(gpu.previous_weight - cpu.previous_weight) < 1e-5);
+  double worst = 0;
+  double relative = 0;
+  for (std::int64_t i = 0; i < d; ++i) {
+    const double difference = apart(got.at(i), want.at(i));
+    worst = std::max(worst, difference);
+    relative = std::max(relative, difference / std::max(1.0, std::fabs(want.at(i))));
+  }
+  CHECK(relative <= 1e-2);  // an element of bfloat16, where weights differ in their last bits
+  return worst;
+}
+
 TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
   const std::vector<std::string> rules = {"krum(f=2)",
                                           "bulyan(f=2)",
@@ -68,62 +111,16 @@ TEST_CASE("aggregate on a stream selects and combines as the CPU does") {
     for (const std::int64_t d : {std::int64_t{0}, std::int64_t{1}, kLargest}) {
       if (test::kTsan && (dtype != DType::kFloat32 || d != kLargest)) continue;
       const auto rows = attacked(n, d, dtype);
-      const Uploaded device(rows);
       for (const std::string& text : rules) {
         CAPTURE(text, d, to_text(dtype));
         const Rule rule = Rule::parse(text);
-        Row want(d, dtype), got(d, dtype);
-        const Report cpu = explain(test::pointers(rows), d, dtype, rule, want.data(), {.step = 3});
-        const auto out = cuda::allocate(want.bytes(), device.stream());
-        const cuda::Explained explained =
-            cuda::explain(device.x(), d, dtype, rule, out.get(), device.stream(), {.step = 3});
-        const Report gpu = explained.read();
-        device.download(out.get(), got);
-        CHECK(gpu.rule == cpu.rule);
-        CHECK(gpu.d == d);
-        CHECK(gpu.failed == cpu.failed);
-        CHECK(gpu.broken == cpu.broken);
-        CHECK(gpu.nan_columns == cpu.nan_columns);
-        CHECK(gpu.distances.size() == cpu.distances.size());
-        if (d <= 1) continue;  // with at most one column, selection margins are arbitrary
-        REQUIRE(gpu.weights.size() == cpu.weights.size());
-        for (std::size_t i = 0; i < cpu.weights.size(); ++i) {
-          CHECK(std::fabs(gpu.weights[i] - cpu.weights[i]) < 1e-5);
-        }
-        double worst = 0;
-        for (std::int64_t i = 0; i < d; ++i) {
-          worst = std::max(worst, apart(got.at(i), want.at(i)));
-        }
+        const double worst = check_as_cpu(rows, d, dtype, rule, {.step = 3});
         // Scales come from norms, whose last bits differ.
         const bool scales = rule.before.scaling || plan(rule, n).scales_outliers;
         CHECK(worst <= (scales ? 1e-2 : 0.0));
       }
     }
   }
-}
-
-/// Compares the device's result for the rows with the CPU's, selections and values.
-void check_as_cpu(const std::vector<Row>& rows, std::int64_t d, DType dtype, const Rule& rule,
-                  std::span<const Vote> votes = {}) {
-  const Uploaded device(rows);
-  const Caller caller{.own = static_cast<int>(rows.size()) - 3, .votes = votes};
-  Row want(d, dtype), got(d, dtype);
-  const Report cpu = explain(test::pointers(rows), d, dtype, rule, want.data(), caller);
-  const auto out = cuda::allocate(want.bytes(), device.stream());
-  const Report gpu =
-      cuda::explain(device.x(), d, dtype, rule, out.get(), device.stream(), caller).read();
-  device.download(out.get(), got);
-  CHECK(gpu.failed == cpu.failed);
-  CHECK(gpu.participating == cpu.participating);
-  REQUIRE(gpu.weights.size() == cpu.weights.size());
-  for (std::size_t i = 0; i < cpu.weights.size(); ++i) {
-    CHECK(std::fabs(gpu.weights[i] - cpu.weights[i]) < 1e-5);
-  }
-  double worst = 0;
-  for (std::int64_t i = 0; i < d; ++i) {
-    worst = std::max(worst, apart(got.at(i), want.at(i)) / std::max(1.0, std::fabs(want.at(i))));
-  }
-  CHECK(worst <= 1e-2);  // an element of bfloat16, where weights differ in their last bits
 }
 
 TEST_CASE("every rule decides on a device as on the CPU") {
@@ -176,12 +173,12 @@ TEST_CASE("vectors that weigh more, or do not participate, count as on the CPU")
   votes[1].participates = votes[n - 1].participates = false;
   for (const char* text : {"median", "krum(f=1)", "nnm+trimmed_mean(f=1)"}) {
     CAPTURE(text);
-    check_as_cpu(rows, 300, DType::kFloat32, Rule::parse(text), votes);
+    check_as_cpu(rows, 300, DType::kFloat32, Rule::parse(text), {.votes = votes});
   }
   for (int i = 0; i < n; ++i) votes[static_cast<std::size_t>(i)].weight = 100 + 40 * i;
   for (const char* text : {"mean", "multi_krum(f=1)", "geometric_median", "nnm+mda(f=1)"}) {
     CAPTURE(text);
-    check_as_cpu(rows, 300, DType::kFloat32, Rule::parse(text), votes);
+    check_as_cpu(rows, 300, DType::kFloat32, Rule::parse(text), {.votes = votes});
   }
 }
 
@@ -253,22 +250,7 @@ TEST_CASE("a previous output is read on the device, and is zeros where it is not
     Row& previous = rows.emplace_back(d, DType::kFloat32);
     for (std::int64_t i = 0; i < d; ++i) previous.set(i, 0.25);
     if (!finite) previous.set(d - 1, std::nan(""));
-    const Uploaded device(rows);
-    const auto host = test::pointers(rows);
-    Row want(d, DType::kFloat32), got(d, DType::kFloat32);
-    const Report cpu = explain(std::span(host).first(n), d, DType::kFloat32, rule, want.data(),
-                               {.previous = host[n]});
-    const auto out = cuda::allocate(want.bytes(), device.stream());
-    const Report gpu = cuda::explain(std::span(device.x()).first(n), d, DType::kFloat32, rule,
-                                     out.get(), device.stream(), {.previous = device.x()[n]})
-                           .read();
-    device.download(out.get(), got);
-    CHECK(std::fabs(gpu.previous_weight - cpu.previous_weight) < 1e-5);
-    double worst = 0;
-    for (std::int64_t i = 0; i < d; ++i) {
-      worst = std::max(worst, apart(got.at(i), want.at(i)));
-    }
-    CHECK(worst < 1e-5);
+    CHECK(check_as_cpu(rows, d, DType::kFloat32, rule, {}, true) < 1e-5);
   }
 }
 

@@ -2,7 +2,7 @@
 // The library keeps working while a CUDA graph is captured elsewhere in the process, and does not
 // invalidate the capture.
 
-#include <atomic>
+#include <barrier>
 #include <byzccl/byzccl.hpp>
 #include <byzccl/cuda.hpp>
 #include <chrono>
@@ -30,26 +30,12 @@ using test::Way;
 
 constexpr milliseconds kSoon{2};
 
-/// A barrier for `count` ranks.
-class Meeting {
- public:
-  explicit Meeting(int count) : count_(count) {}
-  void meet() {
-    const int round = arrived_++ / count_;
-    while (arrived_ < (round + 1) * count_) std::this_thread::sleep_for(kSoon);
-  }
-
- private:
-  const int count_;
-  std::atomic<int> arrived_{0};
-};
-
 Pending median(Communicator& communicator, std::vector<float>& x) {
   return communicator.all_reduce(x.data(), std::ssize(x), DType::kFloat32, Rule::parse("median"));
 }
 
 TEST_CASE("an all_reduce behind a long kernel does not spoil a graph that is captured meanwhile") {
-  Meeting meeting(2);
+  std::barrier meeting(2);
   run_nccl(2, [&](NcclRank& rank) {
     const cuda::Stream stream;
     Communicator communicator(rank.transport);
@@ -61,14 +47,14 @@ TEST_CASE("an all_reduce behind a long kernel does not spoil a graph that is cap
     Gate kernel(stream.get());
     Pending pending = median(communicator, x);
     pending.wait();  // the call is now enqueued
-    meeting.meet();
+    meeting.arrive_and_wait();
     if (communicator.rank() == 0) {
       Elsewhere capture;
       std::this_thread::sleep_for(milliseconds(60));  // the worker polls every 5 ms
       expect(!pending.done() && pending.in_use(), "it is behind the kernel");
       expect(capture.end() == cudaSuccess, "the capture was spoilt");
     }
-    meeting.meet();
+    meeting.arrive_and_wait();
     expect(kernel.open(), "too late");
     expect(pending.report().n == 2, "no report");
     expect(pending.done() && !pending.in_use(), "it is done");

@@ -12,6 +12,7 @@
 #include "kernels/fused/launch_fused.hpp"
 #include "support/catch.hpp"
 #include "tests/cuda/support/device_rows.hpp"
+#include "tests/cuda/support/fused_bits.hpp"
 #include "tests/cuda/support/processes.hpp"
 
 namespace byzccl::fused_processes_test {
@@ -61,15 +62,6 @@ class Blocks {
   std::vector<std::byte*> blocks_;
 };
 
-Row aggregated(const std::vector<Row>& rows, const Rule& rule, cudaStream_t stream) {
-  const test::DeviceRows device(rows, stream);
-  Row out(kColumns, DType::kFloat32);
-  const test::DeviceRow to(out, stream);
-  cuda::aggregate(device.x(), kColumns, DType::kFloat32, rule, to.data(), stream);
-  to.download(out);
-  return out;
-}
-
 /// @return the reason for a failure, or an empty string
 std::string reduce(int rank, const Gather& gather) {
   const cuda::Stream stream;
@@ -83,7 +75,7 @@ std::string reduce(int rank, const Gather& gather) {
   test::write(blocks.own(Blocks::control()), own.data(), own.bytes(), stream.get());
   for (const char* text : {"krum(f=0)", "median", "cge(f=0)"}) {
     const Rule rule = Rule::parse(text);
-    const Row want = aggregated(rows, rule, stream.get());
+    const Row want = test::aggregated(rows, kColumns, DType::kFloat32, rule);
     for (const FusedShape shape : {FusedShape::kSharded, FusedShape::kRing, FusedShape::kOneShot}) {
       kernels::FusedCall call{.plan = plan(rule, kRanks),
                               .shape = shape,

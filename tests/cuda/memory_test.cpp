@@ -3,8 +3,6 @@
 
 #include <atomic>
 #include <byzccl/cuda.hpp>
-#include <map>
-#include <mutex>
 #include <stdexcept>
 #include <thread>
 #include <vector>
@@ -15,43 +13,10 @@
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/ledger.hpp"
 
 namespace byzccl::memory_test {
 namespace {
-
-/// Allocates from the runtime and tracks outstanding allocations.
-class Ledger final : public cuda::Memory {
- public:
-  void* take(std::size_t bytes, CUstream_st* stream) override {
-    if (bytes > most) throw std::length_error("the ledger is full");
-    void* memory = nullptr;
-    cuda::check(cudaMallocAsync(&memory, bytes, stream), "cudaMallocAsync");
-    const std::lock_guard lock(mutex_);
-    ++taken;
-    out_[memory] = stream;
-    return memory;
-  }
-  void give_back(void* memory, CUstream_st* stream) noexcept override {
-    const std::lock_guard lock(mutex_);
-    if (out_.count(memory) == 0 || out_.at(memory) != stream) ++strange;
-    out_.erase(memory);
-    cudaFreeAsync(memory, stream);
-  }
-  std::size_t out() const { return out_.size(); }
-
-  int taken = 0;
-  int strange = 0;
-  std::size_t most = std::size_t{1} << 40;
-
- private:
-  std::mutex mutex_;
-  std::map<void*, CUstream_st*> out_;
-};
-
-/// Restores the default pool on scope exit.
-struct Reset {
-  ~Reset() { cuda::set_memory(nullptr); }
-};
 
 TEST_CASE("Repeated calls keep all their scratch, and first calls a bounded amount") {
   /// Counts blocks without backing them with memory.
@@ -65,9 +30,7 @@ TEST_CASE("Repeated calls keep all their scratch, and first calls a bounded amou
     int taken = 0;
     int held = 0;
   };
-  const Reset reset;
-  const auto blocks = std::make_shared<Blocks>();
-  cuda::set_memory(blocks);
+  const test::MemoryScope<Blocks> blocks;
   const auto cache = std::make_shared<cuda::ScratchCache>(std::make_shared<cuda::StreamPair>());
   const auto allocations_of = [&](bool is_repeated, std::size_t count, std::size_t mebibytes) {
     const cuda::ScratchCache::Use use(*cache, 0);
@@ -90,7 +53,6 @@ TEST_CASE("Repeated calls keep all their scratch, and first calls a bounded amou
 }
 
 TEST_CASE("All scratch comes from the memory that was set, and goes back to it") {
-  const Reset reset;
   const cuda::Stream stream;
   const std::int64_t d = test::kTsan ? 300 : 3000;
   std::vector<std::shared_ptr<void>> rows;
@@ -101,8 +63,7 @@ TEST_CASE("All scratch comes from the memory that was set, and goes back to it")
     x.push_back(rows.back().get());
   }
   const auto out = cuda::allocate(d * sizeof(float), stream.get());
-  const auto ledger = std::make_shared<Ledger>();
-  cuda::set_memory(ledger);
+  const test::MemoryScope<> ledger;
   for (const char* text : {"krum(f=2)", "median", "clip(tau=3)+nnm(f=2)+bulyan(f=1)"}) {
     cuda::aggregate(x, d, DType::kFloat32, Rule::parse(text), out.get(), stream.get());
   }
@@ -124,13 +85,11 @@ TEST_CASE("All scratch comes from the memory that was set, and goes back to it")
 }
 
 TEST_CASE("What the memory throws reaches the caller, and nothing is lost") {
-  const Reset reset;
   const cuda::Stream stream;
   const auto x = cuda::allocate(64, stream.get());
   const std::vector<const void*> rows(5, x.get());
-  const auto ledger = std::make_shared<Ledger>();
-  cuda::set_memory(ledger);
-  for (ledger->most = 0; ledger->most < 4096; ledger->most += 64) {
+  const test::MemoryScope<> ledger;
+  for (ledger->max_bytes = 0; ledger->max_bytes < 4096; ledger->max_bytes += 64) {
     try {
       cuda::explain(rows, 16, DType::kFloat32, Rule::parse("krum(f=1)"), nullptr, stream.get());
     } catch (const std::length_error&) {

@@ -13,9 +13,7 @@
 #include <functional>
 #include <latch>
 #include <memory>
-#include <mutex>
 #include <optional>
-#include <set>
 #include <string>
 #include <thread>
 #include <tuple>
@@ -30,6 +28,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/device_contracts.hpp"
 #include "tests/cuda/support/gate.hpp"
+#include "tests/cuda/support/ledger.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/stopping.hpp"
@@ -57,46 +56,6 @@ bool comes(const std::function<bool()>& condition) {
   return condition();
 }
 
-/// An allocator that tracks its outstanding allocations.
-class Counted final : public cuda::Memory {
- public:
-  void* take(std::size_t bytes, CUstream_st* stream) override {
-    void* memory = nullptr;
-    cuda::check(cudaMallocAsync(&memory, bytes, stream), "cudaMallocAsync");
-    ++out;
-    if (bytes >= kLarge) {
-      const std::lock_guard lock(mutex_);
-      large_.insert(memory);
-    }
-    return memory;
-  }
-  void give_back(void* memory, CUstream_st* stream) noexcept override {
-    --out;
-    {
-      const std::lock_guard lock(mutex_);
-      large_.erase(memory);
-    }
-    cudaFreeAsync(memory, stream);
-  }
-  bool has_large() {
-    const std::lock_guard lock(mutex_);
-    return !large_.empty();
-  }
-
-  static constexpr std::size_t kLarge = 4096;
-  std::atomic<int> out{0};
-
- private:
-  std::mutex mutex_;
-  std::set<void*> large_;
-};
-
-struct CountedScope {
-  CountedScope() { cuda::set_memory(memory); }
-  ~CountedScope() { cuda::set_memory(nullptr); }
-  std::shared_ptr<Counted> memory = std::make_shared<Counted>();
-};
-
 /// Like run_nccl(), but without its check for leftover communicators, which would run too early.
 void run_two(Way way, const std::function<void(NcclRank&)>& fn) {
   auto ends = local_transports(2);
@@ -111,22 +70,14 @@ void run_two(Way way, const std::function<void(NcclRank&)>& fn) {
 TEST_CASE("abort returns in time, and what a message may still write stays until it is over") {
   const Way way = GENERATE(Way::kControl, Way::kId);
   const WorldScope scope;
-  const CountedScope counted;
+  const test::MemoryScope<> ledger;
   std::atomic<bool> gone{false};
   std::atomic<bool> sent{false};
   run_two(way, [&](NcclRank& rank) {
     const int peer = 1 - rank.transport->rank();
     const auto landing = rank.device->allocate_receive_buffer(64);
     auto* const bytes = static_cast<std::byte*>(landing.get());
-    const auto exchange = [&] {  // establishes the connection
-      rank.transport->start_batch();
-      const auto received = rank.transport->recv(peer, bytes, 8);
-      const auto given = rank.transport->send(peer, bytes + 8, 8);
-      rank.transport->end_batch();
-      received->wait(in(0));
-      rank.device->record_event()->wait();
-    };
-    exchange();
+    rank.connect();
     if (rank.transport->rank() == 1) {
       while (!gone) std::this_thread::sleep_for(milliseconds(2));
       rank.transport->send(peer, bytes, 64);  // into the buffer that the peer has abandoned
@@ -149,12 +100,12 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     rank.device.reset();
     rank.transport.reset();  // destruction must not block
     expect(Clock::now() - start < kStopTimeout + kBusy, "destruction took too long");
-    expect(counted.memory->out > 1, "memory went that a message may still write");
+    expect(ledger->out() > 1, "memory went that a message may still write");
     gone = true;
     while (!sent) std::this_thread::sleep_for(milliseconds(2));
     hang_aborts(false);
   });
-  CHECK(comes([&] { return nccl_communicators() == 0 && counted.memory->out == 0; }));
+  CHECK(comes([&] { return nccl_communicators() == 0 && ledger->out() == 0; }));
 }
 
 // device_contract_test covers every path, but is too slow for TSan.
@@ -194,13 +145,14 @@ TEST_CASE("a rank destroys its communicator while the other keeps its own") {
 }
 
 TEST_CASE("receive buffers are freed when the device is done with them, not at the next call") {
-  const CountedScope counted;
+  const test::MemoryScope<> ledger;
   test::run_nccl(2, [&](NcclRank& rank) {
-    constexpr std::int64_t kColumns = 2 * Counted::kLarge / sizeof(float);
+    constexpr std::size_t kShardBytes = 4096;
+    constexpr std::int64_t kColumns = 2 * kShardBytes / sizeof(float);
     std::vector<float> x(kColumns);
     Communicator communicator(rank.transport);
     communicator.all_reduce(x.data(), kColumns, DType::kFloat32, Rule::parse("mda(f=0)")).report();
-    expect(comes([&] { return !counted.memory->has_large(); }), "a shard is still allocated");
+    expect(comes([&] { return ledger->out(kShardBytes) == 0; }), "a shard is still allocated");
   });
 }
 

@@ -41,20 +41,6 @@ std::vector<int> suspects_of(const std::function<void()>& fn) {
   return {-2};
 }
 
-/// Ranks 0 and 1 exchange a byte, so that they are connected.
-void connect(NcclRank& rank) {
-  const int peer = 1 - rank.transport->rank();
-  std::byte out{1};
-  std::byte got{0};
-  rank.transport->start_batch();
-  const auto received = rank.transport->recv(peer, &got, 1);
-  const auto sent = rank.transport->send(peer, &out, 1);
-  rank.transport->end_batch();
-  received->wait(in(0));
-  sent->wait(in(0));
-  rank.device->record_event()->wait();
-}
-
 TEST_CASE("a rank that never comes is named by all others") {
   auto ends = local_transports(3);
   test::run(2, [&](int rank) {
@@ -153,7 +139,7 @@ TEST_CASE("abort from another thread releases the streams and who waits for them
   run_nccl(
       2,
       [&](NcclRank& rank) {
-        connect(rank);
+        rank.connect();
         const int peer = 1 - rank.transport->rank();
         Bytes got(100);
         const auto work = rank.transport->recv(peer, got.data(), got.size());
@@ -205,7 +191,7 @@ TEST_CASE("what NCCL says of a peer that gave up is a PeerError") {
   std::atomic<bool> waits{false};
   std::atomic<bool> gone{false};
   run_nccl(2, [&](NcclRank& rank) {
-    connect(rank);
+    rank.connect();
     if (rank.transport->rank() == 0) {
       while (!waits) std::this_thread::sleep_for(milliseconds(5));
       rank.transport->abort();
@@ -230,7 +216,7 @@ TEST_CASE("a group that fails to launch is an error, not a hang") {
   nccl_world().fails_at_launch = 7;  // Each rank launches two groups as it joins.
   std::atomic<int> errors{0};
   run_nccl(2, [&](NcclRank& rank) {
-    connect(rank);  // two groups
+    rank.connect();  // two groups
     std::byte value{1};
     const int peer = 1 - rank.transport->rank();
     const auto error = peer_error([&] {

@@ -82,12 +82,7 @@ TEST_CASE("messages of every size arrive") {
       const int peer = 1 - rank.transport->rank();
       const Bytes out(bytes, std::byte(rank.transport->rank() + 1));
       Bytes got(bytes);
-      rank.transport->start_batch();
-      const auto received = rank.transport->recv(peer, got.data(), bytes);
-      const auto sent = rank.transport->send(peer, out.data(), bytes);
-      rank.transport->end_batch();
-      received->wait(in(10'000));
-      sent->wait(in(10'000));
+      rank.exchange(out.data(), got.data(), bytes);
       expect(read(rank, got) == Bytes(bytes, std::byte(peer + 1)), "another message");
     });
   }
@@ -222,14 +217,7 @@ TEST_CASE("what is sent after await_device() was written by the work before it")
     rank.keep_busy();
     device.copy(out.get(), value.data(), value.size());
     rank.transport->await_device();
-    const int peer = 1 - rank.transport->rank();
-    rank.transport->start_batch();
-    const auto received = rank.transport->recv(peer, landing.get(), value.size());
-    const auto sent = rank.transport->send(peer, out.get(), value.size());
-    rank.transport->end_batch();
-    // wait() orders later work after the messages and returns immediately.
-    received->wait(in(0));
-    sent->wait(in(0));
+    rank.exchange(out.get(), landing.get(), value.size());
     device.clear(out.get(), value.size());
     Bytes got(value.size());
     device.read(got.data(), landing.get(), got.size());
@@ -241,21 +229,14 @@ TEST_CASE("messages do not wait for work that was not declared") {
   run_nccl(2, [&](NcclRank& rank) {
     const int peer = 1 - rank.transport->rank();
     std::byte out{1};
-    std::byte got{0};
-    rank.transport->start_batch();
-    auto received = rank.transport->recv(peer, &got, 1);
-    auto sent = rank.transport->send(peer, &out, 1);
-    rank.transport->end_batch();
-    received->wait(in(0));
-    sent->wait(in(0));
-    rank.device->record_event()->wait();  // connected: from now on groups launch at once
+    rank.connect();
     for (int i = 0; i < 20; ++i) rank.keep_busy();
     const auto busy = rank.device->record_event();
     NcclRank messenger(rank.transport);  // a device on the same streams
     const auto landing = messenger.device->allocate_receive_buffer(1);
     rank.transport->start_batch();
-    received = rank.transport->recv(peer, landing.get(), 1);
-    sent = rank.transport->send(peer, &out, 1);
+    const auto received = rank.transport->recv(peer, landing.get(), 1);
+    const auto sent = rank.transport->send(peer, &out, 1);
     rank.transport->end_batch();
     expect(!busy->reached(), "the machine is too fast for this test");
     received->wait(in(0));
@@ -267,9 +248,8 @@ TEST_CASE("messages do not wait for work that was not declared") {
 
 TEST_CASE("an event holds work, messages and the caller's stream") {
   run_nccl(2, [&](NcclRank& rank) {
-    cudaStream_t caller = nullptr;
-    cudaStreamCreateWithFlags(&caller, cudaStreamNonBlocking);
-    const int peer = 1 - rank.transport->rank();
+    const cuda::Stream stream;
+    const cudaStream_t caller = stream.get();
     Bytes x(1000);
     rank.slow.resize(std::size_t{16} << 20);
     for (int i = 0; i < 4; ++i) cudaMemsetAsync(rank.slow.data(), i, rank.slow.size(), caller);
@@ -277,12 +257,7 @@ TEST_CASE("an event holds work, messages and the caller's stream") {
     const auto ready = rank.device->record_caller_event(caller);
     rank.device->wait_event(*ready);
     Bytes got(x.size());
-    rank.transport->start_batch();
-    const auto received = rank.transport->recv(peer, got.data(), got.size());
-    const auto sent = rank.transport->send(peer, x.data(), x.size());
-    rank.transport->end_batch();
-    received->wait(in(0));
-    sent->wait(in(0));
+    rank.exchange(x.data(), got.data(), x.size());
     rank.device->clear(x.data(), x.size());
     rank.keep_busy();
     rank.device->copy(x.data(), got.data(), x.size());
@@ -291,7 +266,6 @@ TEST_CASE("an event holds work, messages and the caller's stream") {
     cudaMemcpyAsync(seen.data(), x.data(), x.size(), cudaMemcpyDeviceToHost, caller);
     cudaStreamSynchronize(caller);
     expect(seen == Bytes(x.size(), std::byte{9}), "an event did not hold");
-    cudaStreamDestroy(caller);
   });
 }
 

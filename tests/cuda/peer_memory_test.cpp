@@ -13,6 +13,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
+#include "tests/cuda/support/nccl_ranks.hpp"
 #include "tests/cuda/support/processes.hpp"
 
 namespace byzccl::peer_memory_test {
@@ -21,24 +22,6 @@ namespace {
 using test::Bytes;
 
 constexpr int kRanks = 3;
-
-std::vector<Bytes> vectors(std::int64_t d) {
-  std::vector<Bytes> x;
-  for (int rank = 0; rank < kRanks; ++rank) {
-    x.push_back(test::random_vector(rank, d, DType::kFloat32));
-  }
-  return x;
-}
-
-Bytes aggregated(const std::vector<Bytes>& x, std::int64_t d, const Rule& rule) {
-  const cuda::Stream stream;
-  std::vector<const void*> rows;
-  for (const Bytes& row : x) rows.push_back(row.data());
-  Bytes out(x[0].size());
-  cuda::aggregate(rows, d, DType::kFloat32, rule, out.data(), stream.get());
-  cuda::synchronize(stream.get());
-  return out;
-}
 
 struct Call {
   const char* rule;
@@ -56,7 +39,7 @@ std::string reduce(int rank, const Gather& gather) {
   const auto reducer = cuda::make_fused(rank, kRanks, std::chrono::seconds(60), streams);
   for (const auto& [text, d] : kCalls) {
     const Rule rule = Rule::parse(text);
-    const std::vector<Bytes> x = vectors(d);
+    const std::vector<Bytes> x = test::random_vectors(kRanks, d, DType::kFloat32);
     Bytes own = x[static_cast<std::size_t>(rank)];
     const FusedVector vector{.plan = plan(rule, kRanks), .x = own.data(), .d = d};
     const std::string obstacle = reducer->prepare(vector, gather);
@@ -68,7 +51,8 @@ std::string reduce(int rank, const Gather& gather) {
       reducer->combine(vector, nullptr, rules::decision_at(vector.plan, memory.get()));
     }
     cuda::synchronize(streams->compute());
-    if (own != aggregated(x, d, rule)) return concat("other bits for d = ", d);
+    const Bytes wanted = test::expected_on_device(x, d, DType::kFloat32, rule).out;
+    if (own != wanted) return concat("other bits for d = ", d);
   }
   return "";
 }

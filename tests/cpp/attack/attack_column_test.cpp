@@ -23,7 +23,7 @@ using byzccl::test::honest_vectors;
 using byzccl::test::kTypes;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
-using byzccl::test::quantise;
+using byzccl::test::refusal;
 using byzccl::test::sent;
 
 using Vector = std::vector<double>;
@@ -38,15 +38,6 @@ double way(const Vector& column, double mean, double scale, double value) {
   }
   const double end = *largest > 0 ? *largest * scale : *largest / scale;
   return (value - *largest) / (end - *largest);
-}
-
-std::string message(const std::string& attack, const Matrix& x, const AttackContext& context) {
-  try {
-    sent(attack, x, DType::kFloat32, context);
-  } catch (const byzccl::InvalidArgument& error) {
-    return error.what();
-  }
-  return "";
 }
 
 }  // namespace
@@ -98,7 +89,7 @@ TEST_CASE("fang_trim draws by rank, step and seed, and stays where there is no s
   CHECK(std::isnan(y[2]));
   CHECK(y[3] == 3);  // with scale 1, the interval is a single point
   CHECK(y[4] == -3);
-  CHECK(message("fang_trim(scale=0.5)", special, {7, 2, 5, 6}) ==
+  CHECK(refusal("fang_trim(scale=0.5)", special, {7, 2, 5, 6}) ==
         "fang_trim needs scale >= 1, got scale = 0.5");
 }
 
@@ -146,7 +137,7 @@ TEST_CASE(
 TEST_CASE("Weights and receivers that are none are refused") {
   const Matrix x = honest_vectors(DType::kFloat32, 4);
   const auto with = [&](const Vector& weights, int receiver = 0) {
-    return message("dissensus", x,
+    return refusal("dissensus", x,
                    {.n = 7, .f = 2, .rank = 6, .receiver = receiver, .weights = weights});
   };
   CHECK(with(Vector(7, 0.1)).empty());
@@ -158,7 +149,7 @@ TEST_CASE("Weights and receivers that are none are refused") {
   CHECK(with({1, 1, 1, 1, 1, 0, 0}).find("more than 0") != std::string::npos);
   CHECK(with({}, 5).find("got receiver = 5") != std::string::npos);
   CHECK(with({}, -1).find("got receiver = -1") != std::string::npos);
-  CHECK(message("dissensus", x, {.n = 7, .f = 0, .rank = 6}) ==
+  CHECK(refusal("dissensus", x, {.n = 7, .f = 0, .rank = 6}) ==
         "dissensus needs f >= 1, got f = 0");
 }
 

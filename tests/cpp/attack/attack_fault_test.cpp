@@ -27,6 +27,7 @@ using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::Packed;
 using byzccl::test::quantise;
+using byzccl::test::refusal;
 using byzccl::test::sent;
 
 using Bytes = std::vector<std::byte>;
@@ -218,12 +219,7 @@ TEST_CASE("Adversaries without a memory are craft()") {
 
 TEST_CASE("What cannot be crafted is refused") {
   const auto message = [](const std::string& attack, DType dtype) {
-    try {
-      sent(attack, {{1, 2}}, dtype);
-    } catch (const byzccl::InvalidArgument& error) {
-      return std::string(error.what());
-    }
-    return std::string();
+    return refusal(attack, {{1, 2}}, kContext, dtype);
   };
   CHECK(message("bit_flip(bit=16)", DType::kFloat16) ==
         "bit_flip needs bit < 16 in float16, got bit = 16");

@@ -26,6 +26,7 @@ using byzccl::test::kTypes;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::Packed;
+using byzccl::test::refusal;
 using byzccl::test::sent;
 
 using Vector = std::vector<double>;
@@ -234,30 +235,22 @@ TEST_CASE("fang_krum goes as far against the mean's signs as Krum takes it") {
 
 TEST_CASE("What cannot be tried on a rule is refused, and says why") {
   const Matrix x = honest_vectors(DType::kFloat32, 4);
-  const auto message = [&](const std::string& attack, const AttackContext& context) {
-    try {
-      sent(attack, x, DType::kFloat32, context);
-    } catch (const byzccl::InvalidArgument& error) {
-      return std::string(error.what());
-    }
-    return std::string();
-  };
   for (const std::string attack : {"optimal_alie", "optimal_ipm"}) {
     CHECK(sent(attack, x, DType::kFloat32, against("")) ==
           sent(attack, x, DType::kFloat32, against("guarded_mean(f=2)")));
     auto context = against("krum(f=3)");
-    CHECK(message(attack, context) == "krum needs n >= 2 f + 3, got n = 7, f = 3");
+    CHECK(refusal(attack, x, context) == "krum needs n >= 2 f + 3, got n = 7, f = 3");
     context.receiver = 5;
-    CHECK(message(attack, context).find("got receiver = 5") != std::string::npos);
+    CHECK(refusal(attack, x, context).find("got receiver = 5") != std::string::npos);
     context = against("mean");
     context.f = 0;
-    CHECK(message(attack, context) == attack + " needs f >= 1, got f = 0");
+    CHECK(refusal(attack, x, context) == attack + " needs f >= 1, got f = 0");
   }
   auto context = against("");
   context.f = 3;
-  CHECK(message("fang_krum", context) == "krum needs n >= 2 f + 3, got n = 8, f = 3");
+  CHECK(refusal("fang_krum", x, context) == "krum needs n >= 2 f + 3, got n = 8, f = 3");
   context.f = 0;
-  CHECK(message("fang_krum", context) == "fang_krum needs f >= 1, got f = 0");
+  CHECK(refusal("fang_krum", x, context) == "fang_krum needs f >= 1, got f = 0");
 }
 
 }  // namespace attack_search_test

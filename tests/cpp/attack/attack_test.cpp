@@ -25,6 +25,7 @@ using byzccl::test::Moments;
 using byzccl::test::moments;
 using byzccl::test::Packed;
 using byzccl::test::quantise;
+using byzccl::test::refusal;
 using byzccl::test::sent;
 
 }  // namespace
@@ -153,20 +154,12 @@ TEST_CASE("No columns: nothing is written") {
 TEST_CASE("What is out of range is refused, with the numbers") {
   const Matrix x{{1, 2}, {3, 4}};
   const DType type = DType::kFloat32;
-  const auto message = [&](const std::string& attack, const AttackContext& context) {
-    try {
-      sent(attack, x, type, context);
-    } catch (const byzccl::InvalidArgument& error) {
-      return std::string(error.what());
-    }
-    return std::string();
-  };
-  CHECK(message("mimic(target=2)", kContext).find("target = 2") != std::string::npos);
-  CHECK(message("spike(target=2)", kContext).find("d = 2") != std::string::npos);
-  CHECK(message("nan", {4, 4, 0, 3}).find("n = 4, f = 4") != std::string::npos);
-  CHECK(message("nan", {4, 1, 0, 4}).find("rank = 4") != std::string::npos);
-  CHECK(message("alie", {4, 3, 0, 3}).find("n = 4, f = 3") != std::string::npos);
-  CHECK(message("alie(z=1)", {4, 3, 0, 3}).empty());
+  CHECK(refusal("mimic(target=2)", x, kContext).find("target = 2") != std::string::npos);
+  CHECK(refusal("spike(target=2)", x, kContext).find("d = 2") != std::string::npos);
+  CHECK(refusal("nan", x, {4, 4, 0, 3}).find("n = 4, f = 4") != std::string::npos);
+  CHECK(refusal("nan", x, {4, 1, 0, 4}).find("rank = 4") != std::string::npos);
+  CHECK(refusal("alie", x, {4, 3, 0, 3}).find("n = 4, f = 3") != std::string::npos);
+  CHECK(refusal("alie(z=1)", x, {4, 3, 0, 3}).empty());
   float out = 0;
   const std::vector<const void*> none;
   CHECK_THROWS_AS(craft(Attack{}, none, 1, type, kContext, &out), byzccl::InvalidArgument);

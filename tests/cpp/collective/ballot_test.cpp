@@ -10,6 +10,7 @@
 
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
+#include "support/reduced.hpp"
 
 namespace byzccl::ballot_test {
 namespace {
@@ -20,12 +21,6 @@ using test::message_of;
 
 constexpr DType kF32 = DType::kFloat32;
 constexpr double kNan = std::numeric_limits<double>::quiet_NaN();
-
-std::vector<Bytes> vectors(int n, std::int64_t d) {
-  std::vector<Bytes> x;
-  for (int rank = 0; rank < n; ++rank) x.push_back(test::random_vector(rank, d, kF32));
-  return x;
-}
 
 struct Case {
   const char* rule;
@@ -49,7 +44,7 @@ TEST_CASE("all_reduce with votes has the bits of aggregate on every rank") {
       {"geometric_median",
        {{.weight = 3}, absent, {.weight = 2}, {.weight = 9}, {.weight = 4}, {.weight = 1}}}};
   for (const std::int64_t d : {0, 7, 70'001}) {
-    std::vector<Bytes> x = vectors(6, d);
+    std::vector<Bytes> x = test::random_vectors(6, d, kF32);
     for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
       std::vector<test::Expected> expected;
       for (const Case& c : cases) {
@@ -93,7 +88,7 @@ TEST_CASE("a ballot holds for all adds of an exchange") {
 
 TEST_CASE("ignored ranks leave, each with one of the f") {
   const std::int64_t d = 100;
-  const std::vector<Bytes> x = vectors(7, d);
+  const std::vector<Bytes> x = test::random_vectors(7, d, kF32);
   std::vector<Vote> votes(7);
   votes[2].participates = votes[5].participates = false;
   const Bytes want =
@@ -115,18 +110,9 @@ TEST_CASE("ignored ranks leave, each with one of the f") {
 /// Returns the error message of each of three ranks, and checks that their next call works.
 template <class Kind>
 std::vector<std::string> told(const char* rule, const std::function<Ballot(int rank)>& ballot_of) {
-  std::vector<std::string> messages(3);
-  test::run(3, {}, [&](Communicator& communicator) {
-    const int rank = communicator.rank();
-    Bytes x = test::random_vector(rank, 100, kF32);
-    messages[static_cast<std::size_t>(rank)] = message_of<Kind>([&] {
-      communicator.all_reduce(x.data(), 100, kF32, Rule::parse(rule), nullptr, ballot_of(rank))
-          .wait();
-    });
-    expect(x == test::random_vector(rank, 100, kF32), "a vector was touched");
-    communicator.all_reduce(x.data(), 100, kF32, Rule::parse("mean")).wait();
+  return test::errors_of<Kind>(3, [&](Communicator& c, Bytes& x) {
+    return c.all_reduce(x.data(), 100, kF32, Rule::parse(rule), nullptr, ballot_of(c.rank()));
   });
-  return messages;
 }
 
 TEST_CASE("if too few participate, every rank gets an error, and the next call works") {

@@ -10,6 +10,7 @@
 #include "csrc/collective/differences.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
+#include "support/reduced.hpp"
 
 namespace byzccl::previous_output_test {
 namespace {
@@ -89,20 +90,11 @@ TEST_CASE("over several adds the previous output is one vector: a NaN in one zer
 /// Returns each rank's error message when it passes previous_of(rank) as the previous output.
 std::vector<std::string> told(const char* rule,
                               const std::function<const Bytes*(int rank)>& previous_of) {
-  std::vector<std::string> messages(3);
-  test::run(3, {}, [&](Communicator& communicator) {
-    const int rank = communicator.rank();
-    Bytes x = test::random_vector(rank, 100, kF32);
-    const Bytes* const previous = previous_of(rank);
-    messages[static_cast<std::size_t>(rank)] = message_of<MismatchError>([&] {
-      communicator
-          .all_reduce(x.data(), 100, kF32, Rule::parse(rule),
-                      previous == nullptr ? nullptr : previous->data())
-          .wait();
-    });
-    communicator.all_reduce(x.data(), 100, kF32, Rule::parse("mean")).wait();
+  return test::errors_of<MismatchError>(3, [&](Communicator& c, Bytes& x) {
+    const Bytes* const previous = previous_of(c.rank());
+    return c.all_reduce(x.data(), 100, kF32, Rule::parse(rule),
+                        previous == nullptr ? nullptr : previous->data());
   });
-  return messages;
 }
 
 TEST_CASE("ranks that do not have the same previous output all get an error") {

@@ -9,6 +9,7 @@
 
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
+#include "support/reduced.hpp"
 
 namespace byzccl::mismatch_test {
 namespace {
@@ -19,38 +20,28 @@ using test::message_of;
 
 constexpr DType kF32 = DType::kFloat32;
 
-/// Runs `call` on every rank. Each must get a MismatchError with the message `text`, keep its
-/// vector unchanged, and be able to make another call.
+/// Runs `call` on every rank. Each must get a MismatchError with the message `text`.
 void expect_mismatch(int n, const std::string& text,
-                     const std::function<Pending(Communicator&, Bytes&)>& call,
-                     const std::function<CommunicatorOptions(int)>& options_of = {}) {
-  CAPTURE(text);
-  auto ends = local_transports(n);
-  std::vector<std::string> messages(static_cast<std::size_t>(n));
-  test::run(n, [&](int rank) {
-    const auto index = static_cast<std::size_t>(rank);
-    CommunicatorOptions options;
-    if (options_of) options = options_of(rank);
-    Communicator communicator(std::move(ends[index]), options);
-    const Bytes before = test::random_vector(rank, 1000, kF32);
-    Bytes x = before;
-    messages[index] = message_of<MismatchError>([&] { call(communicator, x).wait(); });
-    expect(x == before, "a vector changed");
-    if (options_of) return;
-    Bytes y = test::constant_vector(rank, 9, kF32);
-    communicator.all_reduce(y.data(), 9, kF32, Rule::parse("mean")).wait();
-    expect(y == test::constant_vector((n - 1) / 2.0, 9, kF32), "the communicator is not usable");
-  });
-  for (const std::string& message : messages) CHECK(message == text);
+                     const std::function<Pending(Communicator&, Bytes&)>& call) {
+  CHECK(test::errors_of<MismatchError>(n, call) == std::vector(n, text));
 }
 
-/// The same for ranks that make the same call with different options.
-void expect_mismatch_of_options(int n, const std::string& text,
-                                const std::function<CommunicatorOptions(int)>& options_of) {
-  const auto mean = [](Communicator& c, Bytes& x) {
-    return c.all_reduce(x.data(), 1000, kF32, Rule::parse("mean"));
-  };
-  expect_mismatch(n, text, mean, options_of);
+Pending reduce_mean(Communicator& c, Bytes& x) {
+  return c.all_reduce(x.data(), 1000, kF32, Rule());
+}
+
+/// The same for ranks with options of their own, for which no later call need work.
+void expect_mismatch_of_options(
+    int n, const std::string& text, const std::function<CommunicatorOptions(int)>& options_of,
+    const std::function<Pending(Communicator&, Bytes&)>& call = reduce_mean) {
+  auto ends = local_transports(n);
+  test::run(n, [&](int rank) {
+    Communicator communicator(std::move(ends[rank]), options_of(rank));
+    Bytes x = test::random_vector(rank, 1000, kF32);
+    const std::string said = message_of<MismatchError>([&] { call(communicator, x).wait(); });
+    expect(said == text, concat("expected \"", text, "\", got: ", said));
+    expect(x == test::random_vector(rank, 1000, kF32), "a vector changed");
+  });
 }
 
 TEST_CASE("ranks that do not call alike all learn who called what") {
@@ -107,8 +98,9 @@ TEST_CASE("ranks that do not call alike all learn who called what") {
 }
 
 TEST_CASE("in a ring, where the finish has headers of its own, they may disagree as well") {
-  expect_mismatch(
+  expect_mismatch_of_options(
       3, "ranks disagree on call: finish after 1 adds from ranks 0, 2; add 1 from rank 1",
+      [](int) { return CommunicatorOptions{.algorithm = Algorithm::kRing}; },
       [](Communicator& c, Bytes& x) {
         const Rule rule = Rule::parse("krum(f=0)");
         if (c.rank() != 1) return c.all_reduce(x.data(), 100, kF32, rule);
@@ -116,8 +108,7 @@ TEST_CASE("in a ring, where the finish has headers of its own, they may disagree
         exchange.add(x.data(), 100, kF32);
         exchange.add(x.data() + 400, 100, kF32);
         return exchange.finish();
-      },
-      [](int) { return CommunicatorOptions{.algorithm = Algorithm::kRing}; });
+      });
 }
 
 TEST_CASE("adds of a rule by columns that were agreed on hold their result after a mismatch") {

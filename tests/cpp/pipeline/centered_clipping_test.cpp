@@ -23,12 +23,6 @@ Bytes aggregate_of(const std::vector<Bytes>& x, const std::string& rule, const B
   return test::expected_of(x, d, kF32, Rule::parse(rule), caller).out;
 }
 
-std::vector<Bytes> vectors(int n, std::int64_t d) {
-  std::vector<Bytes> x;
-  for (int rank = 0; rank < n; ++rank) x.push_back(test::random_vector(rank, d, kF32));
-  return x;
-}
-
 Bytes floats(const std::vector<double>& values) { return test::encode(values, kF32); }
 
 TEST_CASE("the previous output moves by at most tau towards each vector") {
@@ -44,7 +38,7 @@ TEST_CASE("the previous output moves by at most tau towards each vector") {
 }
 
 TEST_CASE("where nothing is clipped the previous output has no weight") {
-  const std::vector<Bytes> x = vectors(5, 40);
+  const std::vector<Bytes> x = test::random_vectors(5, 40, kF32);
   const Rule rule = Rule::parse("centered_clipping(tau=1000)");
   const Bytes v = test::random_vector(9, 40, kF32);
   const auto got = test::expected_of(x, 40, kF32, rule, {.previous = v.data()});
@@ -53,7 +47,7 @@ TEST_CASE("where nothing is clipped the previous output has no weight") {
 }
 
 TEST_CASE("no previous output, zeros, and one that is not finite are the same to the bit") {
-  const std::vector<Bytes> x = vectors(7, 3000);
+  const std::vector<Bytes> x = test::random_vectors(7, 3000, kF32);
   for (const char* rule :
        {"centered_clipping(tau=3)", "centered_clipping(tau=9,iterations=4)",
         "clip(tau=20)+nnm+centered_clipping(tau=3)", "bucketing(s=2)+centered_clipping(tau=3)"}) {
@@ -73,7 +67,7 @@ TEST_CASE("no previous output, zeros, and one that is not finite are the same to
 }
 
 TEST_CASE("vectors that are infinitely far from it pull nothing") {
-  const std::vector<Bytes> near = vectors(5, 100);
+  const std::vector<Bytes> near = test::random_vectors(5, 100, kF32);
   const Bytes far = test::constant_vector(1e30, 100, kF32);
   CHECK(aggregate_of(near, "centered_clipping(tau=1)", &far) == far);
   const std::vector<Bytes> away(5, far);
@@ -82,7 +76,7 @@ TEST_CASE("vectors that are infinitely far from it pull nothing") {
 }
 
 TEST_CASE("vectors that clip scales down to nothing leave zeros") {
-  std::vector<Bytes> x = vectors(5, 100);
+  std::vector<Bytes> x = test::random_vectors(5, 100, kF32);
   x[2] = test::constant_vector(kNan, 100, kF32);  // so the previous output keeps some weight
   CHECK(aggregate_of(x, "clip(tau=5e-324)+centered_clipping(tau=1)", nullptr) ==
         test::constant_vector(0, 100, kF32));
@@ -90,9 +84,9 @@ TEST_CASE("vectors that clip scales down to nothing leave zeros") {
 
 TEST_CASE("one vector is the result as it is, and the result may replace the previous output") {
   const Bytes v = test::constant_vector(5, 50, kF32);
-  const std::vector<Bytes> one = vectors(1, 50);
+  const std::vector<Bytes> one = test::random_vectors(1, 50, kF32);
   CHECK(aggregate_of(one, "centered_clipping(tau=0.5)", &v) == one[0]);
-  const std::vector<Bytes> x = vectors(5, 50);
+  const std::vector<Bytes> x = test::random_vectors(5, 50, kF32);
   std::vector<const void*> rows;
   for (const Bytes& row : x) rows.push_back(row.data());
   Bytes state = v;

@@ -27,6 +27,17 @@ inline std::vector<double> sent(const std::string& attack, const Matrix& honest,
   return unpack(out, dtype);
 }
 
+/// The message with which craft() refuses float32 vectors, or those of `dtype`; "" if it does not.
+inline std::string refusal(const std::string& attack, const Matrix& honest,
+                           const AttackContext& context = kContext, DType dtype = DType::kFloat32) {
+  try {
+    sent(attack, honest, dtype, context);
+  } catch (const InvalidArgument& error) {
+    return error.what();
+  }
+  return "";
+}
+
 /// Honest vectors of 5 ranks; 2500 columns are more than one block.
 inline Matrix honest_vectors(DType dtype, int d = 2500, Family family = Family::kOffset) {
   Random random(11);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Runs one all-reduce with threads as ranks, for tests that compare results up to rounding.
+// Runs one call with threads as ranks, and returns its result or its errors.
 
 #pragma once
 
@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <functional>
 #include <limits>
+#include <string>
 #include <vector>
 
 #include "support/ranks.hpp"
@@ -55,6 +56,25 @@ inline Expected reduce_together(std::vector<Bytes> x, DType dtype, const Rule& r
     expect(reports[rank].zeros == reports[0].zeros, concat("rank ", rank, ": zeros"));
   }
   return {x[0], reports[0]};
+}
+
+/// Runs `call` on each of n ranks, with float32 x [1000], and returns their errors; "" for none.
+/// @throws std::runtime_error if a failed call changes x, or the next call does not work
+template <class Kind>
+std::vector<std::string> errors_of(int n,
+                                   const std::function<Pending(Communicator&, Bytes& x)>& call) {
+  constexpr DType kFloat = DType::kFloat32;
+  std::vector<std::string> errors(static_cast<std::size_t>(n));
+  run(n, {}, [&](Communicator& communicator) {
+    const int rank = communicator.rank();
+    Bytes x = random_vector(rank, 1000, kFloat);
+    errors[rank] = message_of<Kind>([&] { call(communicator, x).wait(); });
+    expect(errors[rank].empty() || x == random_vector(rank, 1000, kFloat), "a vector changed");
+    x = constant_vector(rank, 9, kFloat);
+    communicator.all_reduce(x.data(), 9, kFloat, Rule()).wait();
+    expect(x == constant_vector((n - 1) / 2.0, 9, kFloat), "the communicator is not usable");
+  });
+  return errors;
 }
 
 }  // namespace byzccl::test

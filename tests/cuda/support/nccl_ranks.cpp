@@ -33,6 +33,23 @@ class Parent {
 
 }  // namespace
 
+void NcclRank::exchange(const void* out, void* got, std::size_t bytes) const {
+  const int peer = 1 - transport->rank();
+  transport->start_batch();
+  const auto received = transport->recv(peer, got, bytes);
+  const auto sent = transport->send(peer, out, bytes);
+  transport->end_batch();
+  received->wait(in(0));
+  sent->wait(in(0));
+}
+
+void NcclRank::connect() const {
+  const std::byte out{1};
+  std::byte got{0};
+  exchange(&out, &got, 1);
+  device->record_event()->wait();
+}
+
 void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
               std::chrono::milliseconds timeout, const CommunicatorOptions& options) {
   auto ends = local_transports(n);

@@ -31,6 +31,12 @@ struct NcclRank {
     for (int i = 0; i < 4; ++i) device->clear(slow.data(), slow.size());
   }
 
+  /// Of two ranks, each sends `out` and receives `got` in one batch. Later work of the device waits
+  /// for both, but the host does not.
+  void exchange(const void* out, void* got, std::size_t bytes) const;
+  /// Exchanges a byte, so that later groups of the two ranks launch at once.
+  void connect() const;
+
   std::shared_ptr<Transport> transport;
   std::shared_ptr<Device> device;
   Bytes slow;

@@ -77,9 +77,10 @@ struct DeviceSide {
 
 /// Computes D on a side's device, with norms and scales if the plan needs them. Returns a host
 /// copy.
-inline std::vector<double> distances(Side& side, const Plan& plan) {
+/// @param tile  0: that of the grid for one rank per vector
+inline std::vector<double> distances(Side& side, const Plan& plan, std::int64_t tile = 0) {
   Device& device = *side.device;
-  const std::int64_t tile = rules::grid(side.rows.columns, plan.ranks).tile;
+  if (tile == 0) tile = rules::grid(side.rows.columns, plan.ranks).tile;
   const std::size_t n = static_cast<std::size_t>(plan.n);
   const auto norms = device.allocate(2 * n * sizeof(double));
   double* const sums = static_cast<double*>(norms.get());
