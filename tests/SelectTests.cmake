@@ -53,7 +53,7 @@ endfunction()
 # Under qemu, only the results that could differ on another processor are tested: numbers, and ranks
 # that exchange them.
 set(on_other_processors aggregate centered_clipping collective columns combine_columns conformance
-  contract dtype exchange far_distances float_mode hostile_distances instruction_sets mda mixed_dtypes node
+  contract dtype exchange far_distances float_mode hostile_distances instruction_sets mda node
   pairwise_distances pre_aggregate previous_output rule_properties rules scale select
   select_reference sha256 shared_mixes sketch weighted_sum)
 list(TRANSFORM on_other_processors APPEND _test)

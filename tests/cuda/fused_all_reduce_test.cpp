@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Checks that the fused all-reduce is bit-identical to cuda::aggregate.
 
+#include <array>
 #include <atomic>
 #include <byzccl/cuda.hpp>
 #include <deque>
@@ -153,50 +154,33 @@ TEST_CASE("a one-shot all-reduce takes vectors of up to 256 KiB") {
   }
 }
 
-TEST_CASE("calls may follow each other without the host") {
+TEST_CASE("fused calls of one shape or of several may follow each other without the host") {
+  using enum FusedShape;
+  using Shapes = std::vector<FusedShape>;
+  const Shapes sequence =
+      GENERATE(Shapes(3, kSharded), Shapes(3, kRing), Shapes(3, kOneShot),
+               Shapes{kOneShot, kOneShot, kSharded, kOneShot, kSharded, kOneShot, kOneShot});
+  const int n = 4;
   const std::int64_t d = 5 * 1024 + 3;
-  const auto rows = test::random_stack(4, d, DType::kFloat32, 5);
-  const Rule krum = Rule::parse("krum(f=0)");
-  const Rule median = Rule::parse("median");
-  const Row first = aggregated(rows, d, DType::kFloat32, krum);
-  const Row second = aggregated(rows, d, DType::kFloat32, median);
-  const FusedRanks ranks(4);
-  for (const FusedShape shape : kShapes) {
-    const FusedRun one(ranks, rows, d, DType::kFloat32, krum, {.shape = shape});
-    const FusedRun other(ranks, rows, d, DType::kFloat32, median, {.shape = shape});
-    for (int rank = 0; rank < 4; ++rank) {
-      for (int call = 0; call < 3; ++call) {
-        one.enqueue(rank);
-        other.enqueue(rank);
-      }
-    }
-    for (int rank = 0; rank < 4; ++rank) {
-      CHECK(one.output(rank).same_bits(first));
-      CHECK(other.output(rank).same_bits(second));
-    }
-  }
-}
-
-TEST_CASE("one-shot and sharded calls may follow each other without the host") {
-  const std::int64_t d = 3 * 1024 + 3;
-  const FusedRanks ranks(3);
+  const std::array texts{"mda(f=0)", "median", "krum(f=0)"};
+  const FusedRanks ranks(n);
   std::deque<FusedRun> runs;
   std::vector<Row> want;
   // Each call uses different vectors, because a rank that is ahead must not disturb the others.
-  for (const FusedShape shape :
-       {FusedShape::kOneShot, FusedShape::kOneShot, FusedShape::kSharded, FusedShape::kOneShot,
-        FusedShape::kSharded, FusedShape::kOneShot, FusedShape::kOneShot}) {
-    const auto rows = test::random_stack(3, d, DType::kFloat32, 20 + runs.size());
-    const Rule rule = Rule::parse(runs.size() % 3 == 1 ? "median" : "mda(f=0)");
+  for (const FusedShape shape : sequence) {
+    const auto rows = test::random_stack(n, d, DType::kFloat32, 20 + runs.size());
+    const Rule rule = Rule::parse(texts[runs.size() % 3]);
     runs.emplace_back(ranks, rows, d, DType::kFloat32, rule, FusedSetting{.shape = shape});
     want.push_back(aggregated(rows, d, DType::kFloat32, rule));
   }
-  for (int rank = 0; rank < 3; ++rank) {
-    for (const FusedRun& run : runs) run.enqueue(rank);
+  for (int rank = 0; rank < n; ++rank) {
+    for (int round = 0; round < 2; ++round) {
+      for (const FusedRun& run : runs) run.enqueue(rank);
+    }
   }
   for (std::size_t call = 0; call < runs.size(); ++call) {
     CAPTURE(call);
-    for (int rank = 0; rank < 3; ++rank) CHECK(runs[call].output(rank).same_bits(want[call]));
+    for (int rank = 0; rank < n; ++rank) CHECK(runs[call].output(rank).same_bits(want[call]));
   }
 }
 

@@ -99,16 +99,21 @@ TEST_CASE("a table says from which size on vectors travel in messages") {
   std::filesystem::remove(file);
 }
 
-TEST_CASE("ranks whose tables differ get an error") {
+TEST_CASE("ranks whose tables or whose requests for fusing differ get an error") {
   const Devices devices(2);
   const Wish wish("1");
-  test::run_nccl(2, [](NcclRank& rank) {
-    const std::string table = rank.transport->rank() == 0 ? "2 sharded 0 messages" : "";
-    Communicator communicator(rank.transport, {.fused_table = table});
-    const std::string said = test::message_of<MismatchError>([&] { fuses(communicator, 10); });
-    expect(said == "ranks disagree on the fastest path: messages from rank 0; one-shot from rank 1",
-           said);
-  });
+  const auto check = [](const CommunicatorOptions& first, const CommunicatorOptions& second,
+                        const std::string& difference) {
+    test::run_nccl(2, [&](NcclRank& rank) {
+      Communicator communicator(rank.transport, rank.transport->rank() == 0 ? first : second);
+      const std::string said = test::message_of<MismatchError>([&] { fuses(communicator, 10); });
+      expect(said == "ranks disagree on " + difference, said);
+    });
+  };
+  check({.fused_table = "2 sharded 0 messages"}, {},
+        "the fastest path: messages from rank 0; one-shot from rank 1");
+  check({.fused = Fused::kNever}, {.fused = Fused::kRequire},
+        "fused: never from rank 0; require from rank 1");
 }
 
 /// Checks that every rank reports why a call cannot be fused, and that the communicator stays
@@ -275,18 +280,6 @@ TEST_CASE("vectors of the host are never reduced by kernels") {
     const std::string said =
         test::message_of<InvalidArgument>([&] { reduce_all(communicator, x, "mean").wait(); });
     expect(said.ends_with("the vectors are not on CUDA devices"), said);
-  });
-}
-
-TEST_CASE("ranks that request different paths get an error") {
-  const Devices devices(2);
-  test::run_nccl(2, [](NcclRank& rank) {
-    const Fused fused = rank.transport->rank() == 0 ? Fused::kNever : Fused::kRequire;
-    Communicator communicator(rank.transport, {.fused = fused});
-    Bytes x(40);
-    const std::string said =
-        test::message_of<MismatchError>([&] { reduce_all(communicator, x, "mean").wait(); });
-    expect(said == "ranks disagree on fused: never from rank 0; require from rank 1", said);
   });
 }
 

@@ -73,34 +73,24 @@ std::shared_ptr<void> elsewhere(Communicator&) {
   return {bytes, bytes->data()};
 }
 
-TEST_CASE("vectors in memory of the communicator are reduced where they lie") {
+TEST_CASE("vectors are reduced in place if all lie anywhere in memory of the communicator") {
   const Devices devices(kRanks);
-  constexpr std::size_t kRules = 4;
   const auto of_peers = [](Communicator& c) { return c.allocate(kBytes); };
-  for (const int adds : {1, 2}) {
-    CAPTURE(adds);
-    // Each rank copies its vector in and the result out.
-    const std::size_t copies = 2 * kRules * kRanks * static_cast<std::size_t>(adds) * kBytes;
-    CHECK(reduce(elsewhere, adds) == reduce(of_peers, adds) + copies);
-  }
-}
-
-TEST_CASE("ranks may have their vectors at different places of it") {
-  const Devices devices(kRanks);
   const auto shifted = [](Communicator& c) {
     const auto shift = static_cast<std::size_t>(64 * c.rank());
     const std::shared_ptr<void> memory = c.allocate(kBytes + shift);
     return std::shared_ptr<void>(memory, static_cast<std::byte*>(memory.get()) + shift);
   };
-  CHECK(reduce(shifted) == reduce([](Communicator& c) { return c.allocate(kBytes); }));
-}
-
-TEST_CASE("if one rank's vector lies elsewhere, all are copied") {
-  const Devices devices(kRanks);
   const auto one_elsewhere = [](Communicator& c) {
     return c.rank() == 1 ? elsewhere(c) : c.allocate(kBytes);
   };
-  CHECK(reduce(one_elsewhere) == reduce(elsewhere));
+  // For each of the four rules, each rank copies its vector in and the result out.
+  constexpr std::size_t kCopies = 2 * kBytes * 4 * kRanks;
+  const std::size_t in_place = reduce(of_peers);
+  CHECK(reduce(shifted) == in_place);
+  CHECK(reduce(elsewhere) == in_place + kCopies);
+  CHECK(reduce(one_elsewhere) == in_place + kCopies);
+  CHECK(reduce(elsewhere, 2) == reduce(of_peers, 2) + 2 * kCopies);
 }
 
 TEST_CASE("ranks may reduce one vector by all_reduce, or by an exchange with one add") {

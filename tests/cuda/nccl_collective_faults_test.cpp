@@ -64,23 +64,16 @@ void stop(NcclRank& rank, const CommunicatorOptions& options, int batch, const s
   expect(stopping.stopped && error.has_value(), "it went on");
 }
 
-TEST_CASE("a rank that stops between header and payload is named by all others") {
-  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const int batches = GENERATE(0, 4);  // in the first step, and in a later one
-  const Integrity integrity =
-      test::kTsan ? Integrity::kNone : GENERATE(Integrity::kNone, Integrity::kAudited);
-  CAPTURE(to_text(algorithm), batches, to_text(integrity));
+/// One of three ranks stops before a batch. The others must name it in time, and in later calls.
+void check_stop(const CommunicatorOptions& options, int batches, test::Way way, int stops) {
   constexpr int kSize = 3;
-  constexpr int kStops = 1;
   std::atomic<int> done{0};
   run_nccl(
       kSize,
       [&](NcclRank& rank) {
         const int self = rank.transport->rank();
         Bytes x(4000);
-        const CommunicatorOptions options{
-            .algorithm = algorithm, .integrity = integrity, .timeout = kStopTimeout};
-        if (self == kStops) {
+        if (self == stops) {
           return stop(rank, options, batches, kStopRule, [&] { return done == kSize - 1; });
         }
         Communicator communicator(rank.transport, options);
@@ -89,14 +82,28 @@ TEST_CASE("a rank that stops between header and payload is named by all others")
         const auto took = Clock::now() - start;
         ++done;
         expect(error.has_value(), "no error");
-        expect(error->suspects() == std::vector<int>{kStops}, error->what());
+        expect(error->suspects() == std::vector<int>{stops}, error->what());
         expect(took < kStopPatience, "too late");
         const std::string again = test::message_of<TransportError>([&] {
           communicator.all_reduce(x.data(), 10, DType::kFloat32, Rule::parse("mean")).wait();
         });
         expect(again == error->what(), "another error the second time: " + again);
       },
-      test::Way::kControl, kStopTimeout);
+      way, kStopTimeout);
+}
+
+TEST_CASE("a rank that stops between header and payload is named by all others") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  const int batches = GENERATE(0, 4);  // in the first step, and in a later one
+  const Integrity integrity =
+      test::kTsan ? Integrity::kNone : GENERATE(Integrity::kNone, Integrity::kAudited);
+  CAPTURE(to_text(algorithm), batches, to_text(integrity));
+  check_stop({.algorithm = algorithm, .integrity = integrity, .timeout = kStopTimeout}, batches,
+             test::Way::kControl, 1);
+}
+
+TEST_CASE("ranks that know only the id name the rank that stops") {
+  check_stop({.timeout = kStopTimeout}, 4, test::Way::kId, 2);
 }
 
 TEST_CASE("a rank that gives up between header and payload is named, whatever NCCL says") {
@@ -178,24 +185,6 @@ TEST_CASE("a report of a step that failed on the device raises") {
         expect(x == Bytes(4000, std::byte{0xff}), "a part of the result is not NaN");
       },
       test::Way::kControl, kStopTimeout);
-}
-
-TEST_CASE("ranks that know only the id name the rank that stops") {
-  std::atomic<int> done{0};
-  run_nccl(
-      3,
-      [&](NcclRank& rank) {
-        Bytes x(4000);
-        if (rank.transport->rank() == 2) {
-          return stop(rank, {.timeout = kStopTimeout}, 4, kStopRule, [&] { return done == 2; });
-        }
-        Communicator communicator(rank.transport, {.timeout = kStopTimeout});
-        const auto error = failure_of(communicator, x, kStopRule);
-        ++done;
-        expect(error.has_value(), "no error");
-        expect(error->suspects() == std::vector<int>{2}, error->what());
-      },
-      test::Way::kId, kStopTimeout);
 }
 
 }  // namespace

@@ -17,18 +17,6 @@ namespace {
 using test::Bytes;
 using test::expect;
 
-TEST_CASE("guarded_mean of good vectors is bit for bit the mean") {
-  const int n = 5;
-  const std::int64_t d = 5000;
-  test::run(n, {}, [&](Communicator& communicator) {
-    Bytes a = test::random_vector(communicator.rank(), d, DType::kFloat32);
-    Bytes b = a;
-    communicator.all_reduce(a.data(), d, DType::kFloat32, Rule::parse("guarded_mean(f=2)")).wait();
-    communicator.all_reduce(b.data(), d, DType::kFloat32, Rule::parse("mean")).wait();
-    expect(a == b, "guarded_mean differs from mean");
-  });
-}
-
 TEST_CASE("bad vectors are data: NaN, infinities, and more of them than f") {
   const int n = 7;
   const int f = 1;

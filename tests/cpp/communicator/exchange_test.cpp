@@ -21,7 +21,16 @@ using test::expect;
 
 constexpr DType kF32 = DType::kFloat32;
 
-const std::array<std::int64_t, 5> kLengths = {3000, 0, 1, 20011, 7};
+struct Piece {
+  std::int64_t d;
+  DType dtype;
+};
+constexpr std::array<Piece, 6> kPieces{{{3000, DType::kFloat64},
+                                        {0, kF32},
+                                        {1, kF32},
+                                        {5000, DType::kBFloat16},
+                                        {20'011, kF32},
+                                        {5007, DType::kFloat16}}};
 
 /// One rank's vector after an exchange, and its D.
 struct Outcome {
@@ -32,13 +41,12 @@ struct Outcome {
 
 Outcome exchange_in_pieces(Communicator& communicator, const Rule& rule) {
   std::vector<Bytes> pieces;
-  for (std::size_t i = 0; i < kLengths.size(); ++i) {
-    pieces.push_back(
-        test::random_vector(communicator.rank(), kLengths[i], kF32, static_cast<int>(i)));
+  for (const auto& [d, dtype] : kPieces) {
+    pieces.push_back(test::random_vector(communicator.rank(), d, dtype));
   }
   Exchange exchange = communicator.begin(rule);
-  for (std::size_t i = 0; i < kLengths.size(); ++i) {
-    exchange.add(pieces[i].data(), kLengths[i], kF32);
+  for (std::size_t i = 0; i < kPieces.size(); ++i) {
+    exchange.add(pieces[i].data(), kPieces[i].d, kPieces[i].dtype);
   }
   Pending pending = exchange.finish();
   Outcome outcome{{}, pending.report().distances};
@@ -48,14 +56,15 @@ Outcome exchange_in_pieces(Communicator& communicator, const Rule& rule) {
   return outcome;
 }
 
-TEST_CASE("an exchange in pieces has the same bits whatever carries it") {
+TEST_CASE("an exchange in pieces of several dtypes has the same bits whatever carries it") {
   const int n = 5;
-  for (const char* text : {"krum(f=1)", "bulyan(f=0)", "median", "geometric_median", "mean"}) {
+  for (const char* text : {"krum(f=1)", "bulyan(f=0)", "median", "geometric_median", "mean",
+                           "clip(tau=3)+nnm+krum(f=1)"}) {
     CAPTURE(text);
     const Rule rule = Rule::parse(text);
     std::vector<Outcome> outcomes;
     for (const Algorithm algorithm : {Algorithm::kSharded, Algorithm::kRing}) {
-      for (const std::size_t chunk : {std::size_t{64}, std::size_t{4096}, std::size_t{4} << 20}) {
+      for (const std::size_t chunk : {std::size_t{64}, std::size_t{1000}, std::size_t{4} << 20}) {
         if (test::kInstrumented && chunk == 64) continue;
         for (const int threads_ : {1, 3}) {
           set_threads(threads_);
@@ -70,9 +79,17 @@ TEST_CASE("an exchange in pieces has the same bits whatever carries it") {
       }
     }
     set_threads(1);
-    const auto differing = std::find_if(outcomes.begin(), outcomes.end(),
-                                        [&](const Outcome& o) { return !(o == outcomes[0]); });
-    CHECK(differing - outcomes.begin() == static_cast<std::ptrdiff_t>(outcomes.size()));
+    CHECK(std::ranges::count(outcomes, outcomes[0]) == std::ssize(outcomes));
+    if (rule != Rule::parse("krum(f=1)")) continue;
+
+    // D is the sum over the pieces, each of which is measured in its own dtype.
+    std::vector<double> sum(static_cast<std::size_t>(n * n));
+    for (const auto& [d, dtype] : kPieces) {
+      const Report alone =
+          test::expected_of(test::random_vectors(n, d, dtype), d, dtype, rule).report;
+      for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += alone.distances[i];
+    }
+    CHECK(outcomes[0].distances == sum);
   }
 }
 
@@ -99,21 +116,26 @@ TEST_CASE("distances are added up in the order of the calls") {
   }
 }
 
-TEST_CASE("the selection is made once, over all adds") {
-  // Rank 0 is an outlier in the first bucket and rank 1 in the second, so neither may be selected.
+TEST_CASE("among several dtypes the narrowest says which distance counts as infinite") {
+  // In the float64 bucket, rank 0's squared distance exceeds the range of float32.
   const int n = 5;
-  test::run(n, {}, [&](Communicator& communicator) {
-    const int rank = communicator.rank();
-    Bytes a = test::constant_vector(rank == 0 ? 100 : 1 + rank * 0.01, 10, kF32);
-    Bytes b = test::constant_vector(rank == 1 ? 100 : 1 + rank * 0.01, 10, kF32);
-    Exchange exchange = communicator.begin(Rule::parse("mda(f=2)"));
-    exchange.add(a.data(), 10, kF32);
-    exchange.add(b.data(), 10, kF32);
-    const Report report = exchange.finish().report();
-    expect(report.weights[0] == 0 && report.weights[1] == 0 && report.weights[2] > 0,
-           "a rank that is far in one piece was selected");
-    expect(a == b && report.d == 20, "the same ranks in both pieces");
-  });
+  for (const bool wide_first : {true, false}) {
+    test::run(n, {}, [&](Communicator& communicator) {
+      const double value = communicator.rank() == 0 ? 1e20 : communicator.rank() * 1e17;
+      Bytes wide = test::constant_vector(value, 3, DType::kFloat64);
+      Bytes narrow = test::constant_vector(1, 3, kF32);
+      const Rule rule = Rule::parse("guarded_mean(f=1,threshold=1e7)");
+      Exchange alone = communicator.begin(rule);
+      alone.add(wide.data(), 3, DType::kFloat64);
+      expect(alone.finish().report().broken.empty(), "float64 alone reaches that far");
+      wide = test::constant_vector(value, 3, DType::kFloat64);
+      Exchange both = communicator.begin(rule);
+      if (wide_first) both.add(wide.data(), 3, DType::kFloat64);
+      both.add(narrow.data(), 3, kF32);
+      if (!wide_first) both.add(wide.data(), 3, DType::kFloat64);
+      expect(both.finish().report().broken == std::vector<int>{0}, "beyond the narrowest");
+    });
+  }
 }
 
 TEST_CASE("reductions complete in the order of the calls, without waiting in between") {
