@@ -8,29 +8,17 @@
 #include <string>
 
 #include "support/catch.hpp"
+#include "support/vectors.hpp"
 
 namespace byzccl::dtype_test {
 namespace {
 
-// sign (1 + fraction / 2^bits) 2^(exponent - bias), from the definition of the format.
-double decode(unsigned bits, int fraction_bits, int exponent_bits) {
-  const int fraction = static_cast<int>(bits & ((1u << fraction_bits) - 1));
-  const int exponent = static_cast<int>(bits >> fraction_bits & ((1u << exponent_bits) - 1));
-  const int bias = (1 << (exponent_bits - 1)) - 1;
-  const double sign = bits & 0x8000u ? -1.0 : 1.0;
-  if (exponent == (1 << exponent_bits) - 1) {
-    return fraction != 0 ? std::nan("") : sign * std::numeric_limits<double>::infinity();
-  }
-  if (exponent == 0) return sign * std::ldexp(fraction, 1 - bias - fraction_bits);
-  return sign * std::ldexp((1 << fraction_bits) + fraction, exponent - bias - fraction_bits);
-}
-
 template <class T>
-void check_every_value(int fraction_bits, int exponent_bits) {
+void check_every_value(DType dtype) {
   int wrong = 0;
   for (unsigned bits = 0; bits < 0x10000u; ++bits) {
     const T x{static_cast<std::uint16_t>(bits)};
-    const double want = decode(bits, fraction_bits, exponent_bits);
+    const double want = test::unpack({std::byte(bits & 0xffu), std::byte(bits >> 8)}, dtype)[0];
     const float wide = widen(x);
     if (std::isnan(want)) {
       wrong += !std::isnan(wide) || !std::isnan(widen(narrow<T>(wide)));
@@ -72,11 +60,11 @@ void check_every_step(unsigned infinity_bits) {
 }
 
 TEST_CASE("every float16 widens to its value and narrows back") {
-  check_every_value<Float16>(10, 5);
+  check_every_value<Float16>(DType::kFloat16);
 }
 
 TEST_CASE("every bfloat16 widens to its value and narrows back") {
-  check_every_value<BFloat16>(7, 8);
+  check_every_value<BFloat16>(DType::kBFloat16);
 }
 
 TEST_CASE("narrow rounds to the nearest float16, ties to even") {

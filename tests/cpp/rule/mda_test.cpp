@@ -12,42 +12,19 @@
 #include "support/decided.hpp"
 #include "support/mda_inputs.hpp"
 #include "support/ranks.hpp"
+#include "support/reference_geometry.hpp"
 
 namespace byzccl::test::mda_test {
 namespace {
 
-double diameter(const Distances& D, int n, const std::vector<int>& set) {
-  double largest = 0;
-  for (int i : set) {
-    for (int j : set) largest = std::max(largest, D[static_cast<std::size_t>(i) * n + j]);
-  }
-  return largest;
-}
-
-/// The next combination of set.size() out of n in lexicographic order; false after the last.
-bool next_combination(std::vector<int>& set, int n) {
-  const int m = static_cast<int>(set.size());
-  int at = m - 1;
-  while (at >= 0 && set[at] == n - m + at) --at;
-  if (at < 0) return false;
-  ++set[at];
-  for (int k = at + 1; k < m; ++k) set[k] = set[k - 1] + 1;
-  return true;
-}
-
 std::vector<int> by_enumeration(const Distances& D, int n, int f) {
-  std::vector<int> set;
-  for (int i = 0; i < n - f; ++i) set.push_back(i);
-  std::vector<int> best = set;
-  double least = diameter(D, n, set);
-  while (next_combination(set, n)) {
-    const double here = diameter(D, n, set);
-    if (here < least) {
-      least = here;
-      best = set;
-    }
-  }
-  return best;
+  Geometry g;
+  g.n = n;
+  g.f = f;
+  g.broken.resize(static_cast<std::size_t>(n));
+  for (auto line = D.begin(); std::ssize(g.distances) < n; line += n)
+    g.distances.emplace_back(line, line + n);
+  return smallest_set_by_enumeration(g).rows;
 }
 
 TEST_CASE("mda agrees with enumeration") {
