@@ -18,13 +18,17 @@ set(slow_under_tsan attack_transport_test beside_capture_test c_api_test collect
   fused_adds_test fused_collective_faults_test fused_collective_test fused_faults_test
   fused_in_place_test memory_test nccl_collective_faults_test nccl_collective_test
   nccl_devices_test nccl_sketched_test nccl_survival_test previous_output_test
-  planned_test witnesses_test)
+  planned_test)
 
 # TSan runs the tests with threads. Here the emulator starts them, for the lanes of kernels.
 set(threads_within fused_all_reduce_test fused_mixes_test pairwise_kernels_test)
-# Two take vectors and a time limit from support/ranks.hpp, no ranks; the ranks of the other two are
-# processes.
-set(without_threads centered_clipping_test mda_test fused_processes_test peer_memory_test)
+# Five only include a header of threaded code, and the ranks of two are processes.
+set(without_threads centered_clipping_test mda_test projector_test threat_test votes_test
+  fused_processes_test peer_memory_test)
+# All ranks of these are fibers of a simulation. They take turns, so TSan can find no race.
+list(APPEND without_threads altered_messages_test audited_test checked_liars_test checked_parts_test
+  checked_voters_test circles_test equivocation_test failure_watch_test false_accusation_test
+  healing_test presence_test relays_test replayed_messages_test secrets_test witnesses_test)
 
 # Whether a test runs threads of its own or ranks as threads, as its includes have it: its own, and
 # those of the support that it includes.
