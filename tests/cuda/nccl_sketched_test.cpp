@@ -7,6 +7,7 @@
 #include <byzccl/byzccl.hpp>
 #include <chrono>
 #include <cmath>
+#include <cstddef>
 #include <cstring>
 #include <memory>
 #include <string>
@@ -14,6 +15,7 @@
 #include <tuple>
 #include <vector>
 
+#include "csrc/collective/header.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
@@ -203,6 +205,27 @@ TEST_CASE("voters on devices get the host's result, over the connections that th
     for (const Bytes& result : results) CHECK(result == results[0]);
     if (test::kInstrumented) break;
   }
+}
+
+// The answer to such a header would send device memory through the host's transport.
+TEST_CASE("sketched over NCCL: a header that announces a summary blames its sender") {
+  const cuda_on_cpu::WorldScope scope;
+  run_nccl(3, [](NcclRank& end) {
+    const auto announce = [](test::Message& m) {
+      if (m.from != 2 || m.channel != Channel::kHeaders || m.size() != sizeof(collective::Header))
+        return;
+      m.flip(offsetof(collective::Header, has_summary));
+    };
+    const std::shared_ptr<Transport> control(end.transport, &end.transport->control());
+    Communicator communicator(
+        test::scripted(end.transport, {.control = test::scripted(control, {announce})}), kSketched);
+    float x = 1;
+    const std::string error = test::message_of<TransportError>(
+        [&] { communicator.all_reduce(&x, 1, kFloat, Rule()).report(); });
+    const bool names_it =
+        error.starts_with("rank 2") && error.find("a summary") != std::string::npos;
+    expect(communicator.rank() == 2 || names_it, error);
+  });
 }
 
 }  // namespace byzccl::nccl_sketched_test

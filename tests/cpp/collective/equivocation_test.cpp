@@ -173,6 +173,7 @@ TEST_CASE("a rank that tells some another header than others is among the named"
       {"device kind ", [](Header& h) { collective::write_text(h.kind, "abacus"); }},
       {"previous output ", [](Header& h) { h.previous = 5; }},
       {"root ", [](Header& h) { h.root = 3; }},
+      {"summary ", [](Header& h) { h.has_summary = 1; }},
       {"reason ", [](Header& h) { collective::write_text(h.reason, "why"); }},
       {"headers that differ where nothing is read", [](Header& h) { h.rule[100] = 'x'; }},
   };
