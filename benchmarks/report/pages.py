@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from pathlib import Path
 
 from benchmarks.harness.results import ROOT, STORED, read
@@ -16,14 +17,23 @@ _FACTS = {
     "compiler": "{}", "versions": "{}", "torch": "torch {}",
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
+_CASES = {"recipes": ("hosts", "sites", "one_host")}
+"""The summaries that are not named after their only case."""
 
 
-def _summary(case: str) -> str:
-    """Returns the summary of a case's stored results, with its command and its machine."""
-    results = read(STORED / f"{case}.json")
-    facts = [text.format(results.context[k]) for k, text in _FACTS.items() if k in results.context]
-    source = f"Measured with `python -m benchmarks {case}` ({', '.join(facts)})."
-    return f"{getattr(summaries, case)(results.rows)}\n\n{source}"
+def _summary(name: str) -> str:
+    """Returns a summary of stored results, with its command and its machine."""
+    cases = _CASES.get(name, (name,))
+    results = [read(STORED / f"{case}.json") for case in cases]
+    facts = dict.fromkeys(
+        text.format(one.context[key])
+        for key, text in _FACTS.items()
+        for one in results
+        if key in one.context
+    )
+    source = f"Measured with `python -m benchmarks {' '.join(cases)}` ({', '.join(facts)})."
+    summary = getattr(summaries, name)([row for one in results for row in one.rows])
+    return f"{summary}\n\n{textwrap.fill(source, 120)}"
 
 
 def updated(page: Path) -> str:

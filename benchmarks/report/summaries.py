@@ -25,20 +25,27 @@ def _span(numbers: Sequence[float], digits: int = 0) -> str:
     return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
-def hosts(rows: list[Row]) -> str:
-    lines = []
+def _setting(row: Row) -> str:
+    if "cluster" not in row:
+        return "one host, {cpu} CPU, {megabytes:g} MB".format(**row)
+    delay = f", {2 * row['delay_ms']} ms" if row["delay_ms"] else ""
+    return f"{row['cluster'].replace('x', ' x ')}, {row['megabits']} Mbit/s{delay}"
+
+
+def recipes(rows: list[Row]) -> str:
+    """Tabulates the cases that compare the recipes with plain DDP. Further options get a line."""
+    cells = []
     for row in rows:
-        cluster, plain = row["cluster"].replace("x", " x "), row["variant"] in _BASELINES
-        sent = f"{row['link_bytes'] / 1e6:.1f} MB" if plain else f"{row['bytes_ratio']:.3f}"
-        lines.append([f"{cluster}: {row['variant']}", _time(row), sent])
-    return table(["hosts x ranks", "time", "bytes on the busiest link"], lines)
+        variant, *options = row["variant"].split(", ")
+        line = {"line": ", ".join([_setting(row), *options])}
+        cells.append(line | {"column": variant, "text": _time(row)})
+        if "bytes_ratio" in row and variant not in _BASELINES:
+            sent = f"{row['bytes_ratio']:.2f}"
+            cells.append(line | {"column": f"bytes {variant}", "text": sent})
+    return pivot(cells, "{line}", "{column}", lambda cell: cell[0]["text"])
 
 
-sites = hosts
-
-
-def one_host(rows: list[Row]) -> str:
-    return pivot(rows, "{variant}", "{cpu} CPU, {megabytes:g} MB", lambda cell: _time(cell[0]))
+hosts = sites = one_host = recipes
 
 
 def step_memory(rows: list[Row]) -> str:
