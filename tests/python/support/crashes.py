@@ -102,8 +102,15 @@ def _vector(rank: int, call: int) -> torch.Tensor:
     return 10 * x if rank == 0 else x
 
 
-def _right(n: int, call: int) -> torch.Tensor:
-    return byzccl.aggregate(torch.stack([_vector(rank, call) for rank in range(n)]), "mda(f=1)")
+def _rule(algorithm: str, call: int) -> str:
+    """Under `sketched` one call decides for each bucket, so that headers overlap with sums."""
+    per_bucket = algorithm == "sketched" and call == 1
+    return "guarded_mean(f=1,threshold=1e7)" if per_bucket else "mda(f=1)"
+
+
+def _right(case: Case, call: int) -> torch.Tensor:
+    x = torch.stack([_vector(rank, call) for rank in range(case.n)])
+    return byzccl.aggregate(x, _rule(case.algorithm, call))
 
 
 def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
@@ -112,7 +119,7 @@ def _reduce(communicator: byzccl.Communicator) -> list[tuple[object, float]]:
     for call in range(CALLS):
         x = _vector(communicator.rank, call)
         start = time.monotonic()
-        exchange = communicator.begin("mda(f=1)")
+        exchange = communicator.begin(_rule(communicator.algorithm, call))
         exchange.add(x[:300])
         exchange.add(x[300:])
         try:
@@ -168,7 +175,7 @@ def play(case: Case) -> str:
                 assert f"rank {case.victim} " in str(end), f"{case}: rank {rank} got {end}"
             else:
                 error = 1e-6 if case.algorithm == "sketched" else 0  # Its summation order differs.
-                is_right = torch.allclose(end, _right(case.n, call), rtol=0, atol=error)
+                is_right = torch.allclose(end, _right(case, call), rtol=0, atol=error)
                 assert is_right, f"{case}: call {call} on {rank}"
     assert len(said) < 2, f"{case}: {said}"
     return "an error that leads to it" if said else "the right results"
