@@ -90,10 +90,10 @@ def mark(event: str) -> None:
 
 def await_events(*events: str) -> None:
     """Waits until all of these are marked, or a rank has failed the test."""
-    while not all((_folder / event).exists() for event in events):
-        if (_folder / "failed").exists():
-            return
-        time.sleep(0.002)
+    marks, failed, pause = [_folder / event for event in events], _folder / "failed", 0.002
+    while not all(map(Path.exists, marks)) and not failed.exists():
+        time.sleep(pause)
+        pause = min(1.2 * pause, 0.02)
 
 
 def await_loss(rank: int) -> None:
@@ -239,6 +239,7 @@ class Pool:
                 sys.stdout.flush()
                 sys.stderr.flush()
                 mark(f"idle{rank}")
+                os.kill(os.getppid(), signal.SIGCHLD)  # This wakes _collect().
 
 
 pool: Pool | None = None
@@ -278,6 +279,17 @@ def run(
         ]
 
 
+@contextlib.contextmanager
+def _child_signals_kept() -> Iterator[None]:
+    """Keeps SIGCHLD pending, so that sigtimedwait() also sees one that came before it."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@_child_signals_kept()
 def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: Path) -> list[str]:
     failures = []
     deadline = time.monotonic() + limit
@@ -302,7 +314,8 @@ def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: 
         if time.monotonic() > deadline:
             failures += [f"rank {rank}: did not end in time" for rank in set(running) - set(lost)]
             break
-        time.sleep(0.002)
+        if set(running) - set(lost):
+            signal.sigtimedwait({signal.SIGCHLD}, 0.05)  # Another thread may take the signal.
     for pid in running.values():
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
