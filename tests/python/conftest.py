@@ -2,8 +2,10 @@
 """Imports slow modules once, before any test forks its ranks, and defines shared fixtures."""
 
 import contextlib
+import gc
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 # Test the package in the source tree, unless .ci/test-torch has installed one.
@@ -27,6 +29,23 @@ torch.set_num_threads(1)
 # pass runs here, before any test can use that mode.
 if torch.cuda.device_count() == 0:
     torch.ones(1, requires_grad=True).sum().backward()
+# Gloo's I/O thread spins on a lock that the thread it has preempted holds (see gloo_backend.cpp).
+# With more ranks than cores, torch's own groups would waste a quarter of the CPU time on that.
+with contextlib.suppress(OSError):
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+def pytest_collection_finish():
+    gc.freeze()  # Each full collection would otherwise scan all objects of torch.
+
+
+@pytest.fixture(scope="session")
+def warm_compiler():
+    """Loads torch's compiler once, which each rank would otherwise spend seconds on."""
+    if torch.cuda.device_count() == 0:  # It would start CUDA, which forked ranks then cannot use.
+        x = torch.ones(2, requires_grad=True)
+        torch.compile(lambda x: x.sin(), backend="aot_eager")(x).sum().backward()
+        torch._dynamo.utils.counters.clear()  # Probes read from these whether a rank has compiled.
 
 
 @pytest.fixture(scope="module")
@@ -39,18 +58,26 @@ def pool():
 def reused_ranks(pool, request):
     """Makes ranks.run() reuse the ranks of this file's earlier tests, where that is possible."""
     # These fixtures change this process, which only a new fork would inherit.
-    if {"monkeypatch", "caplog", "capsys", "capfd", "recwarn"}.isdisjoint(request.fixturenames):
+    changes = {"monkeypatch", "caplog", "capsys", "capfd", "recwarn", "warm_compiler"}
+    if changes.isdisjoint(request.fixturenames):
         ranks.pool = pool
     yield
     ranks.pool = None
 
 
 @pytest.fixture
-def call(monkeypatch, capsys):
-    """Returns a function that runs a lab command in-process: (exit code, stdout, stderr)."""
+def port():
+    """The port of a store that outlives all ranks."""
+    with ranks.hosted_store() as port:
+        yield port
+
+
+@pytest.fixture
+def cli(monkeypatch, capsys):
+    """Returns a function that runs a command in-process: (exit code, stdout, stderr)."""
 
     def run(*arguments: object) -> tuple[int, str, str]:
-        monkeypatch.setattr(sys, "argv", ["byzccl", "lab", *map(str, arguments)])
+        monkeypatch.setattr(sys, "argv", ["byzccl", *map(str, arguments)])
         try:
             code = byzccl.__main__.main()
         except SystemExit as stop:
@@ -59,6 +86,12 @@ def call(monkeypatch, capsys):
         return code, captured.out, captured.err
 
     return run
+
+
+@pytest.fixture
+def call(cli):
+    """Like `cli`, for the commands of the lab."""
+    return partial(cli, "lab")
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ through the fixture `reused_ranks`.
 import contextlib
 import faulthandler
 import gc
+import inspect
 import logging
 import os
 import pickle
@@ -21,7 +22,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn
 
@@ -29,6 +30,7 @@ import torch
 import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
+from torch.utils._pytree import tree_map_only
 
 
 def free_port() -> int:
@@ -101,6 +103,24 @@ def await_loss(rank: int) -> None:
     await_events(f"halted{rank}")
 
 
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+_logger = logging.getLogger("byzccl")
+
+
+def listen(level: int = logging.WARNING) -> list[str]:
+    """Returns a list that receives what byzccl logs on this rank from now on."""
+    lines: list[str] = []
+    handler = logging.Handler(level)
+    handler.emit = lambda record: lines.append(record.getMessage())
+    _logger.addHandler(handler)
+    if not _logger.isEnabledFor(level):
+        _logger.setLevel(level)
+    return lines
+
+
 def _run_body(
     rank: int, n: int, body: Callable[[int], Any], where: str | None, lost: Collection[int]
 ) -> Any:
@@ -126,8 +146,8 @@ def _attempt(rank: int, work: Callable[[int], Any], folder: Path, limit: float) 
     """Leaves the result of `work` in the folder, or ends the process after writing its error."""
     global _folder
     _folder = folder
-    faulthandler.enable()
-    faulthandler.dump_traceback_later(max(1.0, limit - 1), exit=False)
+    faulthandler.enable(sys.__stderr__)  # The stream of the fixture `capsys` has no descriptor.
+    faulthandler.dump_traceback_later(max(1.0, limit - 1), file=sys.__stderr__)
     try:
         torch.set_num_threads(1)
         result = pickle.dumps(work(rank))
@@ -167,10 +187,9 @@ def _fork(main: Callable[[], None]) -> int:
 
 def _process_state() -> tuple[Any, ...]:
     """What a test can leave behind that the next one would notice."""
-    logger = logging.getLogger("byzccl")
     threads = len(os.listdir("/proc/self/task"))
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    return dict(os.environ), os.getcwd(), list(logger.handlers), logger.level, threads, handlers
+    return dict(os.environ), os.getcwd(), threads, handlers
 
 
 class Pool:
@@ -234,6 +253,8 @@ class Pool:
                     attempt(rank)
                 del attempt
                 gc.collect()
+                _logger.handlers.clear()  # This undoes listen().
+                _logger.setLevel(logging.NOTSET)
                 if _process_state() != state:
                     return
                 sys.stdout.flush()
@@ -254,19 +275,21 @@ def run(
     lost: Collection[int] = (),
     tcp: bool = False,
     init: bool = True,
+    fresh: bool = False,
 ) -> list[Any]:
     """Returns the results of body(rank) on n ranks, each in a process of its own.
 
     A rank that raises, dies or does not end within `limit` seconds fails the test with its
     traceback; ranks in `lost` are meant to die or hang, are killed at the end, and give None. With
     `tcp` rank 0 hosts the store, otherwise it is a file. Without `init` there is no process group.
+    With `fresh` the ranks are never reused, so `body` may change their processes for good.
     """
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         where = f"tcp://127.0.0.1:{free_port()}" if tcp else f"file://{folder}/store"
         work = partial(_run_body, n=n, body=body, where=where if init else None, lost=lost)
         attempt = partial(_attempt, work=work, folder=folder, limit=limit)
-        if pool is not None and init and not lost and not tcp:
+        if pool is not None and init and not (lost or tcp or fresh):
             failures = pool.run(n, attempt, limit, folder)
         else:
             pids = {rank: _fork(partial(attempt, rank)) for rank in range(n)}
@@ -277,6 +300,38 @@ def run(
             None if rank in lost else pickle.loads((folder / f"result{rank}").read_bytes())
             for rank in range(n)
         ]
+
+
+def same_on_all(n: int, body: Callable[[int], Any], **options: Any) -> Any:
+    """Like run(), but returns one result, which all ranks that are not lost must have exactly."""
+    results = run(n, body, **options)
+    results = [results[rank] for rank in range(n) if rank not in options.get("lost", ())]
+    first, *others = tree_map_only(torch.Tensor, lambda x: (x.dtype, x.shape, x.tolist()), results)
+    assert others == [first] * len(others), f"the ranks' results differ: {results}"
+    return results[0]
+
+
+def _call_test(launch: Any, fixtures: dict[str, Any], rank: int) -> Any:
+    test = launch.__wrapped__
+    if "rank" in inspect.signature(test).parameters:
+        return test(rank=rank, **fixtures)
+    return test(**fixtures)
+
+
+def on_ranks(n: int, **options: Any) -> Callable[[Callable[..., Any]], Callable[..., None]]:
+    """Makes a test the body of same_on_all(). Besides fixtures, it may take the argument `rank`."""
+
+    def decorate(test: Callable[..., Any]) -> Callable[..., None]:
+        @wraps(test)
+        def launch(**fixtures: Any) -> None:
+            # A pool gets `launch` by its name, so tracebacks keep the test's source lines.
+            same_on_all(n, partial(_call_test, launch, fixtures), **options)
+
+        parameters = inspect.signature(test).parameters.values()
+        launch.__signature__ = inspect.Signature([p for p in parameters if p.name != "rank"])
+        return launch
+
+    return decorate
 
 
 @contextlib.contextmanager
