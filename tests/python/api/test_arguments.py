@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import attack, functional
-from ranks import run
+from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -158,64 +158,56 @@ ON_THE_GROUPS = [
 
 
 @pytest.mark.parametrize("wrong", [1.5, np.ones(LARGE), [torch.ones(LARGE)], Wide()], ids=type)
-@pytest.mark.parametrize("mistakes", [ON_ONES_OWN, ON_THE_GROUPS], ids=["own", "group"])
-def test_the_other_ranks_get_an_error(mistakes, wrong):
+@pytest.mark.parametrize("shared", [False, True], ids=["own", "group"])
+@on_ranks(3)
+def test_the_other_ranks_get_an_error(rank, shared, wrong):
     """The other ranks promptly get the same message, and the next call works."""
-
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
-        for mistake, message in mistakes:
-            start = time.monotonic()
-            if rank == WRONG:
-                refused(lambda mistake=mistake: mistake(communicator, wrong), message)
-                gc.collect()
-            else:
-                shared = mistakes is ON_THE_GROUPS
-                own = lambda x, rule: communicator.all_reduce(x, rule).wait()  # noqa: E731
-                call = byzccl.all_reduce if shared else own
-                with pytest.raises(byzccl.MismatchError, match=message) as caught:
-                    call(SIX.clone(), "mean")
-                assert f"rank {WRONG}" in str(caught.value) and len(str(caught.value)) < 1000
-            assert time.monotonic() - start < 10
-            x = torch.full((5,), float(rank))
-            communicator.all_reduce(x, "mean").wait()
-            assert torch.equal(x, torch.ones(5))
-            byzccl.all_reduce(x, "mean")
-
-    run(3, body)
+    communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
+    for mistake, message in ON_THE_GROUPS if shared else ON_ONES_OWN:
+        start = time.monotonic()
+        if rank == WRONG:
+            refused(lambda mistake=mistake: mistake(communicator, wrong), message)
+            gc.collect()
+        else:
+            own = lambda x, rule: communicator.all_reduce(x, rule).wait()  # noqa: E731
+            call = byzccl.all_reduce if shared else own
+            with pytest.raises(byzccl.MismatchError, match=message) as caught:
+                call(SIX.clone(), "mean")
+            assert f"rank {WRONG}" in str(caught.value) and len(str(caught.value)) < 1000
+        assert time.monotonic() - start < 10
+        x = torch.full((5,), float(rank))
+        communicator.all_reduce(x, "mean").wait()
+        assert torch.equal(x, torch.ones(5))
+        byzccl.all_reduce(x, "mean")
 
 
+@on_ranks(1)
 def test_groups_and_options():
-    def body(rank):
-        for value in (byzccl.Mean(), "mean", 3, torch.randn(LARGE), Wide(), dist.group):
-            message = "group must be a torch.distributed.ProcessGroup or None, got "
-            refused(lambda value=value: byzccl.all_reduce(SIX, "mean", value), message)
-            refused(lambda value=value: byzccl.forget(value), message)
-            refused(lambda value=value: byzccl.Communicator(value), message)
-            if not isinstance(value, str):
-                call = functional.all_reduce
-                refused(lambda value=value, call=call: call(SIX, "mean", value), message)
-        refused(
-            lambda: functional.all_reduce(SIX, "mean", "g" * LARGE), "there is no process group"
-        )
-        for value in (None, torch.randn(LARGE), Wide()):
-            for name in ("algorithm", "chunk_bytes"):
-                if value is None and name == "chunk_bytes":
-                    continue  # None is the default.
-                refused(
-                    lambda name=name, value=value: byzccl.Communicator(**{name: value}),
-                    f"{name} must be (text|an integer), got ",
-                )
-            for name in ("deceit", "delay_ms"):
-                refused(
-                    lambda name=name, value=value: injected(**{name: value}),
-                    f"{name} must be (text|an integer), got ",
-                )
-        refused(lambda: byzccl.Communicator(algorithm="ring" * LARGE), "characters")
-        refused(lambda: injected(deceit="tamper" * LARGE), "characters")
-        refused(lambda: byzccl.Communicator().abort(Wide()), "reason must be text")
-        ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
-        for rule in NO_RULES:
-            refused(lambda rule=rule: byzccl.ddp.robustify(ddp, rule), RULE)
-
-    run(1, body)
+    for value in (byzccl.Mean(), "mean", 3, torch.randn(LARGE), Wide(), dist.group):
+        message = "group must be a torch.distributed.ProcessGroup or None, got "
+        refused(lambda value=value: byzccl.all_reduce(SIX, "mean", value), message)
+        refused(lambda value=value: byzccl.forget(value), message)
+        refused(lambda value=value: byzccl.Communicator(value), message)
+        if not isinstance(value, str):
+            call = functional.all_reduce
+            refused(lambda value=value, call=call: call(SIX, "mean", value), message)
+    refused(lambda: functional.all_reduce(SIX, "mean", "g" * LARGE), "there is no process group")
+    for value in (None, torch.randn(LARGE), Wide()):
+        for name in ("algorithm", "chunk_bytes"):
+            if value is None and name == "chunk_bytes":
+                continue  # None is the default.
+            refused(
+                lambda name=name, value=value: byzccl.Communicator(**{name: value}),
+                f"{name} must be (text|an integer), got ",
+            )
+        for name in ("deceit", "delay_ms"):
+            refused(
+                lambda name=name, value=value: injected(**{name: value}),
+                f"{name} must be (text|an integer), got ",
+            )
+    refused(lambda: byzccl.Communicator(algorithm="ring" * LARGE), "characters")
+    refused(lambda: injected(deceit="tamper" * LARGE), "characters")
+    refused(lambda: byzccl.Communicator().abort(Wide()), "reason must be text")
+    ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
+    for rule in NO_RULES:
+        refused(lambda rule=rule: byzccl.ddp.robustify(ddp, rule), RULE)

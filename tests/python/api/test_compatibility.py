@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 import byzccl
 from byzccl._compatibility import MOVED_MODULES
-from ranks import run
+from ranks import on_ranks, run
 from replicas import gradients, model, train
 
 
@@ -39,18 +39,16 @@ def test_a_wrong_type_reaches_the_handlers_of_both_releases(handled):
     assert isinstance(pickle.loads(pickle.dumps(caught.value)), handled)
 
 
-def test_the_tamper_argument_warns_and_alters_the_gradient():
-    def body(rank):
-        ddp = model(broadcast_buffers=False)
-        with pytest.warns(DeprecationWarning, match="byzccl.attack.inject") as caught:
-            robust = byzccl.ddp.robustify(
-                ddp, "guarded_mean(f=1)", tamper=lambda x: x.mul_(1e6 if rank == 1 else 1)
-            )
-        assert [one.filename for one in caught if one.category is DeprecationWarning] == [__file__]
-        train(ddp, rank, 2)
-        assert robust.excluded[1] == 2 and gradients(ddp).abs().max() < 1e3
-
-    run(3, body)
+@on_ranks(3)
+def test_the_tamper_argument_warns_and_alters_the_gradient(rank):
+    ddp = model(broadcast_buffers=False)
+    with pytest.warns(DeprecationWarning, match="byzccl.attack.inject") as caught:
+        robust = byzccl.ddp.robustify(
+            ddp, "guarded_mean(f=1)", tamper=lambda x: x.mul_(1e6 if rank == 1 else 1)
+        )
+    assert [one.filename for one in caught if one.category is DeprecationWarning] == [__file__]
+    train(ddp, rank, 2)
+    assert robust.excluded[1] == 2 and gradients(ddp).abs().max() < 1e3
 
 
 def test_the_deceit_argument_warns_and_alters_messages():
@@ -67,13 +65,11 @@ def test_the_deceit_argument_warns_and_alters_messages():
     assert run(3, body) == [1, -1, -1]
 
 
-def test_an_assigned_error_holds_until_the_next_step():
-    def body(rank):
-        ddp = model(broadcast_buffers=False)
-        robust = byzccl.ddp.robustify(ddp, "median")
-        robust.error = own = RuntimeError("the program's own")
-        assert robust.error is own
-        train(ddp, rank, 1)
-        assert robust.error is None
-
-    run(3, body)
+@on_ranks(3)
+def test_an_assigned_error_holds_until_the_next_step(rank):
+    ddp = model(broadcast_buffers=False)
+    robust = byzccl.ddp.robustify(ddp, "median")
+    robust.error = own = RuntimeError("the program's own")
+    assert robust.error is own
+    train(ddp, rank, 1)
+    assert robust.error is None

@@ -20,7 +20,7 @@ import shards
 from byzccl import collectives, functional
 from byzccl.attack import inject
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions
-from ranks import run
+from ranks import on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -55,18 +55,6 @@ def seeded(algorithm: str) -> dict:
     return {"algorithm": algorithm, "sketch_seed": 1 if algorithm == "sketched" else None}
 
 
-def flat_gradient(net: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.grad.flatten() for parameter in net.parameters()])
-
-
-def unsharded_gradients(n: int) -> torch.Tensor:
-    """Returns each rank's gradient [n, d] in the first step of shards.net()."""
-    nets = [shards.net() for _ in range(n)]
-    for rank, net in enumerate(nets):
-        shards.once(net, rank, 0)
-    return torch.stack([flat_gradient(net) for net in nets])
-
-
 @pytest.mark.parametrize("entry", TAKEN, ids=lambda e: f"{e.__module__}.{e.__qualname__}")
 def test_signatures_show_the_options_with_their_defaults(entry):
     parameters = inspect.signature(entry).parameters
@@ -86,22 +74,20 @@ def test_signatures_give_each_option_the_type_of_its_field(entry):
         assert parameters[name].annotation == types[name], name
 
 
+@on_ranks(1)
 def test_keywords_of_another_function_are_a_type_error():
-    def body(rank):
-        x, communicator = torch.ones(2), byzccl.Communicator()
-        for call in (
-            byzccl.Communicator,
-            partial(byzccl.all_reduce, x, "mean"),
-            partial(communicator.all_reduce, x, "mean"),
-            partial(communicator.reduce_scatter, x, x, "mean"),
-            partial(communicator.begin, "mean"),
-        ):
-            with pytest.raises(TypeError, match="unexpected keyword argument 'momentum'"):
-                call(momentum=0.9)
-        with pytest.raises(TypeError, match="unexpected keyword argument 'tamper'"):
-            byzccl.robustify(DistributedDataParallel(model()), tamper=None)
-
-    run(1, body)
+    x, communicator = torch.ones(2), byzccl.Communicator()
+    for call in (
+        byzccl.Communicator,
+        partial(byzccl.all_reduce, x, "mean"),
+        partial(communicator.all_reduce, x, "mean"),
+        partial(communicator.reduce_scatter, x, x, "mean"),
+        partial(communicator.begin, "mean"),
+    ):
+        with pytest.raises(TypeError, match="unexpected keyword argument 'momentum'"):
+            call(momentum=0.9)
+    with pytest.raises(TypeError, match="unexpected keyword argument 'tamper'"):
+        byzccl.robustify(DistributedDataParallel(model()), tamper=None)
 
 
 def test_the_integrations_have_the_default_rule():
@@ -149,6 +135,7 @@ def test_an_unknown_keyword_is_a_type_error():
             call(None, method="ring")
 
 
+@on_ranks(2)
 def test_the_environment_chooses_the_algorithm_where_the_program_does_not():
     def used(**given):
         x = torch.ones(4)
@@ -166,15 +153,13 @@ def test_the_environment_chooses_the_algorithm_where_the_program_does_not():
             byzccl.robustify(net, "mean", **given).communicators[0].algorithm,
         }
 
-    def body(rank):
-        assert used() == {"sharded"}
-        os.environ["BYZCCL_ALGORITHM"] = "sketched"
-        assert used() == {"sketched"}
-        assert used(algorithm="sharded") == {"sharded"}
-        with pytest.raises(byzccl.InvalidArgument, match="sketched"):
-            dist.new_group(backend="byzccl", pg_options=byzccl.Options("median"))
-
-    run(2, body)
+    assert used() == {"sharded"}
+    for algorithm in ("sharded", "ring", "sketched"):
+        os.environ["BYZCCL_ALGORITHM"] = algorithm
+        assert used() == {algorithm}
+    assert used(algorithm="sharded") == {"sharded"}
+    with pytest.raises(byzccl.InvalidArgument, match="sketched"):
+        dist.new_group(backend="byzccl", pg_options=byzccl.Options("median"))
 
 
 def test_the_audit_rate_is_the_share_of_reductions_that_are_audited():
@@ -193,7 +178,9 @@ def test_the_audit_rate_is_the_share_of_reductions_that_are_audited():
     assert audited > without + x[0].nbytes
 
 
-def test_functional_passes_its_options_on_also_in_a_compiled_graph():
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(4, limit=120)
+def test_functional_passes_its_options_on_also_in_a_compiled_graph(rank):
     x = rows(4)
 
     def step(own, weights, participating):
@@ -206,64 +193,57 @@ def test_functional_passes_its_options_on_also_in_a_compiled_graph():
         surviving = functional.all_reduce(own, "mda(f=1)", survive=True)
         return weighted, checked, surviving, functional.all_reduce(own, "mean", ranks_per_voter=2)
 
-    def body(rank):
-        for call in (step, torch.compile(step, fullgraph=True, backend="aot_eager")):
-            byzccl.forget()
-            weighted, checked, surviving, of_voters = call(x[rank], 1.0 + 3 * rank, rank != 3)
-            torch.testing.assert_close(weighted, (x[0] + 4 * x[1] + 7 * x[2]) / 12)
-            assert any(torch.equal(checked, row) for row in x)
-            assert torch.equal(surviving, byzccl.aggregate(x, "mda(f=1)"))
-            torch.testing.assert_close(of_voters, x.mean(0))
-            assert [
-                (o.algorithm, o.sketch_seed, o.integrity, o.ranks_per_voter, survive)
-                for o, _, survive in collectives._cache[dist.group.WORLD]
-            ] == [
-                ("sharded", None, "none", 1, False),
-                ("sketched", 5, "checked", 1, False),
-                ("sharded", None, "none", 1, True),
-                ("sharded", None, "none", 2, False),
-            ]
-        with pytest.raises(byzccl.InvalidArgument, match="weights must be a number"):
-            functional.all_reduce(x[rank], "mean", weights="many")
-
-    run(4, body, limit=120)
+    for call in (step, torch.compile(step, fullgraph=True, backend="aot_eager")):
+        byzccl.forget()
+        weighted, checked, surviving, of_voters = call(x[rank], 1.0 + 3 * rank, rank != 3)
+        torch.testing.assert_close(weighted, (x[0] + 4 * x[1] + 7 * x[2]) / 12)
+        assert any(torch.equal(checked, row) for row in x)
+        assert torch.equal(surviving, byzccl.aggregate(x, "mda(f=1)"))
+        torch.testing.assert_close(of_voters, x.mean(0))
+        assert [
+            (o.algorithm, o.sketch_seed, o.integrity, o.ranks_per_voter, survive)
+            for o, _, survive in collectives._cache[dist.group.WORLD]
+        ] == [
+            ("sharded", None, "none", 1, False),
+            ("sketched", 5, "checked", 1, False),
+            ("sharded", None, "none", 1, True),
+            ("sharded", None, "none", 2, False),
+        ]
+    with pytest.raises(byzccl.InvalidArgument, match="weights must be a number"):
+        functional.all_reduce(x[rank], "mean", weights="many")
 
 
-def test_robustify_passes_the_options_of_ddp_on():
-    def body(rank):
-        ddp = DistributedDataParallel(model())
-        with pytest.raises(byzccl.InvalidArgument, match="mesh is for HSDP"):
-            byzccl.robustify(ddp, "mean", mesh=init_device_mesh("cpu", (3,)))
-        robust = byzccl.robustify(
-            ddp, "mean", weights=1 + 8 * rank, participating=rank < 2, weight_cap=3, momentum=0.5
-        )
-        loss_of(ddp, rank, 0).backward()
-        assert robust.report().weights.tolist() == [0.25, 0.75, 0]
-        assert bool(robust.state_dict()["momentum"]) == (rank < 2)
-
-    run(3, body)
+@on_ranks(3)
+def test_robustify_passes_the_options_of_ddp_on(rank):
+    ddp = DistributedDataParallel(model())
+    with pytest.raises(byzccl.InvalidArgument, match="mesh is for HSDP"):
+        byzccl.robustify(ddp, "mean", mesh=init_device_mesh("cpu", (3,)))
+    robust = byzccl.robustify(
+        ddp, "mean", weights=1 + 8 * rank, participating=rank < 2, weight_cap=3, momentum=0.5
+    )
+    loss_of(ddp, rank, 0).backward()
+    assert robust.report().weights.tolist() == [0.25, 0.75, 0]
+    assert bool(robust.state_dict()["momentum"]) == (rank < 2)
 
 
-def test_fsdp_takes_weights_and_refuses_the_options_of_ddp():
-    def body(rank):
-        net = shards.sharded()
-        of_ddp = {"ranks_per_voter": "node", "survive": True, "momentum": 0.9, "compress": "bf16"}
-        for name, value in {**of_ddp, "robust_buffers": True}.items():
-            for call in (byzccl.robustify, byzccl.fsdp.robustify):
-                with pytest.raises(byzccl.InvalidArgument, match=f"^{name} is for DDP: "):
-                    call(net, "mean", **{name: value})
-        x = unsharded_gradients(3)
-        robust = byzccl.robustify(
-            net, "mean", weights=1 + 8 * rank, participating=rank < 2, weight_cap=3
-        )
-        shards.once(net, rank, 0)
-        torch.testing.assert_close(shards.gradients(net), (x[0] + 3 * x[1]) / 4)
-        net.zero_grad()
-        robust.weights, robust.participating = 3 - rank, True
-        shards.once(net, rank, 0)
-        torch.testing.assert_close(shards.gradients(net), (3 * x[0] + 2 * x[1] + x[2]) / 6)
-
-    run(3, body)
+@on_ranks(3)
+def test_fsdp_takes_weights_and_refuses_the_options_of_ddp(rank):
+    net = shards.sharded()
+    of_ddp = {"ranks_per_voter": "node", "survive": True, "momentum": 0.9, "compress": "bf16"}
+    for name, value in {**of_ddp, "robust_buffers": True}.items():
+        for call in (byzccl.robustify, byzccl.fsdp.robustify):
+            with pytest.raises(byzccl.InvalidArgument, match=f"^{name} is for DDP: "):
+                call(net, "mean", **{name: value})
+    x = shards.unreduced(3)
+    robust = byzccl.robustify(
+        net, "mean", weights=1 + 8 * rank, participating=rank < 2, weight_cap=3
+    )
+    shards.once(net, rank, 0)
+    torch.testing.assert_close(shards.gradients(net), (x[0] + 3 * x[1]) / 4)
+    net.zero_grad()
+    robust.weights, robust.participating = 3 - rank, True
+    shards.once(net, rank, 0)
+    torch.testing.assert_close(shards.gradients(net), (3 * x[0] + 2 * x[1] + x[2]) / 6)
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring", "sketched"])
@@ -285,96 +265,62 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
         report = communicator.reduce_scatter(part, x[rank], DEFAULT_RULE, enforce=False).report()
         check(part, x.mean(0).view(n, 6)[rank], report)
 
-        gradients = unsharded_gradients(n)
+        gradients = shards.unreduced(n)
         gradients[-1] *= 64
-        for wrap, read in (
-            (DistributedDataParallel, flat_gradient),
-            (shards.sharded, shards.gradients),
-        ):
+        for wrap in (DistributedDataParallel, shards.sharded):
             net = wrap(shards.net())
             with inject(tamper=lambda gradient: gradient.mul_(64 if rank == n - 1 else 1)):
                 robust = byzccl.robustify(net, **options)
             for _ in range(12):  # enough steps for an enforcing watch to raise
                 net.zero_grad()
                 shards.once(net, rank, 0)
-            check(read(net), gradients.mean(0), robust.report())
+            check(shards.gradients(net), gradients.mean(0), robust.report())
             assert not robust.enforce and [s.rank for s in robust.suspects()] == [n - 1]
 
     run(n, body, limit=60)
 
 
-def test_hsdp_takes_a_mesh_sketches_enforce_and_weights():
-    def body(rank):
-        mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard"))
-        x = unsharded_gradients(6).view(3, 2, -1).mean(1)
-        for given, wanted in (
-            ({"weights": rank // 2}, (x[1] + 2 * x[2]) / 3),
-            ({"participating": rank < 2}, x[0]),
-        ):
-            byzccl.robustify(net := shards.sharded(mesh=mesh), against="faults", **given)
-            shards.once(net, rank, 0)
-            torch.testing.assert_close(shards.gradients(net), wanted)
-        x[2] *= 64
-        for algorithm, enforce in (("sharded", False), ("sketched", False), ("sketched", True)):
-            net = shards.sharded(mesh=mesh["shard"])
-            with inject(tamper=lambda gradient: gradient.mul_(64 if rank >= 4 else 1)):
-                robust = byzccl.robustify(net, mesh=mesh, enforce=enforce, **seeded(algorithm))
-            shards.once(net, rank, 0)
-            torch.testing.assert_close(shards.gradients(net), x[: 2 if enforce else 3].mean(0))
-            report = robust.report()
-            assert (report.algorithm, report.n, report.flagged) == (algorithm, 3, (2,))
-            assert report.enforced == enforce
-
-    run(6, body, limit=60)
+@on_ranks(6, limit=60)
+def test_hsdp_takes_a_mesh_sketches_enforce_and_weights(rank):
+    mesh = shards.mesh_of(3, 2)
+    x = shards.unreduced(6).view(3, 2, -1).mean(1)
+    for given, wanted in (
+        ({"weights": rank // 2}, (x[1] + 2 * x[2]) / 3),
+        ({"participating": rank < 2}, x[0]),
+    ):
+        byzccl.robustify(net := shards.sharded(mesh=mesh), against="faults", **given)
+        shards.once(net, rank, 0)
+        torch.testing.assert_close(shards.gradients(net), wanted)
+    x[2] *= 64
+    for algorithm, enforce in (("sharded", False), ("sketched", False), ("sketched", True)):
+        net = shards.sharded(mesh=mesh["shard"])
+        with inject(tamper=lambda gradient: gradient.mul_(64 if rank >= 4 else 1)):
+            robust = byzccl.robustify(net, mesh=mesh, enforce=enforce, **seeded(algorithm))
+        shards.once(net, rank, 0)
+        torch.testing.assert_close(shards.gradients(net), x[: 2 if enforce else 3].mean(0))
+        report = robust.report()
+        assert (report.algorithm, report.n, report.flagged) == (algorithm, 3, (2,))
+        assert report.enforced == enforce
 
 
-def test_robustify_alone_only_warns_of_too_many_suspects():
-    def body(rank):
-        for wrap in (DistributedDataParallel, shards.sharded):
-            net = wrap(shards.net())
-            robust = byzccl.robustify(net)
-            for step in range(20):  # Rank 1 is an outlier for ten steps, and then rank 3.
-                factor = 1000 if (rank, step // 10) in ((1, 0), (3, 1)) else 1
-                net.zero_grad()
-                (factor * net(shards.batch(rank, step)).square().mean()).backward()
-            net(shards.batch(rank, 0))
-            assert [suspect.rank for suspect in robust.suspects()] == [1, 3]
-
-    run(4, body, limit=60)
-
-
-def test_reports_name_a_rank_whose_gradient_is_zero():
-    def body(rank):
-        for wrap in (DistributedDataParallel, shards.sharded):
-            net = wrap(shards.net())
-            with inject(tamper=lambda gradient: gradient.mul_(rank != 1)):
-                robust = byzccl.robustify(net)
-            shards.once(net, rank, 0)
-            assert robust.report().zeros == (1,)
-
-    run(3, body)
-
-
-def test_the_backend_takes_the_options_of_a_communicator():
+@on_ranks(4)
+def test_the_backend_takes_the_options_of_a_communicator(rank):
     x = rows(4)
     x[-1] = torch.nan
 
     def group_with(rule, **options):
         return dist.new_group(backend="byzccl", pg_options=byzccl.Options(rule, **options))
 
-    def body(rank):
-        for options in (
-            {"algorithm": "ring", "integrity": "checked"},
-            {"integrity": "audited", "audit_rate": 1},
-            {"algorithm": "sketched", "sketch_seed": 1},
-        ):
-            group, own, part = group_with(DEFAULT_RULE, **options), x[rank].clone(), torch.empty(6)
-            dist.reduce_scatter_tensor(part, own, dist.ReduceOp.AVG, group)
-            torch.testing.assert_close(part, x[:3].mean(0).view(4, 6)[rank])
-            dist.all_reduce(own, dist.ReduceOp.AVG, group)
-            torch.testing.assert_close(own, x[:3].mean(0))
-        group = group_with("mean", integrity="checked" if rank == 0 else "none")
-        with pytest.raises(Exception, match="integrity"):  # The option reaches the core.
-            dist.all_reduce(torch.ones(4), group=group)
-
-    run(4, body)
+    for options in (
+        {"algorithm": "ring", "integrity": "checked"},
+        {"integrity": "audited", "audit_rate": 1},
+        {"algorithm": "sketched", "sketch_seed": 1},
+    ):
+        group, own, part = group_with(DEFAULT_RULE, **options), x[rank].clone(), torch.empty(6)
+        dist.reduce_scatter_tensor(part, own, dist.ReduceOp.AVG, group)
+        torch.testing.assert_close(part, x[:3].mean(0).view(4, 6)[rank])
+        dist.all_reduce(own, dist.ReduceOp.AVG, group)
+        torch.testing.assert_close(own, x[:3].mean(0))
+    group = group_with("mean", integrity="checked" if rank == 0 else "none")
+    with pytest.raises(Exception, match="integrity"):  # The option reaches the core.
+        dist.all_reduce(torch.ones(4), group=group)

@@ -18,7 +18,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+import ranks
+from ranks import on_ranks, run
 
 N = 3
 PARTS = torch.tensor([[200.0, 100.0], [240.0, 120.0], [1800.0, 900.0]])
@@ -36,12 +37,8 @@ def median_mesh(**given) -> DeviceMesh:
 
 def listen() -> list[str]:
     """Returns a list that receives byzccl's warnings, apart from those about late ranks."""
-    said = []
-    handler = logging.Handler()
-    handler.emit = lambda record: said.append(record.getMessage())
-    handler.addFilter(lambda record: " late (" not in record.getMessage())
-    logging.getLogger("byzccl").addHandler(handler)
-    return said
+    logging.getLogger("byzccl").addFilter(lambda record: " late (" not in record.getMessage())
+    return ranks.listen()
 
 
 def next_line() -> str:
@@ -58,65 +55,57 @@ def batch(seed: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("assume_gradients", [False, True])
-def test_norms_of_sharded_gradients_are_exact(assume_gradients):
-    def body(rank):
-        said = listen()
-        net = fully_shard(model(), mesh=median_mesh(assume_gradients=assume_gradients))
-        (net(batch(rank)) - 3).square().mean().backward()
-        whole = torch.cat([p.grad.full_tensor().flatten() for p in net.parameters()])
-        for order in (1, 2):
-            norm = nn.utils.clip_grad_norm_(net.parameters(), 1e9, order)
-            torch.testing.assert_close(norm.full_tensor(), whole.norm(order))
-        grad = net[0].weight.grad
-        columns = torch.linalg.vector_norm(grad, dim=0).full_tensor()
-        torch.testing.assert_close(columns, grad.full_tensor().norm(dim=0))
-        assert said == []
-
-    run(N, body)
+@on_ranks(N)
+def test_norms_of_sharded_gradients_are_exact(rank, assume_gradients):
+    said = listen()
+    net = fully_shard(model(), mesh=median_mesh(assume_gradients=assume_gradients))
+    (net(batch(rank)) - 3).square().mean().backward()
+    whole = torch.cat([p.grad.full_tensor().flatten() for p in net.parameters()])
+    for order in (1, 2):
+        norm = nn.utils.clip_grad_norm_(net.parameters(), 1e9, order)
+        torch.testing.assert_close(norm.full_tensor(), whole.norm(order))
+    grad = net[0].weight.grad
+    columns = torch.linalg.vector_norm(grad, dim=0).full_tensor()
+    torch.testing.assert_close(columns, grad.full_tensor().norm(dim=0))
+    assert said == []
 
 
-def test_partial_sums_are_exact_unless_they_are_declared_gradients():
-    def body(rank):
-        said = listen()
-        parts = DTensor.from_local(PARTS[rank].repeat(N), median_mesh(), [Partial()])
-        for _ in range(2):
-            site = next_line()
-            assert torch.equal(parts.full_tensor(), EXACT.repeat(N))
-        assert len(said) == 1 and said[0].startswith(site) and "not protected" in said[0]
-        assert torch.equal(parts.redistribute(placements=[Shard(0)]).to_local(), EXACT)
+@on_ranks(N)
+def test_partial_sums_are_exact_unless_they_are_declared_gradients(rank):
+    said = listen()
+    parts = DTensor.from_local(PARTS[rank].repeat(N), median_mesh(), [Partial()])
+    for _ in range(2):
+        site = next_line()
+        assert torch.equal(parts.full_tensor(), EXACT.repeat(N))
+    assert len(said) == 1 and said[0].startswith(site) and "not protected" in said[0]
+    assert torch.equal(parts.redistribute(placements=[Shard(0)]).to_local(), EXACT)
 
-        said.clear()
-        parts = DTensor.from_local(PARTS[rank], median_mesh(assume_gradients=True), [Partial()])
-        assert torch.equal(parts.full_tensor(), ROBUST)
-        assert said == []
-
-    run(N, body)
+    said.clear()
+    parts = DTensor.from_local(PARTS[rank], median_mesh(assume_gradients=True), [Partial()])
+    assert torch.equal(parts.full_tensor(), ROBUST)
+    assert said == []
 
 
+@on_ranks(N)
 def test_tensor_parallelism_is_exact_in_both_passes():
-    def body(rank):
-        plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
-        results = []
-        for net in (model(), parallelize_module(model(), median_mesh(), plan)):
-            x = batch(0).requires_grad_()
-            y = net(x)
-            y.square().sum().backward()
-            results.append((y + 0, x.grad + 0))
-        torch.testing.assert_close(*results)
-
-    run(N, body)
+    plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+    results = []
+    for net in (model(), parallelize_module(model(), median_mesh(), plan)):
+        x = batch(0).requires_grad_()
+        y = net(x)
+        y.square().sum().backward()
+        results.append((y + 0, x.grad + 0))
+    torch.testing.assert_close(*results)
 
 
-def test_the_gradient_of_a_redistributed_parameter_gets_the_rule():
-    def body(rank):
-        said = listen()
-        weight = nn.Parameter(distribute_tensor(torch.ones(2 * N), median_mesh(), [Shard(0)]))
-        whole = weight.redistribute(placements=[Replicate()]).to_local(grad_placements=[Partial()])
-        (whole * PARTS[rank].repeat(N)).sum().backward()
-        assert torch.equal(weight.grad.to_local(), ROBUST)
-        assert said == []
-
-    run(N, body)
+@on_ranks(N)
+def test_the_gradient_of_a_redistributed_parameter_gets_the_rule(rank):
+    said = listen()
+    weight = nn.Parameter(distribute_tensor(torch.ones(2 * N), median_mesh(), [Shard(0)]))
+    whole = weight.redistribute(placements=[Replicate()]).to_local(grad_placements=[Partial()])
+    (whole * PARTS[rank].repeat(N)).sum().backward()
+    assert torch.equal(weight.grad.to_local(), ROBUST)
+    assert said == []
 
 
 def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
@@ -144,47 +133,40 @@ def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
 
 
 @pytest.mark.parametrize("mode", ["default", "static_graph", "hook", "join"])
-def test_the_gradients_of_ddp_get_the_rule_without_a_warning(mode):
+@on_ranks(N)
+def test_the_gradients_of_ddp_get_the_rule_without_a_warning(rank, mode):
     """With min_numel=1, the counters of Join are exact only because they are recognized."""
-
-    def body(rank):
-        said = listen()
-        group = median_group(min_numel=1)
-        ddp = DistributedDataParallel(
-            model(), process_group=group, static_graph=mode == "static_graph"
-        )
-        if mode == "hook":
-            ddp.register_comm_hook(group, fp16_compress_hook)
-        with ddp.join() if mode == "join" else contextlib.nullcontext():
-            for _ in range(2 + (rank if mode == "join" else 0)):
-                ddp(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
-        assert all(p.grad.isfinite().all() for p in ddp.parameters())
-        assert said == []
-
-    run(N, body)
+    said = listen()
+    group = median_group(min_numel=1)
+    ddp = DistributedDataParallel(model(), process_group=group, static_graph=mode == "static_graph")
+    if mode == "hook":
+        ddp.register_comm_hook(group, fp16_compress_hook)
+    with ddp.join() if mode == "join" else contextlib.nullcontext():
+        for _ in range(2 + (rank if mode == "join" else 0)):
+            ddp(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
+    assert all(p.grad.isfinite().all() for p in ddp.parameters())
+    assert said == []
 
 
-def test_a_recognized_gradient_that_is_summed_plainly_causes_a_warning():
-    def body(rank):
-        said = listen()
-        group = median_group(assume_gradients=True)
-        net = model()
-        loss = net(batch(rank)).sum()
-        loss.backward()
-        dist.all_reduce(loss.detach(), group=group)
-        assert said == []
+@on_ranks(N)
+def test_a_recognized_gradient_that_is_summed_plainly_causes_a_warning(rank):
+    said = listen()
+    group = median_group(assume_gradients=True)
+    net = model()
+    loss = net(batch(rank)).sum()
+    loss.backward()
+    dist.all_reduce(loss.detach(), group=group)
+    assert said == []
 
-        embedding = nn.Embedding(4, 4, sparse=True)
-        for module, x, given, reason in (
-            (nn.Linear(1, 1, bias=False), torch.ones(1), {}, "min_numel=1"),
-            (embedding, torch.tensor([rank]), {}, "it is sparse"),
-            (model(), batch(rank), {"collectives": ["reduce_scatter"]}, "`collectives`"),
-        ):
-            ddp = DistributedDataParallel(module, process_group=median_group(**given))
-            ddp(x).sum().backward()
-            assert len(said) == 1 and reason in said.pop()
-
-    run(N, body)
+    embedding = nn.Embedding(4, 4, sparse=True)
+    for module, x, given, reason in (
+        (nn.Linear(1, 1, bias=False), torch.ones(1), {}, "min_numel=1"),
+        (embedding, torch.tensor([rank]), {}, "it is sparse"),
+        (model(), batch(rank), {"collectives": ["reduce_scatter"]}, "`collectives`"),
+    ):
+        ddp = DistributedDataParallel(module, process_group=median_group(**given))
+        ddp(x).sum().backward()
+        assert len(said) == 1 and reason in said.pop()
 
 
 @pytest.mark.parametrize("collectives", [None, 3, [["reduce"]]])

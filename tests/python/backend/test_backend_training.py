@@ -9,7 +9,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
 
 N = 3
 
@@ -60,16 +60,12 @@ def gradients(wrap, rule: str | None, rank: int, bad: int = -1) -> list[torch.Te
 
 
 @pytest.mark.parametrize("wrap", [over_ddp, over_fsdp, over_hsdp])
-def test_gradients_are_those_of_the_rule(wrap):
-    def body(rank):
-        plain = gradients(wrap, None, rank)
-        for found, wanted in zip(gradients(wrap, "mean", rank), plain, strict=True):
-            torch.testing.assert_close(found, wanted)
-        assert not any(grad.isfinite().all() for grad in gradients(wrap, None, rank, bad=1))
-        robust = gradients(wrap, "median(f=1)", rank, bad=1)
-        assert all(grad.isfinite().all() for grad in robust)
-        return robust
-
-    first, *others = run(N, body, limit=60)
-    for other in others:
-        assert all(torch.equal(a, b) for a, b in zip(first, other, strict=True))
+@on_ranks(N, limit=60)
+def test_gradients_are_those_of_the_rule(rank, wrap):
+    plain = gradients(wrap, None, rank)
+    for found, wanted in zip(gradients(wrap, "mean", rank), plain, strict=True):
+        torch.testing.assert_close(found, wanted)
+    assert not any(grad.isfinite().all() for grad in gradients(wrap, None, rank, bad=1))
+    robust = gradients(wrap, "median(f=1)", rank, bad=1)
+    assert all(grad.isfinite().all() for grad in robust)
+    return robust

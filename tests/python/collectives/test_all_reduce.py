@@ -1,22 +1,19 @@
 # SPDX-License-Identifier: MIT
 """byzccl.all_reduce and byzccl.Communicator among real processes over Gloo."""
 
-import os
 import warnings
-from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import join_world, run
+from ranks import join_world, on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 RULES = ["mean", "krum(f=1)", "multi_krum(f=1)", "mda(f=1)", "geometric_median", "median"]
 RULES += ["guarded_mean(f=1)", "clipped_mean(f=1)", "trimmed_mean(f=1)", "bulyan(f=0)"]
-SECONDS = timedelta(seconds=10)
 
 
 def vector(rank: int, d: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
@@ -34,7 +31,7 @@ def test_equals_aggregate_bit_for_bit(algorithm, d, dtype, tcp):
     n = 5
 
     def body(rank):
-        communicator = byzccl.Communicator(None, algorithm, SECONDS, chunk_bytes=4096)
+        communicator = byzccl.Communicator(None, algorithm, chunk_bytes=4096)
         stack = torch.stack([vector(r, d, dtype) for r in range(n)])
         for rule in RULES:
             mine = vector(rank, d, dtype)
@@ -48,136 +45,110 @@ def test_equals_aggregate_bit_for_bit(algorithm, d, dtype, tcp):
     run(n, body, tcp=tcp)
 
 
-def test_in_place_with_the_manners_of_torch():
-    def body(rank):
-        expected = byzccl.aggregate(torch.stack([vector(r, 12) for r in range(3)]), "median")
-        x = vector(rank, 12).view(3, 4)
-        assert byzccl.all_reduce(x, "median") is None
-        assert torch.equal(x, expected.view(3, 4))
+@on_ranks(3)
+def test_in_place_with_the_manners_of_torch(rank):
+    expected = byzccl.aggregate(torch.stack([vector(r, 12) for r in range(3)]), "median")
+    x = vector(rank, 12).view(3, 4)
+    assert byzccl.all_reduce(x, "median") is None
+    assert torch.equal(x, expected.view(3, 4))
 
-        apart = torch.zeros(4, 3).t()
-        apart.copy_(vector(rank, 12).view(3, 4))
-        version = apart._version
-        work = byzccl.all_reduce(apart, "median", async_op=True)
-        assert work.wait() and work.is_completed()
-        assert torch.equal(apart, expected.view(3, 4))
-        assert apart._version > version
+    apart = torch.zeros(4, 3).t()
+    apart.copy_(vector(rank, 12).view(3, 4))
+    version = apart._version
+    work = byzccl.all_reduce(apart, "median", async_op=True)
+    assert work.wait() and work.is_completed()
+    assert torch.equal(apart, expected.view(3, 4))
+    assert apart._version > version
 
-        parameter = torch.nn.Parameter(vector(rank, 12))
-        byzccl.all_reduce(parameter, "median")
-        assert torch.equal(parameter.detach(), expected)
-
-    run(3, body)
+    parameter = torch.nn.Parameter(vector(rank, 12))
+    byzccl.all_reduce(parameter, "median")
+    assert torch.equal(parameter.detach(), expected)
 
 
-def test_tensors_of_a_communicator_are_as_others_and_may_outlive_it():
-    def body(rank):
-        likes = [vector(r, 12).view(3, 4).double() for r in range(3)]
-        communicator = byzccl.Communicator()
-        x = communicator.empty_like(likes[rank].t())
-        assert x.shape == (4, 3) and x.dtype == torch.float64 and x.is_contiguous()
-        x.copy_(likes[rank].t())
-        communicator.all_reduce(x, "median").wait()
-        with pytest.raises(byzccl.InvalidArgument, match="got Long"):
-            communicator.empty_like(torch.zeros(3, dtype=torch.int64))
-        communicator.close()
-        assert torch.equal(x, byzccl.aggregate(torch.stack(likes), "median").t())
-
-    run(3, body)
+@on_ranks(3)
+def test_tensors_of_a_communicator_are_as_others_and_may_outlive_it(rank):
+    likes = [vector(r, 12).view(3, 4).double() for r in range(3)]
+    communicator = byzccl.Communicator()
+    x = communicator.empty_like(likes[rank].t())
+    assert x.shape == (4, 3) and x.dtype == torch.float64 and x.is_contiguous()
+    x.copy_(likes[rank].t())
+    communicator.all_reduce(x, "median").wait()
+    with pytest.raises(byzccl.InvalidArgument, match="got Long"):
+        communicator.empty_like(torch.zeros(3, dtype=torch.int64))
+    communicator.close()
+    assert torch.equal(x, byzccl.aggregate(torch.stack(likes), "median").t())
 
 
-def test_many_under_way_and_dropped_handles():
-    def body(rank):
-        tensors = [vector(rank + 10 * i, 5000) for i in range(8)]
-        for x in tensors[:-1]:
-            byzccl.all_reduce(x, "median", async_op=True)
-        byzccl.all_reduce(tensors[-1], "median")
-        for i, x in enumerate(tensors):
-            stack = torch.stack([vector(r + 10 * i, 5000) for r in range(3)])
-            assert torch.equal(x, byzccl.aggregate(stack, "median"))
-
-    run(3, body)
+@on_ranks(3)
+def test_many_under_way_and_dropped_handles(rank):
+    tensors = [vector(rank + 10 * i, 5000) for i in range(8)]
+    for x in tensors[:-1]:
+        byzccl.all_reduce(x, "median", async_op=True)
+    byzccl.all_reduce(tensors[-1], "median")
+    for i, x in enumerate(tensors):
+        stack = torch.stack([vector(r + 10 * i, 5000) for r in range(3)])
+        assert torch.equal(x, byzccl.aggregate(stack, "median"))
 
 
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_algorithm_from_the_environment(algorithm):
-    def body(rank):
-        os.environ["BYZCCL_ALGORITHM"] = algorithm
-        work = byzccl.all_reduce(vector(rank, 9), "mean", async_op=True)
-        return work.report().algorithm
-
-    assert run(2, body) == [algorithm] * 2
-
-
-def test_tensors_of_the_cpu_are_never_reduced_by_one_kernel():
-    def body(rank):
-        with pytest.raises(byzccl.InvalidArgument, match="never, auto or require"):
-            byzccl.Communicator(timeout=SECONDS, fused="always")
-        communicator = byzccl.Communicator(timeout=SECONDS, fused="require")
-        with pytest.raises(byzccl.InvalidArgument, match="not on CUDA devices"):
-            communicator.all_reduce(vector(rank, 9), "mean").wait()
-        automatic = byzccl.Communicator(timeout=SECONDS)
-        assert not automatic.all_reduce(vector(rank, 9), "mean").report().fused
-
-    run(2, body)
+@on_ranks(2)
+def test_tensors_of_the_cpu_are_never_reduced_by_one_kernel(rank):
+    with pytest.raises(byzccl.InvalidArgument, match="never, auto or require"):
+        byzccl.Communicator(fused="always")
+    communicator = byzccl.Communicator(fused="require")
+    with pytest.raises(byzccl.InvalidArgument, match="not on CUDA devices"):
+        communicator.all_reduce(vector(rank, 9), "mean").wait()
+    automatic = byzccl.Communicator()
+    assert not automatic.all_reduce(vector(rank, 9), "mean").report().fused
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("what", ["rule", "dtype", "count"])
-def test_mismatch_raises_on_every_rank_and_the_next_call_works(what, algorithm):
-    def body(rank):
-        communicator = byzccl.Communicator(None, algorithm, SECONDS)
-        odd = rank == 2
-        dtype = torch.float64 if odd and what == "dtype" else torch.float32
-        x = torch.ones(11 if odd and what == "count" else 10, dtype=dtype)
-        rule = "mean" if odd and what == "rule" else "median"
-        with pytest.raises(byzccl.MismatchError, match="rank 2"):
-            communicator.all_reduce(x, rule).wait()
-        y = vector(rank, 10)
-        communicator.all_reduce(y, "median").wait()
-        return y
-
-    results = run(3, body)
-    assert all(torch.equal(results[0], y) for y in results)
+@on_ranks(3)
+def test_mismatch_raises_on_every_rank_and_the_next_call_works(rank, what, algorithm):
+    communicator = byzccl.Communicator(None, algorithm)
+    odd = rank == 2
+    dtype = torch.float64 if odd and what == "dtype" else torch.float32
+    x = torch.ones(11 if odd and what == "count" else 10, dtype=dtype)
+    rule = "mean" if odd and what == "rule" else "median"
+    with pytest.raises(byzccl.MismatchError, match="rank 2"):
+        communicator.all_reduce(x, rule).wait()
+    y = vector(rank, 10)
+    communicator.all_reduce(y, "median").wait()
+    return y
 
 
-def test_bound_raises_on_every_rank():
-    def body(rank):
-        with pytest.raises(byzccl.InvalidArgument, match=r"krum needs n >= 2 f \+ 3, got n = 3"):
-            byzccl.all_reduce(torch.ones(4), "krum(f=1)")
-        with pytest.raises(ValueError, match="did you mean krum"):
-            byzccl.all_reduce(torch.ones(4), "kurm(f=1)")
-        with pytest.raises(byzccl.InvalidArgument, match="dtype"):
-            byzccl.all_reduce(torch.ones(4, dtype=torch.int32), "mean")
-        x = vector(rank, 4)
-        byzccl.all_reduce(x, "median")
-        return x
-
-    results = run(3, body)
-    assert all(torch.equal(results[0], x) for x in results)
+@on_ranks(3)
+def test_bound_raises_on_every_rank(rank):
+    with pytest.raises(byzccl.InvalidArgument, match=r"krum needs n >= 2 f \+ 3, got n = 3"):
+        byzccl.all_reduce(torch.ones(4), "krum(f=1)")
+    with pytest.raises(ValueError, match="did you mean krum"):
+        byzccl.all_reduce(torch.ones(4), "kurm(f=1)")
+    with pytest.raises(byzccl.InvalidArgument, match="dtype"):
+        byzccl.all_reduce(torch.ones(4, dtype=torch.int32), "mean")
+    x = vector(rank, 4)
+    byzccl.all_reduce(x, "median")
+    return x
 
 
-def test_groups():
-    def body(rank):
-        low = dist.new_group([0, 1, 2])
-        high = dist.new_group([3, 4])
-        mine, members = (low, [0, 1, 2]) if rank < 3 else (high, [3, 4])
-        other = high if rank < 3 else low
-        x = vector(rank, 100)
-        byzccl.all_reduce(x, "median", group=mine)
-        stack = torch.stack([vector(r, 100) for r in members])
-        assert torch.equal(x, byzccl.aggregate(stack, "median"))
+@on_ranks(5)
+def test_groups(rank):
+    low = dist.new_group([0, 1, 2])
+    high = dist.new_group([3, 4])
+    mine, members = (low, [0, 1, 2]) if rank < 3 else (high, [3, 4])
+    other = high if rank < 3 else low
+    x = vector(rank, 100)
+    byzccl.all_reduce(x, "median", group=mine)
+    stack = torch.stack([vector(r, 100) for r in members])
+    assert torch.equal(x, byzccl.aggregate(stack, "median"))
 
-        before = x.clone()
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            assert byzccl.all_reduce(x, "median", group=other) is None
-        assert len(caught) == 1 and "byzccl.all_reduce" in str(caught[0].message)
-        assert torch.equal(x, before)
-        with pytest.raises(byzccl.InvalidArgument, match="not a member"):
-            byzccl.Communicator(other)
-
-    run(5, body)
+    before = x.clone()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert byzccl.all_reduce(x, "median", group=other) is None
+    assert len(caught) == 1 and "byzccl.all_reduce" in str(caught[0].message)
+    assert torch.equal(x, before)
+    with pytest.raises(byzccl.InvalidArgument, match="not a member"):
+        byzccl.Communicator(other)
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
@@ -185,7 +156,7 @@ def test_reduce_and_reduce_scatter(algorithm):
     n, d = 3, 12
 
     def body(rank):
-        communicator = byzccl.Communicator(None, algorithm, SECONDS)
+        communicator = byzccl.Communicator(None, algorithm)
         expected = byzccl.aggregate(torch.stack([vector(r, d) for r in range(n)]), "median")
         x = vector(rank, d)
         communicator.reduce(x, "median", dst=1).wait()
@@ -199,50 +170,44 @@ def test_reduce_and_reduce_scatter(algorithm):
     run(n, body)
 
 
-def test_exchange_in_pieces_selects_once():
-    def body(rank):
-        pieces = [vector(rank + 10 * i, 1000 + i) for i in range(3)]
-        whole = torch.cat(pieces)
-        communicator = byzccl.Communicator(timeout=SECONDS)
-        exchange = communicator.begin("krum(f=1)")
-        for piece in pieces:
-            exchange.add(piece)
-        report = exchange.finish().report()
-        winner = int(report.weights.argmax())
-        stack = [torch.cat([vector(r + 10 * i, 1000 + i) for i in range(3)]) for r in range(5)]
-        assert byzccl.explain(torch.stack(stack), "krum(f=1)").weights.argmax().item() == winner
-        assert torch.equal(torch.cat(pieces), stack[winner])
-        assert whole.numel() == report.d
-
-    run(5, body)
+@on_ranks(5)
+def test_exchange_in_pieces_selects_once(rank):
+    pieces = [vector(rank + 10 * i, 1000 + i) for i in range(3)]
+    whole = torch.cat(pieces)
+    communicator = byzccl.Communicator()
+    exchange = communicator.begin("krum(f=1)")
+    for piece in pieces:
+        exchange.add(piece)
+    report = exchange.finish().report()
+    winner = int(report.weights.argmax())
+    stack = [torch.cat([vector(r + 10 * i, 1000 + i) for i in range(3)]) for r in range(5)]
+    assert byzccl.explain(torch.stack(stack), "krum(f=1)").weights.argmax().item() == winner
+    assert torch.equal(torch.cat(pieces), stack[winner])
+    assert whole.numel() == report.d
 
 
 @pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["group first", "communicator first", "neither"])
-def test_teardown(order, turn):
-    def body(rank):
-        x = vector(rank, 1000)
-        byzccl.all_reduce(x, "median")
-        communicator = byzccl.Communicator(timeout=SECONDS)
-        communicator.all_reduce(x, "median").wait()
-        if order == "communicator first":
-            communicator.close()
-            with pytest.raises(byzccl.Error, match="closed"):
-                communicator.all_reduce(x, "median")
-        if order != "neither":
-            dist.destroy_process_group()
-        del communicator
-
-    run(3, body, limit=15)
+@on_ranks(3, limit=15)
+def test_teardown(rank, order, turn):
+    x = vector(rank, 1000)
+    byzccl.all_reduce(x, "median")
+    communicator = byzccl.Communicator()
+    communicator.all_reduce(x, "median").wait()
+    if order == "communicator first":
+        communicator.close()
+        with pytest.raises(byzccl.Error, match="closed"):
+            communicator.all_reduce(x, "median")
+    if order != "neither":
+        dist.destroy_process_group()
+    del communicator
 
 
-def test_a_group_that_is_made_again(tmp_path):
-    def body(rank):
-        for turn in range(3):
-            join_world(rank, 2, f"file://{tmp_path}/turn{turn}")
-            x = torch.full((10,), 10.0 * turn + 2 * rank)
-            byzccl.all_reduce(x, "mean")
-            assert torch.equal(x, torch.full((10,), 10.0 * turn + 1))
-            dist.destroy_process_group()
-
-    run(2, body, init=False)
+@on_ranks(2, init=False)
+def test_a_group_that_is_made_again(rank, tmp_path):
+    for turn in range(3):
+        join_world(rank, 2, f"file://{tmp_path}/turn{turn}")
+        x = torch.full((10,), 10.0 * turn + 2 * rank)
+        byzccl.all_reduce(x, "mean")
+        assert torch.equal(x, torch.full((10,), 10.0 * turn + 1))
+        dist.destroy_process_group()

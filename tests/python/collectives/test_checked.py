@@ -5,7 +5,6 @@ import hashlib
 import logging
 import struct
 import time
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -17,7 +16,7 @@ from byzccl.attack import inject
 from liar import DIGESTS, ECHOES, PAYLOAD, Liar
 from lied_to import BAD, HONEST, TIMEOUT, N, Outcome, outcome_of
 from message_digest import Digester
-from ranks import run
+from ranks import on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -47,13 +46,11 @@ def reduced(rank: int, rule: str, algorithm: str, **options: Any) -> Outcome:
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-@pytest.mark.parametrize("rule", ["mean", "mda(f=1)", "median"])
-def test_the_bits_are_those_without_checks(rule, algorithm):
-    def body(rank):
-        return reduced(rank, rule, algorithm, chunk_bytes=5000)["bits"]
-
-    expected = byzccl.aggregate(torch.stack([vector(rank) for rank in range(N)]), rule)
-    assert run(N, body) == [bits(expected)] * N
+@on_ranks(N)
+def test_the_bits_are_those_without_checks(rank, algorithm):
+    for rule in ("mean", "mda(f=1)", "median"):
+        expected = byzccl.aggregate(torch.stack([vector(r) for r in range(N)]), rule)
+        assert reduced(rank, rule, algorithm, chunk_bytes=5000)["bits"] == bits(expected), rule
 
 
 def test_results_that_are_altered_on_their_way_name_the_link():
@@ -172,32 +169,27 @@ def test_rank_that_got_another_result_is_healed():
     assert all(results[rank] == results[0] for rank in HONEST), results
 
 
-def test_ddp_and_all_reduce_take_the_option():
-    def body(rank):
-        torch.manual_seed(0)
-        gradients = []
-        for integrity in ("none", "checked", "audited"):
-            model = DistributedDataParallel(torch.nn.Linear(100, 10))
-            byzccl.robustify(model, "mda(f=1)", integrity=integrity)
-            with torch.no_grad():
-                for parameter in model.parameters():
-                    parameter.fill_(0.5)
-            model(vector(rank)[:500].view(5, 100)).square().sum().backward()
-            gradients.append([parameter.grad for parameter in model.parameters()])
-            x = vector(rank)
-            byzccl.all_reduce(x, "median", integrity=integrity)
-            gradients[-1].append(x)
-        plain, *others = gradients
-        return all(all(map(torch.equal, plain, other)) for other in others)
-
-    assert all(run(N, body))
+@on_ranks(N)
+def test_ddp_and_all_reduce_take_the_option(rank):
+    torch.manual_seed(0)
+    gradients = []
+    for integrity in ("none", "checked", "audited"):
+        model = DistributedDataParallel(torch.nn.Linear(100, 10))
+        byzccl.robustify(model, "mda(f=1)", integrity=integrity)
+        with torch.no_grad():
+            for parameter in model.parameters():
+                parameter.fill_(0.5)
+        model(vector(rank)[:500].view(5, 100)).square().sum().backward()
+        gradients.append([parameter.grad for parameter in model.parameters()])
+        x = vector(rank)
+        byzccl.all_reduce(x, "median", integrity=integrity)
+        gradients[-1].append(x)
+    plain, *others = gradients
+    assert all(all(map(torch.equal, plain, other)) for other in others)
 
 
+@on_ranks(2)
 def test_other_values_are_refused():
-    def body(rank):
-        with pytest.raises(byzccl.InvalidArgument) as caught:
-            byzccl.Communicator(timeout=timedelta(seconds=5), integrity="verified")
-        return str(caught.value)
-
-    says = 'integrity must be none, checked or audited, got "verified"'
-    assert run(2, body) == [says] * 2
+    says = '^integrity must be none, checked or audited, got "verified"$'
+    with pytest.raises(byzccl.InvalidArgument, match=says):
+        byzccl.Communicator(integrity="verified")

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks, run
 
 
 def held() -> tuple[int, int]:
@@ -98,16 +98,14 @@ USES = [
 
 
 @pytest.mark.parametrize("use", USES)
+@on_ranks(3, tcp=True)
 def test_descriptors_come_back(use):
-    def body(rank):
-        communicator()  # This creates the resources that all communicators share.
-        before[0] = held()
-        for _ in range(3):
-            use()
-            dist.barrier()
-            assert settles_at(before[0]), f"{held()} after {before[0]}"
-
-    run(3, body, tcp=True)
+    communicator()  # This creates the resources that all communicators share.
+    before[0] = held()
+    for _ in range(3):
+        use()
+        dist.barrier()
+        assert settles_at(before[0]), f"{held()} after {before[0]}"
 
 
 def sockets() -> int:
@@ -155,15 +153,12 @@ def test_a_failure_closes_the_connections_over_every_interface(names, monkeypatc
     run(3, body)
 
 
+@on_ranks(2)
 def test_all_reduce_keeps_them_for_its_next_call():
     """Negative control: test_descriptors_come_back is able to detect a leak."""
-
-    def body(rank):
-        communicator()
-        start = held()
-        byzccl.all_reduce(torch.ones(3), "median")
-        assert held()[0] > start[0] and held()[1] > start[1]
-        byzccl.forget()
-        assert settles_at(start)
-
-    run(2, body)
+    communicator()
+    start = held()
+    byzccl.all_reduce(torch.ones(3), "median")
+    assert held()[0] > start[0] and held()[1] > start[1]
+    byzccl.forget()
+    assert settles_at(start)

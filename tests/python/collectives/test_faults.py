@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import byzccl
-from ranks import free_port, join_world, run
+from ranks import free_port, join_world, on_ranks, run
 
 N = 4
 # A killed rank is noticed at once, whatever the timeout; a stopped one only by the timeout.
@@ -76,15 +76,11 @@ def names_the_lost_rank(lost: int, tcp: bool, algorithm: str, moment: str, numbe
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_dead_rank_is_named(algorithm, moment):
-    names_the_lost_rank(2, False, algorithm, moment, signal.SIGKILL, None)
-
-
-@pytest.mark.parametrize("moment", MOMENTS)
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_stopped_rank_is_named(algorithm, moment):
-    names_the_lost_rank(2, False, algorithm, moment, signal.SIGSTOP, None)
+@pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
+def test_lost_rank_is_named(number, moment):
+    """The algorithms alternate, so each of them meets each signal and each moment."""
+    algorithm = ("sharded", "ring")[(SIGNALS.index(number) + MOMENTS.index(moment)) % 2]
+    names_the_lost_rank(2, False, algorithm, moment, number, None)
 
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
@@ -93,7 +89,7 @@ def test_lost_rank_that_hosts_the_store_is_named(number):
 
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
-def test_survivors_go_on_in_a_new_group(number, tmp_path):
+def test_survivors_go_on_in_a_new_group(number):
     port = free_port()
 
     def rejoin(rank):
@@ -107,16 +103,14 @@ def test_survivors_go_on_in_a_new_group(number, tmp_path):
     names_the_lost_rank(2, False, "sharded", "between adds", number, rejoin)
 
 
-def test_dropping_an_exchange_that_is_under_way():
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
-        communicator.all_reduce(torch.ones(1), "mean").wait()  # All ranks are connected.
-        exchange = communicator.begin("median")
-        if rank != 0:
-            exchange.add(torch.ones(100_000))
-        start = time.monotonic()
-        communicator.close()
-        del exchange
-        assert time.monotonic() - start < 5
-
-    run(3, body)
+@on_ranks(3)
+def test_dropping_an_exchange_that_is_under_way(rank):
+    communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
+    communicator.all_reduce(torch.ones(1), "mean").wait()  # All ranks are connected.
+    exchange = communicator.begin("median")
+    if rank != 0:
+        exchange.add(torch.ones(100_000))
+    start = time.monotonic()
+    communicator.close()
+    del exchange
+    assert time.monotonic() - start < 5

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
 
 SIOCGIFADDR = 0x8915
 
@@ -52,26 +52,21 @@ def addresses_with(**variables):
     return opened
 
 
+@on_ranks(2)
 def test_gloo_follows_the_interface_of_nccl_unless_it_has_its_own():
     name, address = other_interface()
     others = ",".join(each for _, each in socket.if_nameindex() if each != name)
-
-    def body(rank):
-        for value in (name, f"={name}", f"nowhere9,{name}", f"^={others}"):
-            assert addresses_with(NCCL=value) == {address}, value
-        assert addresses_with(NCCL="lo") == {"127.0.0.1"}
-        assert addresses_with(NCCL=name, GLOO="lo") == {"127.0.0.1"}
-
-    run(2, body)
+    for value in (name, f"={name}", f"nowhere9,{name}", f"^={others}"):
+        assert addresses_with(NCCL=value) == {address}, value
+    assert addresses_with(NCCL="lo") == {"127.0.0.1"}
+    assert addresses_with(NCCL=name, GLOO="lo") == {"127.0.0.1"}
 
 
+@on_ranks(2)
 def test_gloo_keeps_the_default_of_torch_without_a_filter_that_nccl_could_use():
-    def body(rank):
-        default = addresses_with()
-        before = sockets()
-        dist.barrier(dist.new_group(backend="gloo"))
-        assert default == {address for address, _ in sockets() - before}
-        for value in ("e", "nowhere9", "^nowhere9"):
-            assert addresses_with(NCCL=value) == default, value
-
-    run(2, body)
+    default = addresses_with()
+    before = sockets()
+    dist.barrier(dist.new_group(backend="gloo"))
+    assert default == {address for address, _ in sockets() - before}
+    for value in ("e", "nowhere9", "^nowhere9"):
+        assert addresses_with(NCCL=value) == default, value

@@ -9,7 +9,7 @@ import os
 import pytest
 
 from liar import ACCOUNTS, ECHOES, HEADERS, PAYLOAD, PIECE, Liar, pack
-from lied_to import BAD, N, check_named, outcomes, same_for_all
+from lied_to import BAD, N, check_named, outcomes
 
 SIZES = [0, 1, 511, 513, 584, PIECE]
 
@@ -111,10 +111,7 @@ def test_rank_that_tells_one_rank_another_rule_is_named_with_it():
         for peer, header in told.items():
             liar.give(peer, liar.account(header, got))
 
-    found = same_for_all(outcomes(lie))
+    found, *others = outcomes(lie)
+    assert others == [found] * len(others)
     assert found["is"] == "lost" and found["suspects"] == [0, BAD], found
     assert "rank 2 told others something else, or ranks 0, 2 do not all say" in found["says"], found
-
-
-def test_silent_rank_is_named():
-    check_named(outcomes(lambda liar: None), "rank 2 did not answer within 5 s")

@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 import byzccl
 from byzccl._distributed.store_host import store_host_of
 from byzccl.attack import inject
-from ranks import await_events, await_loss, free_port, hosted_store, mark, run
+from ranks import await_events, await_loss, free_port, mark, on_ranks, run
 
 SIGNALS = [signal.SIGKILL, signal.SIGSTOP]
 SLACK = 8.0  # seconds past the timeout, for a busy machine
@@ -92,18 +92,15 @@ def meets_without_the_host(rank: int, number: signal.Signals) -> byzccl.Transpor
 
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
-def test_the_host_of_the_store_is_named_though_it_never_came(number):
+@on_ranks(3, lost={0}, tcp=True)
+def test_the_host_of_the_store_is_named_though_it_never_came(rank, number):
     """With init_process_group, rank 0 hosts the store, so every rank knows the host in advance."""
-
-    def body(rank):
-        error = meets_without_the_host(rank, number)
-        assert error.suspects == (0,), str(error)
-        assert "rank 0 hosts it" in str(error)
-        with pytest.raises(byzccl.TransportError) as caught:
-            byzccl.Node(count=5, timeout=1)
-        assert caught.value.suspects == (0,), str(caught.value)
-
-    run(3, body, lost={0}, tcp=True)
+    error = meets_without_the_host(rank, number)
+    assert error.suspects == (0,), str(error)
+    assert "rank 0 hosts it" in str(error)
+    with pytest.raises(byzccl.TransportError) as caught:
+        byzccl.Node(count=5, timeout=1)
+    assert caught.value.suspects == (0,), str(caught.value)
 
 
 def join_with_a_store(rank: int, port: int) -> None:
@@ -177,28 +174,24 @@ def test_a_rank_without_descriptors_says_so_to_all(short, tcp):
     run(8, body, tcp=tcp)
 
 
-def test_as_many_descriptors_as_are_asked_for_are_enough():
-    def body(rank):
-        dist.barrier()
-        with few_descriptors(14):
-            reduces(rank, 8)
-
-    run(8, body, tcp=True)
+@on_ranks(8, tcp=True)
+def test_as_many_descriptors_as_are_asked_for_are_enough(rank):
+    dist.barrier()
+    with few_descriptors(14):
+        reduces(rank, 8)
 
 
-def test_a_rank_that_has_no_such_interface_is_named():
-    def body(rank):
-        if rank == 1:
-            os.environ["GLOO_SOCKET_IFNAME"] = "nowhere9"
-        error = fails_to_meet(20)
-        assert error.suspects == (1,) and "nowhere9" in str(error)
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        reduces(rank, 3)
-
-    run(3, body)
+@on_ranks(3)
+def test_a_rank_that_has_no_such_interface_is_named(rank):
+    if rank == 1:
+        os.environ["GLOO_SOCKET_IFNAME"] = "nowhere9"
+    error = fails_to_meet(20)
+    assert error.suspects == (1,) and "nowhere9" in str(error)
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    reduces(rank, 3)
 
 
-def test_a_restart_on_the_store_of_a_failed_setup_gets_the_remedy(monkeypatch):
+def test_a_restart_on_the_store_of_a_failed_setup_gets_the_remedy(monkeypatch, port):
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
     def join(rank, prefix="job"):
@@ -225,24 +218,21 @@ def test_a_restart_on_the_store_of_a_failed_setup_gets_the_remedy(monkeypatch):
         join(rank, "second job")
         reduces(rank, 2)
 
-    with hosted_store() as port:
-        for body in (first_run, restart, restart_under_a_new_prefix):
-            run(2, body, init=False)
+    for body in (first_run, restart, restart_under_a_new_prefix):
+        run(2, body, init=False)
 
 
-def test_bytes_on_the_store_are_data():
-    def body(rank):
-        if rank == 2:
-            prefix = f"byzccl/{dist.group.WORLD.group_name}/0"
-            store = c10d._get_process_group_store(dist.group.WORLD)
-            store.set(f"{prefix}/come/2", b"\xff\xfe\x00")
-            dist.barrier()
-            return
-        error = fails_to_meet(20)
-        assert error.suspects == (2,) and str(error).isprintable()
+@on_ranks(3)
+def test_bytes_on_the_store_are_data(rank):
+    if rank == 2:
+        prefix = f"byzccl/{dist.group.WORLD.group_name}/0"
+        store = c10d._get_process_group_store(dist.group.WORLD)
+        store.set(f"{prefix}/come/2", b"\xff\xfe\x00")
         dist.barrier()
-
-    run(3, body)
+        return
+    error = fails_to_meet(20)
+    assert error.suspects == (2,) and str(error).isprintable()
+    dist.barrier()
 
 
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
@@ -284,23 +274,21 @@ def test_lazy_connections_blame_nobody_else(tcp):
 
 
 @pytest.mark.parametrize("delay_ms", [0, 1])
-def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(delay_ms):
-    def body(rank):
-        with inject(delay_ms=delay_ms):
-            communicator = byzccl.Communicator(timeout=timedelta(seconds=2))
+@on_ranks(4, lost={0, 2}, tcp=True)
+def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(rank, delay_ms):
+    with inject(delay_ms=delay_ms):
+        communicator = byzccl.Communicator(timeout=timedelta(seconds=2))
+    communicator.all_reduce(torch.ones(2), "mean").wait()
+    dist.barrier()
+    if rank == 2:
+        os._exit(1)
+    if rank != 0:
+        time.sleep(2)  # By now rank 0 has identified the failed rank and could exit.
+    with pytest.raises(byzccl.TransportError) as caught:
         communicator.all_reduce(torch.ones(2), "mean").wait()
-        dist.barrier()
-        if rank == 2:
-            os._exit(1)
-        if rank != 0:
-            time.sleep(2)  # By now rank 0 has identified the failed rank and could exit.
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(2), "mean").wait()
-        assert caught.value.suspects == (2,), str(caught.value)
-        if rank == 0:
-            os._exit(0)  # This skips all exit handlers.
-
-    run(4, body, lost={0, 2}, tcp=True)
+    assert caught.value.suspects == (2,), str(caught.value)
+    if rank == 0:
+        os._exit(0)  # This skips all exit handlers.
 
 
 def test_a_signal_ends_the_wait_and_the_others_get_an_error():

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 import byzccl
 from interrupts import SIGNALS, send_soon
-from ranks import await_events, mark, run
+from ranks import await_events, mark, on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -47,69 +47,60 @@ def exchange(node: byzccl.Node, steps: range, q: int, timeout: float = 20.0) -> 
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.float16, torch.bfloat16, torch.float64], ids=str
 )
+@on_ranks(N)
 def test_all_ranks_collect_all(dtype: torch.dtype) -> None:
-    def body(rank: int) -> None:
-        with byzccl.Node(count=COUNT, dtype=dtype) as node:
-            heard = exchange(node, range(6), N)
-            assert heard == [[0, 1, 2, 3]] * 6
-            assert node.flush()
-            assert node.late() == (0,) * N
-            assert node.replayed() == (0,) * N
-            assert node.bytes_sent >= 6 * (N - 1) * COUNT * dtype.itemsize
-            assert node.bytes_received >= 6 * (N - 1) * COUNT * dtype.itemsize
-            dist.barrier()
-
-    run(N, body)
-
-
-def test_rows_are_a_stack_for_aggregate() -> None:
-    def body(rank: int) -> None:
-        with byzccl.Node(count=6) as node:
-            own = torch.full((2, 3), float(rank))  # any shape
-            node.publish(1, 0, own, [1 - rank])
-            heard = node.collect(1, 0, 2, own=own.flatten())
-            assert heard.rows.shape == (2, 6)
-            assert heard.rows is heard.rows
-            assert torch.equal(byzccl.aggregate(heard.rows, "mean"), torch.full((6,), 0.5))
-            dist.barrier()
-
-    run(2, body)
-
-
-def test_vectors_outlive_the_node() -> None:
-    def body(rank: int) -> None:
-        node = byzccl.Node(count=100_000)
-        node.publish(0, 0, torch.full((100_000,), float(rank)), [1 - rank])
-        row = node.collect(0, 0, 1).vectors[0]
+    with byzccl.Node(count=COUNT, dtype=dtype) as node:
+        heard = exchange(node, range(6), N)
+        assert heard == [[0, 1, 2, 3]] * 6
+        assert node.flush()
+        assert node.late() == (0,) * N
+        assert node.replayed() == (0,) * N
+        assert node.bytes_sent >= 6 * (N - 1) * COUNT * dtype.itemsize
+        assert node.bytes_received >= 6 * (N - 1) * COUNT * dtype.itemsize
         dist.barrier()
-        node.close()
-        del node
-        assert torch.equal(row, torch.full((100_000,), float(1 - rank)))
-
-    run(2, body)
 
 
-def test_a_vector_that_is_not_copied_stays_until_it_has_left() -> None:
+@on_ranks(2)
+def test_rows_are_a_stack_for_aggregate(rank: int) -> None:
+    with byzccl.Node(count=6) as node:
+        own = torch.full((2, 3), float(rank))  # any shape
+        node.publish(1, 0, own, [1 - rank])
+        heard = node.collect(1, 0, 2, own=own.flatten())
+        assert heard.rows.shape == (2, 6)
+        assert heard.rows is heard.rows
+        assert torch.equal(byzccl.aggregate(heard.rows, "mean"), torch.full((6,), 0.5))
+        dist.barrier()
+
+
+@on_ranks(2)
+def test_vectors_outlive_the_node(rank: int) -> None:
+    node = byzccl.Node(count=100_000)
+    node.publish(0, 0, torch.full((100_000,), float(rank)), [1 - rank])
+    row = node.collect(0, 0, 1).vectors[0]
+    dist.barrier()
+    node.close()
+    del node
+    assert torch.equal(row, torch.full((100_000,), float(1 - rank)))
+
+
+@on_ranks(2)
+def test_a_vector_that_is_not_copied_stays_until_it_has_left(rank: int) -> None:
     """The memory belongs to NumPy, so the node's thread must hold the GIL to release it."""
     count = 100_000
-
-    def body(rank: int) -> None:
-        with byzccl.Node(count=count) as node:
-            for step in range(20):
-                mine = np.full(count, 100.0 * rank + step, np.float32)
-                node.publish(0, step, torch.from_numpy(mine), [1 - rank], copy=False)
-                del mine
-                assert node.late() == (0, 0)
-                row = node.collect(0, step, 1).vectors[0]
-                assert torch.equal(row, torch.full((count,), 100.0 * (1 - rank) + step))
-            last = torch.ones(count)
-            node.publish(0, 20, last, [1 - rank], copy=False)
-            assert node.flush()
-            last.zero_()
-            assert torch.equal(node.collect(0, 20, 1).vectors[0], torch.ones(count))
-            dist.barrier()
-
-    run(2, body)
+    with byzccl.Node(count=count) as node:
+        for step in range(20):
+            mine = np.full(count, 100.0 * rank + step, np.float32)
+            node.publish(0, step, torch.from_numpy(mine), [1 - rank], copy=False)
+            del mine
+            assert node.late() == (0, 0)
+            row = node.collect(0, step, 1).vectors[0]
+            assert torch.equal(row, torch.full((count,), 100.0 * (1 - rank) + step))
+        last = torch.ones(count)
+        node.publish(0, 20, last, [1 - rank], copy=False)
+        assert node.flush()
+        last.zero_()
+        assert torch.equal(node.collect(0, 20, 1).vectors[0], torch.ones(count))
+        dist.barrier()
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
@@ -196,74 +187,65 @@ def test_a_stopped_rank_that_resumes_learns_where() -> None:
     assert run(N, body, limit=60)[0] > 0
 
 
-def test_a_deadline_is_the_callers_alone() -> None:
+@on_ranks(N)
+def test_a_deadline_is_the_callers_alone(rank: int) -> None:
     """A timeout inside Gloo would close the connections to all ranks."""
-
-    def body(rank: int) -> None:
-        with byzccl.Node(count=COUNT) as node:
-            for _ in range(3):
-                with pytest.raises(byzccl.QuorumError) as caught:
-                    node.collect(0, 0, 1, 0.1)
-                assert caught.value.timed_out
-                assert caught.value.missing == tuple(others(rank))
-            dist.barrier()
-            exchange(node, range(3), N)
-            dist.barrier()
-
-    run(N, body)
+    with byzccl.Node(count=COUNT) as node:
+        for _ in range(3):
+            with pytest.raises(byzccl.QuorumError) as caught:
+                node.collect(0, 0, 1, 0.1)
+            assert caught.value.timed_out
+            assert caught.value.missing == tuple(others(rank))
+        dist.barrier()
+        exchange(node, range(3), N)
+        dist.barrier()
 
 
 @pytest.mark.parametrize("kind", SIGNALS)
-def test_a_signal_ends_collect_at_once_and_loses_nothing(kind: str) -> None:
-    def body(rank: int) -> None:
-        with byzccl.Node(count=COUNT) as node:
-            if rank == 0:
-                send_soon(kind)
-                start = time.monotonic()
-                with pytest.raises(SIGNALS[kind][2]):
-                    node.collect(0, 0, 1, 25.0)
-                assert time.monotonic() - start < 5
-                dist.barrier()
-                assert node.collect(0, 0, 1).ranks == (1,)
-            else:
-                dist.barrier()
-                node.publish(0, 0, vector(1, 0), [0])
-                assert node.flush()
-            dist.barrier()
-
-    run(2, body)
-
-
-def test_close_ends_a_collect_of_another_thread() -> None:
-    def body(rank: int) -> None:
-        node = byzccl.Node(count=COUNT)
+@on_ranks(2)
+def test_a_signal_ends_collect_at_once_and_loses_nothing(rank: int, kind: str) -> None:
+    with byzccl.Node(count=COUNT) as node:
         if rank == 0:
-            threading.Timer(0.2, node.close).start()
-            with pytest.raises(byzccl.Error, match="the node is closed"):
+            send_soon(kind)
+            start = time.monotonic()
+            with pytest.raises(SIGNALS[kind][2]):
                 node.collect(0, 0, 1, 25.0)
-        dist.barrier()
-        node.close()
-        node.close()
-        for call in (node.flush, node.late, lambda: node.publish(0, 0, vector(0, 0), [])):
-            with pytest.raises(byzccl.Error, match="the node is closed"):
-                call()
-
-    run(2, body)
-
-
-def test_nodes_beside_communicators_and_each_other() -> None:
-    def body(rank: int) -> None:
-        first = byzccl.Node(count=COUNT)
-        communicator = byzccl.Communicator()
-        second = byzccl.Node(count=COUNT, kinds=1)
-        exchange(first, range(2), N)
-        x = torch.full((10,), float(rank))
-        communicator.all_reduce(x, "mean").wait()
-        assert torch.equal(x, torch.full((10,), 1.5))
-        exchange(second, range(2), N)
+            assert time.monotonic() - start < 5
+            dist.barrier()
+            assert node.collect(0, 0, 1).ranks == (1,)
+        else:
+            dist.barrier()
+            node.publish(0, 0, vector(1, 0), [0])
+            assert node.flush()
         dist.barrier()
 
-    run(N, body)
+
+@on_ranks(2)
+def test_close_ends_a_collect_of_another_thread(rank: int) -> None:
+    node = byzccl.Node(count=COUNT)
+    if rank == 0:
+        threading.Timer(0.2, node.close).start()
+        with pytest.raises(byzccl.Error, match="the node is closed"):
+            node.collect(0, 0, 1, 25.0)
+    dist.barrier()
+    node.close()
+    node.close()
+    for call in (node.flush, node.late, lambda: node.publish(0, 0, vector(0, 0), [])):
+        with pytest.raises(byzccl.Error, match="the node is closed"):
+            call()
+
+
+@on_ranks(N)
+def test_nodes_beside_communicators_and_each_other(rank: int) -> None:
+    first = byzccl.Node(count=COUNT)
+    communicator = byzccl.Communicator()
+    second = byzccl.Node(count=COUNT, kinds=1)
+    exchange(first, range(2), N)
+    x = torch.full((10,), float(rank))
+    communicator.all_reduce(x, "mean").wait()
+    assert torch.equal(x, torch.full((10,), 1.5))
+    exchange(second, range(2), N)
+    dist.barrier()
 
 
 def test_ranks_whose_vectors_differ_get_an_error() -> None:

@@ -19,7 +19,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 
 import byzccl
 from byzccl import _C, functional, report
-from ranks import run
+from ranks import on_ranks, run
 
 WITH_CUDA = _C.build_info()["cuda"] > 0
 
@@ -73,17 +73,15 @@ def test_what_takes_host_memory_alone_says_so():
         byzccl.pre_aggregate(pretended(X), "nnm")
 
 
-def test_ranks_on_different_devices_get_an_error():
-    def body(rank):
-        start = time.monotonic()
-        with pytest.raises(byzccl.MismatchError, match=r"cpu on \[1\]; cuda on \[0, 2\]"):
-            byzccl.Communicator(device="cpu" if rank == 1 else "cuda:0")
-        assert time.monotonic() - start < 10
-        x = torch.full((5,), float(rank))
-        byzccl.all_reduce(x, "mean")  # The next rendezvous succeeds.
-        assert torch.equal(x, torch.ones(5))
-
-    run(3, body)
+@on_ranks(3)
+def test_ranks_on_different_devices_get_an_error(rank):
+    start = time.monotonic()
+    with pytest.raises(byzccl.MismatchError, match=r"cpu on \[1\]; cuda on \[0, 2\]"):
+        byzccl.Communicator(device="cpu" if rank == 1 else "cuda:0")
+    assert time.monotonic() - start < 10
+    x = torch.full((5,), float(rank))
+    byzccl.all_reduce(x, "mean")  # The next rendezvous succeeds.
+    assert torch.equal(x, torch.ones(5))
 
 
 def test_collectives_without_cuda_fail_at_once():

@@ -3,7 +3,6 @@
 
 import ctypes
 import os
-import signal
 import socket
 
 import pytest
@@ -17,7 +16,8 @@ import replicas
 from byzccl import _C
 from byzccl.attack import inject
 from byzccl.options import CommunicatorOptions
-from ranks import run
+from ranks import die, on_ranks, run
+from shards import gradients, unreduced
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -53,45 +53,39 @@ def check_node(rank: int, wanted: int) -> None:
     torch.testing.assert_close(own, byzccl.aggregate(means(x, wanted), "median"))
 
 
-def test_the_rule_takes_the_mean_of_each_voter():
+@on_ranks(8, limit=60)
+def test_the_rule_takes_the_mean_of_each_voter(rank):
     x = rows(8)
     weighted_sums = ("mean", "guarded_mean(f=1)", "clipped_mean(f=1)", "mda(f=1)", "cge(f=1)")
     others = ("median", "trimmed_mean(f=1)", "bulyan(f=0)", "aksel(f=1)", "nnm+median(f=1)")
-
-    def body(rank):
-        results = []
-        for algorithm in ("sharded", "ring", "sketched"):
-            for rule in weighted_sums + (() if algorithm == "sketched" else others):
-                own = x[rank].clone()
-                report = byzccl.all_reduce(
-                    own, rule, async_op=True, algorithm=algorithm, ranks_per_voter=2
-                ).report()
-                wanted = byzccl.aggregate(means(x), rule)
-                torch.testing.assert_close(own, wanted, rtol=1e-4, atol=1e-4, msg=rule)
-                assert (report.n, report.ranks_per_voter, report.algorithm) == (4, 2, algorithm)
-                if rule == "guarded_mean(f=1)":
-                    assert report.flagged == (3,)
-                    torch.testing.assert_close(report.norms.float(), x.norm(dim=1))
-                results.append(own)
-        return torch.stack(results)
-
-    results = run(8, body, limit=60)
-    assert all(torch.equal(result, results[0]) for result in results)
+    results = []
+    for algorithm in ("sharded", "ring", "sketched"):
+        for rule in weighted_sums + (() if algorithm == "sketched" else others):
+            own = x[rank].clone()
+            report = byzccl.all_reduce(
+                own, rule, async_op=True, algorithm=algorithm, ranks_per_voter=2
+            ).report()
+            wanted = byzccl.aggregate(means(x), rule)
+            torch.testing.assert_close(own, wanted, rtol=1e-4, atol=1e-4, msg=rule)
+            assert (report.n, report.ranks_per_voter, report.algorithm) == (4, 2, algorithm)
+            if rule == "guarded_mean(f=1)":
+                assert report.flagged == (3,)
+                torch.testing.assert_close(report.norms.float(), x.norm(dim=1))
+            results.append(own)
+    return torch.stack(results)
 
 
-def test_node_follows_torchrun():
-    def body(rank):
-        os.environ.pop("LOCAL_WORLD_SIZE", None)
-        check_node(rank, N)  # all are on one host
-        os.environ["LOCAL_WORLD_SIZE"] = "2"
-        check_node(rank, 2)
-        with pytest.raises(byzccl.InvalidArgument, match="n = 3"):
-            byzccl.robustify(DistributedDataParallel(model()), "krum(f=1)", ranks_per_voter="node")
-        group = dist.new_group([0, 2, 4])  # one rank of each node
-        if rank % 2 == 0:
-            assert byzccl.Communicator(group, ranks_per_voter="node").ranks_per_voter == 1
-
-    run(N, body)
+@on_ranks(N)
+def test_node_follows_torchrun(rank):
+    os.environ.pop("LOCAL_WORLD_SIZE", None)
+    check_node(rank, N)  # all are on one host
+    os.environ["LOCAL_WORLD_SIZE"] = "2"
+    check_node(rank, 2)
+    with pytest.raises(byzccl.InvalidArgument, match="n = 3"):
+        byzccl.robustify(DistributedDataParallel(model()), "krum(f=1)", ranks_per_voter="node")
+    group = dist.new_group([0, 2, 4])  # one rank of each node
+    if rank % 2 == 0:
+        assert byzccl.Communicator(group, ranks_per_voter="node").ranks_per_voter == 1
 
 
 def test_without_torchrun_node_follows_the_host_names():
@@ -107,33 +101,31 @@ def test_without_torchrun_node_follows_the_host_names():
                 byzccl.Communicator(ranks_per_voter="node")
         return True
 
-    if not all(run(N, body)):
+    if not all(run(N, body, fresh=True)):
         pytest.skip("this process may not make a UTS namespace")
 
 
-def test_voters_that_cannot_be_formed_are_refused_on_all_ranks():
+@on_ranks(4)
+def test_voters_that_cannot_be_formed_are_refused_on_all_ranks(rank):
     def refused(message, kind=byzccl.InvalidArgument, **options):
         with pytest.raises(kind, match=message):
             byzccl.Communicator(**options)
 
-    def body(rank):
-        for nodes, message in (("0001", "nodes of one size"), ("0101", "consecutive ranks")):
-            node = nodes[rank]
-            os.environ.update(GROUP_RANK=node, LOCAL_WORLD_SIZE=str(nodes.count(node)))
-            refused(message, ranks_per_voter="node")
-        refused("ranks_per_voter", ranks_per_voter=3)
-        refused("ranks_per_voter", byzccl.MismatchError, ranks_per_voter=2 if rank else 1)
-        refused("parts", ranks_per_voter=2, parts=2)
-        ddp = DistributedDataParallel(model())
-        with pytest.raises(byzccl.InvalidArgument, match="both survive and ranks_per_voter"):
-            byzccl.robustify(ddp, "mda(f=0)", ranks_per_voter=2, survive=True, robust_buffers=True)
-        with pytest.raises(byzccl.InvalidArgument, match="n = 2"):
-            byzccl.robustify(ddp, "mda(f=1)", ranks_per_voter=2)
-        communicator = byzccl.Communicator(ranks_per_voter=2)
-        with pytest.raises(byzccl.InvalidArgument, match="all_reduce"):
-            communicator.reduce_scatter(torch.empty(1), torch.ones(4), "mean").wait()
-
-    run(4, body)
+    for nodes, message in (("0001", "nodes of one size"), ("0101", "consecutive ranks")):
+        node = nodes[rank]
+        os.environ.update(GROUP_RANK=node, LOCAL_WORLD_SIZE=str(nodes.count(node)))
+        refused(message, ranks_per_voter="node")
+    refused("ranks_per_voter", ranks_per_voter=3)
+    refused("ranks_per_voter", byzccl.MismatchError, ranks_per_voter=2 if rank else 1)
+    refused("parts", ranks_per_voter=2, parts=2)
+    ddp = DistributedDataParallel(model())
+    with pytest.raises(byzccl.InvalidArgument, match="both survive and ranks_per_voter"):
+        byzccl.robustify(ddp, "mda(f=0)", ranks_per_voter=2, survive=True, robust_buffers=True)
+    with pytest.raises(byzccl.InvalidArgument, match="n = 2"):
+        byzccl.robustify(ddp, "mda(f=1)", ranks_per_voter=2)
+    communicator = byzccl.Communicator(ranks_per_voter=2)
+    with pytest.raises(byzccl.InvalidArgument, match="all_reduce"):
+        communicator.reduce_scatter(torch.empty(1), torch.ones(4), "mean").wait()
 
 
 def test_with_too_many_ranks_the_error_advises_voters():
@@ -145,85 +137,68 @@ def test_with_too_many_ranks_the_error_advises_voters():
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
-def test_ddp_makes_one_decision_over_the_voters(algorithm):
-    def gradient(net):
-        return torch.cat([parameter.grad.flatten() for parameter in net.parameters()])
-
-    def body(rank):
-        nets = [model() for _ in range(N)]
-        for other, net in enumerate(nets):
-            loss_of(net, other, 0).backward()
-        x = torch.stack([gradient(net) for net in nets])
-        x[3] *= 128
-        for enforce in (True, False):
-            ddp = DistributedDataParallel(model(), bucket_cap_mb=0.001)
-            with inject(tamper=lambda bucket: bucket.mul_(128 if rank == 3 else 1)):
-                robust = byzccl.robustify(
-                    ddp, "mda(f=1)", algorithm=algorithm, ranks_per_voter=2, enforce=enforce
-                )
-            for _ in range(3):
-                ddp.zero_grad()
-                loss_of(ddp, rank, 0).backward()
-            wanted = x[[0, 1, 4, 5]] if enforce else x
-            torch.testing.assert_close(gradient(ddp), wanted.mean(0))
-            assert robust.report().norms.argmax() == 3
-            robust.load_state_dict(robust.state_dict())
-            assert robust.excluded == (0, 3, 0)
-
-    run(N, body, limit=60)
-
-
-def test_buffers_and_replicas_are_compared_rank_by_rank():
-    def body(rank):
-        for robust_buffers in (True, False):
-            ddp = replicas.model(broadcast_buffers=False)
+@on_ranks(N, limit=60)
+def test_ddp_makes_one_decision_over_the_voters(rank, algorithm):
+    x = unreduced(N, model, lambda *call: loss_of(*call).backward())
+    x[3] *= 128
+    for enforce in (True, False):
+        ddp = DistributedDataParallel(model(), bucket_cap_mb=0.001)
+        with inject(tamper=lambda bucket: bucket.mul_(128 if rank == 3 else 1)):
             robust = byzccl.robustify(
-                ddp, "median", ranks_per_voter=2, robust_buffers=robust_buffers
+                ddp, "mda(f=1)", algorithm=algorithm, ranks_per_voter=2, enforce=enforce
             )
-            norm = ddp.module.norm
-            norm.momentum = 0  # The forward pass keeps the agreed statistics.
-            norm.running_mean.fill_(1e9 if robust_buffers and rank == 0 else 2)
-            ddp(replicas.batch(rank, 0)).sum().backward()
-            assert norm.running_mean.eq(2).all()
-            ddp.module.last.bias.data.add_(rank == 3)
-            assert [drift.rank for drift in robust.check_replicas()] == [3]
-            assert robust.check_replicas() == ()
-
-    run(4, body)
+        for _ in range(3):
+            ddp.zero_grad()
+            loss_of(ddp, rank, 0).backward()
+        wanted = x[[0, 1, 4, 5]] if enforce else x
+        torch.testing.assert_close(gradients(ddp), wanted.mean(0))
+        assert robust.report().norms.argmax() == 3
+        robust.load_state_dict(robust.state_dict())
+        assert robust.excluded == (0, 3, 0)
 
 
-def test_the_backend_sums_over_voters():
+@on_ranks(4)
+def test_buffers_and_replicas_are_compared_rank_by_rank(rank):
+    for robust_buffers in (True, False):
+        ddp = replicas.model(broadcast_buffers=False)
+        robust = byzccl.robustify(ddp, "median", ranks_per_voter=2, robust_buffers=robust_buffers)
+        norm = ddp.module.norm
+        norm.momentum = 0  # The forward pass keeps the agreed statistics.
+        norm.running_mean.fill_(1e9 if robust_buffers and rank == 0 else 2)
+        ddp(replicas.batch(rank, 0)).sum().backward()
+        assert norm.running_mean.eq(2).all()
+        ddp.module.last.bias.data.add_(rank == 3)
+        assert [drift.rank for drift in robust.check_replicas()] == [3]
+        assert robust.check_replicas() == ()
+
+
+@on_ranks(N)
+def test_the_backend_sums_over_voters(rank):
     x = rows()
-
-    def body(rank):
-        os.environ["LOCAL_WORLD_SIZE"] = "2"
-        for ranks_per_voter in (2, "node"):
-            options = byzccl.Options("median", ranks_per_voter=ranks_per_voter)
-            group, own = dist.new_group(backend="byzccl", pg_options=options), x[rank].clone()
-            dist.all_reduce(own, group=group)
-            torch.testing.assert_close(own, N * byzccl.aggregate(means(x), "median"))
-        with pytest.raises(Exception, match="all_reduce"):
-            dist.reduce(own, 0, group=group)
-        options = byzccl.Options("median", ranks_per_voter="node")
-        group = dist.new_group([0, 2, 4], backend="byzccl", pg_options=options)
-        if rank % 2 == 0:  # one rank of each node
-            own = x[rank].clone()
-            dist.all_reduce(own, dist.ReduceOp.AVG, group)
-            assert torch.equal(own, byzccl.aggregate(x[::2], "median"))
-
-    run(N, body)
+    os.environ["LOCAL_WORLD_SIZE"] = "2"
+    for ranks_per_voter in (2, "node"):
+        options = byzccl.Options("median", ranks_per_voter=ranks_per_voter)
+        group, own = dist.new_group(backend="byzccl", pg_options=options), x[rank].clone()
+        dist.all_reduce(own, group=group)
+        torch.testing.assert_close(own, N * byzccl.aggregate(means(x), "median"))
+    with pytest.raises(Exception, match="all_reduce"):
+        dist.reduce(own, 0, group=group)
+    options = byzccl.Options("median", ranks_per_voter="node")
+    group = dist.new_group([0, 2, 4], backend="byzccl", pg_options=options)
+    if rank % 2 == 0:  # one rank of each node
+        own = x[rank].clone()
+        dist.all_reduce(own, dist.ReduceOp.AVG, group)
+        assert torch.equal(own, byzccl.aggregate(x[::2], "median"))
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
-def test_a_killed_rank_is_named_also_by_ranks_without_a_connection_to_it(algorithm):
-    def body(rank):
-        communicator = byzccl.Communicator(algorithm=algorithm, timeout=8, ranks_per_voter=2)
+@on_ranks(N, lost={3}, limit=60)
+def test_a_killed_rank_is_named_also_by_ranks_without_a_connection_to_it(rank, algorithm):
+    communicator = byzccl.Communicator(algorithm=algorithm, timeout=8, ranks_per_voter=2)
+    communicator.all_reduce(torch.ones(100), "mda(f=1)").wait()
+    dist.barrier()
+    if rank == 3:
+        die()
+    with pytest.raises(byzccl.TransportError) as caught:
         communicator.all_reduce(torch.ones(100), "mda(f=1)").wait()
-        dist.barrier()
-        if rank == 3:
-            os.kill(os.getpid(), signal.SIGKILL)
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(100), "mda(f=1)").wait()
-        assert caught.value.suspects == (3,)
-
-    run(N, body, lost={3}, limit=60)
+    assert caught.value.suspects == (3,)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import run
+from ranks import await_events, die, mark, on_ranks, run
 
 N = 4
 TIMEOUT = timedelta(seconds=6)
@@ -76,16 +76,15 @@ def test_an_abort_of_the_host_is_heard_before_it_ends():
     assert run(N, body, lost={0}, tcp=True)[1:] == [(0,)] * 3
 
 
-def test_a_host_that_gives_up_does_not_wait_for_ranks_that_never_look():
-    def body(rank):
-        if rank == 0:
-            assert 3 < seconds_to_give_up("enough") < 15
-        else:
-            communicator = met()
-            time.sleep(7)
-            communicator.close()
-
-    run(2, body, tcp=True)
+@on_ranks(2, tcp=True)
+def test_a_host_that_gives_up_does_not_wait_for_ranks_that_never_look(rank):
+    if rank == 0:
+        assert 3 < seconds_to_give_up("enough") < 15
+        mark("closed")
+    else:
+        communicator = met()
+        await_events("closed")
+        communicator.close()
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
@@ -99,7 +98,7 @@ def test_a_rank_that_is_stopped_before_the_call_is_named_with_one_that_is_killed
             os.kill(os.getpid(), signal.SIGSTOP)
         if rank == killed:
             time.sleep(0.5)
-            os.kill(os.getpid(), signal.SIGKILL)
+            die()
         if rank == busy:
             time.sleep(5)
         with pytest.raises(byzccl.TransportError) as caught:

@@ -18,7 +18,9 @@ import byzccl
 from byzccl import collectives, functional
 from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs import timeouts
-from ranks import run
+from ranks import await_events, mark, on_ranks
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 GROUPS_OWN = timedelta(seconds=77)
 FIVE = timedelta(seconds=5)
@@ -54,15 +56,13 @@ MEANINGS = [
 ]
 
 
+@on_ranks(1, init=False)
 def test_what_a_timeout_means():
-    def body(rank):
-        with alone() as group:
-            for said, meant in MEANINGS:
-                assert timeouts.resolve(said, group) == meant, said
-                if meant >= FIVE:  # A shorter timeout may expire during the rendezvous.
-                    byzccl.Communicator(timeout=said).close()
-
-    run(1, body, init=False)
+    with alone() as group:
+        for said, meant in MEANINGS:
+            assert timeouts.resolve(said, group) == meant, said
+            if meant >= FIVE:  # A shorter timeout may expire during the rendezvous.
+                byzccl.Communicator(timeout=said).close()
 
 
 MISTAKES = [
@@ -82,34 +82,30 @@ MISTAKES = [
 ]
 
 
+@on_ranks(1, init=False)
 def test_what_is_no_timeout():
-    def body(rank):
-        with alone():
-            x = torch.ones(2)
-            ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
-            for said, message in MISTAKES:
-                for use in (
-                    lambda said: byzccl.Communicator(timeout=said),
-                    lambda said: byzccl.ddp.robustify(ddp, "mean", timeout=said),
-                    lambda said: byzccl.all_reduce(x, "mean", timeout=said),
-                    lambda said: functional.all_reduce(x, "mean", timeout=said),
-                ):
-                    with pytest.raises(byzccl.InvalidArgument, match=message):
-                        use(said)
-
-    run(1, body, init=False)
+    with alone():
+        x = torch.ones(2)
+        ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
+        for said, message in MISTAKES:
+            for use in (
+                lambda said: byzccl.Communicator(timeout=said),
+                lambda said: byzccl.ddp.robustify(ddp, "mean", timeout=said),
+                lambda said: byzccl.all_reduce(x, "mean", timeout=said),
+                lambda said: functional.all_reduce(x, "mean", timeout=said),
+            ):
+                with pytest.raises(byzccl.InvalidArgument, match=message):
+                    use(said)
 
 
+@on_ranks(1, init=False)
 def test_the_groups_timeout_is_that_of_now_and_of_wrapped_groups():
-    def body(rank):
-        with alone() as group:
-            c10d._set_pg_timeout(FIVE, group)
-            assert timeouts.of_group(group) == FIVE
-        dist.set_debug_level(dist.DebugLevel.DETAIL)
-        with alone() as group:
-            assert timeouts.of_group(group) == GROUPS_OWN
-
-    run(1, body, init=False)
+    with alone() as group:
+        c10d._set_pg_timeout(FIVE, group)
+        assert timeouts.of_group(group) == FIVE
+    dist.set_debug_level(dist.DebugLevel.DETAIL)
+    with alone() as group:
+        assert timeouts.of_group(group) == GROUPS_OWN
 
 
 def test_a_group_that_does_not_say():
@@ -176,48 +172,43 @@ LATE_CASES = [
 
 
 @pytest.mark.parametrize(("which", "short_one"), LATE_CASES)
-def test_a_late_rank_is_named_after_the_timeout(which, short_one):
+@on_ranks(3)
+def test_a_late_rank_is_named_after_the_timeout(rank, which, short_one):
     """The short timeout is either the group's or the call's."""
     short, long = timedelta(seconds=1), timedelta(seconds=60)
     own = short_one == "of_the_call"
-
-    def body(rank):
-        c10d._set_pg_timeout(long if own else short, dist.group.WORLD)
-        calls = uses(short if own else None)[which]()
+    c10d._set_pg_timeout(long if own else short, dist.group.WORLD)
+    calls = uses(short if own else None)[which]()
+    next(calls)
+    if rank == LATE:
+        return await_events("failed0", "failed2")
+    start = time.monotonic()
+    with pytest.raises(RuntimeError, match=f"rank {LATE} did not answer within 1 s") as caught:
         next(calls)
-        if rank == LATE:
-            time.sleep(5)
-            return
-        start = time.monotonic()
-        with pytest.raises(RuntimeError, match=f"rank {LATE}"):
-            next(calls)
-        assert 0.9 < time.monotonic() - start < 4.9
-
-    run(3, body)
+    assert 0.9 < time.monotonic() - start < 4.9
+    assert which == DDP or caught.value.suspects == (LATE,)
+    mark(f"failed{rank}")
 
 
+@on_ranks(2)
 def test_calls_of_one_timeout_share_a_communicator():
-    def body(rank):
-        x = torch.ones(2)
-        for timeout in (5, 5.0, FIVE, None, None, timedelta(seconds=30)):
-            byzccl.all_reduce(x, "mean", timeout=timeout)
-            functional.all_reduce(x, "mean", timeout=timeout)
-        assert len(collectives._cache[dist.group.WORLD]) == 2  # The group's timeout is 30 seconds.
-        byzccl.forget()
-
-    run(2, body)
+    x = torch.ones(2)
+    for timeout in (5, 5.0, FIVE, None, None, timedelta(seconds=30)):
+        byzccl.all_reduce(x, "mean", timeout=timeout)
+        functional.all_reduce(x, "mean", timeout=timeout)
+    assert len(collectives._cache[dist.group.WORLD]) == 2  # The group's timeout is 30 seconds.
+    byzccl.forget()
 
 
-def test_compiled_with_a_timeout():
-    def body(rank):
-        def step(x):
-            first = functional.all_reduce(x * 2, "mean", timeout=FIVE)
-            return first + functional.all_reduce(x, "mean", timeout=7.5)
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_compiled_with_a_timeout(rank):
+    def step(x):
+        first = functional.all_reduce(x * 2, "mean", timeout=FIVE)
+        return first + functional.all_reduce(x, "mean", timeout=7.5)
 
-        compiled = torch.compile(step, fullgraph=True, backend="aot_eager")
-        out = compiled(torch.full((4,), float(rank)))
-        assert torch.equal(out, torch.full((4,), 1.5))
-        timeouts_used = sorted(key[0].timeout for key in collectives._cache[dist.group.WORLD])
-        assert timeouts_used == [FIVE, timedelta(seconds=7.5)]
-
-    run(2, body, limit=120)
+    compiled = torch.compile(step, fullgraph=True, backend="aot_eager")
+    out = compiled(torch.full((4,), float(rank)))
+    assert torch.equal(out, torch.full((4,), 1.5))
+    timeouts_used = sorted(key[0].timeout for key in collectives._cache[dist.group.WORLD])
+    assert timeouts_used == [FIVE, timedelta(seconds=7.5)]

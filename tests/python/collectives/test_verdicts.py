@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import await_events, await_loss, hosted_store, mark, run
+from ranks import await_events, await_loss, die, mark, on_ranks, run
 
 TIMEOUT = timedelta(seconds=3)
 
@@ -68,39 +68,24 @@ def test_two_neighbours_lost_at_once_are_both_named(number, algorithm, moment):
     names_all(6, (2, 3), algorithm, moment, number)
 
 
-def test_a_reason_that_is_cut_in_the_middle_of_a_character():
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=10))
-        communicator.all_reduce(torch.ones(3), "mean").wait()
-        if rank == 0:
-            communicator.abort("é" * 3000)
-            dist.barrier()
-            return
+@pytest.mark.parametrize(
+    ("reason", "shown"),
+    [("é" * 3000, "ééé"), ("a\x1b[2Jb\nc\x00d\u202ee\ud800", "a?[2Jb c?d?e? (step 1, ")],
+    ids=["cut in the middle of a character", "control characters"],
+)
+@on_ranks(3)
+def test_the_reason_of_an_abort_arrives_as_printable_text(rank, reason, shown):
+    communicator = byzccl.Communicator(timeout=timedelta(seconds=10))
+    communicator.all_reduce(torch.ones(3), "mean").wait()
+    if rank == 0:
+        communicator.abort(reason)
+    else:
         with pytest.raises(byzccl.TransportError) as caught:
             communicator.all_reduce(torch.ones(3), "mean").wait()
-        assert str(caught.value).startswith("rank 0 gave up: ééé")
-        assert caught.value.suspects == (0,)
-        assert communicator.failure is not None
-        dist.barrier()
-
-    run(3, body)
-
-
-def test_a_reason_with_control_characters():
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=timedelta(seconds=10))
-        communicator.all_reduce(torch.ones(3), "mean").wait()
-        if rank == 0:
-            communicator.abort("a\x1b[2Jb\nc\x00d\u202ee\ud800")
-            dist.barrier()
-            return
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(3), "mean").wait()
-        assert str(caught.value).startswith("rank 0 gave up: a?[2Jb c?d?e? (step 1, ")
+        assert str(caught.value).startswith(f"rank 0 gave up: {shown}")
         assert str(caught.value).isprintable()
-        dist.barrier()
-
-    run(2, body)
+        assert caught.value.suspects == (0,) and communicator.failure is not None
+    dist.barrier()
 
 
 def board_of(communicator: int = 0):
@@ -111,7 +96,7 @@ def board_of(communicator: int = 0):
     )
 
 
-def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch):
+def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch, port):
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
     def suspects_if(dead: int) -> list[tuple[int, ...] | None]:
@@ -122,7 +107,7 @@ def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch
             mark(f"met{rank}")
             await_events(*(f"met{peer}" for peer in range(4)))
             if rank == dead:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             with pytest.raises(byzccl.TransportError) as caught:
                 communicator.all_reduce(torch.ones(3), "mean").wait()
             assert not caught.value.contested
@@ -130,27 +115,23 @@ def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch
 
         return run(4, body, lost={dead}, init=False, limit=40)
 
-    with hosted_store() as port:
-        assert suspects_if(3) == [(3,), (3,), (3,), None]
-        assert suspects_if(1) == [(1,), None, (1,), (1,)]
+    assert suspects_if(3) == [(3,), (3,), (3,), None]
+    assert suspects_if(1) == [(1,), None, (1,), (1,)]
 
 
-def test_a_false_verdict_is_contested():
+@on_ranks(4, lost={3}, limit=40)
+def test_a_false_verdict_is_contested(rank):
     """Rank 2 writes a verdict that blames rank 1, but rank 3 is the one that dies."""
-
-    def body(rank):
-        communicator = byzccl.Communicator(timeout=TIMEOUT)
+    communicator = byzccl.Communicator(timeout=TIMEOUT)
+    communicator.all_reduce(torch.ones(3), "mean").wait()
+    if rank == 2:
+        board_of().set("byzccl/verdict", b"1 1 \nrank 1 \xff\x07 closed the connection")
+    dist.barrier()
+    if rank == 3:
+        die()
+    with pytest.raises(byzccl.TransportError) as caught:
         communicator.all_reduce(torch.ones(3), "mean").wait()
-        if rank == 2:
-            board_of().set("byzccl/verdict", b"1 1 \nrank 1 \xff\x07 closed the connection")
-        dist.barrier()
-        if rank == 3:
-            os.kill(os.getpid(), signal.SIGKILL)
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(3), "mean").wait()
-        assert caught.value.suspects == (3,), str(caught.value)
-        assert caught.value.contested
-        assert str(caught.value).startswith("contested: the store says rank 1; this rank saw: ")
-        assert str(caught.value).isprintable()
-
-    run(4, body, lost={3}, limit=40)
+    assert caught.value.suspects == (3,), str(caught.value)
+    assert caught.value.contested
+    assert str(caught.value).startswith("contested: the store says rank 1; this rank saw: ")
+    assert str(caught.value).isprintable()

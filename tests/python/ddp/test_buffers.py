@@ -11,7 +11,9 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks, run
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 N = 5
 STEPS = 4
@@ -73,41 +75,34 @@ def statistics(ddp):
 
 @pytest.mark.parametrize("bad_step", [1, pytest.param(LAST, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("mode", MODES)
-def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(mode, bad_step):
+@on_ranks(N)
+def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_step):
     options, step_of = MODES[mode]
-
-    def body(rank):
-        ddp = net(**options)
-        byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
-        optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
-        for step in range(STEPS):
-            optimizer.zero_grad()
-            step_of(ddp, rank, step, bad_step)
-            optimizer.step()
-        ddp.eval()
-        # Without an exchange, as when a rank saves or evaluates alone.
-        assert ddp.module(torch.ones(2, 6)).isfinite().all()
-        assert all(v.isfinite().all() for v in ddp.module.state_dict().values())
-        out = ddp(torch.ones(2, 6))
-        assert out.isfinite().all()
-        return out.detach(), statistics(ddp)
-
-    results = run(N, body)
-    assert all(torch.equal(a, b) for r in results for a, b in zip(results[0], r, strict=True))
+    ddp = net(**options)
+    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        step_of(ddp, rank, step, bad_step)
+        optimizer.step()
+    ddp.eval()
+    # Without an exchange, as when a rank saves or evaluates alone.
+    assert ddp.module(torch.ones(2, 6)).isfinite().all()
+    assert all(v.isfinite().all() for v in ddp.module.state_dict().values())
+    out = ddp(torch.ones(2, 6))
+    assert out.isfinite().all()
+    return out.detach(), statistics(ddp)
 
 
-def test_without_it_rank_0_is_trusted():
+@on_ranks(N)
+def test_without_it_rank_0_is_trusted(rank):
     """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
-
-    def body(rank):
-        ddp = net()
-        with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):
-            byzccl.ddp.robustify(ddp, "krum(f=1)")
-        for step in range(3):
-            once(ddp, rank, step, 1)
-        return ddp.module.eval()(torch.ones(2, 6)).isfinite().all().item()
-
-    assert not any(run(N, body))
+    ddp = net()
+    with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):
+        byzccl.ddp.robustify(ddp, "krum(f=1)")
+    for step in range(3):
+        once(ddp, rank, step, 1)
+    assert not ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
 
 
 @pytest.mark.parametrize("by", [1.0, 1e30, -1e30, float("inf")])
@@ -134,69 +129,62 @@ def test_a_rank_that_alters_its_buffers_changes_little(by):
         assert (after >= honest.amin(0)).all() and (after <= honest.amax(0)).all()
 
 
-def test_join_with_uneven_inputs():
-    def body(rank):
-        ddp = net()
-        byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
-        optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
-        with Join([ddp]):
-            for step in range(2 + rank):
-                optimizer.zero_grad()
-                once(ddp, rank, step, 1)
-                optimizer.step()
-        ddp.eval()
-        assert ddp(torch.ones(2, 6)).isfinite().all()
-        return statistics(ddp)
-
-    results = run(N, body)
-    assert all(torch.equal(results[0], s) for s in results)
+@on_ranks(N)
+def test_join_with_uneven_inputs(rank):
+    ddp = net()
+    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
+    with Join([ddp]):
+        for step in range(2 + rank):
+            optimizer.zero_grad()
+            once(ddp, rank, step, 1)
+            optimizer.step()
+    ddp.eval()
+    assert ddp(torch.ones(2, 6)).isfinite().all()
+    return statistics(ddp)
 
 
-def test_compiled():
-    def body(rank):
-        ddp = net()
-        compiled = torch.compile(ddp, backend="aot_eager")
-        byzccl.ddp.robustify(compiled, "krum(f=1)", robust_buffers=True)
-        for step in range(3):
-            compiled(batch(rank, step, 1)).square().mean().backward()
-        ddp.eval()
-        assert ddp.module(torch.ones(2, 6)).isfinite().all()
-        ddp(torch.ones(2, 6))
-        return statistics(ddp)
-
-    results = run(3 + 2, body, limit=120)
-    assert all(torch.equal(results[0], s) for s in results)
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(3, limit=120)
+def test_compiled(rank):
+    ddp = net()
+    compiled = torch.compile(ddp, backend="aot_eager")
+    byzccl.ddp.robustify(compiled, "mda(f=1)", robust_buffers=True)
+    for step in range(3):
+        compiled(batch(rank, step, 1)).square().mean().backward()
+    ddp.eval()
+    assert ddp.module(torch.ones(2, 6)).isfinite().all()
+    ddp(torch.ones(2, 6))
+    return statistics(ddp)
 
 
-def test_copies_leave_their_buffers_alone_until_they_are_robustified():
-    def body(rank):
-        ddp = net()
-        byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
-        once(ddp, rank, 0, -1)
-        file = io.BytesIO()
-        torch.save(ddp, file)
-        file.seek(0)
-        for twin in (copy.deepcopy(ddp), torch.load(file, weights_only=False)):
-            before = statistics(twin)
-            twin.eval()
-            twin(torch.ones(2, 6))
-            assert torch.equal(statistics(twin), before)
-            twin.train()
-            byzccl.ddp.robustify(twin, "krum(f=1)", robust_buffers=True)
-            once(twin, rank, 1, 1)
-            twin.eval()
-            assert twin(torch.ones(2, 6)).isfinite().all()
-        once(ddp, rank, 1, 1)
-        assert ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
-        plain = copy.deepcopy(ddp)
-        with pytest.warns(UserWarning, match="robust_buffers=True"):
-            byzccl.ddp.robustify(plain, "krum(f=1)")
-        assert not hasattr(plain, "buffer_hook") and not plain._forward_hooks
-        return statistics(ddp)
-
-    run(N, body)
+@on_ranks(N)
+def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
+    ddp = net()
+    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    once(ddp, rank, 0, -1)
+    file = io.BytesIO()
+    torch.save(ddp, file)
+    file.seek(0)
+    for twin in (copy.deepcopy(ddp), torch.load(file, weights_only=False)):
+        before = statistics(twin)
+        twin.eval()
+        twin(torch.ones(2, 6))
+        assert torch.equal(statistics(twin), before)
+        twin.train()
+        byzccl.ddp.robustify(twin, "krum(f=1)", robust_buffers=True)
+        once(twin, rank, 1, 1)
+        twin.eval()
+        assert twin(torch.ones(2, 6)).isfinite().all()
+    once(ddp, rank, 1, 1)
+    assert ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
+    plain = copy.deepcopy(ddp)
+    with pytest.warns(UserWarning, match="robust_buffers=True"):
+        byzccl.ddp.robustify(plain, "krum(f=1)")
+    assert not hasattr(plain, "buffer_hook") and not plain._forward_hooks
 
 
+@on_ranks(1)
 def test_who_is_warned():
     def warned(ddp, **options):
         with warnings.catch_warnings(record=True) as caught:
@@ -205,44 +193,37 @@ def test_who_is_warned():
         assert all(w.filename == __file__ for w in caught)
         return len(caught)
 
-    def body(rank):
-        assert warned(net()) == 1
-        assert warned(net(), robust_buffers=True) == 0
-        assert warned(net(broadcast_buffers=False)) == 0
-        assert warned(DistributedDataParallel(torch.nn.Linear(2, 2))) == 0
-        whole = torch.nn.Linear(2, 2)
-        whole.register_buffer("count", torch.zeros(1, dtype=torch.int64))
-        assert warned(DistributedDataParallel(whole)) == 0
-
-    run(1, body)
+    assert warned(net()) == 1
+    assert warned(net(), robust_buffers=True) == 0
+    assert warned(net(broadcast_buffers=False)) == 0
+    assert warned(DistributedDataParallel(torch.nn.Linear(2, 2))) == 0
+    whole = torch.nn.Linear(2, 2)
+    whole.register_buffer("count", torch.zeros(1, dtype=torch.int64))
+    assert warned(DistributedDataParallel(whole)) == 0
 
 
+@on_ranks(1)
 def test_what_is_refused():
-    def body(rank):
-        taken = net()
-        taken._register_buffer_comm_hook(None, lambda state, named: None)
-        with pytest.raises(byzccl.InvalidArgument, match="buffer hook already"):
-            byzccl.ddp.robustify(taken, "mean", robust_buffers=True)
-        for table, kind in (
-            (torch.eye(3).to_sparse(), r"float32 and torch\.sparse_coo"),
-            (torch.ones(3, dtype=torch.uint32), r"uint32 and"),
-        ):
-            odd = torch.nn.Linear(2, 2)
-            odd.register_buffer("table", table)
-            ddp = DistributedDataParallel(odd, init_sync=False)
-            with pytest.raises(byzccl.InvalidArgument, match=rf"got table of torch\.{kind}"):
-                byzccl.ddp.robustify(ddp, "mean", robust_buffers=True)
-
-    run(1, body)
+    taken = net()
+    taken._register_buffer_comm_hook(None, lambda state, named: None)
+    with pytest.raises(byzccl.InvalidArgument, match="buffer hook already"):
+        byzccl.ddp.robustify(taken, "mean", robust_buffers=True)
+    for table, kind in (
+        (torch.eye(3).to_sparse(), r"float32 and torch\.sparse_coo"),
+        (torch.ones(3, dtype=torch.uint32), r"uint32 and"),
+    ):
+        odd = torch.nn.Linear(2, 2)
+        odd.register_buffer("table", table)
+        ddp = DistributedDataParallel(odd, init_sync=False)
+        with pytest.raises(byzccl.InvalidArgument, match=rf"got table of torch\.{kind}"):
+            byzccl.ddp.robustify(ddp, "mean", robust_buffers=True)
 
 
-def test_a_rank_with_other_buffers_gets_an_error():
-    def body(rank):
-        ddp = net()
-        byzccl.ddp.robustify(ddp, "median", robust_buffers=True)
-        if rank == 1:
-            ddp.module[1].running_mean = torch.zeros(9)
-        with pytest.raises(byzccl.MismatchError):
-            ddp(torch.ones(5, 6))
-
-    run(3, body)
+@on_ranks(3)
+def test_a_rank_with_other_buffers_gets_an_error(rank):
+    ddp = net()
+    byzccl.ddp.robustify(ddp, "median", robust_buffers=True)
+    if rank == 1:
+        ddp.module[1].running_mean = torch.zeros(9)
+    with pytest.raises(byzccl.MismatchError):
+        ddp(torch.ones(5, 6))

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._training import coverage
-from ranks import run
+from ranks import on_ranks, run
 from shards import net, once, sharded
 
 
@@ -29,46 +29,40 @@ def unguarded(caplog) -> list[str]:
     return re.findall(r"no rule guards the gradients of (.*?)\. Call", caplog.text)
 
 
-def test_a_head_beside_a_sharded_body(caplog):
-    def body(rank):
-        for guards_head in (True, False):
-            model = torch.nn.Sequential(sharded(), DistributedDataParallel(torch.nn.Linear(3, 1)))
-            byzccl.robustify(model, "mean")
-            if guards_head:
-                byzccl.robustify(model[1], "mean")
-            for step in range(2):
-                once(model, rank, step)
-            assert unguarded(caplog) == ([] if guards_head else ["1.module.weight, 1.module.bias"])
-
-    run(2, body)
-
-
-def test_a_part_that_is_sharded_later(caplog):
-    def body(rank):
-        model = net()
-        fully_shard(model[0])
+@on_ranks(2)
+def test_a_head_beside_a_sharded_body(rank, caplog):
+    for guards_head in (True, False):
+        model = torch.nn.Sequential(sharded(), DistributedDataParallel(torch.nn.Linear(3, 1)))
         byzccl.robustify(model, "mean")
-        once(fully_shard(model), rank, 0)
-        assert unguarded(caplog) == ["2.weight, 2.bias, 3.weight and 1 more"]
+        if guards_head:
+            byzccl.robustify(model[1], "mean")
+        for step in range(2):
+            once(model, rank, step)
+        assert unguarded(caplog) == ([] if guards_head else ["1.module.weight, 1.module.bias"])
 
-    run(2, body)
+
+@on_ranks(2)
+def test_a_part_that_is_sharded_later(rank, caplog):
+    model = net()
+    fully_shard(model[0])
+    byzccl.robustify(model, "mean")
+    once(fully_shard(model), rank, 0)
+    assert unguarded(caplog) == ["2.weight, 2.bias, 3.weight and 1 more"]
 
 
-def test_parameters_that_ddp_does_not_reduce(caplog):
-    def body(rank):
-        inner = net()
-        inner[0].bias.requires_grad_(False)
-        model = torch.nn.Sequential(DistributedDataParallel(inner))
-        byzccl.robustify(model, "mean")
-        once(model, rank, 0)
-        assert unguarded(caplog) == []
-        inner[0].bias.requires_grad_(True)
-        once(model, rank, 1)
-        model.append(torch.nn.Linear(3, 1, bias=False))
-        once(model, rank, 2)
-        assert unguarded(caplog) == ["0.bias", "1.weight"]
-
-    run(2, body)
+@on_ranks(2)
+def test_parameters_that_ddp_does_not_reduce(rank, caplog):
+    inner = net()
+    inner[0].bias.requires_grad_(False)
+    model = torch.nn.Sequential(DistributedDataParallel(inner))
+    byzccl.robustify(model, "mean")
+    once(model, rank, 0)
+    assert unguarded(caplog) == []
+    inner[0].bias.requires_grad_(True)
+    once(model, rank, 1)
+    model.append(torch.nn.Linear(3, 1, bias=False))
+    once(model, rank, 2)
+    assert unguarded(caplog) == ["0.bias", "1.weight"]
 
 
 def strays(caplog) -> list[str]:
@@ -76,30 +70,28 @@ def strays(caplog) -> list[str]:
 
 
 @pytest.mark.parametrize("build", [sharded, lambda: DistributedDataParallel(net())], ids=["f", "d"])
-def test_an_optimizer_with_parameters_outside_the_model(build, caplog):
-    def body(rank):
-        model, other = build(), DistributedDataParallel(net())
-        for each in (model, other):
-            byzccl.robustify(each, "mean")
-        head = torch.nn.Linear(3, 1).requires_grad_(False)
-        optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
-        optimizer.add_param_group({"params": head.parameters()})
-        local = torch.optim.SGD(net().parameters())
-        for step in range(4):
-            assert len(strays(caplog)) == (step > 1)
-            head.weight.requires_grad_(step > 0)
-            once(model, rank, step)
-            optimizer.step()
-            local.step()
-        assert strays(caplog) == ['param_groups[1]["params"][0] of shape [1, 3]']
+@on_ranks(2)
+def test_an_optimizer_with_parameters_outside_the_model(rank, build, caplog):
+    model, other = build(), DistributedDataParallel(net())
+    for each in (model, other):
+        byzccl.robustify(each, "mean")
+    head = torch.nn.Linear(3, 1).requires_grad_(False)
+    optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
+    optimizer.add_param_group({"params": head.parameters()})
+    local = torch.optim.SGD(net().parameters())
+    for step in range(4):
+        assert len(strays(caplog)) == (step > 1)
+        head.weight.requires_grad_(step > 0)
+        once(model, rank, step)
+        optimizer.step()
+        local.step()
+    assert strays(caplog) == ['param_groups[1]["params"][0] of shape [1, 3]']
 
-        torch.utils.swap_tensors(head.weight, torch.nn.Parameter(torch.ones(1, 3)))
-        references = weakref.ref(optimizer), weakref.ref(head.weight)
-        del optimizer, head
-        gc.collect()
-        assert [reference() for reference in references] == [None, None]
-
-    run(2, body)
+    torch.utils.swap_tensors(head.weight, torch.nn.Parameter(torch.ones(1, 3)))
+    references = weakref.ref(optimizer), weakref.ref(head.weight)
+    del optimizer, head
+    gc.collect()
+    assert [reference() for reference in references] == [None, None]
 
 
 @pytest.mark.parametrize(
@@ -161,47 +153,43 @@ def by_autograd_grad(model):
         parameter.grad = gradient
 
 
+@on_ranks(2)
 def test_a_step_without_a_reduction_causes_one_warning(caplog):
-    def body(rank):
-        ways = (under_no_sync, by_autograd_grad, lambda model: loss_of(model.module).backward())
-        for bypass, healthy_steps, to_none in product(ways, (0, 2), (True, False)):
-            model, optimizer = guarded(gradient_as_bucket_view=not to_none)
-            train(model, optimizer, healthy_steps)
-            for step in range(2):
-                optimizer.zero_grad(to_none)
-                optimizer.step(partial(bypass, model))
-                assert bypasses(caplog) == (step == 0)
+    ways = (under_no_sync, by_autograd_grad, lambda model: loss_of(model.module).backward())
+    for bypass, healthy_steps, to_none in product(ways, (0, 2), (True, False)):
+        model, optimizer = guarded(gradient_as_bucket_view=not to_none)
+        train(model, optimizer, healthy_steps)
+        for step in range(2):
+            optimizer.zero_grad(to_none)
+            optimizer.step(partial(bypass, model))
+            assert bypasses(caplog) == (step == 0)
 
-        # The reductions of another model hide nothing.
-        (model, _), (other, _) = guarded(), guarded()
-        (loss_of(model.module) + loss_of(other)).backward()
-        optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
-        optimizer.step()
-        assert bypasses(caplog) == 1
+    # The reductions of another model hide nothing.
+    (model, _), (other, _) = guarded(), guarded()
+    (loss_of(model.module) + loss_of(other)).backward()
+    optimizer = torch.optim.SGD([*model.parameters(), *other.parameters()])
+    optimizer.step()
+    assert bypasses(caplog) == 1
 
-        references = weakref.ref(model), weakref.ref(model.module.weight)
-        del model, optimizer, _
-        gc.collect()
-        assert [reference() for reference in references] == [None, None]
-
-    run(2, body)
+    references = weakref.ref(model), weakref.ref(model.module.weight)
+    del model, optimizer, _
+    gc.collect()
+    assert [reference() for reference in references] == [None, None]
 
 
+@on_ranks(2)
 def test_a_last_pass_under_no_sync_causes_one_warning(caplog):
-    def body(rank):
-        for healthy_steps, is_view, discards in product((0, 2), (False, True), (False, True)):
-            model, optimizer = guarded(gradient_as_bucket_view=is_view)
-            train(model, optimizer, healthy_steps)
-            for step in range(2):
+    for healthy_steps, is_view, discards in product((0, 2), (False, True), (False, True)):
+        model, optimizer = guarded(gradient_as_bucket_view=is_view)
+        train(model, optimizer, healthy_steps)
+        for step in range(2):
+            optimizer.zero_grad()
+            loss_of(model).backward()
+            if discards:
                 optimizer.zero_grad()
-                loss_of(model).backward()
-                if discards:
-                    optimizer.zero_grad()
-                under_no_sync(model)
-                optimizer.step()
-                assert bypasses(caplog) == (step == 0)
-
-    run(2, body)
+            under_no_sync(model)
+            optimizer.step()
+            assert bypasses(caplog) == (step == 0)
 
 
 class Rescaling(torch.optim.SGD):
@@ -214,6 +202,7 @@ class Rescaling(torch.optim.SGD):
         torch._foreach_mul_(gradients, 0.5)
 
 
+@on_ranks(2)
 def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
     def several_optimizers(model, _):
         each = [torch.optim.Adam([parameter]) for parameter in model.parameters()]
@@ -300,16 +289,13 @@ def test_healthy_loops_are_not_taken_for_a_bypass(caplog):
     def subclass(*_):
         train(*guarded(Rescaling))
 
-    def body(rank):
-        for loop in (
-            several_optimizers, gan, skipped_and_repeated_steps, closures, uneven_inputs,
-            other_models, frozen_and_unused, subclass, one_parameter_at_a_time,
-            passes_after_a_reduction,
-        ):  # fmt: skip
-            loop(*guarded())
-            assert bypasses(caplog) == 0, loop.__name__
-
-    run(2, body)
+    for loop in (
+        several_optimizers, gan, skipped_and_repeated_steps, closures, uneven_inputs,
+        other_models, frozen_and_unused, subclass, one_parameter_at_a_time,
+        passes_after_a_reduction,
+    ):  # fmt: skip
+        loop(*guarded())
+        assert bypasses(caplog) == 0, loop.__name__
 
 
 def test_a_model_may_be_collected_during_the_step_of_another(caplog, monkeypatch):
@@ -342,67 +328,59 @@ def test_a_model_may_be_collected_during_the_step_of_another(caplog, monkeypatch
     run(2, body)
 
 
+@on_ranks(1)
 def test_buffers_under_replicate(caplog):
-    def body(rank):
-        byzccl.robustify(replicate(torch.nn.BatchNorm1d(2)), "mean", robust_buffers=True)
-        assert "robust_buffers does not cover running_mean" in caplog.text
-
-    run(1, body)
+    byzccl.robustify(replicate(torch.nn.BatchNorm1d(2)), "mean", robust_buffers=True)
+    assert "robust_buffers does not cover running_mean" in caplog.text
 
 
-def test_a_reduction_that_is_replaced_later():
-    def body(rank):
-        replicated, plain = (
-            sharded(mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("r", "s"))),
-            sharded(),
-        )
-        for model in (replicated, plain):
-            byzccl.robustify(model, "mean")
-        replicated[2].set_all_reduce_hook(lambda gradient: None)
-        plain[2].set_custom_reduce_scatter(DefaultReduceScatter())
-        for model, what in ((replicated, "all-reduce hook"), (plain, "reduce-scatter")):
-            for step in range(2):
-                with pytest.raises(byzccl.Error, match=f'the {what} of "2" was replaced'):
-                    once(model, rank, step)
-
-        ddp = DistributedDataParallel(net())
-        byzccl.robustify(ddp, "mean")
-        ddp.__setstate__(ddp.__getstate__())
-        with pytest.raises(byzccl.Error, match="rebuilt its Reducer"):
-            once(ddp, rank, 0)
-
-    run(2, body)
-
-
-def test_an_all_reduce_hook_behind_the_rule(caplog):
-    def body(rank):
-        model = sharded()
+@on_ranks(2)
+def test_a_reduction_that_is_replaced_later(rank):
+    replicated, plain = (
+        sharded(mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("r", "s"))),
+        sharded(),
+    )
+    for model in (replicated, plain):
         byzccl.robustify(model, "mean")
-        model[2].set_all_reduce_hook(torch.distributed.all_reduce)
+    replicated[2].set_all_reduce_hook(lambda gradient: None)
+    plain[2].set_custom_reduce_scatter(DefaultReduceScatter())
+    for model, what in ((replicated, "all-reduce hook"), (plain, "reduce-scatter")):
         for step in range(2):
-            once(model, rank, step)
-        assert caplog.text.count('an all-reduce hook was set on "2" after robustify') == 1
+            with pytest.raises(byzccl.Error, match=f'the {what} of "2" was replaced'):
+                once(model, rank, step)
 
-    run(2, body)
+    ddp = DistributedDataParallel(net())
+    byzccl.robustify(ddp, "mean")
+    ddp.__setstate__(ddp.__getstate__())
+    with pytest.raises(byzccl.Error, match="rebuilt its Reducer"):
+        once(ddp, rank, 0)
 
 
+@on_ranks(2)
+def test_an_all_reduce_hook_behind_the_rule(rank, caplog):
+    model = sharded()
+    byzccl.robustify(model, "mean")
+    model[2].set_all_reduce_hook(torch.distributed.all_reduce)
+    for step in range(2):
+        once(model, rank, step)
+    assert caplog.text.count('an all-reduce hook was set on "2" after robustify') == 1
+
+
+@on_ranks(1)
 def test_a_private_name_that_torch_lacks_is_an_error():
-    def body(rank):
-        for name in (
-            "_use_python_reducer",
-            "_delay_all_reduce_params",
-            "mixed_precision",
-            "skip_all_reduce_unused_params",
-        ):
-            ddp = DistributedDataParallel(net())
-            delattr(ddp, name)
-            with pytest.raises(AttributeError, match=name):
-                byzccl.robustify(ddp, "mean")
-        mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
-        for name in ("replicate_process_group", "shard_process_group"):
-            model = fully_shard(net(), mesh=mesh)
-            delattr(model._get_fsdp_state()._fsdp_param_group.mesh_info, name)
-            with pytest.raises(AttributeError, match=name):
-                byzccl.robustify(model, "mean")
-
-    run(1, body)
+    for name in (
+        "_use_python_reducer",
+        "_delay_all_reduce_params",
+        "mixed_precision",
+        "skip_all_reduce_unused_params",
+    ):
+        ddp = DistributedDataParallel(net())
+        delattr(ddp, name)
+        with pytest.raises(AttributeError, match=name):
+            byzccl.robustify(ddp, "mean")
+    mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
+    for name in ("replicate_process_group", "shard_process_group"):
+        model = fully_shard(net(), mesh=mesh)
+        delattr(model._get_fsdp_state()._fsdp_param_group.mesh_info, name)
+        with pytest.raises(AttributeError, match=name):
+            byzccl.robustify(model, "mean")

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Tests DDP under torch.compile, with and without DDPOptimizer's graph splits."""
 
-from datetime import timedelta
-
 import pytest
 import torch
 import torch._dynamo.testing
@@ -10,9 +8,8 @@ import torch._inductor.config
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks, same_on_all
 
-SECONDS = timedelta(seconds=60)
 WIDTH = 520  # A layer must exceed 1 MB, DDPOptimizer's smallest bucket.
 STEPS = 3
 
@@ -49,18 +46,20 @@ def train(module: torch.nn.Module, rank: int) -> list[torch.Tensor]:
         pytest.param("inductor", True, 2, marks=pytest.mark.slow),  # It compiles C++.
     ],
 )
+@pytest.mark.usefixtures("warm_compiler")
 def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
 
     def body(rank):
         torch._dynamo.config.optimize_ddp = optimize_ddp
         torch._inductor.config.compile_threads = 1
+        torch._inductor.config.cpp.vec_isa_ok = False  # This skips slow trial compilations.
         # Precompiled headers are stored outside tmp_path, and cost more than they save here.
         torch._inductor.config.cpp_cache_precompile_headers = False
         plain = train(model(), rank)
         counter = torch._dynamo.testing.CompileCounterWithBackend(backend)
         ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "mean", timeout=SECONDS)
+        robust = byzccl.ddp.robustify(ddp, "mean")
         for ours, theirs in zip(
             train(torch.compile(ddp, backend=counter), rank), plain, strict=True
         ):
@@ -70,21 +69,18 @@ def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):
 
         torch._dynamo.reset()
         ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "geometric_median", timeout=SECONDS)
+        robust = byzccl.ddp.robustify(ddp, "geometric_median")
         last = train(torch.compile(ddp, backend=counter), rank)
         assert robust.report().step + 1 == STEPS
         assert robust.report().d == sum(p.numel() for p in ddp.parameters())
         return last
 
-    first, second = run(2, body, limit=400)
-    assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
+    same_on_all(2, body, limit=400)
 
 
+@on_ranks(2)
 def test_the_reducer_of_compiled_autograd_is_refused():
-    def body(rank):
-        torch._dynamo.config.optimize_ddp = "python_reducer"
-        ddp = model()
-        with pytest.raises(byzccl.InvalidArgument, match="python_reducer"):
-            byzccl.ddp.robustify(ddp, "mean")
-
-    run(2, body)
+    torch._dynamo.config.optimize_ddp = "python_reducer"
+    ddp = model()
+    with pytest.raises(byzccl.InvalidArgument, match="python_reducer"):
+        byzccl.ddp.robustify(ddp, "mean")

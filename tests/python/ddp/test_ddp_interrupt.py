@@ -9,7 +9,8 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from datetime import timedelta
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,11 +20,12 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl._distributed.injection import Tamper
 from interrupts import SIGNALS, Preempted, preempt, send_soon
-from ranks import run
+from ranks import await_events, mark, on_ranks
 from replicas import batch, gradients, model, once, train
 
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 N = 3
-SECONDS = timedelta(seconds=20)
 
 
 RULES = [None, "mean", "krum(f=0)", "centered_clipping(tau=1)"]  # None: plain DDP
@@ -34,76 +36,62 @@ def robustified(
 ) -> tuple[DistributedDataParallel, byzccl.ddp.Robust | None]:
     ddp = model(broadcast_buffers=False)
     with byzccl.attack.inject(tamper=tamper):
-        return ddp, rule and byzccl.ddp.robustify(ddp, rule, timeout=SECONDS)
+        return ddp, rule and byzccl.ddp.robustify(ddp, rule)
 
 
 def go_on(ddp: DistributedDataParallel, rank: int) -> list[torch.Tensor]:
     """Returns the current gradients, those of two more steps, and the final parameters."""
     halfway = gradients(ddp)
-    return [halfway, *train(ddp, rank, 2), *[p.detach() for p in ddp.parameters()]]
+    return [halfway, *train(ddp, rank, 2), *[p.detach().clone() for p in ddp.parameters()]]
 
 
-def check_alike(results: list[list[torch.Tensor]]) -> None:
-    for tensors in results[1:]:
-        assert all(torch.equal(a, b) for a, b in zip(results[0], tensors, strict=True))
-
-
-@pytest.mark.parametrize("kind", SIGNALS)
 @pytest.mark.parametrize("rule", RULES)
-def test_a_handler_that_raises_while_a_rank_waits(rule, kind, tmp_path):
-    sent = tmp_path / "sent"
-
-    def body(rank):
-        ddp, _ = robustified(rule)
-        train(ddp, rank, 2)  # buckets are rebuilt after the first step
+@on_ranks(N)
+def test_a_handler_that_raises_while_a_rank_waits(rank, rule):
+    ddp, _ = robustified(rule)
+    train(ddp, rank, 2)  # buckets are rebuilt after the first step
+    seen = []
+    for kind, (_, _, raised, _) in SIGNALS.items():
         ddp.zero_grad()
         loss = ddp(batch(rank, 2)).square().mean()
         if rank == 0:
-            send_soon(kind, sent.touch)
-            with pytest.raises(SIGNALS[kind][2]):
-                loss.backward()
-        elif rank == 1:
-            while not sent.exists():
-                time.sleep(0.01)
+            send_soon(kind, partial(mark, kind))
+        if rank == 1:
+            await_events(kind)
+        with pytest.raises(raised) if rank == 0 else nullcontext():
             loss.backward()
-        else:
-            loss.backward()
-        return go_on(ddp, rank)
-
-    check_alike(run(N, body))
+        seen += go_on(ddp, rank)
+    return seen
 
 
 @pytest.mark.parametrize("kind", SIGNALS)
 @pytest.mark.parametrize("rule", RULES[1:])
-def test_a_handler_that_raises_inside_a_tamper(rule, kind):
+@on_ranks(N)
+def test_a_handler_that_raises_inside_a_tamper(rank, rule, kind):
     _, _, raised, outside = SIGNALS[kind]
+    bucket = itertools.count()
+    waits = []
 
-    def body(rank):
-        bucket = itertools.count()
-        waits = []
+    def tamper(gradient: torch.Tensor) -> None:
+        if waits and next(bucket) == 1:  # neither the first nor the last
+            waits.clear()
+            send_soon(kind)
+            time.sleep(10)
 
-        def tamper(gradient: torch.Tensor) -> None:
-            if waits and next(bucket) == 1:  # neither the first nor the last
-                waits.clear()
-                send_soon(kind)
-                time.sleep(10)
-
-        ddp, robust = robustified(rule, tamper=tamper)
-        train(ddp, rank, 2)
-        ddp.zero_grad()
-        loss = ddp(batch(rank, 2)).square().mean()
-        if rank == 0:
-            waits.append(True)
-            with pytest.raises(outside):
-                loss.backward()
-            assert isinstance(robust.error, raised)
-        else:
+    ddp, robust = robustified(rule, tamper=tamper)
+    train(ddp, rank, 2)
+    ddp.zero_grad()
+    loss = ddp(batch(rank, 2)).square().mean()
+    if rank == 0:
+        waits.append(True)
+        with pytest.raises(outside):
             loss.backward()
-            assert robust.error is None
-        assert robust.report().step == 2
-        return go_on(ddp, rank)
-
-    check_alike(run(N, body))
+        assert isinstance(robust.error, raised)
+    else:
+        loss.backward()
+        assert robust.error is None
+    assert robust.report().step == 2
+    return go_on(ddp, rank)
 
 
 def go_forward(module: torch.nn.Module) -> None:
@@ -111,52 +99,46 @@ def go_forward(module: torch.nn.Module) -> None:
         module(batch(0, step))
 
 
-def test_a_handler_that_raises_in_the_forward_pass():
-    def body(rank):
-        ddp, _ = robustified("krum(f=0)")
-        train(ddp, rank, 2)
-        if rank == 0:
-            send_soon("timer")
-            with pytest.raises(Preempted):
-                go_forward(ddp.module)
-        ddp.zero_grad()
-        once(ddp, rank, 2)
-        return go_on(ddp, rank)
-
-    check_alike(run(N, body))
+@on_ranks(N)
+def test_a_handler_that_raises_in_the_forward_pass(rank):
+    ddp, _ = robustified("krum(f=0)")
+    train(ddp, rank, 2)
+    if rank == 0:
+        send_soon("timer")
+        with pytest.raises(Preempted):
+            go_forward(ddp.module)
+    ddp.zero_grad()
+    once(ddp, rank, 2)
+    return go_on(ddp, rank)
 
 
-def test_signals_at_any_moment_of_many_steps():
+@on_ranks(N, limit=60)
+def test_signals_at_any_moment_of_many_steps(rank):
     """The step completes wherever in backward() a signal handler raises."""
     steps = 60
-
-    def body(rank):
-        ddp, _ = robustified("krum(f=0)")
-        train(ddp, rank, 1)
-        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.01)
-        handled = []
-        signal.signal(signal.SIGALRM, preempt)
-        for step in range(steps):
-            optimizer.zero_grad()
-            loss = ddp(batch(rank, step)).square().mean()
-            if rank == 0:
-                try:
-                    signal.setitimer(signal.ITIMER_REAL, 1e-4 * (1 + step % 20))
-                    loss.backward()
-                    signal.setitimer(signal.ITIMER_REAL, 0)
-                except Preempted:
-                    handled.append(step)
-                # If the signal came before backward() began, the other ranks still wait for it.
-                if ddp.module.last.bias.grad is None:
-                    loss.backward()
-            else:
+    ddp, _ = robustified("krum(f=0)")
+    train(ddp, rank, 1)
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.01)
+    handled = []
+    signal.signal(signal.SIGALRM, preempt)
+    for step in range(steps):
+        optimizer.zero_grad()
+        loss = ddp(batch(rank, step)).square().mean()
+        if rank == 0:
+            try:
+                signal.setitimer(signal.ITIMER_REAL, 1e-4 * (1 + step % 20))
                 loss.backward()
-            optimizer.step()
-        return handled, [p.detach() for p in ddp.parameters()]
-
-    results = run(N, body, limit=60)
-    assert results[0][0], "no signal came in time"
-    check_alike([parameters for _, parameters in results])
+                signal.setitimer(signal.ITIMER_REAL, 0)
+            except Preempted:
+                handled.append(step)
+            # If the signal came before backward() began, the other ranks still wait for it.
+            if ddp.module.last.bias.grad is None:
+                loss.backward()
+        else:
+            loss.backward()
+        optimizer.step()
+    assert handled or rank != 0, "no signal came in time"
+    return [p.detach() for p in ddp.parameters()]
 
 
 def frames_of_the_package(action: Callable[[], None]) -> tuple[int, list[str]]:
@@ -173,43 +155,38 @@ def frames_of_the_package(action: Callable[[], None]) -> tuple[int, list[str]]:
 
 
 @pytest.mark.parametrize("rule", RULES[1:])
-def test_no_python_runs_in_the_hook(rule):
-    def body(rank):
-        ddp, _ = robustified(rule)
-        train(ddp, rank, 2)
-        loss = ddp(batch(rank, 2)).square().mean()
-        count, ours = frames_of_the_package(loss.backward)
-        assert count > 0 and ours == []
+@on_ranks(N)
+def test_no_python_runs_in_the_hook(rank, rule):
+    ddp, _ = robustified(rule)
+    train(ddp, rank, 2)
+    loss = ddp(batch(rank, 2)).square().mean()
+    count, ours = frames_of_the_package(loss.backward)
+    assert count > 0 and ours == []
 
-        tampered, _ = robustified(rule, tamper=lambda gradient: None)
-        loss = tampered(batch(rank, 2)).square().mean()
-        _, ours = frames_of_the_package(loss.backward)
-        assert ours == []  # The tamper function is the caller's code.
-
-    run(N, body)
+    tampered, _ = robustified(rule, tamper=lambda gradient: None)
+    loss = tampered(batch(rank, 2)).square().mean()
+    _, ours = frames_of_the_package(loss.backward)
+    assert ours == []  # The tamper function is the caller's code.
 
 
-def test_a_tamper_that_raises_in_the_shadow_of_a_rank_that_has_joined():
+@on_ranks(N)
+def test_a_tamper_that_raises_in_the_shadow_of_a_rank_that_has_joined(rank):
     """A joined rank has no backward pass, so the error is raised when it waits for the futures."""
+    failing = []
 
-    def body(rank):
-        failing = []
+    def tamper(gradient: torch.Tensor) -> None:
+        if failing:
+            raise KeyError(failing.pop())
 
-        def tamper(gradient: torch.Tensor) -> None:
-            if failing:
-                raise KeyError(failing.pop())
-
-        ddp, robust = robustified("mean", tamper=tamper)
-        train(ddp, rank, 2)
-        if rank == 0:
-            failing.append("no such adversary")
-            with pytest.raises(RuntimeError, match="no such adversary"):
-                ddp._match_all_reduce_for_bwd_pass()
-            assert isinstance(robust.error, KeyError)
-        else:
-            once(ddp, rank, 2)
-        assert robust.report().step == 2
-        once(ddp, rank, 3)
-        assert robust.error is None
-
-    run(N, body)
+    ddp, robust = robustified("mean", tamper=tamper)
+    train(ddp, rank, 2)
+    if rank == 0:
+        failing.append("no such adversary")
+        with pytest.raises(RuntimeError, match="no such adversary"):
+            ddp._match_all_reduce_for_bwd_pass()
+        assert isinstance(robust.error, KeyError)
+    else:
+        once(ddp, rank, 2)
+    assert robust.report().step == 2
+    once(ddp, rank, 3)
+    assert robust.error is None

@@ -6,7 +6,9 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 ROWS = 9
 
@@ -37,59 +39,49 @@ def ignored(net):
 
 @pytest.mark.parametrize("table", [torch.nn.Embedding, table_in_bags])
 @pytest.mark.parametrize("without", [frozen, ignored])
-def test_sparse_embeddings_that_ddp_does_not_manage(without, table):
-    def body(rank):
-        torch.manual_seed(3)
-        ddp = without(Words(table))
-        robust = byzccl.ddp.robustify(ddp, "median")
-        for _ in range(2):
-            ddp(torch.tensor([[rank, 2]])).sum().backward()
-        assert robust.report().d == 4 * 2 + 2
-        return ddp.module.last.weight.grad
-
-    results = run(3, body)
-    assert all(torch.equal(results[0], grad) for grad in results)
+@on_ranks(3)
+def test_sparse_embeddings_that_ddp_does_not_manage(rank, without, table):
+    torch.manual_seed(3)
+    ddp = without(Words(table))
+    robust = byzccl.ddp.robustify(ddp, "median")
+    for _ in range(2):
+        ddp(torch.tensor([[rank, 2]])).sum().backward()
+    assert robust.report().d == 4 * 2 + 2
+    return ddp.module.last.weight.grad
 
 
+@on_ranks(1)
 def test_sparse_embeddings_that_ddp_manages():
-    def body(rank):
-        net = Words()
-        ddp = DistributedDataParallel(net)
-        with pytest.raises(byzccl.InvalidArgument, match=r"sparse=True: words\.weight"):
-            byzccl.ddp.robustify(ddp, "median")
-        net.words.requires_grad_(False)  # too late: the Reducer already manages it
-        with pytest.raises(byzccl.InvalidArgument, match="rebuild DDP"):
-            byzccl.ddp.robustify(ddp, "median")
-
-    run(1, body)
+    net = Words()
+    ddp = DistributedDataParallel(net)
+    with pytest.raises(byzccl.InvalidArgument, match=r"dense.*sparse=True: words\.weight"):
+        byzccl.ddp.robustify(ddp, "median")
+    net.words.requires_grad_(False)  # too late: the Reducer already manages it
+    with pytest.raises(byzccl.InvalidArgument, match="rebuild DDP"):
+        byzccl.ddp.robustify(ddp, "median")
 
 
 @pytest.mark.parametrize("default", ["meta", "cuda"])
-def test_another_default_device(default):
+@on_ranks(3, fresh=True)
+def test_another_default_device(rank, default):
     """Programs change it with `with torch.device("meta")` or torch.set_default_device."""
-
-    def body(rank):
-        torch.manual_seed(3)
-        nets = [torch.nn.Linear(5, 2) for _ in range(2)]
-        x = torch.full((4, 5), float(rank))
-        torch.set_default_device(default)
-        torch.set_default_dtype(torch.float64)
-        reports = []
-        for net, rule in zip(nets, ("krum(f=0)", "centered_clipping(tau=1)"), strict=True):
-            ddp = DistributedDataParallel(net)
-            robust = byzccl.ddp.robustify(ddp, rule)
-            for _ in range(2):
-                ddp(x).square().mean().backward()
-            report = robust.report()
-            assert report.weights.device.type == "cpu"
-            reports.append((repr(report), robust.excluded, robust.state_dict()))
-        y = torch.full((5,), float(rank), dtype=torch.float32, device="cpu")
-        byzccl.all_reduce(y, "median")
-        assert byzccl.functional.all_reduce(y, "mean").device.type == "cpu"
-        byzccl.aggregate(y[None].repeat(3, 1), "nnm+krum(f=0)")
-        byzccl.explain(y[None].repeat(3, 1), "krum(f=0)").weights.sum().item()
-        return [net.weight.grad for net in nets]
-
-    results = run(3, body)
-    for grads in results:
-        assert all(torch.equal(a, b) for a, b in zip(results[0], grads, strict=True))
+    torch.manual_seed(3)
+    nets = [torch.nn.Linear(5, 2) for _ in range(2)]
+    x = torch.full((4, 5), float(rank))
+    torch.set_default_device(default)
+    torch.set_default_dtype(torch.float64)
+    reports = []
+    for net, rule in zip(nets, ("krum(f=0)", "centered_clipping(tau=1)"), strict=True):
+        ddp = DistributedDataParallel(net)
+        robust = byzccl.ddp.robustify(ddp, rule)
+        for _ in range(2):
+            ddp(x).square().mean().backward()
+        report = robust.report()
+        assert report.weights.device.type == "cpu"
+        reports.append((repr(report), robust.excluded, robust.state_dict()))
+    y = torch.full((5,), float(rank), dtype=torch.float32, device="cpu")
+    byzccl.all_reduce(y, "median")
+    assert byzccl.functional.all_reduce(y, "mean").device.type == "cpu"
+    byzccl.aggregate(y[None].repeat(3, 1), "nnm+krum(f=0)")
+    byzccl.explain(y[None].repeat(3, 1), "krum(f=0)").weights.sum().item()
+    return [net.weight.grad for net in nets]

@@ -1,34 +1,21 @@
 # SPDX-License-Identifier: MIT
 """In every DDP mode, `mean` matches plain DDP, and `krum` selects once per reduction."""
 
-from datetime import timedelta
-
 import pytest
 import torch
 
 import byzccl
-from ranks import run
-from replicas import batch, model, once, train
+from ranks import on_ranks
+from replicas import accumulating, batch, model, once, skipping_on_one_rank, train
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 N = 3
 STEPS = 4
-SECONDS = timedelta(seconds=10)
 
 
 def skipping(ddp, rank, step):
     ddp(batch(rank, step), skip=True).square().mean().backward()
-
-
-def skipping_on_one_rank(ddp, rank, step):
-    ddp(batch(rank, step), skip=rank == 1).square().mean().backward()
-
-
-def accumulating(ddp, rank, step):
-    with ddp.no_sync():
-        once(ddp, rank, step + 50)
-    once(ddp, rank, step)
 
 
 def two_passes(ddp, rank, step):
@@ -95,28 +82,24 @@ CASES = [(mode, "sharded") for mode in MODES] + [(mode, "ring") for mode in RING
 
 
 @pytest.mark.parametrize(("mode", "algorithm"), CASES)
-def test_mean_is_plain_ddp_and_krum_selects_once(mode, algorithm):
+@on_ranks(N)
+def test_mean_is_plain_ddp_and_krum_selects_once(rank, mode, algorithm):
     options, backward, reductions = MODES[mode]
     rough = mode in ("two_dtypes,bfloat16", "autocast")
     bounds = {"rtol": 2e-2, "atol": 2e-3} if rough else {"rtol": 1e-5, "atol": 1e-6}
+    plain = train(model(**options), rank, STEPS, backward)
+    ddp = model(**options)
+    robust = byzccl.ddp.robustify(ddp, "mean", algorithm=algorithm)
+    for ours, theirs in zip(train(ddp, rank, STEPS, backward), plain, strict=True):
+        torch.testing.assert_close(ours, theirs, **bounds)
+    assert robust.report().step + 1 == STEPS * reductions
 
-    def body(rank):
-        plain = train(model(**options), rank, STEPS, backward)
-        ddp = model(**options)
-        robust = byzccl.ddp.robustify(ddp, "mean", algorithm=algorithm, timeout=SECONDS)
-        for ours, theirs in zip(train(ddp, rank, STEPS, backward), plain, strict=True):
-            torch.testing.assert_close(ours, theirs, **bounds)
-        assert robust.report().step + 1 == STEPS * reductions
-
-        ddp = model(**options)
-        robust = byzccl.ddp.robustify(ddp, "krum(f=0)", algorithm=algorithm, timeout=SECONDS)
-        last = train(ddp, rank, STEPS, backward)[-1]
-        report = robust.report()
-        assert sorted(report.weights.tolist()) == [0, 0, 1] and report.algorithm == algorithm
-        assert report.step + 1 == STEPS * reductions
-        managed = sum(p.numel() for p in ddp.parameters())
-        assert report.d < managed if mode == "unused_buckets_skipped" else report.d == managed
-        return last
-
-    results = run(N, body)
-    assert all(torch.equal(results[0], g) for g in results)
+    ddp = model(**options)
+    robust = byzccl.ddp.robustify(ddp, "krum(f=0)", algorithm=algorithm)
+    last = train(ddp, rank, STEPS, backward)[-1]
+    report = robust.report()
+    assert sorted(report.weights.tolist()) == [0, 0, 1] and report.algorithm == algorithm
+    assert report.step + 1 == STEPS * reductions
+    managed = sum(p.numel() for p in ddp.parameters())
+    assert report.d < managed if mode == "unused_buckets_skipped" else report.d == managed
+    return last

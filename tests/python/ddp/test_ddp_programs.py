@@ -2,7 +2,6 @@
 """Tests DDP together with Join, gradient scalers, several models and several groups."""
 
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -12,10 +11,11 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
-from replicas import Net, batch, gradients, model, once, train
+from ranks import on_ranks, same_on_all
+from replicas import batch, gradients, model, once, seeded_net, train
 
-SECONDS = timedelta(seconds=10)
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 
 Program = Callable[[int, str | None], Any]
 
@@ -23,11 +23,11 @@ Program = Callable[[int, str | None], Any]
 def robustified(ddp: DistributedDataParallel, rule: str | None) -> DistributedDataParallel:
     """Robustifies `ddp`, or leaves it plain if `rule` is None."""
     if rule is not None:
-        byzccl.ddp.robustify(ddp, rule, timeout=SECONDS)
+        byzccl.ddp.robustify(ddp, rule)
     return ddp
 
 
-def compare(n: int, program: Program, limit: float = 30.0) -> None:
+def compare(n: int, program: Program, fresh: bool = False) -> None:
     """Checks that program(rank, rule) matches plain DDP for mean, and all ranks agree for krum."""
 
     def body(rank):
@@ -36,9 +36,7 @@ def compare(n: int, program: Program, limit: float = 30.0) -> None:
             torch.testing.assert_close(ours, theirs, rtol=1e-4, atol=1e-5)
         return program(rank, "krum(f=0)")
 
-    results = run(n, body, limit=limit)
-    for tensors in results:
-        assert all(torch.equal(a, b) for a, b in zip(results[0], tensors, strict=True))
+    same_on_all(n, body, fresh=fresh)
 
 
 @pytest.mark.parametrize("unused", [False, True], ids=["", "find_unused_parameters"])
@@ -56,16 +54,14 @@ def test_join_with_uneven_inputs(unused):
     compare(3, program)
 
 
-def test_buckets_are_rebuilt_after_the_first_step():
-    def body(rank):
-        ddp = robustified(model(), "krum(f=0)")
-        counts = []
-        for step in range(3):
-            once(ddp, rank, step)
-            counts.append(len(ddp.reducer._get_zeros_like_grad_buckets()))
-        assert counts[0] == 1 and counts[1] == counts[2] > 2
-
-    run(3, body)
+@on_ranks(3)
+def test_buckets_are_rebuilt_after_the_first_step(rank):
+    ddp = robustified(model(), "krum(f=0)")
+    counts = []
+    for step in range(3):
+        once(ddp, rank, step)
+        counts.append(len(ddp.reducer._get_zeros_like_grad_buckets()))
+    assert counts[0] == 1 and counts[1] == counts[2] > 2
 
 
 def test_two_models_in_one_backward_pass():
@@ -92,8 +88,7 @@ def test_each_group_has_its_own_say():
 
 def test_parameters_that_ddp_does_not_manage():
     def program(rank, rule):
-        torch.manual_seed(3)
-        net = Net()
+        net = seeded_net()
         net.layers[1].requires_grad_(False)
         net.layers[3].weight = net.layers[2].weight  # tied
         ignored = ["unused.weight", "unused.bias"]
@@ -108,39 +103,25 @@ def test_parameters_that_ddp_does_not_manage():
     compare(3, program)
 
 
-@pytest.mark.parametrize("overflows", [0, 1, 2])
-def test_a_scaler_skips_the_step_when_more_than_f_ranks_overflow(overflows):
-    def body(rank):
-        ddp = robustified(model(), "krum(f=1)")
-        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-        before = [p.detach().clone() for p in ddp.parameters()]
-        scale = torch.inf if rank < overflows else 1.0
-        scaler.scale(ddp(batch(rank, 0)).square().mean() * scale).backward()
-        scaler.step(optimizer)
-        scaler.update()
-        skipped = overflows > 1
-        assert scaler.get_scale() == (512.0 if skipped else 1024.0)
-        after = [p.detach() for p in ddp.parameters()]
-        assert skipped == all(torch.equal(a, b) for a, b in zip(before, after, strict=True))
-        assert all(p.isfinite().all() for p in after)
-        return after
-
-    results = run(5, body)
-    for parameters in results:
-        assert all(torch.equal(a, b) for a, b in zip(results[0], parameters, strict=True))
-
-
-def test_a_scaler_skips_the_step_of_the_mean_when_one_rank_overflows():
-    def body(rank):
-        ddp = robustified(model(), "mean")
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-        scaler.scale(ddp(batch(rank, 0)).sum() * (torch.inf if rank == 0 else 1.0)).backward()
-        scaler.step(torch.optim.SGD(ddp.parameters(), lr=0.1))
-        scaler.update()
-        assert scaler.get_scale() == 512.0
-
-    run(3, body)
+@pytest.mark.parametrize(
+    ("rule", "overflows", "skipped"),
+    [("krum(f=1)", 0, False), ("krum(f=1)", 1, False), ("krum(f=1)", 2, True), ("mean", 1, True)],
+)
+@on_ranks(5)
+def test_a_scaler_skips_the_step_when_more_than_f_ranks_overflow(rank, rule, overflows, skipped):
+    ddp = robustified(model(), rule)
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+    before = [p.detach().clone() for p in ddp.parameters()]
+    scale = torch.inf if rank < overflows else 1.0
+    scaler.scale(ddp(batch(rank, 0)).square().mean() * scale).backward()
+    scaler.step(optimizer)
+    scaler.update()
+    assert scaler.get_scale() == (512.0 if skipped else 1024.0)
+    after = [p.detach() for p in ddp.parameters()]
+    assert skipped == all(torch.equal(a, b) for a, b in zip(before, after, strict=True))
+    assert all(p.isfinite().all() for p in after)
+    return after
 
 
 def test_detailed_debugging_over_a_group_made_before():
@@ -154,17 +135,15 @@ def test_detailed_debugging_over_a_group_made_before():
         dist.set_debug_level(dist.DebugLevel.DETAIL)
         return train(robustified(model(), rule), rank, 2)
 
-    compare(3, program)
+    compare(3, program, fresh=True)
 
 
-def test_ranks_that_skip_other_buckets_get_an_error():
-    def body(rank):
-        ddp = model(
-            find_unused_parameters=True, skip_all_reduce_unused_params=True, bucket_cap_mb=0.002
-        )
-        robust = byzccl.ddp.robustify(ddp, "median", timeout=SECONDS)
-        with pytest.raises(RuntimeError, match="ranks disagree on"):
-            ddp(batch(rank, 0), skip=rank == 1).square().mean().backward()
-        assert isinstance(robust.error, byzccl.MismatchError)
-
-    run(3, body)
+@on_ranks(3)
+def test_ranks_that_skip_other_buckets_get_an_error(rank):
+    ddp = model(
+        find_unused_parameters=True, skip_all_reduce_unused_params=True, bucket_cap_mb=0.002
+    )
+    robust = byzccl.ddp.robustify(ddp, "median")
+    with pytest.raises(RuntimeError, match="ranks disagree on"):
+        ddp(batch(rank, 0), skip=rank == 1).square().mean().backward()
+    assert isinstance(robust.error, byzccl.MismatchError)

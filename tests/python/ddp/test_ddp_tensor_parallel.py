@@ -22,7 +22,7 @@ from torch.utils.checkpoint import checkpoint
 
 import byzccl
 from byzccl.attack import inject
-from ranks import run
+from ranks import on_ranks, run
 from shards import WIDTH, batch, once
 
 SPLIT = ("0.weight", "0.bias", "2.weight")
@@ -92,42 +92,39 @@ def frozen_and_checkpointed(module, device_mesh):
     return DistributedDataParallel(module, process_group=device_mesh.get_group())
 
 
-def test_replicas_have_weights():
-    def body(rank):
-        mesh, weight = mesh_of(2), 3 if rank < 2 else 1
-        plain, job = Job(mesh), Job(mesh)
-        byzccl.robustify(job.model, "mean", weights=weight, weight_cap=3)
+@on_ranks(4)
+def test_replicas_have_weights(rank):
+    mesh, weight = mesh_of(2), 3 if rank < 2 else 1
+    plain, job = Job(mesh), Job(mesh)
+    byzccl.robustify(job.model, "mean", weights=weight, weight_cap=3)
 
-        def weighted(model, seed, step):
-            (weight / 2 * model(batch(seed, step)).square().mean()).backward()
+    def weighted(model, seed, step):
+        (weight / 2 * model(batch(seed, step)).square().mean()).backward()
 
-        torch.testing.assert_close(job.train(range(2)), plain.train(range(2), weighted))
-
-    run(4, body)
+    torch.testing.assert_close(job.train(range(2)), plain.train(range(2), weighted))
 
 
+@on_ranks(4, limit=90)
 def test_with_mean_a_step_equals_torchs_own():
-    def body(rank):
-        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))
-        for backward, options in (
-            (once, {"wrap": replicate}),
-            (once, {"static_graph": True}),
-            (once, {"wrap": frozen_and_checkpointed}),
-            (in_two_passes, {}),
-            (accumulated, {"gradient_as_bucket_view": True, "bucket_cap_mb": 1e-4}),
-            (accumulated, {"find_unused_parameters": True}),
-        ):
-            plain, job = Job(mesh, **options), Job(mesh, **options)
-            robust = byzccl.robustify(job.model, "mean")
-            ours, theirs = job.train(range(3), backward), plain.train(range(3), backward)
-            torch.testing.assert_close(ours, theirs)
-            job.assert_copies_are_equal()
-            assert robust.report().n == 2 and robust.communicator.size == 4
-
-    run(4, body, limit=90)
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))
+    for backward, options in (
+        (once, {"wrap": replicate}),
+        (once, {"static_graph": True}),
+        (once, {"wrap": frozen_and_checkpointed}),
+        (in_two_passes, {}),
+        (accumulated, {"gradient_as_bucket_view": True, "bucket_cap_mb": 1e-4}),
+        (accumulated, {"find_unused_parameters": True}),
+    ):
+        plain, job = Job(mesh, **options), Job(mesh, **options)
+        robust = byzccl.robustify(job.model, "mean")
+        ours, theirs = job.train(range(3), backward), plain.train(range(3), backward)
+        torch.testing.assert_close(ours, theirs)
+        job.assert_copies_are_equal()
+        assert robust.report().n == 2 and robust.communicator.size == 4
 
 
-def test_distances_are_those_of_whole_gradients():
+@on_ranks(6, limit=90)
+def test_distances_are_those_of_whole_gradients(rank):
     """They would be larger if a replicated parameter counted once for each rank."""
     rule = "krum(f=0)"
 
@@ -138,21 +135,17 @@ def test_distances_are_those_of_whole_gradients():
         module.unused.grad = torch.full((2,), 0.5 * seed)
         return module
 
-    def body(rank):
-        job = Job(mesh_of(3), module=module_of(rank // 2), find_unused_parameters=True)
-        robust = byzccl.robustify(job.model, rule)
-        once(job.model, rank // 2, 0)
-        rows = []
-        for replica in range(3):
-            once(alone := module_of(replica), replica, 0)
-            rows.append(torch.cat([p.grad.flatten() for p in alone.parameters()]))
-        local, report = byzccl.explain(torch.stack(rows), rule), robust.report()
-        assert torch.equal(report.weights, local.weights)
-        torch.testing.assert_close(report.distances, local.distances, rtol=1e-5, atol=0)
-        return report.distances.tolist()
-
-    results = run(6, body, limit=90)
-    assert results == [results[0]] * 6
+    job = Job(mesh_of(3), module=module_of(rank // 2), find_unused_parameters=True)
+    robust = byzccl.robustify(job.model, rule)
+    once(job.model, rank // 2, 0)
+    rows = []
+    for replica in range(3):
+        once(alone := module_of(replica), replica, 0)
+        rows.append(torch.cat([p.grad.flatten() for p in alone.parameters()]))
+    local, report = byzccl.explain(torch.stack(rows), rule), robust.report()
+    assert torch.equal(report.weights, local.weights)
+    torch.testing.assert_close(report.distances, local.distances, rtol=1e-5, atol=0)
+    return report.distances.tolist()
 
 
 def test_a_bad_rank_is_stopped_and_its_replica_named(tmp_path):
@@ -187,70 +180,66 @@ def test_a_bad_rank_is_stopped_and_its_replica_named(tmp_path):
     assert len(json.loads(step)["waited"]) == 3
 
 
-def test_a_resume_continues_with_the_same_bits(tmp_path):
-    def body(rank):
-        mesh = mesh_of(3)
+@on_ranks(6, limit=90)
+def test_a_resume_continues_with_the_same_bits(rank, tmp_path):
+    mesh = mesh_of(3)
 
-        def start():
-            job = Job(mesh)
-            with inject(tamper=(lambda gradient: gradient.mul_(-500)) if rank == 3 else None):
-                return job, byzccl.robustify(job.model, momentum=0.5, compress="bf16")
-
-        job, robust = start()
-        state = job.model.state_dict()
-        job.train(range(2))
-        torch.save((state, robust.state_dict()), tmp_path / str(rank))
-        resumed, again = start()
-        state, of_robust = torch.load(tmp_path / str(rank))
-        resumed.model.load_state_dict(state)
-        again.load_state_dict(of_robust)
-        torch.testing.assert_close(resumed.train([2, 3]), job.train([2, 3]), rtol=0, atol=0)
-        assert again.excluded == robust.excluded == (0, 4, 0)
-
-    run(6, body, limit=90)
-
-
-def test_refusals_and_a_failed_step():
-    def body(rank):
-        mesh = mesh_of(2)
-
-        def refused(job, says, rule="mean", **options):
-            with pytest.raises(byzccl.InvalidArgument, match=says):
-                byzccl.robustify(job.model, rule, **options)
-
-        refused(Job(mesh, module=net(hidden=9)), "multiples of 2")
-        refused(Job(mesh, replicate, device_mesh=None), "ranks that hold the same shards")
-        experts = net()
-        experts.own = nn.Parameter(distribute_tensor(torch.ones(2), mesh["dp"], [Replicate()]))
-        refused(Job(mesh, module=experts), "the same one-dimensional mesh")
+    def start():
         job = Job(mesh)
-        refused(job, "needs its previous output", "centered_clipping(tau=1)")
-        for option in ({"survive": True}, {"ranks_per_voter": 2}):
-            refused(job, "cannot apply with tensor parallelism", **option)
+        with inject(tamper=(lambda gradient: gradient.mul_(-500)) if rank == 3 else None):
+            return job, byzccl.robustify(job.model, momentum=0.5, compress="bf16")
 
-        robust = byzccl.robustify(job.model, "median" if rank else "mean")
-        with pytest.raises(byzccl.InvalidArgument, match="with tensor parallelism"):
-            robust.rule = "centered_clipping(tau=1)"
-        with pytest.raises(RuntimeError, match="MismatchError"):
-            job.train([0])
-        robust.rule = "mean"
-        torch.testing.assert_close(job.train([0]), Job(mesh).train([0]))
-        with pytest.raises(byzccl.InvalidArgument, match="tensor parallelism"):
-            byzccl.Replay(robust, job.model)
+    job, robust = start()
+    state = job.model.state_dict()
+    job.train(range(2))
+    torch.save((state, robust.state_dict()), tmp_path / str(rank))
+    resumed, again = start()
+    state, of_robust = torch.load(tmp_path / str(rank))
+    resumed.model.load_state_dict(state)
+    again.load_state_dict(of_robust)
+    torch.testing.assert_close(resumed.train([2, 3]), job.train([2, 3]), rtol=0, atol=0)
+    assert again.excluded == robust.excluded == (0, 4, 0)
 
-        def with_small_difference():
-            job = Job(mesh)
-            job.parameters["4.bias"].register_hook(lambda g: g * 0.05 * (1 + rank % 2))
-            return job
 
-        watched, plain = with_small_difference(), with_small_difference()
-        byzccl.robustify(watched.model, "median", enforce=False)
-        torch.testing.assert_close(watched.train([0]), plain.train([0]))
+@on_ranks(4, limit=90)
+def test_refusals_and_a_failed_step(rank):
+    mesh = mesh_of(2)
 
-        unequal = with_small_difference()
-        byzccl.robustify(unequal.model, "mean")
-        for step in range(2):
-            with pytest.raises(byzccl.InvalidArgument, match=r"gradients differ.*shape \[3\]"):
-                unequal.train([step])
+    def refused(job, says, rule="mean", **options):
+        with pytest.raises(byzccl.InvalidArgument, match=says):
+            byzccl.robustify(job.model, rule, **options)
 
-    run(4, body, limit=90)
+    refused(Job(mesh, module=net(hidden=9)), "multiples of 2")
+    refused(Job(mesh, replicate, device_mesh=None), "ranks that hold the same shards")
+    experts = net()
+    experts.own = nn.Parameter(distribute_tensor(torch.ones(2), mesh["dp"], [Replicate()]))
+    refused(Job(mesh, module=experts), "the same one-dimensional mesh")
+    job = Job(mesh)
+    refused(job, "needs its previous output", "centered_clipping(tau=1)")
+    for option in ({"survive": True}, {"ranks_per_voter": 2}):
+        refused(job, "cannot apply with tensor parallelism", **option)
+
+    robust = byzccl.robustify(job.model, "median" if rank else "mean")
+    with pytest.raises(byzccl.InvalidArgument, match="with tensor parallelism"):
+        robust.rule = "centered_clipping(tau=1)"
+    with pytest.raises(RuntimeError, match="MismatchError"):
+        job.train([0])
+    robust.rule = "mean"
+    torch.testing.assert_close(job.train([0]), Job(mesh).train([0]))
+    with pytest.raises(byzccl.InvalidArgument, match="tensor parallelism"):
+        byzccl.Replay(robust, job.model)
+
+    def with_small_difference():
+        job = Job(mesh)
+        job.parameters["4.bias"].register_hook(lambda g: g * 0.05 * (1 + rank % 2))
+        return job
+
+    watched, plain = with_small_difference(), with_small_difference()
+    byzccl.robustify(watched.model, "median", enforce=False)
+    torch.testing.assert_close(watched.train([0]), plain.train([0]))
+
+    unequal = with_small_difference()
+    byzccl.robustify(unequal.model, "mean")
+    for step in range(2):
+        with pytest.raises(byzccl.InvalidArgument, match=r"gradients differ.*shape \[3\]"):
+            unequal.train([step])

@@ -1,20 +1,17 @@
 # SPDX-License-Identifier: MIT
 """Ranks under DDP that have different numbers of samples, or none."""
 
-from datetime import timedelta
-
 import pytest
 import torch
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
 from replicas import SMALL_BUCKETS, WIDTH, Net, gradients, model, once
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
-SECONDS = timedelta(seconds=10)
 TOKENS = [12, 9, 14, 10, 11]
 
 
@@ -30,85 +27,74 @@ def samples(rank: int) -> torch.Tensor:
     return torch.randn(TOKENS[rank], WIDTH, generator=torch.Generator().manual_seed(rank))
 
 
-def test_weighted_gradients_are_those_of_all_samples_together():
-    def body(rank):
-        alone = linear()
-        alone(torch.cat([samples(r) for r in range(5)])).square().mean().backward()
-        expected = gradients(alone)
-        ddp = DistributedDataParallel(linear(), **SMALL_BUCKETS)
-        robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", timeout=SECONDS, weights=1)
-        for _ in range(2):  # Buckets are rebuilt after the first step.
+@on_ranks(5)
+def test_weighted_gradients_are_those_of_all_samples_together(rank):
+    alone = linear()
+    alone(torch.cat([samples(r) for r in range(5)])).square().mean().backward()
+    expected = gradients(alone)
+    ddp = DistributedDataParallel(linear(), **SMALL_BUCKETS)
+    robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", weights=1)
+    for _ in range(2):  # Buckets are rebuilt after the first step.
+        ddp.zero_grad()
+        robust.weights = TOKENS[rank]
+        ddp(samples(rank)).square().mean().backward()
+        torch.testing.assert_close(gradients(ddp), expected, rtol=1e-4, atol=1e-6)
+    weights = torch.tensor(TOKENS).double() / sum(TOKENS)
+    torch.testing.assert_close(robust.report().weights, weights)
+
+
+@on_ranks(4)
+def test_a_rank_without_data_has_no_vote(rank):
+    ddp = model()
+    robust = byzccl.ddp.robustify(ddp, "krum(f=0)")
+    robust.participating = rank != 1
+    loss = ddp(torch.full((4, WIDTH), torch.nan) if rank == 1 else torch.ones(4, WIDTH))
+    loss.square().mean().backward()
+    assert gradients(ddp).isfinite().all()
+    assert robust.report().participating == (0, 2, 3) and 1 not in robust.report().excluded
+    assert robust.excluded[1] == 0
+    robust.participating = rank == 0
+    with pytest.raises(RuntimeError, match="not participating: 1, 2, 3"):
+        once(ddp, rank, 1)
+    assert isinstance(robust.error, byzccl.InvalidArgument)
+    robust.participating = True
+    once(ddp, rank, 2)
+    assert robust.report().participating == (0, 1, 2, 3)
+    return gradients(ddp)
+
+
+@on_ranks(4)
+def test_ranks_that_have_joined_can_stay_out_of_the_vote(rank):
+    ddp = model()
+    robust = byzccl.ddp.robustify(ddp, "median")
+    with Join([ddp]):
+        for step in range(2 + rank):
             ddp.zero_grad()
-            robust.weights = TOKENS[rank]
-            ddp(samples(rank)).square().mean().backward()
-            torch.testing.assert_close(gradients(ddp), expected, rtol=1e-4, atol=1e-6)
-        weights = torch.tensor(TOKENS).double() / sum(TOKENS)
-        torch.testing.assert_close(robust.report().weights, weights)
-
-    run(5, body)
+            once(ddp, rank, step)
+            assert gradients(ddp).count_nonzero() > 0, "zeros have won"
+        robust.participating = False
+    assert robust.report().participating == (3,)
 
 
-def test_a_rank_without_data_has_no_vote():
-    def body(rank):
-        ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "krum(f=0)", timeout=SECONDS)
-        robust.participating = rank != 1
-        loss = ddp(torch.full((4, WIDTH), torch.nan) if rank == 1 else torch.ones(4, WIDTH))
-        loss.square().mean().backward()
-        assert gradients(ddp).isfinite().all()
-        assert robust.report().participating == (0, 2, 3) and 1 not in robust.report().excluded
-        assert robust.excluded[1] == 0
-        robust.participating = rank == 0
-        with pytest.raises(RuntimeError, match="not participating: 1, 2, 3"):
-            once(ddp, rank, 1)
-        assert isinstance(robust.error, byzccl.InvalidArgument)
-        robust.participating = True
-        once(ddp, rank, 2)
-        assert robust.report().participating == (0, 1, 2, 3)
-        return gradients(ddp)
-
-    results = run(4, body)
-    assert all(torch.equal(results[0], other) for other in results)
+@on_ranks(5)
+def test_ignored_ranks_take_their_part_of_f_along(rank):
+    ddp = model()
+    robust = byzccl.ddp.robustify(ddp, "krum(f=1)")
+    robust._hook.ignore([2])
+    once(ddp, rank, 0)
+    assert robust.report().participating == (0, 1, 3, 4)
+    robust._hook.ignore([2, 3])
+    with pytest.raises(RuntimeError, match="tolerates f = 1, but 2 ranks are ignored"):
+        once(ddp, rank, 1)
 
 
-def test_ranks_that_have_joined_can_stay_out_of_the_vote():
-    def body(rank):
-        ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "median", timeout=SECONDS)
-        with Join([ddp]):
-            for step in range(2 + rank):
-                ddp.zero_grad()
-                once(ddp, rank, step)
-                assert gradients(ddp).count_nonzero() > 0, "zeros have won"
-            robust.participating = False
-        return robust.report().participating
-
-    assert run(4, body) == [(3,)] * 4
-
-
-def test_ignored_ranks_take_their_part_of_f_along():
-    def body(rank):
-        ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "krum(f=1)", timeout=SECONDS)
-        robust._hook.ignore([2])
-        once(ddp, rank, 0)
-        assert robust.report().participating == (0, 1, 3, 4)
-        robust._hook.ignore([2, 3])
-        with pytest.raises(RuntimeError, match="tolerates f = 1, but 2 ranks are ignored"):
-            once(ddp, rank, 1)
-
-    run(5, body)
-
-
+@on_ranks(2)
 def test_mistakes():
-    def body(rank):
-        ddp = DistributedDataParallel(Net())
-        for options, said in (
-            ({"weights": "many"}, "weights must be a number, got str"),
-            ({"participating": 1}, "participating must be True or False, got int"),
-            ({"momentum": 1.0}, r"momentum must be in \[0, 1\), got 1"),
-        ):
-            with pytest.raises(byzccl.InvalidArgument, match=said):
-                byzccl.ddp.robustify(ddp, "mean", timeout=SECONDS, **options)
-
-    run(2, body)
+    ddp = DistributedDataParallel(Net())
+    for options, said in (
+        ({"weights": "many"}, "weights must be a number, got str"),
+        ({"participating": 1}, "participating must be True or False, got int"),
+        ({"momentum": 1.0}, r"momentum must be in \[0, 1\), got 1"),
+    ):
+        with pytest.raises(byzccl.InvalidArgument, match=said):
+            byzccl.ddp.robustify(ddp, "mean", **options)

@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl.ddp._wrappers import ddp_of
-from ranks import run
+from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -59,45 +59,41 @@ HOLDERS = {
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
-def test_the_one_inside_is_robustified(holder):
-    def body(rank):
-        inner = ddp()
-        held = HOLDERS[holder](inner)
-        found = ddp_of(held)
-        assert found is (held if holder == "ddp_in_a_ddp" else inner)
-        if holder == "ddp_in_a_ddp":
-            return
-        robust = byzccl.ddp.robustify(held, "median")
-        call = held if isinstance(held, torch.nn.Module) and holder != "fabric" else inner
-        if holder == "compiled_twice_in_a_module":
-            call = held["net"]
-        call(torch.full((1, 3), float(rank))).sum().backward()
-        assert robust.report().rule == "median" and robust.report().d == 8
-        with pytest.raises(byzccl.InvalidArgument, match="communication hook already"):
-            byzccl.ddp.robustify(inner, "median")
-
-    run(2, body, limit=60)
+@on_ranks(2, limit=60)
+def test_the_one_inside_is_robustified(rank, holder):
+    inner = ddp()
+    held = HOLDERS[holder](inner)
+    found = ddp_of(held)
+    assert found is (held if holder == "ddp_in_a_ddp" else inner)
+    if holder == "ddp_in_a_ddp":
+        return
+    robust = byzccl.ddp.robustify(held, "median")
+    call = held if isinstance(held, torch.nn.Module) and holder != "fabric" else inner
+    if holder == "compiled_twice_in_a_module":
+        call = held["net"]
+    call(torch.full((1, 3), float(rank))).sum().backward()
+    assert robust.report().rule == "median" and robust.report().d == 8
+    with pytest.raises(byzccl.InvalidArgument, match="communication hook already"):
+        byzccl.ddp.robustify(inner, "median")
 
 
+@on_ranks(1)
 def test_none_or_several_inside():
-    def body(rank):
-        two = torch.nn.ModuleDict({"generator": ddp(), "critic": ddp()})
-        for holder in (two, SimpleNamespace(module=two)):
-            with pytest.raises(
-                byzccl.InvalidArgument, match=r"with 2: give it each of .*generator, .*critic"
-            ):
-                byzccl.ddp.robustify(holder, "median")
-        net = torch.nn.Linear(3, 2)
-        for holder, kind in (
-            (net, "torch.nn.modules.linear.Linear"),
-            (torch.compile(net), "OptimizedModule"),
-            (None, "builtins.NoneType"),
-            ([ddp()], "builtins.list"),
-            (NotSetUp(), "NotSetUp"),
-            (SimpleNamespace(model=net), "types.SimpleNamespace"),
-            (SimpleNamespace(model=net, strategy=NotSetUp()), "types.SimpleNamespace"),
+    two = torch.nn.ModuleDict({"generator": ddp(), "critic": ddp()})
+    for holder in (two, SimpleNamespace(module=two)):
+        with pytest.raises(
+            byzccl.InvalidArgument, match=r"with 2: give it each of .*generator, .*critic"
         ):
-            with pytest.raises(byzccl.InvalidArgument, match=f"got a .*{kind} without: give it"):
-                byzccl.ddp.robustify(holder, "median")
-
-    run(1, body)
+            byzccl.ddp.robustify(holder, "median")
+    net = torch.nn.Linear(3, 2)
+    for holder, kind in (
+        (net, "torch.nn.modules.linear.Linear"),
+        (torch.compile(net), "OptimizedModule"),
+        (None, "builtins.NoneType"),
+        ([ddp()], "builtins.list"),
+        (NotSetUp(), "NotSetUp"),
+        (SimpleNamespace(model=net), "types.SimpleNamespace"),
+        (SimpleNamespace(model=net, strategy=NotSetUp()), "types.SimpleNamespace"),
+    ):
+        with pytest.raises(byzccl.InvalidArgument, match=f"got a .*{kind} without: give it"):
+            byzccl.ddp.robustify(holder, "median")

@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -15,29 +16,40 @@ import pytest
 import torch
 
 import byzccl
-from byzccl import __main__
 from byzccl._distributed import launch_order
 from byzccl._doctor import cuda, doctor
-from ranks import run
+from ranks import on_ranks
 
 
-def test_rules_fit_a_terminal(capsys, monkeypatch):
+def test_rules_are_listed_with_their_bounds_and_fit_a_terminal(cli, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setattr("sys.argv", ["byzccl", "rules"])
-    assert __main__.main() == 0
-    lines = capsys.readouterr().out.splitlines()
-    assert max(map(len, lines)) <= 80
-    for info in (*byzccl.rules(), *byzccl.steps()):
-        assert any(line.startswith(info.name) for line in lines), info.name
+    code, text, _ = cli("rules")
+    assert code == 0 and max(map(len, text.splitlines())) <= 80
+    assert all(f"\n{step.name}" in text for step in byzccl.steps())
+    for rule in byzccl.rules():
+        least, *more = rule.bound.split(" and ")
+        assert re.search(rf"^{rule.name}\b.*{re.escape(least)}", text, re.MULTILINE)
+        assert all(f"needs {bound} too" in " ".join(text.split()) for bound in more)
 
 
-def test_a_reader_that_has_seen_enough_gets_no_traceback():
+PROGRAM = """
+import runpy, sys, byzccl
+try:
+    runpy.run_module("byzccl", run_name="__main__")
+finally:
+    assert not {"matplotlib", "rich", "sklearn"} & {*sys.modules}
+    import byzccl.lab.commands
+    assert "torch._dynamo" not in sys.modules
+"""
+
+
+def test_commands_load_no_slow_module_and_a_closed_pipe_causes_no_traceback():
     read, write = os.pipe()
     os.close(read)
     package = Path(byzccl.__file__).parents[1]
     with os.fdopen(write, "wb") as pipe:
         done = subprocess.run(
-            [sys.executable, "-m", "byzccl", "rules"],
+            [sys.executable, "-c", PROGRAM, "rules"],
             env=os.environ | {"PYTHONPATH": str(package)},
             stdout=pipe,
             stderr=subprocess.PIPE,
@@ -47,15 +59,14 @@ def test_a_reader_that_has_seen_enough_gets_no_traceback():
     assert (done.returncode, done.stderr) == (1, "")
 
 
-def by_itself(body) -> None:
-    """Runs `body` with no settings in a new process, so that the doctor's threads end with it."""
+@pytest.fixture(autouse=True)
+def no_settings(monkeypatch):
+    for name in doctor.ENVIRONMENT:
+        monkeypatch.delenv(name, raising=False)
 
-    def rank(_):
-        for name in doctor.ENVIRONMENT:
-            os.environ.pop(name, None)
-        body()
 
-    run(1, rank, init=False)
+in_a_fork = on_ranks(1, init=False)
+"""The doctor's threads, and a test's changes to it, end with the process."""
 
 
 def printed(as_json: bool = False) -> tuple[int, str]:
@@ -70,116 +81,100 @@ def broken() -> list[doctor.Finding]:
     return found
 
 
+@in_a_fork
 def test_doctor_finds_nothing_broken():
-    def body():
-        status, said = printed()
-        assert status == 0
-        for part in (byzccl.__version__, torch.__version__, "cpu ", "two ranks of this process"):
-            assert part in said, said
-        assert "Nothing is broken" in said and "BROKEN" not in said
-
-    by_itself(body)
+    status, said = printed()
+    assert status == 0
+    for part in (byzccl.__version__, torch.__version__, "cpu ", "two ranks of this process"):
+        assert part in said, said
+    assert "Nothing is broken" in said and "BROKEN" not in said
 
 
+@in_a_fork
 def test_doctor_counts_descriptors_and_times_names():
-    def body():
-        free = len(os.listdir("/proc/self/fd")) + 20
-        resource.setrlimit(resource.RLIMIT_NOFILE, (free, free))
-        found = {finding.name: finding for finding in doctor._network()}
-        assert "ulimit" in found["file descriptors"].remedy
-        assert "64 ranks takes 70" in found["file descriptors"].problem
-        assert not found["file descriptors"].broken
-        doctor.SLOW = -1.0
-        slow = list(doctor._network())[-1]
-        assert "TCPStore looks" in slow.problem and "/etc/hosts" in slow.remedy
-
-    by_itself(body)
+    free = len(os.listdir("/proc/self/fd")) + 20
+    resource.setrlimit(resource.RLIMIT_NOFILE, (free, free))
+    found = {finding.name: finding for finding in doctor._network()}
+    assert "ulimit" in found["file descriptors"].remedy
+    assert "64 ranks takes 70" in found["file descriptors"].problem
+    assert not found["file descriptors"].broken
+    doctor.SLOW = -1.0
+    slow = list(doctor._network())[-1]
+    assert "TCPStore looks" in slow.problem and "/etc/hosts" in slow.remedy
 
 
+@in_a_fork
 def test_doctor_names_a_wrong_setting():
-    def body():
-        os.environ["BYZCCL_ALGORITHM"] = "rign"
-        assert [finding.name for finding in broken()] == ["all_reduce"]
-        status, said = printed()
-        assert status == 1 and "remedy: set it to one of sharded, ring" in said
-        status, said = printed(as_json=True)
-        found = json.loads(said)["findings"]
-        assert status == 1 and [one["name"] for one in found if one["broken"]] == ["all_reduce"]
-
-    by_itself(body)
+    os.environ["BYZCCL_ALGORITHM"] = "rign"
+    assert [finding.name for finding in broken()] == ["all_reduce"]
+    status, said = printed()
+    assert status == 1 and "remedy: set it to one of sharded, ring" in said
+    status, said = printed(as_json=True)
+    found = json.loads(said)["findings"]
+    assert status == 1 and [one["name"] for one in found if one["broken"]] == ["all_reduce"]
 
 
+@in_a_fork
 def test_doctor_says_whether_gpus_reduce_by_one_kernel():
-    def body():
-        assert cuda.fused().value == "one kernel on each GPU where it can be"
-        os.environ["BYZCCL_FUSED"] = "0"
-        assert cuda.fused().value == "not used: BYZCCL_FUSED is 0"
-        os.environ["BYZCCL_FUSED"] = "yes"
-        assert cuda.fused().broken
-        with tempfile.NamedTemporaryFile("w") as table:
-            os.environ["BYZCCL_FUSED"] = table.name
-            print("8 sharded 0 kernel\n2 sharded 0 messages", file=table, flush=True)
-            assert f"as {table.name} says for 2, 8 ranks" in cuda.fused().value
-            print("8 sharded 0 kernel", file=table, flush=True)
-            assert f"{table.name}, line 3: bytes must ascend" in cuda.fused().problem
-
-    by_itself(body)
+    assert cuda.fused().value == "one kernel on each GPU where it can be"
+    os.environ["BYZCCL_FUSED"] = "0"
+    assert cuda.fused().value == "not used: BYZCCL_FUSED is 0"
+    os.environ["BYZCCL_FUSED"] = "yes"
+    assert cuda.fused().broken
+    with tempfile.NamedTemporaryFile("w") as table:
+        os.environ["BYZCCL_FUSED"] = table.name
+        print("8 sharded 0 kernel\n2 sharded 0 messages", file=table, flush=True)
+        assert f"as {table.name} says for 2, 8 ranks" in cuda.fused().value
+        print("8 sharded 0 kernel", file=table, flush=True)
+        assert f"{table.name}, line 3: bytes must ascend" in cuda.fused().problem
 
 
+@in_a_fork
 def test_the_fused_table_is_read_as_saved_or_refused(tmp_path):
-    def body():
-        os.environ["HOME"] = str(tmp_path)
-        os.environ["BYZCCL_FUSED"] = "~/paths.txt"
-        table = tmp_path / "paths.txt"
-        table.write_bytes("# paths\r8 ring 0 kernel\r\n2 ring 0 kernel".encode("utf-8-sig"))
-        assert "says for 2, 8 ranks" in cuda.fused().value
-        for content, cause in (
-            (b"\n", "is empty"),
-            ("8 ring 0 kernel".encode("utf-16"), "is not UTF-8"),
-            (b"#" * (2 << 20), "is too large"),
-        ):
-            table.write_bytes(content)
-            assert cause in cuda.fused().problem
-        os.environ["BYZCCL_FUSED"] = str(tmp_path)
-        assert "cannot be read" in cuda.fused().problem
-
-    by_itself(body)
+    os.environ["HOME"] = str(tmp_path)
+    os.environ["BYZCCL_FUSED"] = "~/paths.txt"
+    table = tmp_path / "paths.txt"
+    table.write_bytes("# paths\r8 ring 0 kernel\r\n2 ring 0 kernel".encode("utf-8-sig"))
+    assert "says for 2, 8 ranks" in cuda.fused().value
+    for content, cause in (
+        (b"\n", "is empty"),
+        ("8 ring 0 kernel".encode("utf-16"), "is not UTF-8"),
+        (b"#" * (2 << 20), "is too large"),
+    ):
+        table.write_bytes(content)
+        assert cause in cuda.fused().problem
+    os.environ["BYZCCL_FUSED"] = str(tmp_path)
+    assert "cannot be read" in cuda.fused().problem
 
 
+@in_a_fork
 def test_doctor_names_a_wrong_build():
-    def body():
-        real = doctor._C.build_info()
-        doctor._C.build_info = lambda: {**real, "torch": "1.13.1"}
-        (finding,) = broken()
-        assert finding.name == "torch" and "built for torch 1.13.1" in finding.problem
-
-    by_itself(body)
+    real = doctor._C.build_info()
+    doctor._C.build_info = lambda: {**real, "torch": "1.13.1"}
+    (finding,) = broken()
+    assert finding.name == "torch" and "built for torch 1.13.1" in finding.problem
 
 
+@in_a_fork
 def test_doctor_says_what_fails():
-    def body():
-        def fail(_):
-            raise RuntimeError("no such interface")
+    def fail(_):
+        raise RuntimeError("no such interface")
 
-        doctor.exchange_between_two = fail
-        found = broken()
-        assert [finding.name for finding in found] == [
-            "Gloo, sharded",
-            "Gloo, ring",
-            "Gloo, sketched",
-        ]
-        assert "no such interface" in found[0].problem and "GLOO_SOCKET" in found[0].remedy
-
-    by_itself(body)
+    doctor.exchange_between_two = fail
+    found = broken()
+    assert [finding.name for finding in found] == [
+        "Gloo, sharded",
+        "Gloo, ring",
+        "Gloo, sketched",
+    ]
+    assert "no such interface" in found[0].problem and "GLOO_SOCKET" in found[0].remedy
 
 
+@in_a_fork
 def test_doctor_notes_one_thread_on_many_cores():
-    def body():
-        doctor.os.sched_getaffinity = lambda _: set(range(8))
-        notes = [finding for finding in doctor.examine() if finding.problem]
-        assert [(f.name, f.broken) for f in notes] == [("threads", False)]
-
-    by_itself(body)
+    doctor.os.sched_getaffinity = lambda _: set(range(8))
+    notes = [finding for finding in doctor.examine() if finding.problem]
+    assert [(f.name, f.broken) for f in notes] == [("threads", False)]
 
 
 H200 = cuda.Gpu("NVIDIA H200", 90, 139.8)
@@ -283,35 +278,26 @@ def test_a_gpu_that_keeps_to_the_order_of_enqueuing_is_reported(monkeypatch, nam
         launch_order.warn()
 
 
+@in_a_fork
 def test_doctor_says_how_cuda_tensors_travel():
-    def body():
-        for info, devices, said in [
-            (WITHOUT, [H200], "built without CUDA"),
-            (UNLOADABLE, [], "CUDA cannot be loaded"),
-            ({**WITH, "nccl": 0}, [], "built without NCCL"),
-            (WITH, [], "over NCCL; there is no GPU"),
-        ]:
-            *rest, line = cuda.work(info, devices)
-            assert line.name == "CUDA tensors" and said in line.value
-            assert not line.problem
-            assert [other.name for other in rest] == ["fused all_reduce"] * bool(info["nccl"])
-
-    by_itself(body)
+    for info, devices, said in [
+        (WITHOUT, [H200], "built without CUDA"),
+        (UNLOADABLE, [], "CUDA cannot be loaded"),
+        ({**WITH, "nccl": 0}, [], "built without NCCL"),
+        (WITH, [], "over NCCL; there is no GPU"),
+    ]:
+        *rest, line = cuda.work(info, devices)
+        assert line.name == "CUDA tensors" and said in line.value
+        assert not line.problem
+        assert [other.name for other in rest] == ["fused all_reduce"] * bool(info["nccl"])
 
 
+@in_a_fork
 def test_doctor_tries_a_rule_on_each_gpu():
-    def body():
-        devices = cuda.gpus()
-        info = doctor._C.build_info() if devices else {**WITH, "nccl": 0}
-        *others, exchange = cuda.work(info, devices or [H200])
-        rules = [line for line in others if line.name.startswith("a rule")]
-        assert all(line.broken == (not devices) for line in rules)
-        assert len(rules) == max(1, len(devices)) or not info["cuda"]
-        assert not exchange.broken, exchange
-
-    by_itself(body)
-
-
-def test_the_commands_do_not_load_the_compiler_of_torch():
-    program = "import sys, byzccl.lab.commands; print('torch._dynamo' in sys.modules)"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
+    devices = cuda.gpus()
+    info = doctor._C.build_info() if devices else {**WITH, "nccl": 0}
+    *others, exchange = cuda.work(info, devices or [H200])
+    rules = [line for line in others if line.name.startswith("a rule")]
+    assert all(line.broken == (not devices) for line in rules)
+    assert len(rules) == max(1, len(devices)) or not info["cuda"]
+    assert not exchange.broken, exchange

@@ -16,7 +16,7 @@ import torch
 from byzccl import _C, aggregate
 from byzccl._doctor import doctor, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
-from ranks import free_port, hosted_store, run
+from ranks import free_port, run
 
 
 def printed(as_json: bool = False, file=None) -> tuple[int, str]:
@@ -40,6 +40,17 @@ def start(rank: int, size: int, port: int, **more: str) -> None:
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(size), MASTER_PORT=str(port), **more)
 
 
+def selftests(n: int, **options) -> list[tuple[int, str]]:
+    """Returns the status and the output of each rank of a job."""
+    port = free_port()
+
+    def body(rank):
+        start(rank, n, port)
+        return printed(**options)
+
+    return run(n, body, init=False)
+
+
 @pytest.mark.parametrize("n", [1, 2, 5, 8])
 def test_the_answers_are_known(n):
     """The result for the payloads of n ranks, by the library's own rules in one process."""
@@ -53,13 +64,7 @@ def test_the_answers_are_known(n):
 
 
 def test_rank_0_prints_what_all_ranks_found():
-    port = free_port()
-
-    def body(rank):
-        start(rank, 3, port)
-        return printed()
-
-    (status, said), *others = run(3, body, init=False)
+    (status, said), *others = selftests(3)
     assert others == [(0, "")] * 2
     assert status == 0 and "Nothing is broken" in said
     assert [f"rank {rank} " in said for rank in range(4)] == [True, True, True, False]
@@ -110,38 +115,20 @@ def test_gpus_try_the_fused_paths_unless_they_are_turned_off(monkeypatch):
 def test_fused_kernels_that_have_given_wrong_bits_are_a_fault(monkeypatch):
     monkeypatch.setattr(paths, "may_fuse", lambda device: True)
     monkeypatch.setattr(selftest, "WRONG_BITS", "not on CUDA devices")  # A CPU gives this reason.
-    port = free_port()
-
-    def body(rank):
-        start(rank, 2, port)
-        return printed(as_json=True)
-
-    (status, said), (other_status, _) = run(2, body, init=False)
+    (status, said), (other_status, _) = selftests(2, as_json=True)
     assert status == other_status == 1
     assert "(on cpu, sharded, fused)" in json.loads(said)["findings"][0]["problem"]
 
 
 def test_late_ranks_check_every_path_but_time_none(monkeypatch):
     monkeypatch.setattr(selftest, "SECONDS", 0)
-    port = free_port()
-
-    def body(rank):
-        start(rank, 2, port)
-        return printed()
-
-    (status, said), other = run(2, body, init=False)
+    (status, said), other = selftests(2)
     assert (status, other) == (0, (0, ""))
     assert said.count("92 reductions") == 2 and said.count("run out of time") == 4
 
 
 def test_a_file_that_cannot_be_written_does_not_lose_the_findings(tmp_path):
-    port = free_port()
-
-    def body(rank):
-        start(rank, 1, port)
-        return printed(file=tmp_path / "missing" / "report.json")
-
-    [(status, said)] = run(1, body, init=False)
+    [(status, said)] = selftests(1, file=tmp_path / "missing" / "report.json")
     assert status == 2 and "Nothing is broken" in said
 
 
@@ -193,7 +180,7 @@ def test_a_rank_that_does_not_come_is_named(monkeypatch):
     assert "BROKEN: rank 0" in said and "BROKEN: rank 1" in said and "rank 2" in said
 
 
-def test_without_rank_0_the_others_speak_for_themselves(monkeypatch):
+def test_without_rank_0_the_others_speak_for_themselves(monkeypatch, port):
     monkeypatch.setattr(selftest, "TIMEOUT", timedelta(seconds=2))
 
     def body(rank):
@@ -202,8 +189,7 @@ def test_without_rank_0_the_others_speak_for_themselves(monkeypatch):
         start(rank, 3, port, TORCHELASTIC_USE_AGENT_STORE="True")
         return printed()
 
-    with hosted_store() as port:
-        _, *others = run(3, body, init=False, lost={0}, limit=50)
+    _, *others = run(3, body, init=False, lost={0}, limit=50)
     for rank, (status, said) in enumerate(others, 1):
         assert status == 1 and f"BROKEN: rank {rank}" in said and "rank 0" in said
 

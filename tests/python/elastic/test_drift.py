@@ -4,7 +4,6 @@
 import os
 import signal
 import time
-from datetime import timedelta
 
 import pytest
 import torch
@@ -18,9 +17,9 @@ from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import parts_of
 from byzccl.errors import Drift
-from ranks import run
+from ranks import on_ranks, run
 
-SECONDS = timedelta(seconds=10)
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 
 def trained() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -43,95 +42,74 @@ def bits(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[list[
     return [tensor.view(torch.uint8).tolist() for tensor in tensors]
 
 
-def test_what_drifted_is_named_and_healed_bit_for_bit(caplog):
-    def body(rank):
-        model, optimizer = trained()
-        assert byzccl.check_replicas(model, optimizer) == ()
-        right = bits(model, optimizer)
-        if rank == 3:
-            model[2].bias.data.view(torch.int32)[1] ^= 1  # the last bit
-            optimizer.state[model[2].weight]["exp_avg"].mul_(2)
-            optimizer.param_groups[0]["lr"] = 0.02
-            optimizer.param_groups[0]["betas"] = (0.9, 0.9)
-        if rank == 1:
-            model[1].num_batches_tracked += 1
-        found = byzccl.check_replicas(model, optimizer)
-        assert bits(model, optimizer) == right
-        assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
-        assert type(optimizer.param_groups[0]["foreach"]) is type(None)
-        assert caplog.messages == [
-            "replicas differed, and now have what most ranks hold: "
-            "rank 1 in 1.num_batches_tracked; rank 3 in 2.bias and 3 more"
-        ]
-        assert byzccl.check_replicas(model, optimizer) == ()
-        return found
-
-    results = run(5, body)
-    wanted = (Drift(1, "1.num_batches_tracked", 1), Drift(3, "2.bias", 4))
-    assert results == [wanted] * 5
-
-
-def test_without_healing_every_rank_raises_and_nothing_changes():
-    def body(rank):
-        model, _ = trained()
-        if rank == 0:
-            model[0].weight.data[0, 0] = torch.nan
-        before = model[0].weight.data.clone()
-        with pytest.raises(
-            byzccl.DriftError, match=r"most ranks hold: rank 0 in 0\.weight"
-        ) as told:
-            byzccl.check_replicas(model, heal=False)
-        assert told.value.drifts == (Drift(0, "0.weight", 1),) and told.value.camps == ()
-        assert torch.equal(model[0].weight.data, before) or rank == 0
-
-    run(3, body)
-
-
-def test_a_tie_names_the_camps():
-    def body(rank):
-        model, _ = trained()
-        model[2].weight.data += rank % 2
-        with pytest.raises(
-            byzccl.DriftError, match=r"2\.weight.*: ranks 0, 2 \| ranks 1, 3"
-        ) as told:
-            byzccl.check_replicas(model)
-        assert told.value.camps == ((0, 2), (1, 3)) and told.value.drifts == ()
-        model[2].weight.data[0] = rank  # Now every rank differs.
-        with pytest.raises(byzccl.DriftError) as told:
-            byzccl.check_replicas(model)
-        assert told.value.camps == ((0,), (1,), (2,), (3,))
-
-    run(4, body)
-
-
-def test_each_tensor_has_a_majority_of_its_own():
-    """No two of three replicas are equal, and yet all can be healed."""
-
-    def body(rank):
-        model, optimizer = trained()
-        right = bits(model, optimizer)
-        [model[0].weight, model[0].bias, model[2].weight][rank].data.zero_()
-        found = byzccl.check_replicas(model, optimizer)
-        assert bits(model, optimizer) == right
-        return found
-
-    (found, *_) = run(3, body)
-    assert [(one.rank, one.first) for one in found] == [
-        (0, "0.weight"),
-        (1, "0.bias"),
-        (2, "2.weight"),
+@on_ranks(5)
+def test_what_drifted_is_named_and_healed_bit_for_bit(rank, caplog):
+    model, optimizer = trained()
+    assert byzccl.check_replicas(model, optimizer) == ()
+    right = bits(model, optimizer)
+    if rank == 3:
+        model[2].bias.data.view(torch.int32)[1] ^= 1  # the last bit
+        optimizer.state[model[2].weight]["exp_avg"].mul_(2)
+        optimizer.param_groups[0]["lr"] = 0.02
+        optimizer.param_groups[0]["betas"] = (0.9, 0.9)
+    if rank == 1:
+        model[1].num_batches_tracked += 1
+    found = byzccl.check_replicas(model, optimizer)
+    assert bits(model, optimizer) == right
+    assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+    assert type(optimizer.param_groups[0]["foreach"]) is type(None)
+    assert caplog.messages == [
+        "replicas differed, and now have what most ranks hold: "
+        "rank 1 in 1.num_batches_tracked; rank 3 in 2.bias and 3 more"
     ]
+    assert byzccl.check_replicas(model, optimizer) == ()
+    assert found == (Drift(1, "1.num_batches_tracked", 1), Drift(3, "2.bias", 4))
 
 
-def test_running_statistics_are_each_rank_s_own():
-    def body(rank):
-        model, _ = trained()
-        model[1].running_mean += rank
-        mine = model[1].running_mean.clone()
-        assert byzccl.check_replicas(model) == ()
-        assert torch.equal(model[1].running_mean, mine)
+@on_ranks(3)
+def test_without_healing_every_rank_raises_and_nothing_changes(rank):
+    model, _ = trained()
+    if rank == 0:
+        model[0].weight.data[0, 0] = torch.nan
+    before = model[0].weight.data.clone()
+    with pytest.raises(byzccl.DriftError, match=r"most ranks hold: rank 0 in 0\.weight") as told:
+        byzccl.check_replicas(model, heal=False)
+    assert told.value.drifts == (Drift(0, "0.weight", 1),) and told.value.camps == ()
+    assert torch.equal(model[0].weight.data, before) or rank == 0
 
-    run(3, body)
+
+@on_ranks(4)
+def test_a_tie_names_the_camps(rank):
+    model, _ = trained()
+    model[2].weight.data += rank % 2
+    with pytest.raises(byzccl.DriftError, match=r"2\.weight.*: ranks 0, 2 \| ranks 1, 3") as told:
+        byzccl.check_replicas(model)
+    assert told.value.camps == ((0, 2), (1, 3)) and told.value.drifts == ()
+    model[2].weight.data[0] = rank  # Now every rank differs.
+    with pytest.raises(byzccl.DriftError) as told:
+        byzccl.check_replicas(model)
+    assert told.value.camps == ((0,), (1,), (2,), (3,))
+
+
+@on_ranks(3)
+def test_each_tensor_has_a_majority_of_its_own(rank):
+    """No two of three replicas are equal, and yet all can be healed."""
+    model, optimizer = trained()
+    right = bits(model, optimizer)
+    [model[0].weight, model[0].bias, model[2].weight][rank].data.zero_()
+    found = byzccl.check_replicas(model, optimizer)
+    assert bits(model, optimizer) == right
+    named = [(one.rank, one.first) for one in found]
+    assert named == [(0, "0.weight"), (1, "0.bias"), (2, "2.weight")]
+
+
+@on_ranks(3)
+def test_running_statistics_are_each_rank_s_own(rank):
+    model, _ = trained()
+    model[1].running_mean += rank
+    mine = model[1].running_mean.clone()
+    assert byzccl.check_replicas(model) == ()
+    assert torch.equal(model[1].running_mean, mine)
 
 
 class Odd(torch.nn.Module):
@@ -173,108 +151,94 @@ def test_every_kind_of_tensor(monkeypatch):
     run(3, body)
 
 
-def test_a_rank_that_sends_wrong_values_has_one_vote():
+@on_ranks(5, fresh=True)
+def test_a_rank_that_sends_wrong_values_has_one_vote(rank):
     """Rank 0's checksums match the majority's, but it sends wrong values for the repair."""
+    model, _ = trained()
+    right = [parameter.detach().clone() for parameter in model.parameters()]
+    if rank == 4:
+        model[0].weight.data.zero_()
+    lies = []
+    if rank == 0:
+        reduce = ReductionSequence.reduce
 
-    def body(rank):
-        model, _ = trained()
-        right = [parameter.detach().clone() for parameter in model.parameters()]
-        if rank == 4:
-            model[0].weight.data.zero_()
-        lies = []
-        if rank == 0:
-            reduce = ReductionSequence.reduce
+        def lie(exchanges, tensor, rule, land):
+            if rule == "median" and tensor.numel() == 2 * right[0].numel():  # 16 bits each
+                lies.append(tensor.add_(1))
+            return reduce(exchanges, tensor, rule, land)
 
-            def lie(exchanges, tensor, rule, land):
-                if rule == "median" and tensor.numel() == 2 * right[0].numel():  # 16 bits each
-                    lies.append(tensor.add_(1))
-                return reduce(exchanges, tensor, rule, land)
+        ReductionSequence.reduce = lie
+    byzccl.check_replicas(model)
+    assert len(lies) == (rank == 0)
+    assert all(map(torch.equal, model.parameters(), right))
 
-            ReductionSequence.reduce = lie
+
+@on_ranks(3, fresh=True)
+def test_values_that_change_on_the_way_are_found_out(rank):
+    model, _ = trained()
+    if rank == 2:
+        model[0].weight.data.zero_()
+        take = drift.Part.take
+        drift.Part.take = lambda part, flat: take(part, flat + 1)
+    with pytest.raises(byzccl.DriftError, match="rank 2 did not keep the majority's values"):
         byzccl.check_replicas(model)
-        assert len(lies) == (rank == 0)
-        assert all(map(torch.equal, model.parameters(), right))
-
-    run(5, body)
 
 
-def test_values_that_change_on_the_way_are_found_out():
-    def body(rank):
-        model, _ = trained()
-        if rank == 2:
-            model[0].weight.data.zero_()
-            take = drift.Part.take
-            drift.Part.take = lambda part, flat: take(part, flat + 1)
-        with pytest.raises(byzccl.DriftError, match="rank 2 did not keep the majority's values"):
-            byzccl.check_replicas(model)
-
-    run(3, body)
-
-
-def test_replicas_of_other_kinds_are_a_mismatch():
-    def body(rank):
-        model, optimizer = trained()
-        if rank == 1:  # as if the rank had been replaced
-            optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        with pytest.raises(byzccl.MismatchError, match=r"on ranks 0, 2; \d+ on rank 1\. An optim"):
-            byzccl.check_replicas(model, optimizer)
-        with pytest.raises(byzccl.MismatchError, match="names, shapes or dtypes"):
-            byzccl.check_replicas(model.double() if rank == 1 else model)
-        model.float()
-        wrong = "no optimizer" if rank == 1 else None
-        with pytest.raises(ValueError, match="optimizer must be one of torch's, got str"):
-            byzccl.check_replicas(model, wrong)
-        assert byzccl.check_replicas(model) == ()
-
-    run(3, body)
+@on_ranks(3)
+def test_replicas_of_other_kinds_are_a_mismatch(rank):
+    model, optimizer = trained()
+    if rank == 1:  # as if the rank had been replaced
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    with pytest.raises(byzccl.MismatchError, match=r"on ranks 0, 2; \d+ on rank 1\. An optim"):
+        byzccl.check_replicas(model, optimizer)
+    with pytest.raises(byzccl.MismatchError, match="names, shapes or dtypes"):
+        byzccl.check_replicas(model.double() if rank == 1 else model)
+    model.float()
+    wrong = "no optimizer" if rank == 1 else None
+    with pytest.raises(ValueError, match="optimizer must be one of torch's, got str"):
+        byzccl.check_replicas(model, wrong)
+    assert byzccl.check_replicas(model) == ()
 
 
-def test_a_lost_rank_is_named():
-    def body(rank):
-        model, _ = trained()
+@on_ranks(3, lost={1})
+def test_a_lost_rank_is_named(rank):
+    model, _ = trained()
+    byzccl.check_replicas(model, timeout=2)
+    if rank == 1:
+        os.kill(os.getpid(), signal.SIGSTOP)
+    start = time.monotonic()
+    with pytest.raises(byzccl.TransportError) as told:
         byzccl.check_replicas(model, timeout=2)
-        if rank == 1:
-            os.kill(os.getpid(), signal.SIGSTOP)
-        start = time.monotonic()
-        with pytest.raises(byzccl.TransportError) as told:
-            byzccl.check_replicas(model, timeout=2)
-        assert told.value.suspects == (1,) and time.monotonic() - start < 15
-
-    run(3, body, lost={1})
+    assert told.value.suspects == (1,) and time.monotonic() - start < 15
 
 
-def test_replicas_of_a_shard():
+@on_ranks(4)
+def test_replicas_of_a_shard(rank):
     """As under HSDP, ranks 0 and 2 hold one half of a DTensor, and ranks 1 and 3 the other."""
-
-    def body(rank):
-        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
-        torch.manual_seed(1)
-        whole = torch.randn(6, 4)
-        mine = whole.chunk(2)[rank % 2].clone()
-        model = torch.nn.Linear(4, 6, bias=False)
-        shard = DTensor.from_local(mine, mesh, (Replicate(), Shard(0)))
-        model.weight = torch.nn.Parameter(shard)
-        group = mesh["replicate"].get_group()
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    torch.manual_seed(1)
+    whole = torch.randn(6, 4)
+    mine = whole.chunk(2)[rank % 2].clone()
+    model = torch.nn.Linear(4, 6, bias=False)
+    shard = DTensor.from_local(mine, mesh, (Replicate(), Shard(0)))
+    model.weight = torch.nn.Parameter(shard)
+    group = mesh["replicate"].get_group()
+    assert byzccl.check_replicas(model, group=group) == ()
+    if rank == 3:
+        mine[0, 0] = 9
+    if rank % 2 == 0:
         assert byzccl.check_replicas(model, group=group) == ()
-        if rank == 3:
-            mine[0, 0] = 9
-        if rank % 2 == 0:
-            assert byzccl.check_replicas(model, group=group) == ()
-        else:
-            with pytest.raises(byzccl.DriftError, match=r"weight.*: rank 0 \| rank 1"):
-                byzccl.check_replicas(model, group=group)
-
-    run(4, body)
+    else:
+        with pytest.raises(byzccl.DriftError, match=r"weight.*: rank 0 \| rank 1"):
+            byzccl.check_replicas(model, group=group)
 
 
-def test_outside_the_group():
-    def body(rank):
-        group = dist.new_group([0])
-        if rank == 1:
-            with pytest.warns(UserWarning, match="check_replicas"):
-                assert byzccl.check_replicas(torch.nn.Linear(2, 2), group=group) == ()
-
-    run(2, body)
+@on_ranks(2)
+def test_outside_the_group(rank):
+    group = dist.new_group([0])
+    if rank == 1:
+        with pytest.warns(UserWarning, match="check_replicas"):
+            assert byzccl.check_replicas(torch.nn.Linear(2, 2), group=group) == ()
 
 
 def test_digests():

@@ -1,9 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Runs docs/examples/manual_recovery.py, in which a group continues without lost ranks."""
 
-import os
 import runpy
-import signal
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -13,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from ranks import await_loss, hosted_store, run
+from ranks import await_loss, die, hosted_store, on_ranks, run
 
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "manual_recovery.py"
 
@@ -24,56 +22,46 @@ def example():
     return runpy.run_path(str(EXAMPLE))
 
 
-def die() -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
+@on_ranks(5, lost={1, 2}, limit=60)
+def test_survivors_reduce_in_a_smaller_group(rank, example):
+    group = dist.group.WORLD
+    x = torch.full((10,), float(rank))
+    byzccl.all_reduce(x, "mean")
+    dist.barrier()
+    if rank in (1, 2):
+        die()
+    x = torch.full((10,), float(rank))
+    smaller = example["reduce_without_the_lost"](x, "median", group)
+    assert dist.get_process_group_ranks(smaller) == [0, 3, 4]
+    assert torch.equal(x, torch.full((10,), 3.0))
+    x = torch.full((10,), float(rank))
+    assert example["reduce_without_the_lost"](x, "mean", smaller) is smaller
+    assert torch.allclose(x, torch.full((10,), 7 / 3))
+    dist.barrier(smaller)  # This keeps rank 0's store alive until all are done.
 
 
-def test_survivors_reduce_in_a_smaller_group(example):
-    def body(rank):
-        group = dist.group.WORLD
-        x = torch.full((10,), float(rank))
-        byzccl.all_reduce(x, "mean")
-        dist.barrier()
-        if rank in (1, 2):
-            die()
-        x = torch.full((10,), float(rank))
-        smaller = example["reduce_without_the_lost"](x, "median", group)
-        assert dist.get_process_group_ranks(smaller) == [0, 3, 4]
-        assert torch.equal(x, torch.full((10,), 3.0))
-        x = torch.full((10,), float(rank))
-        assert example["reduce_without_the_lost"](x, "mean", smaller) is smaller
-        assert torch.allclose(x, torch.full((10,), 7 / 3))
-        dist.barrier(smaller)  # This keeps rank 0's store alive until all are done.
-
-    run(5, body, lost={1, 2}, limit=60)
+@on_ranks(2)
+def test_who_is_named_ends(rank, example):
+    with pytest.raises(SystemExit):
+        example["survivors"](dist.group.WORLD, (rank,))
+    with pytest.raises(SystemExit):
+        example["survivors"](dist.group.WORLD, ())
 
 
-def test_who_is_named_ends(example):
-    def body(rank):
-        with pytest.raises(SystemExit):
-            example["survivors"](dist.group.WORLD, (rank,))
-        with pytest.raises(SystemExit):
-            example["survivors"](dist.group.WORLD, ())
-
-    run(2, body)
-
-
-def test_a_rank_that_was_late_comes_back(example):
-    def body(rank):
-        # Each rank caches a communicator with this timeout for the group.
-        group = dist.new_group([0, 1, 2], timeout=timedelta(seconds=2))
-        x = torch.full((10,), float(rank))
+@on_ranks(3, limit=60)
+def test_a_rank_that_was_late_comes_back(rank, example):
+    # Each rank caches a communicator with this timeout for the group.
+    group = dist.new_group([0, 1, 2], timeout=timedelta(seconds=2))
+    x = torch.full((10,), float(rank))
+    byzccl.all_reduce(x, "mean", group)
+    if rank == 1:
+        time.sleep(4)
+    with pytest.raises(byzccl.TransportError):
         byzccl.all_reduce(x, "mean", group)
-        if rank == 1:
-            time.sleep(4)
-        with pytest.raises(byzccl.TransportError):
-            byzccl.all_reduce(x, "mean", group)
-        dist.barrier()  # on the default group, whose timeout is longer
-        x = torch.full((10,), float(rank))
-        example["reduce_again"](x, "median", group)
-        assert torch.equal(x, torch.ones(10))
-
-    run(3, body, limit=60)
+    dist.barrier()  # on the default group, whose timeout is longer
+    x = torch.full((10,), float(rank))
+    example["reduce_again"](x, "median", group)
+    assert torch.equal(x, torch.ones(10))
 
 
 def replica(example):
@@ -126,7 +114,7 @@ def test_rank_0_may_be_lost_where_the_store_is_elsewhere(example):
         run(4, body, lost={0}, limit=60, init=False)
 
 
-def test_a_rank_that_was_started_anew_trains_on():
+def test_a_rank_that_was_started_anew_trains_on(port):
     size, steps = 6, 10_000
 
     def body(process):
@@ -158,6 +146,5 @@ def test_a_rank_that_was_started_anew_trains_on():
             rendezvous.train(model, optimizer, take_step, steps, against="faults")
         return last, model.weight.detach()
 
-    with hosted_store() as port:
-        ends = run(size + 1, body, lost={0}, init=False, limit=60)[1:]
+    ends = run(size + 1, body, lost={0}, init=False, limit=60)[1:]
     assert all(step == ends[0][0] and torch.equal(x, ends[0][1]) for step, x in ends)

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl._distributed.gloo_failures import is_connection_error
 from byzccl._elastic.replica_parts import parts_of
-from ranks import await_events, await_loss, hosted_store, mark, run
+from ranks import await_events, await_loss, die, hosted_store, mark, on_ranks, run
 
 TIMEOUT = timedelta(seconds=20)
 STEPS = 10  # steps to take in the last group
@@ -79,7 +79,7 @@ def train(
 def kill_at(at: int):
     def before_backward(step: int) -> None:
         if step == at:
-            os.kill(os.getpid(), signal.SIGKILL)
+            die()
 
     return before_backward
 
@@ -91,19 +91,18 @@ def check_alike(ends: list[End]) -> None:
         assert (end.steps[-1], end.groups[-1]) == (ends[0].steps[-1], ends[0].groups[-1])
 
 
-def test_of_two_that_were_killed_one_comes_back():
+def test_of_two_that_were_killed_one_comes_back(port):
     size = 7
-    with hosted_store() as port:
 
-        def body(process):
-            if process < size:
-                dies = kill_at(3 + process) if process in (0, 3) else nothing
-                return train(port, process, size, 2, before_backward=dies)
-            await_loss(0)
-            await_loss(3)
-            return train(port, 0, size, seed=7)  # It restarts with a different model.
+    def body(process):
+        if process < size:
+            dies = kill_at(3 + process) if process in (0, 3) else nothing
+            return train(port, process, size, 2, before_backward=dies)
+        await_loss(0)
+        await_loss(3)
+        return train(port, 0, size, seed=7)  # It restarts with a different model.
 
-        ends = run(size + 1, body, lost={0, 3}, init=False, limit=60)
+    ends = run(size + 1, body, lost={0, 3}, init=False, limit=60)
     ends = [ends[process] for process in (1, 2, 4, 5, 6, 7)]
     check_alike(ends)
     assert ends[0].groups == [(0, 1, 2, 3, 4, 5, 6), (0, 1, 2, 4, 5, 6)]
@@ -113,7 +112,7 @@ def test_of_two_that_were_killed_one_comes_back():
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
-def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm):
+def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm, port):
     size = 5
 
     def descend(rank, before_step=nothing, seed=0, groups=2):
@@ -137,56 +136,51 @@ def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm):
         await_loss(2)
         return descend(2, seed=7, groups=1)
 
-    with hosted_store() as port:
-        ends = [end for end in run(size + 1, body, lost={2}, init=False, limit=60) if end]
+    ends = [end for end in run(size + 1, body, lost={2}, init=False, limit=60) if end]
     assert ends == [ends[0]] * size
     assert ends[0][1] > 3
     assert ends[0][2] == (0, 1, 2, 3, 4)
 
 
-def test_a_process_that_was_only_late_comes_back():
+def test_a_process_that_was_only_late_comes_back(port):
     size = 4
 
     def sleep(step: int) -> None:
         if step == 3:
             time.sleep(3)
 
-    with hosted_store() as port:
+    def body(rank):
+        late = sleep if rank == 1 else nothing
+        return train(port, rank, size, 2, before_backward=late, timeout=1)
 
-        def body(rank):
-            late = sleep if rank == 1 else nothing
-            return train(port, rank, size, 2, before_backward=late, timeout=1)
-
-        check_alike(run(size, body, init=False, limit=60))
+    check_alike(run(size, body, init=False, limit=60))
 
 
-def test_a_loss_while_ddp_itself_needs_all_ranks():
+def test_a_loss_while_ddp_itself_needs_all_ranks(port):
     """The others form a new group without the lost rank."""
     size = 5
-    with hosted_store() as port:
 
-        def body(rank):
-            dies = kill_at(0) if rank == 3 else nothing
-            return train(port, rank, size, 2, before_backward=dies)
+    def body(rank):
+        dies = kill_at(0) if rank == 3 else nothing
+        return train(port, rank, size, 2, before_backward=dies)
 
-        ends = run(size, body, lost={3}, init=False, limit=60)
+    ends = run(size, body, lost={3}, init=False, limit=60)
     ends = [ends[rank] for rank in (0, 1, 2, 4)]
     check_alike(ends)
     assert ends[0].groups == [(0, 1, 2, 3, 4), (0, 1, 2, 4)]
 
 
-def test_where_too_few_are_left_they_wait_for_the_lost_one():
+def test_where_too_few_are_left_they_wait_for_the_lost_one(port):
     size = 4
-    with hosted_store() as port:
 
-        def body(process):
-            if process < size:
-                dies = kill_at(0) if process == 3 else nothing
-                return train(port, process, size, 2, before_backward=dies, least=size)
-            time.sleep(3)  # longer than the others would wait without `least`
-            return train(port, 3, size, least=size)
+    def body(process):
+        if process < size:
+            dies = kill_at(0) if process == 3 else nothing
+            return train(port, process, size, 2, before_backward=dies, least=size)
+        time.sleep(3)  # longer than the others would wait without `least`
+        return train(port, 3, size, least=size)
 
-        ends = run(size + 1, body, lost={3}, init=False, limit=60)
+    ends = run(size + 1, body, lost={3}, init=False, limit=60)
     check_alike([ends[process] for process in (0, 1, 2, 4)])
     assert ends[0].groups == [(0, 1, 2, 3)] * 2
 
@@ -223,7 +217,7 @@ def values(model, optimizer) -> list:
     ],
     ids=str,
 )
-def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
+def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed, port):
     """The other processes restart. In the case (7, 7, 7), survivors 1 and 2 rejoin late."""
     size, restarted = 5, range(len(steps), 5)
 
@@ -240,7 +234,7 @@ def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
             mark(f"joined{rank}")
             await_events(*(f"joined{peer}" for peer in range(size)))
             if rank in restarted:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             step = steps[rank]
             advance(model, optimizer, step)
             if rank > 0 and steps == (7, 7, 7):
@@ -248,32 +242,27 @@ def test_the_state_comes_from_the_survivors_at_the_latest_step(steps, agreed):
         assert rendezvous.join(model, optimizer, step) == agreed
         assert values(model, optimizer) == values(*small_replica(agreed))
 
-    with hosted_store() as port:
-        run(size + len(restarted), body, lost=set(restarted), init=False, limit=60)
+    run(size + len(restarted), body, lost=set(restarted), init=False, limit=60)
 
 
-def test_a_job_does_not_start_over_if_two_processes_have_loaded_a_checkpoint():
-    def body(rank):
-        step = 5 if rank < 2 else 0
-        with pytest.raises(byzccl.DriftError, match="process 1 at 5, process 2 at 0"):
-            byzccl.Rendezvous(store_at(port), rank, 5, TIMEOUT).join(*small_replica(step), step)
-
-    with hosted_store() as port:
-        run(5, body, init=False)
+@on_ranks(5, init=False)
+def test_a_job_does_not_start_over_if_two_processes_have_loaded_a_checkpoint(rank, port):
+    step = 5 if rank < 2 else 0
+    with pytest.raises(byzccl.DriftError, match="process 1 at 5, process 2 at 0"):
+        byzccl.Rendezvous(store_at(port), rank, 5, TIMEOUT).join(*small_replica(step), step)
 
 
-def test_a_process_whose_checkpoint_is_outvoted_says_so(caplog):
+def test_a_process_whose_checkpoint_is_outvoted_says_so(caplog, port):
     def body(rank):
         step = 5 if rank == 0 else 0
         rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
         assert rendezvous.join(*small_replica(step), step) == 0
         return "was at step 5, but most of the job is at step 0" in caplog.text
 
-    with hosted_store() as port:
-        assert run(3, body, init=False) == [True, False, False]
+    assert run(3, body, init=False) == [True, False, False]
 
 
-def test_a_process_that_dies_while_the_group_connects_comes_back():
+def test_a_process_that_dies_while_the_group_connects_comes_back(port):
     size = 3
 
     def fail_to_connect(*arguments, **options):
@@ -288,33 +277,29 @@ def test_a_process_that_dies_while_the_group_connects_comes_back():
         if process == size:
             await_loss(2)
         elif process == 2:
-            dist.init_process_group = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
+            dist.init_process_group = lambda *_, **__: die()
         else:
             patch.start()
         rendezvous = byzccl.Rendezvous(store_at(port), min(process, 2), size, TIMEOUT, least=size)
         assert rendezvous.join(*small_replica()) == 0
         assert dist.group.WORLD.group_name == "0"
 
-    with hosted_store() as port:
-        run(size + 1, body, lost={2}, init=False)
+    run(size + 1, body, lost={2}, init=False)
 
 
-def test_a_rank_that_joins_again_releases_those_that_wait_for_it():
-    def body(rank):
-        replica = small_replica()
-        rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, timedelta(minutes=5))
-        rendezvous.join(*replica)
-        kept = [dist.group.WORLD, dist.new_group([0, 2])]  # as a DDP module keeps its group
-        mark(f"joined{rank}")
-        await_events("joined0", "joined1", "joined2")
-        if rank > 0:
-            with pytest.raises(RuntimeError) as caught:
-                dist.recv(torch.ones(1), 0, kept[rank - 1])
-            assert is_connection_error(caught.value)
-        rendezvous.join(*replica)
-
-    with hosted_store() as port:
-        run(3, body, init=False)
+@on_ranks(3, init=False)
+def test_a_rank_that_joins_again_releases_those_that_wait_for_it(rank, port):
+    replica = small_replica()
+    rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, timedelta(minutes=5))
+    rendezvous.join(*replica)
+    kept = [dist.group.WORLD, dist.new_group([0, 2])]  # as a DDP module keeps its group
+    mark(f"joined{rank}")
+    await_events("joined0", "joined1", "joined2")
+    if rank > 0:
+        with pytest.raises(RuntimeError) as caught:
+            dist.recv(torch.ones(1), 0, kept[rank - 1])
+        assert is_connection_error(caught.value)
+    rendezvous.join(*replica)
 
 
 def test_a_process_comes_back_after_the_store_has_paused():
@@ -334,7 +319,7 @@ def test_a_process_comes_back_after_the_store_has_paused():
         step = rendezvous.join(model)
         while process < size and not rendezvous.waiting:
             if (process, step) == (0, 1):
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             if (process, step) == (1, 4):
                 os.kill(host_pid, signal.SIGSTOP)
             if step == 5:
@@ -352,40 +337,30 @@ def test_a_process_comes_back_after_the_store_has_paused():
         run(size + 1, body, lost={0}, init=False, limit=60)
 
 
-def test_nothing_is_formed_of_half_of_the_ranks():
-    with hosted_store() as port:
-
-        def body(rank):
-            rendezvous = byzccl.Rendezvous(store_at(port), rank, 4, timedelta(seconds=1))
-            # The other process may already have given up.
-            with pytest.raises(byzccl.TransportError, match=r"it heard nothing: ([01], )?2, 3"):
-                rendezvous.join(torch.nn.Linear(2, 2))
-
-        run(2, body, init=False)
+@on_ranks(2, init=False)
+def test_nothing_is_formed_of_half_of_the_ranks(rank, port):
+    rendezvous = byzccl.Rendezvous(store_at(port), rank, 4, timedelta(seconds=1))
+    # The other process may already have given up.
+    with pytest.raises(byzccl.TransportError, match=r"it heard nothing: ([01], )?2, 3"):
+        rendezvous.join(torch.nn.Linear(2, 2))
 
 
-def test_replicas_without_a_majority_are_refused():
-    with hosted_store() as port:
-
-        def body(rank):
-            torch.manual_seed(rank)
-            rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
-            with pytest.raises(byzccl.DriftError, match="replicas differ in weight"):
-                rendezvous.join(torch.nn.Linear(2, 2))
-
-        run(3, body, init=False)
+@on_ranks(3, init=False)
+def test_replicas_without_a_majority_are_refused(rank, port):
+    torch.manual_seed(rank)
+    rendezvous = byzccl.Rendezvous(store_at(port), rank, 3, TIMEOUT)
+    with pytest.raises(byzccl.DriftError, match="replicas differ in weight"):
+        rendezvous.join(torch.nn.Linear(2, 2))
 
 
-def test_an_error_of_its_own_comes_out_of_join_as_it_is():
+@on_ranks(1, init=False)
+def test_an_error_of_its_own_comes_out_of_join_as_it_is(rank):
     class Full(torch.nn.Linear):
         def named_parameters(self, *arguments, **options):
             raise torch.OutOfMemoryError("no room")
 
-    def body(rank):
-        with pytest.raises(torch.OutOfMemoryError, match="no room"):
-            byzccl.Rendezvous(dist.HashStore(), rank, 1, TIMEOUT).join(Full(2, 2))
-
-    run(1, body, init=False)
+    with pytest.raises(torch.OutOfMemoryError, match="no room"):
+        byzccl.Rendezvous(dist.HashStore(), rank, 1, TIMEOUT).join(Full(2, 2))
 
 
 @pytest.mark.parametrize(

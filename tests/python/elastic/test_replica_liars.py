@@ -13,7 +13,9 @@ from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic.replica_parts import parts_of
 from byzccl.attack import inject
 from byzccl.errors import Drift
-from ranks import hosted_store, run
+from ranks import on_ranks, run
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 Lie = Callable[[torch.Tensor], torch.Tensor]
 LIES: dict[str, Lie] = {
@@ -54,91 +56,79 @@ def values(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[obj
     return [part.tensor.tolist() for part in parts_of(model, optimizer)]
 
 
-def test_a_row_is_its_rank_s_own_or_is_left_out():
-    def body(rank):
-        communicator = byzccl.Communicator()
-        rows = torch.tensor([[-1, 0], [2**63 - 1, -(2**63)], [5, 2**53 + 1]])
-        table, ranks = ReductionSequence(communicator).gather(rows[rank])
-        assert ranks == (0, 1, 2) and torch.equal(table, rows)
-        for name, lie in LIES.items():
+@on_ranks(3)
+def test_a_row_is_its_rank_s_own_or_is_left_out(rank):
+    communicator = byzccl.Communicator()
+    rows = torch.tensor([[-1, 0], [2**63 - 1, -(2**63)], [5, 2**53 + 1]])
+    table, ranks = ReductionSequence(communicator).gather(rows[rank])
+    assert ranks == (0, 1, 2) and torch.equal(table, rows)
+    for name, lie in LIES.items():
+        with lying(lie, rank == LIAR):
+            table, ranks = ReductionSequence(communicator).gather(rows[rank])
+        assert all(torch.equal(table[r], rows[r]) for r in ranks if r != LIAR), name
+
+
+@on_ranks(N)
+def test_a_liar_neither_hides_a_drift_nor_has_a_right_replica_changed_or_named(rank):
+    for name, lie in LIES.items():
+        model, optimizer = replica()
+        right = values(model, optimizer)
+        for drifted in (None, NEW):
+            if rank == drifted:
+                model.weight.data += 1
             with lying(lie, rank == LIAR):
-                table, ranks = ReductionSequence(communicator).gather(rows[rank])
-            assert all(torch.equal(table[r], rows[r]) for r in ranks if r != LIAR), name
-
-    run(3, body)
-
-
-def test_a_liar_neither_hides_a_drift_nor_has_a_right_replica_changed_or_named():
-    def body(rank):
-        for name, lie in LIES.items():
-            model, optimizer = replica()
-            right = values(model, optimizer)
-            for drifted in (None, NEW):
-                if rank == drifted:
-                    model.weight.data += 1
-                with lying(lie, rank == LIAR):
-                    found = byzccl.check_replicas(model, optimizer)
-                assert values(model, optimizer) == right, name
-                assert {one.rank for one in found} <= {LIAR, drifted}, name
-
-    run(N, body)
+                found = byzccl.check_replicas(model, optimizer)
+            assert values(model, optimizer) == right, name
+            assert {one.rank for one in found} <= {LIAR, drifted}, name
 
 
-def test_a_liar_that_spoils_all_names_does_not_hide_that_replicas_differ():
-    def body(rank):
-        model, _ = replica(rank == NEW)
-        with lying(LIES["nan"], rank == LIAR), pytest.raises(byzccl.DriftError) as told:
-            byzccl.check_replicas(model, heal=False)
-        assert "nobody can be named" in str(told.value) and told.value.drifts == ()
-
-    run(N, body)
+@on_ranks(N)
+def test_a_liar_that_spoils_all_names_does_not_hide_that_replicas_differ(rank):
+    model, _ = replica(rank == NEW)
+    with lying(LIES["nan"], rank == LIAR), pytest.raises(byzccl.DriftError) as told:
+        byzccl.check_replicas(model, heal=False)
+    assert "nobody can be named" in str(told.value) and told.value.drifts == ()
 
 
-def test_a_rank_whose_message_is_corrupted_still_refuses_values_that_it_did_not_keep():
-    def body(rank):
-        model, _ = replica(rank == NEW)
-        with lying(LIES["nan"], rank == LIAR):
-            if rank != NEW:
-                return byzccl.check_replicas(model)
-            with (
-                mock.patch("byzccl._elastic.drift.Part.take", lambda part, flat: flat.add_(1)),
-                pytest.raises(byzccl.DriftError, match="rank 3 did not keep"),
-            ):
-                byzccl.check_replicas(model)
-
-    run(N, body)
-
-
-def test_a_rank_whose_message_is_corrupted_still_refuses_the_values_of_other_tensors():
-    def body(rank):
-        model, _ = replica(rank == NEW)
-        before = model.weight.tolist()
-        error = byzccl.MismatchError if rank == NEW else byzccl.TransportError
-        with lying(LIES["nan"], rank == LIAR), pytest.raises(error):
-            byzccl.check_replicas(torch.nn.Sequential(model) if rank == NEW else model, timeout=3)
-        assert model.weight.tolist() == before
-
-    run(N, body)
+@on_ranks(N)
+def test_a_rank_whose_message_is_corrupted_still_refuses_values_that_it_did_not_keep(rank):
+    model, _ = replica(rank == NEW)
+    with lying(LIES["nan"], rank == LIAR):
+        if rank != NEW:
+            byzccl.check_replicas(model)
+            return
+        with (
+            mock.patch("byzccl._elastic.drift.Part.take", lambda part, flat: flat.add_(1)),
+            pytest.raises(byzccl.DriftError, match="rank 3 did not keep"),
+        ):
+            byzccl.check_replicas(model)
 
 
-def test_bits_that_most_ranks_do_not_hold_are_not_taken():
+@on_ranks(N)
+def test_a_rank_whose_message_is_corrupted_still_refuses_the_values_of_other_tensors(rank):
+    model, _ = replica(rank == NEW)
+    before = model.weight.tolist()
+    error = byzccl.MismatchError if rank == NEW else byzccl.TransportError
+    with lying(LIES["nan"], rank == LIAR), pytest.raises(error):
+        byzccl.check_replicas(torch.nn.Sequential(model) if rank == NEW else model, timeout=3)
+    assert model.weight.tolist() == before
+
+
+@on_ranks(4)
+def test_bits_that_most_ranks_do_not_hold_are_not_taken(rank):
     """Only half of the ranks send correct values, so the malicious rank can move the median.
 
     That median is never written, so it does not matter whether its checksum could be forged.
     """
-
-    def body(rank):
-        model, _ = replica(rank == NEW)
-        before = model.weight.tolist()
-        healed = (1, model.weight.detach().view(torch.int16).numel())
-        with (
-            lying(lambda x: x + 1000 if x.shape == healed else x, rank == LIAR),
-            pytest.raises(byzccl.DriftError, match="weight, and no majority agrees"),
-        ):
-            byzccl.check_replicas(model)
-        assert model.weight.tolist() == before
-
-    run(4, body)
+    model, _ = replica(rank == NEW)
+    before = model.weight.tolist()
+    healed = (1, model.weight.detach().view(torch.int16).numel())
+    with (
+        lying(lambda x: x + 1000 if x.shape == healed else x, rank == LIAR),
+        pytest.raises(byzccl.DriftError, match="weight, and no majority agrees"),
+    ):
+        byzccl.check_replicas(model)
+    assert model.weight.tolist() == before
 
 
 def test_one_of_two_ranks_is_no_majority_however_large_its_vote():
@@ -158,24 +148,17 @@ def join(port: int, rank: int) -> tuple[int, list[object]]:
 
 
 @pytest.mark.parametrize("name", ["more", "nan"])
-def test_a_liar_chooses_neither_the_step_nor_the_replica_of_one_that_joins(name):
-    def body(rank):
-        with lying(LIES[name], rank == LIAR):
-            assert join(port, rank) == (STEP, values(*replica()))
-
-    with hosted_store() as port:
-        run(N, body, init=False)
+@on_ranks(N, init=False)
+def test_a_liar_chooses_neither_the_step_nor_the_replica_of_one_that_joins(rank, name, port):
+    with lying(LIES[name], rank == LIAR):
+        assert join(port, rank) == (STEP, values(*replica()))
 
 
-def test_nor_does_a_rank_that_alters_what_it_combines_or_relays():
+@on_ranks(N, init=False)
+def test_nor_does_a_rank_that_alters_what_it_combines_or_relays(rank, port):
     """Under `sharded`, the last rank would own all of these small vectors."""
-
-    def body(rank):
-        with inject(deceit="tamper" if rank == N - 1 else "none"):
-            assert join(port, rank) == (STEP, values(*replica()))
-            model, _ = replica(rank == NEW)
-            assert byzccl.check_replicas(model) == (Drift(NEW, "weight", 1),)
-        assert torch.equal(model.weight, replica()[0].weight)
-
-    with hosted_store() as port:
-        run(N, body, init=False)
+    with inject(deceit="tamper" if rank == N - 1 else "none"):
+        assert join(port, rank) == (STEP, values(*replica()))
+        model, _ = replica(rank == NEW)
+        assert byzccl.check_replicas(model) == (Drift(NEW, "weight", 1),)
+    assert torch.equal(model.weight, replica()[0].weight)

@@ -17,7 +17,7 @@ from lost_ranks import STEPS, expected, loss_of, model
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import hosted_store, run
+from ranks import die, on_ranks, run, same_on_all
 
 TIMEOUT = timedelta(seconds=4)
 
@@ -43,10 +43,6 @@ def train(rank: int, lost: tuple[int, ...], at: int, end, **options) -> dict:
     }
 
 
-def killed(rank: int, lost: tuple[int, ...], at: int, **options) -> dict:
-    return train(rank, lost, at, lambda: os.kill(os.getpid(), signal.SIGKILL), **options)
-
-
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda s: s.name)
 @pytest.mark.parametrize("lost", [(3,), (2, 5)], ids=str)
 def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
@@ -55,15 +51,10 @@ def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
     def body(rank):
         return train(rank, lost, at, lambda: os.kill(os.getpid(), number))
 
-    results = run(n, body, lost=lost, limit=60)
-    right = expected(n, lost, at)
-    for rank in set(range(n)) - set(lost):
-        result = results[rank]
-        assert result["lost"] == lost
-        assert result["n"] == n
-        assert result["participating"] == tuple(r for r in range(n) if r not in lost)
-        for got, want in zip(result["parameters"], right, strict=True):
-            torch.testing.assert_close(got, want)
+    result = same_on_all(n, body, lost=lost, limit=60)
+    assert (result["lost"], result["n"]) == (lost, n)
+    assert result["participating"] == tuple(r for r in range(n) if r not in lost)
+    torch.testing.assert_close(result["parameters"], expected(n, lost, at))
 
 
 @pytest.mark.parametrize(
@@ -94,31 +85,29 @@ def test_a_lost_rank_takes_its_voter_along(number, options):
         torch.testing.assert_close(result["parameters"], right)
 
 
-def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left():
-    def body(rank):
-        ddp = DistributedDataParallel(torch.nn.Linear(9, 1, bias=False))
-        robust = byzccl.robustify(
-            ddp, "guarded_mean(f=1)", timeout=TIMEOUT, survive=True, ranks_per_voter=2
-        )
-        gradient = torch.full((9,), 1000.0 if rank == 9 else 1 + rank // 2 / 8)
-        for step in range(5):
-            ddp.zero_grad()
-            loss = ddp(gradient).sum()
-            if rank < 2 and step == 3:
-                os.kill(os.getpid(), signal.SIGKILL)
-            loss.backward()
-        report = robust.report()
-        torch.testing.assert_close(ddp.module.weight.grad, torch.full((1, 9), 1.25))
-        assert (report.participating, report.flagged) == ((1, 2, 3, 4), (4,))
-        assert (report.weights > 0).tolist() == [False, True, True, True, False]
-        assert report.norms[:2].isnan().all()
-        assert report.norms[9] == 3000
-        robust.rule = "krum(f=1)"
-        with pytest.raises(RuntimeError, match=r"n = 4.*ranks 0, 1 are lost"):
-            ddp(gradient).sum().backward()
-        assert isinstance(robust.error, byzccl.QuorumLostError)
-
-    run(10, body, lost={0, 1}, limit=60)
+@on_ranks(10, lost={0, 1}, limit=60)
+def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left(rank):
+    ddp = DistributedDataParallel(torch.nn.Linear(9, 1, bias=False))
+    robust = byzccl.robustify(
+        ddp, "guarded_mean(f=1)", timeout=TIMEOUT, survive=True, ranks_per_voter=2
+    )
+    gradient = torch.full((9,), 1000.0 if rank == 9 else 1 + rank // 2 / 8)
+    for step in range(5):
+        ddp.zero_grad()
+        loss = ddp(gradient).sum()
+        if rank < 2 and step == 3:
+            die()
+        loss.backward()
+    report = robust.report()
+    torch.testing.assert_close(ddp.module.weight.grad, torch.full((1, 9), 1.25))
+    assert (report.participating, report.flagged) == ((1, 2, 3, 4), (4,))
+    assert (report.weights > 0).tolist() == [False, True, True, True, False]
+    assert report.norms[:2].isnan().all()
+    assert report.norms[9] == 3000
+    robust.rule = "krum(f=1)"
+    with pytest.raises(RuntimeError, match=r"n = 4.*ranks 0, 1 are lost"):
+        ddp(gradient).sum().backward()
+    assert isinstance(robust.error, byzccl.QuorumLostError)
 
 
 @pytest.mark.parametrize(
@@ -134,33 +123,28 @@ def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left():
         ),
     ],
 )
-def test_whenever_a_rank_dies_the_others_stay_replicas(rule, scores, options):
-    n = 6
-
-    def body(rank):
-        net = torch.nn.Sequential(model(), torch.nn.BatchNorm1d(3))
-        ddp = DistributedDataParallel(net, bucket_cap_mb=0.001)
-        robust = byzccl.ddp.robustify(
-            ddp, rule, timeout=TIMEOUT, survive=True, robust_buffers=True, **options
-        )
-        optimizer = torch.optim.Adam(net.parameters())
-        for step in range(60):
-            if rank == 1 and step == 2:  # DDP itself needs all ranks before this step.
-                moment = random.random() / 5
-                threading.Timer(moment, os.kill, (os.getpid(), signal.SIGKILL)).start()
-            if rank == 1 and step == 50:  # a fast machine gets here before the timer fires
-                signal.pause()
-            loss_of(ddp, rank, step).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-        assert robust.check_replicas(optimizer, heal=False) == ()
-        report = robust.report()
-        assert report.participating == (0, 2, 3, 4, 5)
-        assert len(report.scores) == scores
-        return robust.lost
-
-    results = run(n, body, lost={1}, limit=60)
-    assert [results[rank] for rank in (0, 2, 3, 4, 5)] == [(1,)] * 5
+@on_ranks(6, lost={1}, limit=60)
+def test_whenever_a_rank_dies_the_others_stay_replicas(rank, rule, scores, options):
+    net = torch.nn.Sequential(model(), torch.nn.BatchNorm1d(3))
+    ddp = DistributedDataParallel(net, bucket_cap_mb=0.001)
+    robust = byzccl.ddp.robustify(
+        ddp, rule, timeout=TIMEOUT, survive=True, robust_buffers=True, **options
+    )
+    optimizer = torch.optim.Adam(net.parameters())
+    for step in range(60):
+        if rank == 1 and step == 2:  # DDP itself needs all ranks before this step.
+            moment = random.random() / 5
+            threading.Timer(moment, os.kill, (os.getpid(), signal.SIGKILL)).start()
+        if rank == 1 and step == 50:  # a fast machine gets here before the timer fires
+            signal.pause()
+        loss_of(ddp, rank, step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert robust.check_replicas(optimizer, heal=False) == ()
+    report = robust.report()
+    assert report.participating == (0, 2, 3, 4, 5)
+    assert len(report.scores) == scores
+    assert robust.lost == (1,)
 
 
 @pytest.mark.slow
@@ -183,7 +167,7 @@ def test_whichever_message_a_rank_dies_at_in_the_last_steps():
 
         def strike(number, last=last):
             if number == last:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
 
         results = run(n, functools.partial(body, before_message=strike), lost={1}, limit=60)
         flat = [torch.cat([x.flatten() for x in results[rank]]) for rank in (0, 2, 3, 4, 5)]
@@ -194,41 +178,33 @@ def test_whichever_message_a_rank_dies_at_in_the_last_steps():
         ), last
 
 
-def test_a_warning_when_more_are_lost_than_the_rule_tolerates(caplog):
-    def body(rank):
-        lost = []
-        for call in range(5):
-            if (rank, call) in ((1, 1), (4, 3)):
-                os.kill(os.getpid(), signal.SIGKILL)
-            byzccl.all_reduce(torch.ones(10), "mda(f=1)", timeout=TIMEOUT, survive=True)
-            lost.append("ranks 1, 4 are lost, more than mda(f=1)" in caplog.text)
-        return lost, caplog.text.count("at a time")
-
-    results = run(6, body, lost={1, 4})
-    assert [results[rank] for rank in (0, 2, 3, 5)] == [([False, False, False, True, True], 1)] * 4
+@on_ranks(6, lost={1, 4})
+def test_a_warning_when_more_are_lost_than_the_rule_tolerates(rank, caplog):
+    lost = []
+    for call in range(5):
+        if (rank, call) in ((1, 1), (4, 3)):
+            die()
+        byzccl.all_reduce(torch.ones(10), "mda(f=1)", timeout=TIMEOUT, survive=True)
+        lost.append("ranks 1, 4 are lost, more than mda(f=1)" in caplog.text)
+    assert lost == [False, False, False, True, True] and caplog.text.count("at a time") == 1
 
 
-def test_ranks_keep_their_numbers():
-    def body(rank):
-        ddp = DistributedDataParallel(model(), broadcast_buffers=False)
-        robust = byzccl.robustify(ddp, "mda(f=2)", timeout=TIMEOUT, survive=True)
-        for step in range(5):
-            if step == 3 and rank == 1:
-                os.kill(os.getpid(), signal.SIGKILL)
-            if step == 4:
-                robust._hook.ignore([1, 4])
-            loss_of(ddp, 1000 if rank == 5 else rank, step).mul(1e6 if rank == 5 else 1).backward()
-        report = robust.report()
-        return report.participating, [w > 0 for w in report.weights]
-
-    results = run(7, body, lost={1})
-    for rank in (0, 2, 3, 4, 5, 6):
-        participating, counts = results[rank]
-        assert participating == (0, 2, 3, 5, 6)
-        assert counts == [True, False, True, True, False, False, True]
+@on_ranks(7, lost={1})
+def test_ranks_keep_their_numbers(rank):
+    ddp = DistributedDataParallel(model(), broadcast_buffers=False)
+    robust = byzccl.robustify(ddp, "mda(f=2)", timeout=TIMEOUT, survive=True)
+    for step in range(5):
+        if step == 3 and rank == 1:
+            die()
+        if step == 4:
+            robust._hook.ignore([1, 4])
+        loss_of(ddp, 1000 if rank == 5 else rank, step).mul(1e6 if rank == 5 else 1).backward()
+    report = robust.report()
+    assert report.participating == (0, 2, 3, 5, 6)
+    assert (report.weights > 0).tolist() == [True, False, True, True, False, False, True]
 
 
-def test_a_model_that_has_ended_leaves_nothing_on_the_store():
+def test_a_model_that_has_ended_leaves_nothing_on_the_store(port):
     def body(rank):
         store = dist.TCPStore("127.0.0.1", port, is_master=False)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
@@ -244,104 +220,86 @@ def test_a_model_that_has_ended_leaves_nothing_on_the_store():
             dist.barrier()
         return kept
 
-    with hosted_store() as port:
-        for kept in run(3, body, init=False):
-            assert kept == kept[:1] * 3
+    for kept in run(3, body, init=False):
+        assert kept == kept[:1] * 3
 
 
-def test_too_few_for_the_rule_may_go_on_with_another():
-    def body(rank):
-        ddp = DistributedDataParallel(model(), broadcast_buffers=False)
-        robust = byzccl.robustify(ddp, "krum(f=1)", timeout=TIMEOUT, survive=True)
-        for step in range(4):
-            if step == 3 and rank == 1:
-                os.kill(os.getpid(), signal.SIGKILL)
-            if step == 3:
-                for _ in range(2):  # The error repeats until the rule is changed.
-                    with pytest.raises(RuntimeError, match="QuorumLostError: krum needs"):
-                        loss_of(ddp, rank, step).backward()
-                    assert type(robust.error) is byzccl.QuorumLostError
-                    assert robust.error.suspects == (1,)
-                    says = r"krum needs n >= 2 f \+ 3, got n = 4, f = 1: rank 1 is lost"
-                    assert re.fullmatch(says, str(robust.error))
-                with pytest.raises(byzccl.InvalidArgument, match="needs a rule with f"):
-                    robust.rule = "median"
-                robust.rule = "mda(f=1)"
-            loss_of(ddp, rank, step).backward()
-        return robust.report().participating
-
-    assert run(5, body, lost={1})[0] == (0, 2, 3, 4)
+@on_ranks(5, lost={1})
+def test_too_few_for_the_rule_may_go_on_with_another(rank):
+    ddp = DistributedDataParallel(model(), broadcast_buffers=False)
+    robust = byzccl.robustify(ddp, "krum(f=1)", timeout=TIMEOUT, survive=True)
+    for step in range(4):
+        if step == 3 and rank == 1:
+            die()
+        if step == 3:
+            for _ in range(2):  # The error repeats until the rule is changed.
+                with pytest.raises(RuntimeError, match="QuorumLostError: krum needs"):
+                    loss_of(ddp, rank, step).backward()
+                assert type(robust.error) is byzccl.QuorumLostError
+                assert robust.error.suspects == (1,)
+                says = r"krum needs n >= 2 f \+ 3, got n = 4, f = 1: rank 1 is lost"
+                assert re.fullmatch(says, str(robust.error))
+            with pytest.raises(byzccl.InvalidArgument, match="needs a rule with f"):
+                robust.rule = "median"
+            robust.rule = "mda(f=1)"
+        loss_of(ddp, rank, step).backward()
+    assert robust.report().participating == (0, 2, 3, 4)
 
 
-def test_too_few_for_an_all_reduce_may_go_on_with_another_rule():
-    def body(rank):
-        def reduce(rule):
-            byzccl.all_reduce(torch.ones(10), rule, timeout=TIMEOUT, survive=True)
+@on_ranks(5, lost={1})
+def test_too_few_for_an_all_reduce_may_go_on_with_another_rule(rank):
+    def reduce(rule):
+        byzccl.all_reduce(torch.ones(10), rule, timeout=TIMEOUT, survive=True)
 
-        reduce("mda(f=2)")
-        if rank == 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        for _ in range(2):
-            with pytest.raises(byzccl.QuorumLostError, match="got n = 4, f = 2: rank 1 is lost"):
-                reduce("mda(f=2)")
-        reduce("mda(f=1)")
-
-    run(5, body, lost={1})
+    reduce("mda(f=2)")
+    if rank == 1:
+        die()
+    for _ in range(2):
+        with pytest.raises(byzccl.QuorumLostError, match="got n = 4, f = 2: rank 1 is lost"):
+            reduce("mda(f=2)")
+    reduce("mda(f=1)")
 
 
-def test_half_of_the_ranks_do_not_go_on():
-    def body(rank):
-        net = DistributedDataParallel(model(), broadcast_buffers=False)
-        robust = byzccl.robustify(net, "mda(f=1)", timeout=TIMEOUT, survive=True)
-        for step in range(3):
-            loss_of(net, rank, step).backward()
-        if rank in (2, 3):
-            os.kill(os.getpid(), signal.SIGKILL)
-        for _ in range(2):
-            with pytest.raises(RuntimeError, match="more than half of 4 ranks must be left, got 2"):
-                loss_of(net, rank, 3).backward()
-            assert type(robust.error) is byzccl.QuorumLostError
-            assert robust.error.suspects == (2, 3)
-
-    run(4, body, lost={2, 3})
+@on_ranks(4, lost={2, 3})
+def test_half_of_the_ranks_do_not_go_on(rank):
+    net = DistributedDataParallel(model(), broadcast_buffers=False)
+    robust = byzccl.robustify(net, "mda(f=1)", timeout=TIMEOUT, survive=True)
+    for step in range(3):
+        loss_of(net, rank, step).backward()
+    if rank in (2, 3):
+        die()
+    for _ in range(2):
+        with pytest.raises(RuntimeError, match="more than half of 4 ranks must be left, got 2"):
+            loss_of(net, rank, 3).backward()
+        assert type(robust.error) is byzccl.QuorumLostError
+        assert robust.error.suspects == (2, 3)
 
 
-def test_all_reduce_goes_on_without_lost_ranks():
-    def body(rank):
-        def vector(call):
-            generator = torch.Generator().manual_seed(10 * call + rank)
-            return torch.randn(40, 30, generator=generator).T  # not contiguous
+@on_ranks(6, lost={1, 4}, limit=60)
+def test_all_reduce_goes_on_without_lost_ranks(rank):
+    def vector(rank, call):
+        generator = torch.Generator().manual_seed(10 * call + rank)
+        return torch.randn(40, 30, generator=generator).T  # not contiguous
 
-        def reduce(x, rule="mda(f=1)", **options):
-            byzccl.all_reduce(x, rule, timeout=TIMEOUT, survive=True, **options)
-            return x
+    def reduce(x, rule="mda(f=1)", **options):
+        byzccl.all_reduce(x, rule, timeout=TIMEOUT, survive=True, **options)
+        return x
 
-        results = []
-        for call in range(6):
-            if (rank, call) in ((1, 2), (4, 4)):
-                os.kill(os.getpid(), signal.SIGKILL)
-            results.append(reduce(vector(call)))
-        x = reduce(torch.full((3,), float(rank)), weights=rank + 1.0, weight_cap=100.0)
-        with pytest.raises(byzccl.InvalidArgument, match="a rule with f"):
-            reduce(x, "median")
-        with pytest.raises(byzccl.InvalidArgument, match="without async_op"):
-            reduce(x, async_op=True)
-        with pytest.raises(byzccl.InvalidArgument, match="without previous"):
-            reduce(x, previous=x.clone())
-        return results, x
-
-    n = 6
-    ends = run(n, body, lost={1, 4}, limit=60)
+    last_calls = {1: 1, 4: 3}
     for call in range(6):
-        left = [rank for rank in range(n) if (rank != 1 or call < 2) and (rank != 4 or call < 4)]
-        rows = [
-            torch.randn(40, 30, generator=torch.Generator().manual_seed(10 * call + rank))
-            for rank in left
-        ]
-        right = byzccl.aggregate(torch.stack([row.T for row in rows]), "mda(f=1)")
-        for rank in (0, 2, 3, 5):
-            torch.testing.assert_close(ends[rank][0][call], right)
-    assert all(torch.equal(ends[rank][1], ends[0][1]) for rank in (2, 3, 5))
+        left = [other for other in range(6) if call <= last_calls.get(other, call)]
+        if rank not in left:
+            die()
+        right = byzccl.aggregate(torch.stack([vector(other, call) for other in left]), "mda(f=1)")
+        torch.testing.assert_close(reduce(vector(rank, call)), right)
+    x = reduce(torch.full((3,), float(rank)), weights=rank + 1.0, weight_cap=100.0)
+    with pytest.raises(byzccl.InvalidArgument, match="a rule with f"):
+        reduce(x, "median")
+    with pytest.raises(byzccl.InvalidArgument, match="without async_op"):
+        reduce(x, async_op=True)
+    with pytest.raises(byzccl.InvalidArgument, match="without previous"):
+        reduce(x, previous=x.clone())
+    return x
 
 
 @pytest.mark.parametrize(
@@ -353,10 +311,8 @@ def test_all_reduce_goes_on_without_lost_ranks():
     ],
     ids=str,
 )
+@on_ranks(3)
 def test_what_cannot_go_on_without_a_rank_is_refused(options, rule, why):
-    def body(rank):
-        net = torch.nn.Sequential(model(), torch.nn.BatchNorm1d(3))
-        with pytest.raises(byzccl.InvalidArgument, match=why):
-            byzccl.robustify(DistributedDataParallel(net, **options), rule, survive=True)
-
-    run(3, body)
+    net = torch.nn.Sequential(model(), torch.nn.BatchNorm1d(3))
+    with pytest.raises(byzccl.InvalidArgument, match=why):
+        byzccl.robustify(DistributedDataParallel(net, **options), rule, survive=True)

@@ -1,9 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Rendezvous.train: each step counts once, and only communication failures are retried."""
 
-import os
 import re
-import signal
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +12,7 @@ from torch.optim import lr_scheduler
 import byzccl
 from byzccl._distributed import jobs
 from byzccl._elastic.training_loop import Loop, Progress, _GroupFailed
-from ranks import await_loss, hosted_store, run
+from ranks import await_loss, die, on_ranks, run
 
 SIZE, STEPS, TIMEOUT = 4, 6, 20
 
@@ -36,7 +34,7 @@ def rendezvous_at(port: int, rank: int, size: int = SIZE, least: int = 1) -> byz
 
 
 @pytest.mark.parametrize("moment", ["backward", "collective before", "collective after"])
-def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
+def test_a_failure_neither_loses_a_step_nor_repeats_one(moment, port):
     def body(rank):
         model, optimizer = replica()
         scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -48,7 +46,7 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
                 while rank == 0 and others < SIZE:
                     others = store.add("arrived", 0)
                 if rank == 0:
-                    os.kill(os.getpid(), signal.SIGKILL)
+                    die()
             if place != "backward":
                 dist.barrier()
 
@@ -77,11 +75,10 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment):
     for step in range(STEPS):
         optimizer.param_groups[0]["lr"] = 0.1 * 0.5**step
         descend(model, optimizer)
-    with hosted_store() as port:
-        assert run(SIZE, body, lost={0}, init=False, limit=60)[1:] == [model.weight.tolist()] * 3
+    assert run(SIZE, body, lost={0}, init=False, limit=60)[1:] == [model.weight.tolist()] * 3
 
 
-def test_too_few_survivors_wait_for_the_restarted_processes():
+def test_too_few_survivors_wait_for_the_restarted_processes(port):
     def body(process):
         rank = process % 3
         if process >= 3:
@@ -91,7 +88,7 @@ def test_too_few_survivors_wait_for_the_restarted_processes():
 
         def take_step(ddp, optimizer, step):
             if process < 2 and step == 3:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             descend(ddp, optimizer)
             taken.append(step)
             dist.barrier()
@@ -99,8 +96,7 @@ def test_too_few_survivors_wait_for_the_restarted_processes():
         rendezvous_at(port, rank, 3, least=3).train(model, optimizer, take_step, STEPS)
         return taken, int(optimizer.state[model.weight]["step"])
 
-    with hosted_store() as port:
-        ends = run(5, body, lost={0, 1}, init=False, limit=90)[2:]
+    ends = run(5, body, lost={0, 1}, init=False, limit=90)[2:]
     assert ends == [([0, 1, 2, 3, 4, 5], STEPS), ([3, 4, 5], STEPS), ([3, 4, 5], STEPS)]
 
 
@@ -117,36 +113,32 @@ def alone(take_step, **options) -> None:
     ],
     ids=["shapes", "collective"],
 )
+@on_ranks(1, init=False)
 def test_an_error_of_the_program_leaves_the_loop(mistake, error):
-    def body(rank):
-        taken = []
+    taken = []
 
-        def take_step(ddp, optimizer, step):
-            descend(ddp, optimizer)
-            taken.append(step)
-            if step == 2:
-                mistake()
+    def take_step(ddp, optimizer, step):
+        descend(ddp, optimizer)
+        taken.append(step)
+        if step == 2:
+            mistake()
 
-        with pytest.raises(RuntimeError, match=error):
-            alone(take_step)
-        assert taken == [0, 1, 2]
-
-    run(1, body, init=False)
+    with pytest.raises(RuntimeError, match=error):
+        alone(take_step)
+    assert taken == [0, 1, 2]
 
 
+@on_ranks(1, init=False)
 def test_a_failure_that_returns_in_every_group_ends_the_loop():
-    def body(rank):
-        tried = []
+    tried = []
 
-        def take_step(ddp, optimizer, step):
-            tried.append(step)
-            raise byzccl.TransportError("the link is down")
+    def take_step(ddp, optimizer, step):
+        tried.append(step)
+        raise byzccl.TransportError("the link is down")
 
-        with pytest.raises(byzccl.TransportError, match="the link is down"):
-            alone(take_step, step=2)
-        assert tried == [2] * 10
-
-    run(1, body, init=False)
+    with pytest.raises(byzccl.TransportError, match="the link is down"):
+        alone(take_step, step=2)
+    assert tried == [2] * 10
 
 
 def test_failures_between_which_the_job_trains_do_not_add_up():
@@ -167,17 +159,15 @@ def test_failures_between_which_the_job_trains_do_not_add_up():
     assert progress.step == 15
 
 
+@on_ranks(1, init=False)
 def test_running_statistics_that_are_not_shared_cause_a_warning(caplog):
-    def body(rank):
-        for shared in (True, False):
-            model = torch.nn.BatchNorm1d(3)
-            optimizer = torch.optim.SGD(model.parameters())
-            rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
-            rendezvous.train(model, optimizer, print, 0, "mean", robust_buffers=shared)
-            assert ("running statistics" in caplog.text) != shared
-            dist.destroy_process_group()
-
-    run(1, body, init=False)
+    for shared in (True, False):
+        model = torch.nn.BatchNorm1d(3)
+        optimizer = torch.optim.SGD(model.parameters())
+        rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
+        rendezvous.train(model, optimizer, print, 0, "mean", robust_buffers=shared)
+        assert ("running statistics" in caplog.text) != shared
+        dist.destroy_process_group()
 
 
 @pytest.mark.parametrize(
@@ -220,14 +210,14 @@ def test_mistakes():
             alone(print, scheduler=scheduler)
 
 
-def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog):
+def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog, port):
     """Process 0 dies in step 3, so the faulty process 3 becomes rank 2 of the group."""
 
     def body(rank):
         def take_step(ddp, optimizer, step):
             dist.barrier()
             if (rank, step) == (0, 3):
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             (ddp(torch.ones(3)) * (torch.nan if rank == 3 and step >= 4 else 1)).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -235,7 +225,6 @@ def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog)
         rendezvous_at(port, rank).train(*replica(), take_step, 9, against="faults")
         return [line for line in caplog.messages if "rejoining" not in line]
 
-    with hosted_store() as port:
-        said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
+    said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
     assert re.match(r"step 4: rank 3 .* not finite", said[0])
     assert re.match(r"step 5: rank 1 .*, rank 2 .* the same gradient 3 times", said[1])

@@ -3,8 +3,6 @@
 
 import collections
 import math
-import os
-import signal
 
 import numpy as np
 import pytest
@@ -13,7 +11,7 @@ import torch.distributed as dist
 
 import byzccl
 from byzccl._elastic.outline import Outline
-from ranks import await_loss, hosted_store, run
+from ranks import await_loss, die, hosted_store, on_ranks, run
 
 SIZE, STEPS, TIMEOUT = 3, 9, 30
 Pair = collections.namedtuple("Pair", "left right")
@@ -85,7 +83,8 @@ def test_an_outline_cannot_name_code(text):
         Outline(None, "state", callable).build(text, torch.device("cpu"))
 
 
-def test_join_transfers_state_of_any_structure():
+@on_ranks(SIZE, init=False, limit=90)
+def test_join_transfers_state_of_any_structure(rank, port):
     def replica(steps):
         torch.manual_seed(steps)
         model = torch.nn.Linear(3, 1)
@@ -109,23 +108,19 @@ def test_join_transfers_state_of_any_structure():
         rest = [each.state_dict() for each in state]
         return repr([[*model.parameters()], sorted(memory.items()), groups[0]["lr"], rest])
 
-    def body(rank):
-        steps = 3 if rank else 0
-        model, optimizer, state = replica(steps)
-        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, SIZE, TIMEOUT)
-        assert rendezvous.join(model, optimizer, steps, state=state) == 3
-        assert text(model, optimizer, state) == text(*replica(3))
-        (memory,) = optimizer.state.values()
-        if rank == 1:
-            memory["old_dirs"][1][0] += 1
-        (drift,) = byzccl.check_replicas(model, optimizer)
-        assert (drift.rank, drift.first) == (1, "old_dirs[1] of weight")
-        assert text(model, optimizer, state) == text(*replica(3))
-        with pytest.raises(byzccl.DriftError, match=r"in state\['loader'\], and no majority"):
-            rendezvous.join(model, optimizer, 3, state={"loader": Box(rank)})
-
-    with hosted_store() as port:
-        run(SIZE, body, init=False, limit=90)
+    steps = 3 if rank else 0
+    model, optimizer, state = replica(steps)
+    rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, SIZE, TIMEOUT)
+    assert rendezvous.join(model, optimizer, steps, state=state) == 3
+    assert text(model, optimizer, state) == text(*replica(3))
+    (memory,) = optimizer.state.values()
+    if rank == 1:
+        memory["old_dirs"][1][0] += 1
+    (drift,) = byzccl.check_replicas(model, optimizer)
+    assert (drift.rank, drift.first) == (1, "old_dirs[1] of weight")
+    assert text(model, optimizer, state) == text(*replica(3))
+    with pytest.raises(byzccl.DriftError, match=r"in state\['loader'\], and no majority"):
+        rendezvous.join(model, optimizer, 3, state={"loader": Box(rank)})
 
 
 def trainer():
@@ -160,7 +155,7 @@ def train_with_a_restart(forgotten, caplog):
             def interrupt():
                 dist.barrier()
                 if (process, step) == (0, 3):
-                    os.kill(os.getpid(), signal.SIGKILL)
+                    die()
                 dist.barrier()
 
             take_step(ddp, optimizer, step, interrupt if not forgotten else lambda: None)
@@ -199,23 +194,21 @@ def test_a_forgotten_scaler_is_reported_once_its_scale_grows(caplog):
         assert log.count("replicas differ again at step 6") == 1 and "GradScaler" in log
 
 
+@on_ranks(1, init=False)
 def test_state_that_cannot_be_transferred_is_refused_before_any_failure():
-    def body(rank):
-        model = torch.nn.Linear(3, 1)
-        optimizer = torch.optim.SGD(model.parameters())
+    model = torch.nn.Linear(3, 1)
+    optimizer = torch.optim.SGD(model.parameters())
 
-        def take_step(ddp, optimizer, step):
-            assert step == 0
-            optimizer.state[model.bias]["projector"] = Box(None)
+    def take_step(ddp, optimizer, step):
+        assert step == 0
+        optimizer.state[model.bias]["projector"] = Box(None)
 
-        for state, message in [
-            (torch.Generator(), r"state must have state_dict\(\)"),
-            ([Box([object()])], r"state\[0\]\['content'\]\[0\] cannot be given .* object"),
-            (Box({model.bias: 1}), "a key or the type of state"),
-            (None, r"optimizer.state\[1\]\['projector'\] cannot be given .*Box"),
-        ]:
-            rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
-            with pytest.raises(byzccl.InvalidArgument, match=message):
-                rendezvous.train(model, optimizer, take_step, STEPS, "mean", state=state)
-
-    run(1, body, init=False)
+    for state, message in [
+        (torch.Generator(), r"state must have state_dict\(\)"),
+        ([Box([object()])], r"state\[0\]\['content'\]\[0\] cannot be given .* object"),
+        (Box({model.bias: 1}), "a key or the type of state"),
+        (None, r"optimizer.state\[1\]\['projector'\] cannot be given .*Box"),
+    ]:
+        rendezvous = byzccl.Rendezvous(dist.HashStore(), 0, 1, TIMEOUT)
+        with pytest.raises(byzccl.InvalidArgument, match=message):
+            rendezvous.train(model, optimizer, take_step, STEPS, "mean", state=state)

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """The watch identifies the faulty rank or replica in training under FSDP2 and HSDP."""
 
-import logging
 import math
 import re
 import warnings
@@ -9,30 +8,26 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import register_fsdp_forward_method
 
 import byzccl
 from byzccl.attack import inject
 from byzccl.fsdp._hsdp import Replicas
 from byzccl.fsdp._watch import WatchedSelections
-from ranks import run
+from ranks import listen, on_ranks, run
 from shard_modes import Recomputed
-from shards import batch, net, sharded, train
+from shards import batch, mesh_of, net, sharded, train
 
-SECONDS = 20.0
 RULE = "guarded_mean(f=1)"
 REPLICAS, SHARDS = 3, 2
 
 
 def robustified(rank, *, replicated, rule=RULE, tamper=None):
     """Under FSDP, rank 2 of five is faulty. Under HSDP, one rank of the last replica is."""
-    names = ("replicate", "shard")
-    mesh = init_device_mesh("cpu", (REPLICAS, SHARDS), mesh_dim_names=names) if replicated else None
-    model = sharded(mesh=mesh)
+    model = sharded(mesh=mesh_of(REPLICAS, SHARDS) if replicated else None)
     tamper = tamper or (lambda gradient: gradient.mul_(-100))
     with inject(tamper=tamper if rank == (5 if replicated else 2) else None):
-        return model, byzccl.robustify(model, rule, timeout=SECONDS)
+        return model, byzccl.robustify(model, rule)
 
 
 both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
@@ -45,15 +40,13 @@ def ranks_of(replicated):
 @both
 def test_the_bad_one_is_named_once_without_asking(replicated):
     def body(rank):
-        lines = []
-        handler = logging.Handler()
-        handler.emit = lambda record: lines.append(record.getMessage())
-        logging.getLogger("byzccl").addHandler(handler)
+        lines = listen()
         model, robust = robustified(rank, replicated=replicated)
         train(model, rank, 6)
         (suspect,) = robust.suspects()
         assert (suspect.rank, suspect.suspect_since, suspect.streak) == (2, 2, 6)
         assert suspect.exclusion_rate == 1 and suspect.times_farther > 10
+        assert not replicated or robust.excluded == (0, 0, 6)
         assert len(robust.watch.ranks()) == (REPLICAS if replicated else 5)
         return lines
 
@@ -67,69 +60,52 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
 
 
 @pytest.mark.parametrize("hooked", [True, False], ids=["inner module", "forward method"])
-def test_steps_are_counted_whichever_forward_is_called(hooked):
+@on_ranks(3)
+def test_steps_are_counted_whichever_forward_is_called(rank, hooked):
     """Trainers call an inner module. A registered forward method runs no forward hook at all."""
+    inner = net()
+    inner[2] = Recomputed(inner[2], reentrant=True)  # Its inner backward pass is not a step.
+    task = torch.nn.ModuleDict({"net": sharded(inner)})
+    inner.run = inner.forward
+    register_fsdp_forward_method(inner, "run")
+    robust = byzccl.robustify(task, RULE)
+    byzccl.watch(robust, policy="raise")
 
-    def body(rank):
-        inner = net()
-        inner[2] = Recomputed(inner[2], reentrant=True)  # Its inner backward pass is not a step.
-        task = torch.nn.ModuleDict({"net": sharded(inner)})
-        inner.run = inner.forward
-        register_fsdp_forward_method(inner, "run")
-        robust = byzccl.robustify(task, RULE, timeout=SECONDS)
-        byzccl.watch(robust, policy="raise")
+    def step(number):
+        loss = (inner if hooked else inner.run)(batch(rank, number)).square().mean()
+        (loss * (1000 if rank == 1 else 1)).backward()
 
-        def step(number):
-            loss = (inner if hooked else inner.run)(batch(rank, number)).square().mean()
-            (loss * (1000 if rank == 1 else 1)).backward()
-
-        for number in range(3):
-            step(number)
-            recorded = robust.watch.source.steps(number)
-            assert [group.step for group in recorded] == [number] * 3
-        with pytest.raises(byzccl.SuspectError, match="rank 1"):
-            step(3)
-        step(4)
-
-    run(3, body)
+    for number in range(3):
+        step(number)
+        recorded = robust.watch.source.steps(number)
+        assert [group.step for group in recorded] == [number] * 3
+    with pytest.raises(byzccl.SuspectError, match="rank 1"):
+        step(3)
+    step(4)
 
 
-def test_the_module_whose_gradient_is_not_finite():
+def nan_in_layer_2(gradient):
     """With padding for five ranks, the parameter group of layer "2" has 100 elements."""
-
-    def body(rank):
-        def spoil(gradient):
-            if gradient.numel() == 100:
-                gradient[0] = math.nan
-
-        model, robust = robustified(rank, replicated=False, tamper=spoil)
-        train(model, rank, 1)
-        (suspect,) = robust.suspects()
-        return suspect.not_finite, suspect.bad_parameter, suspect.bad_bucket
-
-    (seen, *others) = run(5, body)
-    assert seen == (1, "2", None) and all(other == seen for other in others)
+    if gradient.numel() == 100:
+        gradient[0] = math.nan
 
 
-def test_the_module_in_which_a_suspect_deviates_most():
-    def body(rank):
-        def spoil(gradient):
-            gradient.mul_(1e4 if gradient.numel() == 100 else 10)
-
-        model, robust = robustified(rank, replicated=False, tamper=spoil)
-        train(model, rank, 3)
-        return [(suspect.rank, suspect.deviating_parameter) for suspect in robust.suspects()]
-
-    assert run(5, body) == [[(2, "2")]] * 5
-
-
-def test_a_rank_that_sends_zeros():
-    def body(rank):
-        model, robust = robustified(rank, replicated=False, tamper=torch.Tensor.zero_)
-        train(model, rank, 3)
-        return [(suspect.rank, suspect.zeros) for suspect in robust.suspects()]
-
-    assert run(5, body) == [[(2, 3)]] * 5
+@pytest.mark.parametrize(
+    ("tamper", "steps", "fields"),
+    [
+        (nan_in_layer_2, 1, {"not_finite": 1, "bad_parameter": "2", "bad_bucket": None}),
+        (lambda g: g.mul_(1e4 if g.numel() == 100 else 10), 3, {"deviating_parameter": "2"}),
+        (torch.Tensor.zero_, 3, {"zeros": 3}),
+    ],
+    ids=["not finite", "outlier", "zeros"],
+)
+@on_ranks(5)
+def test_the_record_of_a_suspect_says_what_is_wrong_and_where(rank, tamper, steps, fields):
+    model, robust = robustified(rank, replicated=False, tamper=tamper)
+    train(model, rank, steps)
+    (suspect,) = robust.suspects()
+    assert suspect.rank == 2 and {name: getattr(suspect, name) for name in fields} == fields
+    assert robust.report().zeros == ((2,) if "zeros" in fields else ())
 
 
 @both
@@ -151,10 +127,9 @@ def test_an_ignored_one_has_no_say_until_it_is_released(replicated):
             assert (2 in robust.report().participating) == weights[-1]
             assert not robust.report().broken
         assert robust.suspects() == ()
-        return weights
+        assert weights == [False, False, True, True]
 
-    n = ranks_of(replicated)
-    assert run(n, body) == [[False, False, True, True]] * n
+    run(ranks_of(replicated), body)
 
 
 @both
@@ -185,19 +160,17 @@ def test_without_a_watch_nothing_is_measured():
     assert selections.measuring() is None
 
 
+@on_ranks(1)
 def test_late_reports_follow_one_step_later_unless_they_are_requested():
-    def body(rank):
-        communicator, tally, found = byzccl.Communicator(), byzccl._C.StepStatistics(1), []
-        tally.watch(True)
-        for step in range(5):
-            for module in "ab":
-                pending = communicator.all_reduce(torch.ones(1), "mean")._core
-                tally.add(pending, None, module, 0, begins_step=module == "a", is_late=True)
-            first = max((step + 1 for steps in found for step in steps), default=0)
-            found.append([record.step for record in tally.steps(first, all=step == 2)])
-        return found
-
-    assert run(1, body) == [[[], [0, 0], [1, 1, 2, 2], [], [3, 3]]]
+    communicator, tally, found = byzccl.Communicator(), byzccl._C.StepStatistics(1), []
+    tally.watch(True)
+    for step in range(5):
+        for module in "ab":
+            pending = communicator.all_reduce(torch.ones(1), "mean")._core
+            tally.add(pending, None, module, 0, begins_step=module == "a", is_late=True)
+        first = max((step + 1 for steps in found for step in steps), default=0)
+        found.append([record.step for record in tally.steps(first, all=step == 2)])
+    assert found == [[], [0, 0], [1, 1, 2, 2], [], [3, 3]]
 
 
 def test_the_copies_of_a_failed_selection_are_not_measured_later():

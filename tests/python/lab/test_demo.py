@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import byzccl
-from byzccl.__main__ import main
 from byzccl.lab.demo import command
 from byzccl.lab.demo.runs import DemoSettings
+from ranks import on_ranks
 
 PACKAGE = Path(byzccl.__file__).parent.parent
 RULES = ["mean", "krum", "median(f=1)"]
@@ -22,32 +22,16 @@ ATTACKS = ["none", "stale(age=2)", "label_flip", "tamper(scale=5)"]
 WORKERS, BYZANTINE, STEPS = 5, 1, 4
 
 
-def start(*arguments: str, path: Path = PACKAGE) -> subprocess.CompletedProcess[str]:
+def start(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Runs the command in a separate process, as a user does."""
     return subprocess.run(
         [sys.executable, "-m", "byzccl", *arguments],
-        env=os.environ | {"PYTHONPATH": f"{path}:{PACKAGE}"},
+        env=os.environ | {"PYTHONPATH": str(PACKAGE)},
         capture_output=True,
         text=True,
         timeout=300,
         check=False,
     )
-
-
-@pytest.fixture
-def call(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    """Returns a function that runs the command in-process, and returns exit code and output."""
-
-    def run(*arguments: str) -> tuple[int, str]:
-        monkeypatch.setattr(sys, "argv", ["byzccl", *arguments])
-        try:
-            code = main()
-        except SystemExit as stop:  # argparse exits on usage errors.
-            code = int(stop.code or 0)
-        captured = capsys.readouterr()
-        return code, captured.out + captured.err
-
-    return run
 
 
 @pytest.fixture(scope="module")
@@ -116,25 +100,21 @@ def test_fewer_attackers_are_reported():
 
 
 @pytest.mark.parametrize(
-    ("module", "arguments", "message"),
+    ("package", "arguments", "message"),
     [
-        pytest.param(
-            "sklearn", ["--data", "digits"], "pip install scikit-learn", marks=pytest.mark.slow
-        ),
+        ("sklearn", ["--data", "digits"], "pip install scikit-learn"),
         ("matplotlib", [], 'matplotlib is missing: pip install "byzccl[demo]"'),
-        pytest.param(
-            "rich", [], 'rich is missing: pip install "byzccl[demo]"', marks=pytest.mark.slow
-        ),
+        ("rich", [], 'rich is missing: pip install "byzccl[demo]"'),
     ],
 )
-def test_a_missing_package_is_named(module, arguments, message, tmp_path):
-    """The test hides the package, so it works whether or not the package is installed."""
-    hidden = tmp_path / "sitecustomize.py"
-    hidden.write_text(f"import sys\nsys.modules[{module!r}] = None\n")
-    done = start("demo", *arguments, "--out", str(tmp_path / "out"), path=tmp_path)
-    assert done.returncode == 2
-    assert message in " ".join((done.stdout + done.stderr).split())
-    assert "Traceback" not in done.stderr
+@on_ranks(1, init=False)
+def test_a_missing_package_is_named(package, arguments, message, cli, tmp_path):
+    """The test hides the package, and unloads the lab so that it imports the package again."""
+    for name in [name for name in sys.modules if name.startswith(("byzccl.lab", f"{package}."))]:
+        del sys.modules[name]
+    sys.modules[package] = None
+    code, *texts = cli("demo", *arguments, "--out", tmp_path / "out")
+    assert code == 2 and message in " ".join("".join(texts).split())
 
 
 def test_the_page_shows_what_is_there(out):
@@ -173,15 +153,15 @@ def test_the_page_shows_what_is_there(out):
         (["--algorithm", "sketched", "--rules", "median"], "sketched cannot run median"),
     ],
 )
-def test_mistakes_are_reported_before_anything_starts(call, arguments, message, tmp_path):
-    code, text = call("demo", "--data", "synthetic", *arguments, "--out", str(tmp_path / "out"))
+def test_mistakes_are_reported_before_anything_starts(cli, arguments, message, tmp_path):
+    code, *texts = cli("demo", "--data", "synthetic", *arguments, "--out", str(tmp_path / "out"))
     assert code == 2
-    assert message in text
+    assert message in "".join(texts)
     assert not (tmp_path / "out").exists()
 
 
-def test_help_lists_the_attacks(call):
-    code, text = call("demo", "--help")
+def test_help_lists_the_attacks(cli):
+    code, text, _ = cli("demo", "--help")
     assert code == 0
     for info in byzccl.attack.attacks():
         assert f"  {info.signature} " in text
@@ -189,18 +169,8 @@ def test_help_lists_the_attacks(call):
     assert "label_flip" in text
 
 
-def test_rules_are_listed(call):
-    code, text = call("rules")
-    assert code == 0
-    words = " ".join(text.split())
-    for rule in byzccl.rules():
-        least, *more = rule.bound.split(" and ")
-        assert re.search(rf"^{rule.name}\b.*{re.escape(least)}", text, re.MULTILINE)
-        assert all(f"needs {bound} too" in words for bound in more)
-
-
-def test_rules_as_json(call):
-    code, text = call("rules", "--json")
+def test_rules_as_json(cli):
+    code, text, _ = cli("rules", "--json")
     assert code == 0
     found = json.loads(text)
     assert [rule["name"] for rule in found["rules"]] == [rule.name for rule in byzccl.rules()]

@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -40,28 +41,26 @@ def noise(size):
     return lambda g: g * (1 + size * torch.randn(g.shape, generator=generator))
 
 
-def test_a_small_error_is_named_with_the_parameter_that_it_reaches_first():
-    def body(rank):
-        net, _ddp, robust = started()
-        assert outcomes(robust.probe()) == only("healthy")
-        found = []
-        for change in (slightly, doubled, lambda gradient: gradient * math.nan):
-            with corrupt(net[2], change):
-                verdicts = robust.probe()
-            assert outcomes(verdicts) == only("device")
-            found.append(verdicts[BAD].parameter.partition(".")[0])
-            robust.watch.release(BAD)
-        with net[0].weight.register_hook(slightly if rank == BAD else lambda gradient: None):
-            found.append(robust.probe()[BAD].parameter)
+@on_ranks(N, limit=150)
+def test_a_small_error_is_named_with_the_parameter_that_it_reaches_first(rank):
+    net, _ddp, robust = started()
+    assert outcomes(robust.probe()) == only("healthy")
+    found = []
+    for change in (slightly, doubled, lambda gradient: gradient * math.nan):
+        with corrupt(net[2], change):
+            verdicts = robust.probe()
+        assert outcomes(verdicts) == only("device")
+        found.append(verdicts[BAD].parameter.partition(".")[0])
         robust.watch.release(BAD)
-        with net[2].register_forward_hook(lambda *call: call[2] * (1 + 1e-3 * (rank == BAD))):
-            verdict = robust.probe()[BAD]
-        assert verdict.outcome == "device" and "first in the output of 5" in verdict.reason
-        robust.watch.release(BAD)
-        assert outcomes(robust.probe()) == only("healthy")
-        return found
-
-    assert on_all(body) == ["2", "2", "2", "0.weight"]
+    with net[0].weight.register_hook(slightly if rank == BAD else lambda gradient: None):
+        found.append(robust.probe()[BAD].parameter)
+    robust.watch.release(BAD)
+    with net[2].register_forward_hook(lambda *call: call[2] * (1 + 1e-3 * (rank == BAD))):
+        verdict = robust.probe()[BAD]
+    assert verdict.outcome == "device" and "first in the output of 5" in verdict.reason
+    robust.watch.release(BAD)
+    assert outcomes(robust.probe()) == only("healthy")
+    assert found == ["2", "2", "2", "0.weight"]
 
 
 @pytest.mark.parametrize("enforce", [True, False])
@@ -113,22 +112,20 @@ def test_a_fault_in_one_pass_of_five_is_transient_and_then_confirmed():
     assert on_all(body) == [only(outcome) for outcome in expected]
 
 
+@on_ranks(N, limit=150)
 def test_noise_on_every_rank_blames_nobody_and_hides_no_larger_error():
-    def body(rank):
-        net, _ddp, robust = started()
-        for size in (1e-7, 1e-3):
-            with corrupt(net[2], noise(size), rank=None):
-                for _ in range(3):
-                    assert outcomes(verdicts := robust.probe()) == only("healthy")
-        assert "the noise of all ranks" in verdicts[0].reason
-        # Noise in the forward pass can flip a ReLU, so one rank must stand out in many passes.
-        jitter = noise(1e-6)
-        net[0].register_forward_hook(lambda module, args, output: jitter(output))
-        assert outcomes(robust.probe()) == only("healthy")
-        corrupt(net[2], lambda gradient: 1.01 * gradient)
-        return outcomes(robust.probe())
-
-    assert on_all(body) == only("device")
+    net, _ddp, robust = started()
+    for size in (1e-7, 1e-3):
+        with corrupt(net[2], noise(size), rank=None):
+            for _ in range(3):
+                assert outcomes(verdicts := robust.probe()) == only("healthy")
+    assert "the noise of all ranks" in verdicts[0].reason
+    # Noise in the forward pass can flip a ReLU, so one rank must stand out in many passes.
+    jitter = noise(1e-6)
+    net[0].register_forward_hook(lambda module, args, output: jitter(output))
+    assert outcomes(robust.probe()) == only("healthy")
+    corrupt(net[2], lambda gradient: 1.01 * gradient)
+    assert outcomes(robust.probe()) == only("device")
 
 
 def test_other_rounding_blames_no_device():
@@ -166,119 +163,109 @@ class Tempered(nn.Sequential):
         return super().forward(x / self.temperature + self.offset)
 
 
-def test_software_that_differs_gets_its_own_words():
-    def body(rank):
-        net, _ddp, robust = started(Tempered(), robust_buffers=True)
-        changes = {
-            "the training flag; look for a model.eval()": lambda on: net.train(not on),
-            "such as dropout": lambda on: setattr(net[4], "p", 0.2 if on else 0.1),
-            "the frozen parameters": lambda on: net[0].requires_grad_(not on),
-            "the parameter 5.bias": lambda on: net[5].bias.data.neg_(),
-            "the buffer offset": lambda on: net.offset.fill_(on),
-            "the attributes of its modules": lambda on: setattr(net, "temperature", 1.0 + on),
-            "draws other random": lambda on: setattr(net, "draws", lambda: torch.rand(int(on))),
-        }
-        for words, change in changes.items():
-            if rank == BAD:
-                change(True)
+@on_ranks(N, limit=150)
+def test_software_that_differs_gets_its_own_words(rank):
+    net, _ddp, robust = started(Tempered(), robust_buffers=True)
+    changes = {
+        "the training flag; look for a model.eval()": lambda on: net.train(not on),
+        "such as dropout": lambda on: setattr(net[4], "p", 0.2 if on else 0.1),
+        "the frozen parameters": lambda on: net[0].requires_grad_(not on),
+        "the parameter 5.bias": lambda on: net[5].bias.data.neg_(),
+        "the buffer offset": lambda on: net.offset.fill_(on),
+        "the attributes of its modules": lambda on: setattr(net, "temperature", 1.0 + on),
+        "draws other random": lambda on: setattr(net, "draws", lambda: torch.rand(int(on))),
+    }
+    for words, change in changes.items():
+        if rank == BAD:
+            change(True)
+        verdicts = robust.probe()
+        assert outcomes(verdicts) == only("software") and words in verdicts[BAD].reason, words
+        if rank == BAD:
+            change(False)
+    assert outcomes(robust.probe()) == only("healthy")
+
+
+@on_ranks(N, limit=150)
+def test_results_without_a_majority_are_inconclusive(rank):
+    net, _ddp, robust = started()
+    reasons = []
+    robust.probe()
+    for change in (lambda g: g * (1 + rank**4), noise(1), lambda g: g * math.nan):
+        with corrupt(net[5], change, rank=None):
             verdicts = robust.probe()
-            assert outcomes(verdicts) == only("software") and words in verdicts[BAD].reason, words
-            if rank == BAD:
-                change(False)
-        return outcomes(robust.probe())
-
-    assert on_all(body) == only("healthy")
-
-
-def test_results_without_a_majority_are_inconclusive():
-    def body(rank):
-        net, _ddp, robust = started()
-        reasons = []
-        robust.probe()
-        for change in (lambda g: g * (1 + rank**4), noise(1), lambda g: g * math.nan):
-            with corrupt(net[5], change, rank=None):
-                verdicts = robust.probe()
-            assert outcomes(verdicts) == ["inconclusive"] * N
-            reasons.append(verdicts[0].reason)
-        return reasons
-
-    assert on_all(body) == [
+        assert outcomes(verdicts) == ["inconclusive"] * N
+        reasons.append(verdicts[0].reason)
+    assert reasons == [
         "no majority of the ranks gets the same result",
         "the pass does not repeat its result",
         "the gradient is zero or not finite on most ranks",
     ]
 
 
+@on_ranks(2, limit=150)
 def test_two_ranks_can_agree_but_cannot_name_a_device():
-    def body(rank):
-        with logged(logging.INFO) as said:
-            net, ddp, robust = started(against="faults", probe_every=1)
-            train(ddp, 2)
-        assert said == []
-        healthy = outcomes(robust.probe())
-        corrupt(net[2], slightly, rank=1)
-        return healthy, outcomes(robust.probe())
-
-    assert on_all(body, 2) == (["healthy"] * 2, ["inconclusive"] * 2)
+    with logged(logging.INFO) as said:
+        net, ddp, robust = started(against="faults", probe_every=1)
+        train(ddp, 2)
+    assert said == []
+    healthy = outcomes(robust.probe())
+    corrupt(net[2], slightly, rank=1)
+    assert healthy == ["healthy"] * 2
+    assert outcomes(robust.probe()) == ["inconclusive"] * 2
 
 
-def test_a_new_suspect_is_probed_at_once():
-    def body(rank):
-        found = []
-        for cause in ("device", "data"):
-            net = mlp()
-            ddp = DistributedDataParallel(net)
-            robust = byzccl.robustify(ddp, probe_every=1000)
-            scale = 100 if (rank, cause) == (BAD, "data") else 1
-            if cause == "device":
-                corrupt(net[2], lambda gradient: 100 * gradient)
-            with logged() as said:
-                train(ddp, 6, lambda step: scale * ddp(batch(step)).square().mean())  # noqa: B023
-            assert len(said) == 1 and said[0].startswith("step 3: the verdict on rank 2 ")
-            found += [record.verdict for record in robust.suspects()]
-        return found
-
-    assert on_all(body) == ["device", "data"]
+@on_ranks(N, limit=150)
+def test_a_new_suspect_is_probed_at_once(rank):
+    found = []
+    for cause in ("device", "data"):
+        net = mlp()
+        ddp = DistributedDataParallel(net)
+        robust = byzccl.robustify(ddp, probe_every=1000)
+        scale = 100 if (rank, cause) == (BAD, "data") else 1
+        if cause == "device":
+            corrupt(net[2], lambda gradient: 100 * gradient)
+        with logged() as said:
+            train(ddp, 6, lambda step: scale * ddp(batch(step)).square().mean())  # noqa: B023
+        assert len(said) == 1 and said[0].startswith("step 3: the verdict on rank 2 ")
+        found += [record.verdict for record in robust.suspects()]
+    assert found == ["device", "data"]
 
 
 @pytest.mark.slow
+@on_ranks(6, limit=150)
 def test_a_rank_of_a_voter_is_named():
-    def body(rank):
-        net = mlp()
-        ddp = DistributedDataParallel(net)
-        robust = byzccl.robustify(ddp, against="faults", ranks_per_voter=2)
-        train(ddp, 1)
-        corrupt(net[2], slightly, rank=3)
-        return outcomes(robust.probe()), [record.ignored for record in robust.watch.ranks()]
-
-    assert on_all(body, 6) == (only("device", 3, 6), [False, True, False])
+    net = mlp()
+    ddp = DistributedDataParallel(net)
+    robust = byzccl.robustify(ddp, against="faults", ranks_per_voter=2)
+    train(ddp, 1)
+    corrupt(net[2], slightly, rank=3)
+    assert outcomes(robust.probe()) == only("device", 3, 6)
+    assert [record.ignored for record in robust.watch.ranks()] == [False, True, False]
 
 
+@on_ranks(N, limit=150)
 def test_mistakes_in_the_options_are_refused():
-    def body(rank):
-        def refused(message):
-            return pytest.raises(byzccl.InvalidArgument, match=message)
+    def refused(message):
+        return pytest.raises(byzccl.InvalidArgument, match=message)
 
-        ddp = DistributedDataParallel(mlp())
-        for options, message in [
-            ({"probe_every": -1}, "must not be negative"),
-            ({"probe_every": True}, "must be a number of steps"),
-            ({"probe_every": 0.5}, "must be an integer"),
-            ({"exclude_file": 1}, "must be a path"),
-            ({"probe_every": 1, "survive": True}, "needs all ranks"),
-        ]:
-            with refused(message):
-                byzccl.robustify(ddp, **options)
-        robust = byzccl.robustify(ddp)
-        with refused("call it after the first step"):
-            robust.probe()
-        with refused("loss must be callable"):
-            robust.probe(1)
-        with refused("a batch needs a function"):
-            robust.probe(batch=1)
-        return outcomes(robust.probe(lambda x: ddp(x).sum(), batch(0)))
-
-    assert on_all(body) == only("healthy")
+    ddp = DistributedDataParallel(mlp())
+    for options, message in [
+        ({"probe_every": -1}, "must not be negative"),
+        ({"probe_every": True}, "must be a number of steps"),
+        ({"probe_every": 0.5}, "must be an integer"),
+        ({"exclude_file": 1}, "must be a path"),
+        ({"probe_every": 1, "survive": True}, "needs all ranks"),
+    ]:
+        with refused(message):
+            byzccl.robustify(ddp, **options)
+    robust = byzccl.robustify(ddp)
+    with refused("call it after the first step"):
+        robust.probe()
+    with refused("loss must be callable"):
+        robust.probe(1)
+    with refused("a batch needs a function"):
+        robust.probe(batch=1)
+    assert outcomes(robust.probe(lambda x: ddp(x).sum(), batch(0))) == only("healthy")
 
 
 def test_a_verdict_of_an_earlier_release_unpickles():

@@ -28,6 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import byzccl
+from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -138,16 +139,15 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
 
 
 @pytest.mark.slow
-def test_replicas_whose_shards_differ_are_software():
-    def body(rank):
-        net, model, robust, loss = build("HSDP")
-        train(model, 1, loss)
-        if rank == 3:
-            net.first.weight.to_local().data.add_(1e-3)
-        verdicts = robust.probe()
-        return outcomes(verdicts), "first.weight" in verdicts[2].reason
-
-    assert on_all(body, 6) == (["healthy"] * 2 + ["software"] * 2 + ["healthy"] * 2, True)
+@on_ranks(6, limit=150)
+def test_replicas_whose_shards_differ_are_software(rank):
+    net, model, robust, loss = build("HSDP")
+    train(model, 1, loss)
+    if rank == 3:
+        net.first.weight.to_local().data.add_(1e-3)
+    verdicts = robust.probe()
+    assert outcomes(verdicts) == ["healthy"] * 2 + ["software"] * 2 + ["healthy"] * 2
+    assert "first.weight" in verdicts[2].reason
 
 
 @pytest.mark.slow

@@ -38,6 +38,7 @@ from torch.utils.checkpoint import checkpoint
 
 import byzccl
 from byzccl._probe import peers, saved_state
+from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -133,16 +134,16 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
     ],
     ids=["autocast", "no_sync", "accumulation", "static graph"],
 )
+@on_ranks(N, limit=150)
 def test_probes_keep_the_bits_of_a_model_that_changes_its_own_state(setting):
-    def body(rank):
-        with logged(logging.INFO) as said:
-            assert restless_training(1, *setting) == restless_training(0, *setting)
-        return {line.partition(": ")[2] for line in said}, len(said) >= STEPS
-
-    assert on_all(body) == ({"a probe finds 4 of 4 ranks healthy"}, True)
+    with logged(logging.INFO) as said:
+        assert restless_training(1, *setting) == restless_training(0, *setting)
+    assert {line.partition(": ")[2] for line in said} == {"a probe finds 4 of 4 ranks healthy"}
+    assert len(said) >= STEPS
 
 
 @pytest.mark.slow
+@on_ranks(N, limit=150)
 def test_probes_of_a_generator_and_its_discriminator_keep_the_bits_of_both():
     def training(every):
         generator = DistributedDataParallel(mlp())
@@ -164,12 +165,9 @@ def test_probes_of_a_generator_and_its_discriminator_keep_the_bits_of_both():
                 assert outcomes(verdicts) == only("healthy")
         return bits(generator, critic)
 
-    def body(rank):
-        with logged() as said:
-            assert training(1) == training(0)
-        return said
-
-    assert on_all(body) == []
+    with logged() as said:
+        assert training(1) == training(0)
+    assert said == []
 
 
 class Wrapper(nn.Module):
@@ -183,30 +181,30 @@ class Wrapper(nn.Module):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outer", [False, True], ids=["inside DDP", "around DDP"])
-def test_a_compiled_model_is_probed_without_recompiling(outer):
-    def body(rank):
-        torch.compiler.reset()
-        net, graphs = Wrapper(), []
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(N, limit=150)
+def test_a_compiled_model_is_probed_without_recompiling(rank, outer):
+    torch.compiler.reset()
+    net, graphs = Wrapper(), []
 
-        def compiled(module):
-            backend = lambda graph, inputs: graphs.append(graph) or graph  # noqa: E731
-            return module if rank == 1 else torch.compile(module, backend=backend)
+    def compiled(module):
+        backend = lambda graph, inputs: graphs.append(graph) or graph  # noqa: E731
+        return module if rank == 1 else torch.compile(module, backend=backend)
 
-        model = DistributedDataParallel(net if outer else compiled(net))
-        model = compiled(model) if outer else model
-        robust = byzccl.robustify(model, probe_every=1)
-        with logged() as said:
-            train(model, 3, lambda step: model(batch(step, 16 + rank)).square().mean())
-        assert len(graphs) == (rank != 1) and len(said) == 1
-        assert "on rank 1 " in said[0] and "it runs eagerly" in said[0]
-        assert outcomes(robust.probe()) == only("software", 1)
-        corrupt(net.net[2], slightly)
-        return outcomes(robust.probe())
-
-    assert on_all(body) == ["healthy", "software", "device", "healthy"]
+    model = DistributedDataParallel(net if outer else compiled(net))
+    model = compiled(model) if outer else model
+    robust = byzccl.robustify(model, probe_every=1)
+    with logged() as said:
+        train(model, 3, lambda step: model(batch(step, 16 + rank)).square().mean())
+    assert len(graphs) == (rank != 1) and len(said) == 1
+    assert "on rank 1 " in said[0] and "it runs eagerly" in said[0]
+    assert outcomes(robust.probe()) == only("software", 1)
+    corrupt(net.net[2], slightly)
+    assert outcomes(robust.probe()) == ["healthy", "software", "device", "healthy"]
 
 
 @pytest.mark.slow
+@on_ranks(N, limit=150)
 def test_probes_keep_the_buffers_of_a_scripted_module():
     def training(every):
         torch.manual_seed(0)
@@ -216,23 +214,18 @@ def test_probes_keep_the_buffers_of_a_scripted_module():
         train(ddp, 3)
         return bits(net)[0]
 
-    def body(rank):
-        with logged(logging.INFO) as said:
-            assert training(1) == training(0)
-        return [line.partition(": ")[2] for line in said]
-
-    assert on_all(body) == ["a probe finds 4 of 4 ranks healthy"] * 2
+    with logged(logging.INFO) as said:
+        assert training(1) == training(0)
+    assert [line.partition(": ")[2] for line in said] == ["a probe finds 4 of 4 ranks healthy"] * 2
 
 
+@on_ranks(N, limit=150)
 def test_a_model_under_replicate_is_probed():
-    def body(rank):
-        net = replicate(mlp())
-        robust = byzccl.robustify(net, probe_every=2)
-        corrupt(net[2], slightly)
-        train(net, 3)
-        return [record.verdict or "healthy" for record in robust.watch.ranks()]
-
-    assert on_all(body) == only("device")
+    net = replicate(mlp())
+    robust = byzccl.robustify(net, probe_every=2)
+    corrupt(net[2], slightly)
+    train(net, 3)
+    assert [record.verdict or "healthy" for record in robust.watch.ranks()] == only("device")
 
 
 class Contrastive(Wrapper):
@@ -263,21 +256,19 @@ def test_a_rank_that_raises_in_a_probe_leaves_nobody_in_a_collective():
     assert on_all(body) == {("inconclusive", reason)}
 
 
-def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(monkeypatch):
-    def body(rank):
-        ddp = DistributedDataParallel(mlp())
-        byzccl.robustify(ddp, probe_every=2)
-        with logged(logging.INFO) as said:
-            train(ddp, 2)
-            if rank == 0:
-                peers.PATIENCE = 0.01
-                ddp(batch(0))
-            peers.PATIENCE = 60
-            dist.barrier()
-            train(ddp, 2)
-        return said
-
-    assert on_all(body) == ["step 3: a probe finds 4 of 4 ranks healthy"]
+@on_ranks(N, limit=150)
+def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(rank, monkeypatch):
+    ddp = DistributedDataParallel(mlp())
+    byzccl.robustify(ddp, probe_every=2)
+    with logged(logging.INFO) as said:
+        train(ddp, 2)
+        if rank == 0:
+            peers.PATIENCE = 0.01
+            ddp(batch(0))
+        peers.PATIENCE = 60
+        dist.barrier()
+        train(ddp, 2)
+    assert said == ["step 3: a probe finds 4 of 4 ranks healthy"]
 
 
 def test_probing_stops_with_one_warning_if_it_cannot_leave_the_training_unchanged(monkeypatch):

@@ -1,18 +1,14 @@
 # SPDX-License-Identifier: MIT
 """byzccl.attack: the list of attacks, stateful adversaries, and ranks that corrupt messages."""
 
-from datetime import timedelta
-
 import pytest
 import torch
-import torch.distributed as dist
 
 import byzccl
 from byzccl.attack import Adversary, attacks, canonical, craft, inject
-from ranks import run
+from ranks import on_ranks, run
 
 N, D, LIAR = 5, 10_240, 3
-SECONDS = timedelta(seconds=10)
 
 
 def test_every_attack_is_listed_and_reads_its_own_defaults():
@@ -109,35 +105,18 @@ def test_what_acts_otherwise_is_refused():
             pytest.raises(byzccl.InvalidArgument, match="does not act on messages"),
             inject(deceit="nan"),
         ):
-            byzccl.Communicator(None, "ring", SECONDS)
+            byzccl.Communicator(None, "ring")
 
     run(1, body)
 
 
-# attack_transport_test checks the same bit for bit, for every kind of rule.
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-@pytest.mark.parametrize("attack", ["equivocate", "tamper(scale=2)"])
-def test_a_lie_in_the_messages_goes_unnoticed(algorithm, attack):
-    def body(rank):
-        deceit = attack if rank == LIAR else "none"
-        with inject(deceit=deceit):
-            communicator = byzccl.Communicator(None, algorithm, SECONDS)
-        mine = torch.full((D,), float(rank + 1))
-        communicator.all_reduce(mine, "mean").wait()
-        everybody = [torch.empty_like(mine) for _ in range(N)]
-        dist.all_gather(everybody, mine)
-        return [x[:: D // N].tolist() for x in everybody]  # one column of each shard
-
-    results = run(N, body)[0]
-    right, flipped = [3.0] * N, [3.0 - 2 * (LIAR + 1) / N] * N
-    if algorithm == "ring" and attack == "equivocate":
-        assert results == [right if rank == LIAR else pytest.approx(flipped) for rank in range(N)]
-    elif attack == "equivocate":  # shards 4 and 1 are the first and third after the malicious rank
-        wrong = [3.0, flipped[0], 3.0, 3.0, flipped[0]]
-        assert results == [pytest.approx(wrong)] * N
-    elif algorithm == "sharded":
-        wrong = [3.0, 3.0, 3.0, -6.0, 3.0]
-        assert results == [right if rank == LIAR else wrong for rank in range(N)]
-    else:
-        assert results[LIAR] == results[LIAR - 1] == right
-        assert len({tuple(results[rank]) for rank in range(N)}) == 4
+@on_ranks(N)
+def test_equivocation_goes_unnoticed_without_integrity(rank):
+    """attack_transport_test checks both attacks on messages bit for bit, under both algorithms."""
+    with inject(deceit="equivocate" if rank == LIAR else "none"):
+        communicator = byzccl.Communicator(None, "sharded")
+    mine = torch.full((D,), float(rank + 1))
+    communicator.all_reduce(mine, "mean").wait()
+    # Shards 4 and 1 are the first and third after the malicious rank.
+    flipped = 3.0 - 2 * (LIAR + 1) / N
+    assert mine[:: D // N].tolist() == pytest.approx([3.0, flipped, 3.0, 3.0, flipped])

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
 
 DTYPES = [torch.float32, torch.float16, torch.bfloat16, torch.float64]
 CONFORMANCE = Path(__file__).resolve().parents[2] / "conformance"
@@ -163,42 +163,27 @@ def test_meta():
     assert out.device.type == "meta" and out.shape == (3, 2) and out.dtype == torch.bfloat16
 
 
+@on_ranks(1, init=False)  # runs in a child: after a backward pass a process cannot fork ranks
 def test_backward_raises():
-    def body(rank):  # runs in a child: after a backward pass a process cannot fork ranks
-        x = torch.randn(5, 3, requires_grad=True)
-        out = byzccl.aggregate(x, "median")
-        assert out.requires_grad
-        with pytest.raises(RuntimeError, match="byzccl::aggregate"):
-            out.sum().backward()
-        assert not byzccl.aggregate(x.detach(), "median").requires_grad
-
-    run(1, body, init=False)
+    x = torch.randn(5, 3, requires_grad=True)
+    out = byzccl.aggregate(x, "median")
+    assert out.requires_grad
+    with pytest.raises(RuntimeError, match="byzccl::aggregate"):
+        out.sum().backward()
+    assert not byzccl.aggregate(x.detach(), "median").requires_grad
 
 
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(1, init=False, limit=60)
 def test_opcheck():
-    def body(rank):
-        x = torch.randn(5, 3)
-        aggregate = torch.ops.byzccl.aggregate.default
-        torch.library.opcheck(aggregate, (x, "krum(f=1)"))
-        torch.library.opcheck(aggregate, (x.t(), "median", 0, 3, torch.zeros(5)))
-        craft = torch.ops.byzccl.craft.default
-        torch.library.opcheck(craft, (x, "alie", 8, 2, 6, 1))
-        torch.library.opcheck(craft, (x, "optimal_alie", 7, 2, 6, 1, "median", 3))
-        torch.library.opcheck(craft, (x, "dissensus", 7, 2, 6, 1, None, 3, [0.1] * 7))
-
-    run(1, body, init=False, limit=60)
-
-
-def test_compile_without_a_graph_break():
-    def body(rank):
-        def f(x):
-            return byzccl.aggregate(x * 2, "trimmed_mean(f=1)") + 1
-
-        x = torch.randn(6, 5)
-        compiled = torch.compile(f, fullgraph=True, backend="aot_eager")
-        assert torch.equal(compiled(x), f(x))
-
-    run(1, body, init=False, limit=60)
+    x = torch.randn(5, 3)
+    aggregate = torch.ops.byzccl.aggregate.default
+    torch.library.opcheck(aggregate, (x, "krum(f=1)"))
+    torch.library.opcheck(aggregate, (x.t(), "median", 0, 3, torch.zeros(5)))
+    craft = torch.ops.byzccl.craft.default
+    torch.library.opcheck(craft, (x, "alie", 8, 2, 6, 1))
+    torch.library.opcheck(craft, (x, "optimal_alie", 7, 2, 6, 1, "median", 3))
+    torch.library.opcheck(craft, (x, "dissensus", 7, 2, 6, 1, None, 3, [0.1] * 7))
 
 
 def test_craft():

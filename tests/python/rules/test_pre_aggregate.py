@@ -7,7 +7,7 @@ import torch
 
 import byzccl
 from byzccl import Arc, Bucketing, Clip, Nnm
-from ranks import run
+from ranks import on_ranks
 
 MASK = (1 << 64) - 1
 
@@ -173,25 +173,24 @@ def test_mistakes_in_the_stack():
         byzccl.pre_aggregate(torch.ones(5, 3), "nnm", step=1.5)
 
 
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(1, init=False, limit=60)  # After a backward pass a process cannot fork ranks.
 def test_compiled_checked_and_without_a_gradient():
-    def body(rank):  # runs in a child: after a backward pass a process cannot fork ranks
-        x = torch.randn(7, 5)
-        operator = torch.ops.byzccl.pre_aggregate.default
-        torch.library.opcheck(operator, (x, "arc+nnm(f=2)"))
-        torch.library.opcheck(operator, (x.t(), "bucketing(s=2)", 3))
+    x = torch.randn(7, 5)
+    operator = torch.ops.byzccl.pre_aggregate.default
+    torch.library.opcheck(operator, (x, "arc+nnm(f=2)"))
+    torch.library.opcheck(operator, (x.t(), "bucketing(s=2)", 3))
 
-        def f(x):
-            return byzccl.pre_aggregate(x * 2, "bucketing(s=2)+nnm") + 1
+    def f(x):
+        return byzccl.pre_aggregate(x * 2, "bucketing(s=2)+nnm") + 1
 
-        for dynamic in (False, True):
-            compiled = torch.compile(f, fullgraph=True, backend="aot_eager", dynamic=dynamic)
-            assert torch.equal(compiled(x), f(x))
-            assert torch.equal(compiled(x[:5]), f(x[:5]))
-        made = byzccl.pre_aggregate(x.requires_grad_(), "nnm")
-        with pytest.raises(RuntimeError, match="byzccl::pre_aggregate"):
-            made.sum().backward()
-
-    run(1, body, init=False, limit=60)
+    for dynamic in (False, True):
+        compiled = torch.compile(f, fullgraph=True, backend="aot_eager", dynamic=dynamic)
+        assert torch.equal(compiled(x), f(x))
+        assert torch.equal(compiled(x[:5]), f(x[:5]))
+    made = byzccl.pre_aggregate(x.requires_grad_(), "nnm")
+    with pytest.raises(RuntimeError, match="byzccl::pre_aggregate"):
+        made.sum().backward()
 
 
 def test_meta():

@@ -1,15 +1,14 @@
 # SPDX-License-Identifier: MIT
 """The previous output of centered_clipping: in the operator, in all_reduce, and kept by DDP."""
 
-from datetime import timedelta
-
 import pytest
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import run
+from ranks import on_ranks, run, same_on_all
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 RULE = "centered_clipping(tau=0.05)"
 
@@ -87,17 +86,15 @@ def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
 
     def body(rank):
         ddp = make_ddp()
-        robust = byzccl.ddp.robustify(ddp, RULE, timeout=timedelta(seconds=20))
+        robust = byzccl.ddp.robustify(ddp, RULE)
         torch.manual_seed(3)
         alone = Net()
         v = None
         halfway = {}
         seen = []
         for step in range(6):
-            mine = gradient_of(alone, rank, step)
-            gathered = [torch.empty_like(mine) for _ in range(n)]
-            dist.all_gather(gathered, mine)
-            v = byzccl.aggregate(torch.stack(gathered), RULE, previous=v)
+            rows = torch.stack([gradient_of(alone, other, step) for other in range(n)])
+            v = byzccl.aggregate(rows, RULE, previous=v)
             seen.append(gradient_of(ddp, rank, step).clone())
             torch.testing.assert_close(seen[-1], v, rtol=1e-4, atol=1e-6)
             assert robust.report().previous_weight > 0
@@ -106,7 +103,7 @@ def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
         assert set(halfway["parameters"]) == {name for name, _ in alone.named_parameters()}
 
         resumed = make_ddp()
-        other = byzccl.ddp.robustify(resumed, RULE, timeout=timedelta(seconds=20))
+        other = byzccl.ddp.robustify(resumed, RULE)
         with pytest.raises(byzccl.InvalidArgument, match="the model has none"):
             other.load_state_dict({**halfway, "parameters": {"z": {"previous": torch.zeros(2)}}})
         assert other.state_dict()["steps"] == 0
@@ -114,57 +111,48 @@ def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
         torch.testing.assert_close(gradient_of(resumed, rank, 3), seen[3], rtol=1e-5, atol=1e-7)
         return seen
 
-    results = run(n, body)
-    for other in results[1:]:
-        assert all(torch.equal(a, b) for a, b in zip(results[0], other, strict=True))
+    same_on_all(n, body)
 
 
-def test_ddp_keeps_the_older_one_when_a_step_fails_closed():
+@on_ranks(3)
+def test_ddp_keeps_the_older_one_when_a_step_fails_closed(rank):
     bad = []
+    ddp = make_ddp()
 
-    def body(rank):
-        ddp = make_ddp()
+    def tamper(gradient: torch.Tensor) -> None:
+        if bad:
+            gradient.fill_(torch.nan)
 
-        def tamper(gradient: torch.Tensor) -> None:
-            if bad:
-                gradient.fill_(torch.nan)
-
-        with byzccl.attack.inject(tamper=tamper):
-            robust = byzccl.ddp.robustify(ddp, RULE, timeout=timedelta(seconds=20))
-        gradient_of(ddp, rank, 0)
-        before = robust.state_dict()["parameters"]
-        bad.append(True)
-        assert gradient_of(ddp, rank, 1).isnan().all()
-        assert robust.report().failed
-        after = robust.state_dict()["parameters"]
-        assert all(torch.equal(before[k]["previous"], after[k]["previous"]) for k in before)
-        bad.clear()
-        assert gradient_of(ddp, rank, 2).isfinite().all()
-
-    run(3, body)
+    with byzccl.attack.inject(tamper=tamper):
+        robust = byzccl.ddp.robustify(ddp, RULE)
+    gradient_of(ddp, rank, 0)
+    before = robust.state_dict()["parameters"]
+    bad.append(True)
+    assert gradient_of(ddp, rank, 1).isnan().all()
+    assert robust.report().failed
+    after = robust.state_dict()["parameters"]
+    assert all(torch.equal(before[k]["previous"], after[k]["previous"]) for k in before)
+    bad.clear()
+    assert gradient_of(ddp, rank, 2).isfinite().all()
 
 
-def test_ddp_keeps_it_alike_when_a_tamper_raises():
-    def body(rank):
-        ddp = make_ddp()
-        failing = []
+@on_ranks(3)
+def test_ddp_keeps_it_alike_when_a_tamper_raises(rank):
+    ddp = make_ddp()
+    failing = []
 
-        def tamper(gradient: torch.Tensor) -> None:
-            if failing:
-                raise KeyError(failing.pop())
+    def tamper(gradient: torch.Tensor) -> None:
+        if failing:
+            raise KeyError(failing.pop())
 
-        with byzccl.attack.inject(tamper=tamper):
-            robust = byzccl.ddp.robustify(ddp, RULE, timeout=timedelta(seconds=20))
-        gradient_of(ddp, rank, 0)
-        if rank == 1:
-            failing.append("no such adversary")
-            with pytest.raises(RuntimeError, match="no such adversary"):
-                gradient_of(ddp, rank, 1)
-        else:
+    with byzccl.attack.inject(tamper=tamper):
+        robust = byzccl.ddp.robustify(ddp, RULE)
+    gradient_of(ddp, rank, 0)
+    if rank == 1:
+        failing.append("no such adversary")
+        with pytest.raises(RuntimeError, match="no such adversary"):
             gradient_of(ddp, rank, 1)
-        gradient_of(ddp, rank, 2)
-        return robust.state_dict()["parameters"]
-
-    first, *others = run(3, body)
-    for other in others:
-        assert all(torch.equal(first[k]["previous"], other[k]["previous"]) for k in first)
+    else:
+        gradient_of(ddp, rank, 1)
+    gradient_of(ddp, rank, 2)
+    return robust.state_dict()["parameters"]

@@ -1,16 +1,15 @@
 # SPDX-License-Identifier: MIT
 """Weights and participation, in one process and among ranks."""
 
-from datetime import timedelta
-
 import numpy
 import pytest
 import torch
 
 import byzccl
-from ranks import run
+from ranks import on_ranks
 
-SECONDS = timedelta(seconds=10)
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
 WEIGHTS = [5, 7, 4, 6, 5, 9]
 
 
@@ -73,41 +72,37 @@ def test_mistakes():
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_among_ranks_each_says_its_own(algorithm):
-    def body(rank):
-        communicator = byzccl.Communicator(None, algorithm, SECONDS)
-        x = stack()
-        mine = x[rank].clone()
-        communicator.all_reduce(mine, "multi_krum(f=1)", weights=WEIGHTS[rank]).wait()
-        assert torch.equal(mine, byzccl.aggregate(x, "multi_krum(f=1)", weights=WEIGHTS))
+@on_ranks(6)
+def test_among_ranks_each_says_its_own(rank, algorithm):
+    communicator = byzccl.Communicator(None, algorithm)
+    x = stack()
+    mine = x[rank].clone()
+    communicator.all_reduce(mine, "multi_krum(f=1)", weights=WEIGHTS[rank]).wait()
+    assert torch.equal(mine, byzccl.aggregate(x, "multi_krum(f=1)", weights=WEIGHTS))
 
-        mask = [r not in (1, 4) for r in range(6)]
-        mine = x[rank].clone() if mask[rank] else torch.full((3, 50), torch.nan)
-        pending = communicator.all_reduce(mine, "median", participating=mask[rank])
-        pending.wait()
-        assert torch.equal(mine, byzccl.aggregate(x, "median", participating=mask))
-        assert pending.report().participating == (0, 2, 3, 5)
+    mask = [r not in (1, 4) for r in range(6)]
+    mine = x[rank].clone() if mask[rank] else torch.full((3, 50), torch.nan)
+    pending = communicator.all_reduce(mine, "median", participating=mask[rank])
+    pending.wait()
+    assert torch.equal(mine, byzccl.aggregate(x, "median", participating=mask))
+    assert pending.report().participating == (0, 2, 3, 5)
 
-        exchange = communicator.begin("mean", weights=WEIGHTS[rank])
-        pieces = [x[rank].clone(), x[rank].double()]
-        for piece in pieces:
-            exchange.add(piece)
-        exchange.finish().wait()
-        assert torch.equal(pieces[0], byzccl.aggregate(x, "mean", weights=WEIGHTS))
-
-    run(6, body)
+    exchange = communicator.begin("mean", weights=WEIGHTS[rank])
+    pieces = [x[rank].clone(), x[rank].double()]
+    for piece in pieces:
+        exchange.add(piece)
+    exchange.finish().wait()
+    assert torch.equal(pieces[0], byzccl.aggregate(x, "mean", weights=WEIGHTS))
 
 
-def test_all_reduce_tells_every_rank_of_mistakes():
-    def body(rank):
-        x = torch.ones(4)
-        with pytest.raises(byzccl.InvalidArgument, match=r"n = 2, f = 0; not participating: 1$"):
-            byzccl.all_reduce(x, "krum(f=0)", participating=rank != 1)
-        with pytest.raises(byzccl.MismatchError, match="weight_cap: 2 from ranks 0, 2; 5 from"):
-            byzccl.all_reduce(x, "mean", weights=3, weight_cap=5 if rank == 1 else 2)
-        with pytest.raises(ValueError, match="weights must be a number, got list"):
-            byzccl.all_reduce(x, "mean", weights=[1, 2, 3] if rank == 1 else 1)
-        byzccl.all_reduce(x, "mean", weights=torch.tensor(7))
-        assert torch.equal(x, torch.ones(4))
-
-    run(3, body)
+@on_ranks(3)
+def test_all_reduce_tells_every_rank_of_mistakes(rank):
+    x = torch.ones(4)
+    with pytest.raises(byzccl.InvalidArgument, match=r"n = 2, f = 0; not participating: 1$"):
+        byzccl.all_reduce(x, "krum(f=0)", participating=rank != 1)
+    with pytest.raises(byzccl.MismatchError, match="weight_cap: 2 from ranks 0, 2; 5 from"):
+        byzccl.all_reduce(x, "mean", weights=3, weight_cap=5 if rank == 1 else 2)
+    with pytest.raises(ValueError, match="weights must be a number, got list"):
+        byzccl.all_reduce(x, "mean", weights=[1, 2, 3] if rank == 1 else 1)
+    byzccl.all_reduce(x, "mean", weights=torch.tensor(7))
+    assert torch.equal(x, torch.ones(4))

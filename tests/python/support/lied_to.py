@@ -31,25 +31,20 @@ def outcome_of(call: Callable[[], torch.Tensor]) -> Outcome:
     return {"is": "done", "bits": hashlib.sha256(result.numpy().tobytes()).hexdigest()}
 
 
-def honest(rank: int, columns: int, algorithm: str, calls: int) -> list[Outcome]:
+def honest(rank: int, columns: int, algorithm: str) -> Outcome:
     communicator = byzccl.Communicator(None, algorithm, TIMEOUT)
-
-    def call() -> torch.Tensor:
-        x = torch.full((columns,), float(rank))
-        communicator.all_reduce(x, "mda(f=1)").wait()
-        return x
-
-    return [outcome_of(call) for _ in range(calls)]
+    x = torch.full((columns,), float(rank))
+    return outcome_of(lambda: communicator.all_reduce(x, "mda(f=1)").wait() and x)
 
 
 def outcomes(
-    lie: Callable[[Liar], None], columns: int = 100_000, algorithm: str = "sharded", calls: int = 1
-) -> list[list[Outcome]]:
-    """Returns the outcomes of each honest rank's calls. These ranks must exit normally."""
+    lie: Callable[[Liar], None], columns: int = 100_000, algorithm: str = "sharded"
+) -> list[Outcome]:
+    """Returns the outcome of each honest rank's call. These ranks must exit normally."""
 
     def body(rank: int) -> Any:
         if rank != BAD:
-            return honest(rank, columns, algorithm, calls)
+            return honest(rank, columns, algorithm)
         liar = Liar(TIMEOUT)
         lie(liar)
         time.sleep(60)  # The malicious rank stays connected but silent.
@@ -58,16 +53,10 @@ def outcomes(
     return [results[rank] for rank in HONEST]
 
 
-def check_named(results: list[list[Outcome]], says: str = "", witness: int | None = None) -> None:
-    """Asserts that the first call blames BAD, and also `witness` if only that rank saw the lie."""
+def check_named(results: list[Outcome], says: str = "", witness: int | None = None) -> None:
+    """Asserts that each rank blames BAD, and also `witness` if only that rank saw the lie."""
     suspects = sorted({BAD, BAD if witness is None else witness})
-    for calls in results:
-        assert calls[0]["is"] == "lost", results
-        assert calls[0]["suspects"] == suspects, results
-        assert says in calls[0]["says"], results
-
-
-def same_for_all(results: list[list[Outcome]], call: int = 0) -> Outcome:
-    first = results[0][call]
-    assert all(calls[call] == first for calls in results), results
-    return first
+    for found in results:
+        assert found["is"] == "lost", results
+        assert found["suspects"] == suspects, results
+        assert says in found["says"], results

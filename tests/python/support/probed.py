@@ -13,16 +13,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from ranks import run
+from ranks import listen, same_on_all
 
 N, BAD = 4, 2
 
 
 def on_all(body, n=N):
-    """Returns the result of `body`, which must be the same on all ranks."""
-    first, *others = run(n, body, limit=150)
-    assert others == [first] * (n - 1)
-    return first
+    return same_on_all(n, body, limit=150)
 
 
 def mlp(seed=0):
@@ -85,15 +82,7 @@ def bits(*modules):
 @contextlib.contextmanager
 def logged(level=logging.WARNING):
     """Yields a list that afterwards has what rank 0 has logged about probes."""
-    said, handler, logger = [], logging.Handler(level), logging.getLogger("byzccl")
-    handler.emit = lambda record: said.append(record.getMessage())
-    before = logger.level
-    logger.setLevel(level)
-    logger.addHandler(handler)
-    try:
-        yield said
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(before)
-    dist.broadcast_object_list(shared := [said])
-    said[:] = [line for line in shared[0] if "probe" in line or "verdict" in line]
+    said, lines = [], listen(level)
+    yield said
+    dist.broadcast_object_list(shared := [lines])
+    said += [line for line in shared[0] if "probe" in line or "verdict" in line]

@@ -40,10 +40,14 @@ class Net(torch.nn.Module):
         return self.last(x if skip else torch.tanh(self.unused(x)))
 
 
+def seeded_net(**options: Any) -> Net:
+    torch.manual_seed(3)
+    return Net(**options)
+
+
 def model(**options: Any) -> DistributedDataParallel:
     """Returns a DDP with the same parameters on every rank and, by default, several buckets."""
-    torch.manual_seed(3)
-    net = Net(middle=options.pop("middle", torch.float32), reentrant=options.pop("reentrant", None))
+    net = seeded_net(**{name: options.pop(name) for name in {"middle", "reentrant"} & {*options}})
     return DistributedDataParallel(net, **{**SMALL_BUCKETS, **options})
 
 
@@ -62,6 +66,16 @@ Backward = Callable[[DistributedDataParallel, int, int], None]
 
 def once(ddp: DistributedDataParallel, rank: int, step: int) -> None:
     ddp(batch(rank, step)).square().mean().backward()
+
+
+def accumulating(ddp: DistributedDataParallel, rank: int, step: int) -> None:
+    with ddp.no_sync():
+        once(ddp, rank, step + 50)
+    once(ddp, rank, step)
+
+
+def skipping_on_one_rank(ddp: DistributedDataParallel, rank: int, step: int) -> None:
+    ddp(batch(rank, step), skip=rank == 1).square().mean().backward()
 
 
 def train(

@@ -5,7 +5,9 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
 WIDTH = 12
 
@@ -18,6 +20,10 @@ def net() -> torch.nn.Sequential:
     return torch.nn.Sequential(
         torch.nn.Linear(WIDTH, 9), torch.nn.Tanh(), torch.nn.Linear(9, 7), torch.nn.Linear(7, 3)
     )
+
+
+def mesh_of(replicas: int, shards: int) -> DeviceMesh:
+    return init_device_mesh("cpu", (replicas, shards), mesh_dim_names=("replicate", "shard"))
 
 
 def sharded(model: torch.nn.Sequential | None = None, **options: Any) -> torch.nn.Module:
@@ -42,9 +48,19 @@ def shards(model: torch.nn.Module) -> list[torch.Tensor | None]:
 
 
 def gradients(model: torch.nn.Module) -> torch.Tensor:
-    """Returns all gradients as one vector, gathered from all ranks."""
+    """Returns all gradients as one vector. Sharded ones are gathered from all ranks."""
     grads = [p.grad for p in model.parameters()]
-    return torch.cat([g.full_tensor().flatten() for g in grads])
+    return torch.cat([(g.full_tensor() if isinstance(g, DTensor) else g).flatten() for g in grads])
+
+
+def unreduced(
+    n: int, make: Callable[[], torch.nn.Module] = net, backward: Backward = once
+) -> torch.Tensor:
+    """Returns the gradients [n, d] of the seeds 0 to n - 1 in the first step, computed alone."""
+    nets = [make() for _ in range(n)]
+    for seed, alone in enumerate(nets):
+        backward(alone, seed, 0)
+    return torch.stack([gradients(alone) for alone in nets])
 
 
 def train(

@@ -15,7 +15,7 @@ import byzccl
 import replicas
 import shards
 from byzccl._training import capture
-from ranks import run
+from ranks import on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -96,63 +96,59 @@ def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, t
 
 
 @both
-def test_a_new_watch_follows_the_steps_after_a_load(kind):
-    def body(rank):
-        model, robust = robustified(kind)
-        state = robust.state_dict()
-        with capturing():
-            for _ in range(3):
-                step(kind, model, 1 + rank / 10)
-        named = queue.SimpleQueue()
-        byzccl.watch(robust, on_exceed="warn", k=1, on_suspect=named.put)
-        robust.load_state_dict(state)
-        with patch.object(robust.watch, "look"):
-            for _ in range(2):
-                step(kind, model, (1, 1000, 1.1)[rank])
-        assert named.get(timeout=20).rank == 1
-
-    run(3, body)
+@on_ranks(3)
+def test_a_new_watch_follows_the_steps_after_a_load(rank, kind):
+    model, robust = robustified(kind)
+    state = robust.state_dict()
+    with capturing():
+        for _ in range(3):
+            step(kind, model, 1 + rank / 10)
+    named = queue.SimpleQueue()
+    byzccl.watch(robust, on_exceed="warn", k=1, on_suspect=named.put)
+    robust.load_state_dict(state)
+    with patch.object(robust.watch, "look"):
+        for _ in range(2):
+            step(kind, model, (1, 1000, 1.1)[rank])
+    assert named.get(timeout=20).rank == 1
 
 
 @both
+@on_ranks(3)
 def test_options_that_need_the_host_are_refused_by_name(kind):
     def refused(option, model):
         with capturing(), pytest.raises(byzccl.InvalidArgument, match=option):
             step(kind, model)
         step(kind, model)
 
-    def body(rank):
-        refused("planned", robustified(kind, planned=False)[0])
-        with byzccl.attack.inject(tamper=lambda gradient: None):
-            refused("tamper", robustified(kind)[0])
-        model, robust = robustified(kind)
-        if kind is replicas:
-            refused("robust_buffers", robustified(kind, robust_buffers=True)[0])
-            robust.check_replicas(every=5)
-            refused("check_replicas", model)
-            robust.check_replicas(every=0)
-        watches = {
-            "policy": {"policy": "ignore"},
-            "on_exceed": {},
-            "measure_every": {"measure_every": 2, "on_exceed": "warn"},
-        }
-        for option, settings in watches.items():
+    refused("planned", robustified(kind, planned=False)[0])
+    with byzccl.attack.inject(tamper=lambda gradient: None):
+        refused("tamper", robustified(kind)[0])
+    model, robust = robustified(kind)
+    if kind is replicas:
+        refused("robust_buffers", robustified(kind, robust_buffers=True)[0])
+        robust.check_replicas(every=5)
+        refused("check_replicas", model)
+        robust.check_replicas(every=0)
+    watches = {
+        "policy": {"policy": "ignore"},
+        "on_exceed": {},
+        "measure_every": {"measure_every": 2, "on_exceed": "warn"},
+    }
+    for option, settings in watches.items():
+        byzccl.watch(robust, **settings)
+        refused(option, model)
+
+    byzccl.watch(robust, on_exceed="warn")
+    with capturing():
+        step(kind, model)
+    for option, settings in watches.items():
+        with pytest.raises(byzccl.InvalidArgument, match=option):
             byzccl.watch(robust, **settings)
-            refused(option, model)
-
-        byzccl.watch(robust, on_exceed="warn")
-        with capturing():
-            step(kind, model)
-        for option, settings in watches.items():
-            with pytest.raises(byzccl.InvalidArgument, match=option):
-                byzccl.watch(robust, **settings)
-        if kind is replicas:
-            with pytest.raises(byzccl.InvalidArgument, match="check_replicas"):
-                robust.check_replicas(every=5)
-        else:
-            robust.rule = RULE
-            for option, value in {"rule": "median", "weights": 2, "participating": False}.items():
-                with pytest.raises(byzccl.InvalidArgument, match=f"{option}.* cannot change"):
-                    setattr(robust, option, value)
-
-    run(3, body)
+    if kind is replicas:
+        with pytest.raises(byzccl.InvalidArgument, match="check_replicas"):
+            robust.check_replicas(every=5)
+    else:
+        robust.rule = RULE
+        for option, value in {"rule": "median", "weights": 2, "participating": False}.items():
+            with pytest.raises(byzccl.InvalidArgument, match=f"{option}.* cannot change"):
+                setattr(robust, option, value)

@@ -2,8 +2,6 @@
 """Healthy ranks get the plain mean, and the user learns of every other result."""
 
 import logging
-from contextlib import contextmanager
-from logging.handlers import BufferingHandler
 
 import pytest
 import torch
@@ -14,23 +12,11 @@ import byzccl
 import replicas
 import shards
 from benchmarks.cases import healthy
-from ranks import run
+from ranks import listen, on_ranks, run
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 TEXT = torch.randint(32, 123, (4096, 2), generator=torch.Generator().manual_seed(0))
-
-
-@contextmanager
-def logged(level=logging.WARNING):
-    logger, handler, lines = logging.getLogger("byzccl"), BufferingHandler(1000), []
-    before = logger.level
-    logger.setLevel(level)
-    logger.addHandler(handler)
-    try:
-        yield lines
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(before)
-        lines += [record.getMessage() for record in handler.buffer]
 
 
 def own_gradients(model):
@@ -48,39 +34,35 @@ def own_gradients(model):
     ],
     ids=str,
 )
+@on_ranks(4)
 def test_the_gradient_of_healthy_ranks_is_the_plain_mean(wrapper, options):
-    def body(rank):
-        for trait in [name for name in healthy.TRAITS if not name.endswith("tokens")]:
-            plain, guarded = (healthy.wrap(healthy.Model(trait), wrapper) for _ in range(2))
-            robust = byzccl.robustify(guarded, **options)
-            with logged() as lines:
-                for step in range(4):
-                    for model in (plain, guarded):
-                        model.zero_grad()
-                        healthy.backward(model, trait, TEXT, step)
-                    torch.testing.assert_close(own_gradients(guarded), own_gradients(plain))
-                assert not robust.suspects(), trait
-            assert (robust.altered, lines) == ((0,) * 4, []), trait
-
-    run(4, body)
+    for trait in [name for name in healthy.TRAITS if not name.endswith("tokens")]:
+        plain, guarded = (healthy.wrap(healthy.Model(trait), wrapper) for _ in range(2))
+        robust = byzccl.robustify(guarded, **options)
+        lines = listen()
+        for step in range(4):
+            for model in (plain, guarded):
+                model.zero_grad()
+                healthy.backward(model, trait, TEXT, step)
+            torch.testing.assert_close(own_gradients(guarded), own_gradients(plain))
+        assert not robust.suspects(), trait
+        assert (robust.altered, lines) == ((0,) * 4, []), trait
 
 
-def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole():
-    def body(rank):
-        found = []
-        for is_bad in (False, True):
-            model = healthy.wrap(healthy.Model("none"), "ddp")
-            byzccl.robustify(model, against="faults")
-            if is_bad and rank == 1:
-                model.module.head.weight.register_hook(lambda gradient: gradient + 1000)
-            for step in range(16):
-                healthy.backward(model, "none", TEXT[:64], step)
-            found.append(own_gradients(model))
-        clean, guarded = found
-        assert (guarded - clean).norm() < 0.25 * clean.norm()
-        assert guarded @ clean > 0.97 * clean @ clean
-
-    run(4, body)
+@on_ranks(4)
+def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(rank):
+    found = []
+    for is_bad in (False, True):
+        model = healthy.wrap(healthy.Model("none"), "ddp")
+        byzccl.robustify(model, against="faults")
+        if is_bad and rank == 1:
+            model.module.head.weight.register_hook(lambda gradient: gradient + 1000)
+        for step in range(16):
+            healthy.backward(model, "none", TEXT[:64], step)
+        found.append(own_gradients(model))
+    clean, guarded = found
+    assert (guarded - clean).norm() < 0.25 * clean.norm()
+    assert guarded @ clean > 0.97 * clean @ clean
 
 
 @pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
@@ -89,12 +71,12 @@ def test_the_first_altered_gradient_is_logged_and_frequent_ones_get_advice(kind)
         model = shards.sharded() if kind is shards else replicas.model(broadcast_buffers=False)
         robust = byzccl.robustify(model, "clipped_mean(f=1,centered=1,threshold=50)")
         byzccl.watch(robust, threshold=1e12)
-        with logged() as lines:
-            for step in range(7):
-                model.zero_grad()
-                factor = 1000 if step > 0 and rank == step % 3 else 1
-                (factor * model(kind.batch(rank, step)).square().mean()).backward()
-            robust.watch.close()
+        lines = listen()
+        for step in range(7):
+            model.zero_grad()
+            factor = 1000 if step > 0 and rank == step % 3 else 1
+            (factor * model(kind.batch(rank, step)).square().mean()).backward()
+        robust.watch.close()
         per_step = 3 if kind is shards else 1
         assert robust.altered == (2 * per_step,) * 3 + (0,)
         state = robust.state_dict()
@@ -107,6 +89,7 @@ def test_the_first_altered_gradient_is_logged_and_frequent_ones_get_advice(kind)
     assert "has altered 5 of 6 steps" in frequent and "robust.weights" in frequent
 
 
+@on_ranks(4)
 def test_the_budget_survives_a_checkpoint_and_a_state_without_it_loads():
     def lone_step(state):
         model = healthy.wrap(healthy.Model("none"), "ddp")
@@ -118,16 +101,13 @@ def test_the_budget_survives_a_checkpoint_and_a_state_without_it_loads():
         (model(TEXT[:256]) * (1000 if dist.get_rank() == 1 else 0)).backward()
         return robust.altered
 
-    def body(rank):
-        state = lone_step(None)
-        assert lone_step(state) == (0, 1, 0, 0)
-        later = ("altered", "unguarded", "passes", "budgets")
-        assert lone_step({k: v for k, v in state.items() if k not in later}) == (0,) * 4
-        for budgets in (3, [([-1.0], [], 0.0)], [(["a"], [], 0.0)]):
-            with pytest.raises(byzccl.InvalidArgument, match=r"budgets|reach"):
-                lone_step(state | {"budgets": budgets})
-
-    run(4, body)
+    state = lone_step(None)
+    assert lone_step(state) == (0, 1, 0, 0)
+    later = ("altered", "unguarded", "passes", "budgets")
+    assert lone_step({k: v for k, v in state.items() if k not in later}) == (0,) * 4
+    for budgets in (3, [([-1.0], [], 0.0)], [(["a"], [], 0.0)]):
+        with pytest.raises(byzccl.InvalidArgument, match=r"budgets|reach"):
+            lone_step(state | {"budgets": budgets})
 
 
 def test_a_small_persistent_fault_only_warns_until_it_grows():
@@ -144,13 +124,13 @@ def test_a_small_persistent_fault_only_warns_until_it_grows():
                 model.zero_grad()
                 healthy.backward(model, "none", TEXT, step)
 
-        with logged() as lines:
-            train(range(30))
-            (suspect,) = robust.suspects()
-            assert (suspect.rank, suspect.only_warns, robust.altered) == (2, True, (0,) * 4)
-            factor[0] = 1000
-            with pytest.raises(byzccl.SuspectError):
-                train(range(30, 34))
+        lines = listen()
+        train(range(30))
+        (suspect,) = robust.suspects()
+        assert (suspect.rank, suspect.only_warns, robust.altered) == (2, True, (0,) * 4)
+        factor[0] = 1000
+        with pytest.raises(byzccl.SuspectError):
+            train(range(30, 34))
         return lines
 
     lines = run(4, body)[0]
@@ -173,31 +153,29 @@ def test_messages_give_the_rank_in_the_job_and_not_that_in_the_group():
 
 
 @pytest.mark.parametrize(("factor", "member"), [(-1, None), (100, 2)])
-def test_a_member_of_a_voter_is_named_only_if_its_norm_is_evidence(factor, member):
-    def body(rank):
-        model = DistributedDataParallel(shards.net())
-        robust = byzccl.robustify(model, against="faults", ranks_per_voter=2)
-        for step in range(3):
-            model.zero_grad()
-            loss = (model(0.01 * shards.batch(rank, step)) - 3).square().mean()
-            (loss * (factor if rank == 2 else 1)).backward()
-        return [(suspect.rank, suspect.member) for suspect in robust.suspects()]
-
-    assert run(6, body) == [[(1, member)]] * 6
+@on_ranks(6)
+def test_a_member_of_a_voter_is_named_only_if_its_norm_is_evidence(rank, factor, member):
+    model = DistributedDataParallel(shards.net())
+    robust = byzccl.robustify(model, against="faults", ranks_per_voter=2)
+    for step in range(3):
+        model.zero_grad()
+        loss = (model(0.01 * shards.batch(rank, step)) - 3).square().mean()
+        (loss * (factor if rank == 2 else 1)).backward()
+    assert [(suspect.rank, suspect.member) for suspect in robust.suspects()] == [(1, member)]
 
 
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
     def body(rank):
-        with logged(logging.INFO) as lines:
-            for model, kind in (
-                (replicas.model(broadcast_buffers=False), replicas),
-                (shards.sharded(), shards),
-            ):
-                robust = byzccl.robustify(model, against="faults")
-                kind.once(model, rank, 0)
-                assert robust.against == "faults" and not robust.suspects()
-                assert robust.rule == ("mean" if n < 3 else "clipped_mean(f=1,centered=1)")
+        lines = listen(logging.INFO)
+        for model, kind in (
+            (replicas.model(broadcast_buffers=False), replicas),
+            (shards.sharded(), shards),
+        ):
+            robust = byzccl.robustify(model, against="faults")
+            kind.once(model, rank, 0)
+            assert robust.against == "faults" and not robust.suspects()
+            assert robust.rule == ("mean" if n < 3 else "clipped_mean(f=1,centered=1)")
         return lines
 
     chosen = 'uses clipped_mean(f=1,centered=1), algorithm="sketched"'
@@ -213,12 +191,12 @@ def test_against_attackers_only_a_rank_that_deviates_is_named():
         generator = torch.Generator().manual_seed(rank)
 
         def warnings(steps, sign):
-            with logged() as lines:
-                for _ in range(steps):
-                    ddp.zero_grad()
-                    ddp(sign + 0.2 * torch.randn(50, generator=generator)).sum().backward()
-                robust.watch.look()
-            return lines
+            lines = listen()
+            for _ in range(steps):
+                ddp.zero_grad()
+                ddp(sign + 0.2 * torch.randn(50, generator=generator)).sum().backward()
+            robust.watch.look()
+            return list(lines)
 
         assert warnings(60, 1) == []
         assert robust.altered == (0, 0, 0, 0)
@@ -228,6 +206,7 @@ def test_against_attackers_only_a_rank_that_deviates_is_named():
     assert ": rank 2 " in line
 
 
+@on_ranks(3)
 def test_against_leaves_every_given_keyword_as_it_is():
     def chosen(model=None, *rule, **options):
         model = model or replicas.model(broadcast_buffers=False)
@@ -236,29 +215,22 @@ def test_against_leaves_every_given_keyword_as_it_is():
         has_momentum = "momentum_by_rank" in robust.state_dict()
         return robust.rule, communicator.algorithm, communicator._options.integrity, has_momentum
 
-    def body(rank):
-        rule = "arc+nnm+geometric_median(f=1)"
-        assert chosen(against="attackers") == (rule, "sharded", "audited", True)
-        assert chosen(shards.sharded(), against="attackers") == (rule, "sharded", "audited", False)
-        given = {"integrity": "none", "momentum": 0.0}
-        assert chosen(against="attackers", **given) == (rule, "sharded", "none", False)
-        released = ("guarded_mean(f=1)", "sharded", "none", False)
-        assert (
-            chosen() == chosen(None, released[0], against="faults", algorithm="sharded") == released
-        )
-        assert chosen(against="faults", sketch_seed=1)[1] == "sketched"
-        with pytest.raises(byzccl.InvalidArgument, match='"faults" or "attackers", got "bugs"'):
-            chosen(against="bugs")
-
-    run(3, body)
+    rule = "arc+nnm+geometric_median(f=1)"
+    assert chosen(against="attackers") == (rule, "sharded", "audited", True)
+    assert chosen(shards.sharded(), against="attackers") == (rule, "sharded", "audited", False)
+    given = {"integrity": "none", "momentum": 0.0}
+    assert chosen(against="attackers", **given) == (rule, "sharded", "none", False)
+    released = ("guarded_mean(f=1)", "sharded", "none", False)
+    assert chosen() == chosen(None, released[0], against="faults", algorithm="sharded") == released
+    assert chosen(against="faults", sketch_seed=1)[1] == "sketched"
+    with pytest.raises(byzccl.InvalidArgument, match='"faults" or "attackers", got "bugs"'):
+        chosen(against="bugs")
 
 
-def test_too_few_participants_get_their_mean_against_faults():
-    def body(rank):
-        alone, model = shards.net(), DistributedDataParallel(shards.net())
-        robust = byzccl.robustify(model, against="faults", participating=rank == 2)
-        shards.once(model, rank, 0)
-        shards.once(alone, 2, 0)
-        assert torch.equal(own_gradients(model), own_gradients(alone)) and robust.unguarded == 1
-
-    run(3, body)
+@on_ranks(3)
+def test_too_few_participants_get_their_mean_against_faults(rank):
+    alone, model = shards.net(), DistributedDataParallel(shards.net())
+    robust = byzccl.robustify(model, against="faults", participating=rank == 2)
+    shards.once(model, rank, 0)
+    shards.once(alone, 2, 0)
+    assert torch.equal(own_gradients(model), own_gradients(alone)) and robust.unguarded == 1

@@ -19,7 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._watch.run_view import follow
-from ranks import run
+from ranks import on_ranks, same_on_all
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 N, BAD = 4, 2
 
@@ -75,11 +77,8 @@ class Job:
         return [(verdict.step, verdict.rank, verdict.outcome) for verdict in self.verdicts]
 
 
-def on_all(body, n=N):
-    """Returns the result of `body`, which must be the same on all ranks."""
-    first, *others = run(n, body, limit=90)
-    assert others == [first] * (n - 1)
-    return first
+def on_all(body, n=N, **options):
+    return same_on_all(n, body, limit=90, **options)
 
 
 def once(change):
@@ -168,22 +167,20 @@ def test_scheduled_replays_find_an_error_of_a_thousandth(noise):
     assert "(by 1e-03)" in reason
 
 
-def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not():
+@on_ranks(3, limit=90)
+def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not(rank):
     def flip(bit, gradient):
         gradient = gradient.clone()
         gradient.view(torch.int32)[0, 0] ^= 1 << bit
         return gradient
 
-    def body(rank):
-        found = []
-        for bit in (0, 20):
-            job = Job(rank, every=1)
-            if rank == 0:
-                job.ddp.module[3].weight.register_hook(functools.partial(flip, bit))
-            found += job.train(1).outcomes()
-        return found
-
-    assert on_all(body, 3) == [(0, 0, "healthy"), (0, 0, "device")]
+    found = []
+    for bit in (0, 20):
+        job = Job(rank, every=1)
+        if rank == 0:
+            job.ddp.module[3].weight.register_hook(functools.partial(flip, bit))
+        found += job.train(1).outcomes()
+    assert found == [(0, 0, "healthy"), (0, 0, "device")]
 
 
 @pytest.mark.parametrize(
@@ -191,58 +188,53 @@ def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not():
     [{}, {"find_unused_parameters": True, "gradient_as_bucket_view": True}, {"static_graph": True}],
     ids=str,
 )
-def test_replays_do_not_change_the_training(options):
-    def body(rank):
-        def state(job):
-            tensors = [*job.ddp.state_dict().values(), *(p.grad for p in job.ddp.parameters())]
-            draws = torch.rand(1).item(), random.random(), np.random.rand()
-            return [tensor.tolist() for tensor in tensors], draws
+@on_ranks(N, limit=90)
+def test_replays_do_not_change_the_training(rank, options):
+    def state(job):
+        tensors = [*job.ddp.state_dict().values(), *(p.grad for p in job.ddp.parameters())]
+        draws = torch.rand(1).item(), random.random(), np.random.rand()
+        return [tensor.tolist() for tensor in tensors], draws
 
-        def start():
-            job = Job(rank, ddp=options, every=1)
-            strided = job.batch
-            job.batch = lambda: {name: value.contiguous() for name, value in strided().items()}
-            return job
+    def start():
+        job = Job(rank, ddp=options, every=1)
+        strided = job.batch
+        job.batch = lambda: {name: value.contiguous() for name, value in strided().items()}
+        return job
 
-        plain = start()
-        wanted = state(plain.train(N, backward=lambda batch: plain.loss(batch).backward()))
-        job = start().train(N)
-        assert state(job) == wanted
-        return job.outcomes()
-
-    assert on_all(body) == [(step, step, "healthy") for step in range(N)]
+    plain = start()
+    wanted = state(plain.train(N, backward=lambda batch: plain.loss(batch).backward()))
+    job = start().train(N)
+    assert state(job) == wanted
+    assert job.outcomes() == [(step, step, "healthy") for step in range(N)]
 
 
 ENGLISH = "a rank that reads another language is far from the others, but its device is healthy. "
 RUSSIAN = "узел, который читает другой язык, далёк от остальных, но исправен. "
 
 
-def test_a_change_of_language_is_data():
-    def body(rank):
-        torch.manual_seed(0)
-        block = nn.TransformerEncoderLayer(32, 2, 64, dropout=0.1, batch_first=True)
-        model = nn.ModuleList([nn.Embedding(256, 32), block, nn.Linear(32, 256)])
-        mask = nn.Transformer.generate_square_subsequent_mask(32)
-        model.forward = lambda x: model[2](block(model[0](x), mask, is_causal=True))
-        ddp = DistributedDataParallel(model)
-        robust, verdicts = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)"), []
+@on_ranks(N, limit=90)
+def test_a_change_of_language_is_data(rank):
+    torch.manual_seed(0)
+    block = nn.TransformerEncoderLayer(32, 2, 64, dropout=0.1, batch_first=True)
+    model = nn.ModuleList([nn.Embedding(256, 32), block, nn.Linear(32, 256)])
+    mask = nn.Transformer.generate_square_subsequent_mask(32)
+    model.forward = lambda x: model[2](block(model[0](x), mask, is_causal=True))
+    ddp = DistributedDataParallel(model)
+    robust, verdicts = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)"), []
 
-        def loss(tokens):
-            return nn.functional.cross_entropy(ddp(tokens[:, :-1]).mT, tokens[:, 1:])
+    def loss(tokens):
+        return nn.functional.cross_entropy(ddp(tokens[:, :-1]).mT, tokens[:, 1:])
 
-        replay = byzccl.Replay(robust, loss, on_verdict=verdicts.append)
-        optimizer = torch.optim.AdamW(ddp.parameters(), 1e-2)
-        torch.manual_seed(rank)
-        for step in range(25):
-            text = torch.tensor(
-                list(2 * (RUSSIAN if rank == 1 and step >= 20 else ENGLISH).encode())
-            )
-            optimizer.zero_grad()
-            replay.backward(text[torch.randint(len(text) // 2, (8, 1)) + torch.arange(33)])
-            optimizer.step()
-        return [(v.step, v.rank, v.outcome) for v in verdicts], robust.suspects()[0].verdict
-
-    assert on_all(body) == ([(22, 1, "data")], "data")
+    replay = byzccl.Replay(robust, loss, on_verdict=verdicts.append)
+    optimizer = torch.optim.AdamW(ddp.parameters(), 1e-2)
+    torch.manual_seed(rank)
+    for step in range(25):
+        text = torch.tensor(list(2 * (RUSSIAN if rank == 1 and step >= 20 else ENGLISH).encode()))
+        optimizer.zero_grad()
+        replay.backward(text[torch.randint(len(text) // 2, (8, 1)) + torch.arange(33)])
+        optimizer.step()
+    assert [(v.step, v.rank, v.outcome) for v in verdicts] == [(22, 1, "data")]
+    assert robust.suspects()[0].verdict == "data"
 
 
 @pytest.mark.parametrize(("scale", "compress"), [(1e25, None), (1e7, "fp16")])
@@ -256,14 +248,13 @@ def test_a_finite_gradient_that_overflows_in_the_reduction_is_data(scale, compre
     assert on_all(body) == ([(0, BAD, "data")], reason)
 
 
-def test_the_rank_inside_a_voter_is_replayed():
-    def body(rank):
-        job = Job(rank, robust={"ranks_per_voter": 2})
-        if rank == 3:
-            job.fault.change = lambda gradient: 100 * gradient
-        return job.train(3).outcomes(), [r.verdict for r in job.robust.watch.ranks()]
-
-    assert on_all(body, 6) == ([(2, 3, "device")], ["", "device", ""])
+@on_ranks(6, limit=90)
+def test_the_rank_inside_a_voter_is_replayed(rank):
+    job = Job(rank, robust={"ranks_per_voter": 2})
+    if rank == 3:
+        job.fault.change = lambda gradient: 100 * gradient
+    assert job.train(3).outcomes() == [(2, 3, "device")]
+    assert [r.verdict for r in job.robust.watch.ranks()] == ["", "device", ""]
 
 
 def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
@@ -293,7 +284,7 @@ def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
         torch.__version__ += "+other" * (rank == 0)
         return [*reasons, reason(Job(rank, every=1))]
 
-    large, moving, *others = on_all(body, 3)
+    large, moving, *others = on_all(body, 3, fresh=True)
     assert moving.startswith("the forward pass does not repeat its result")
     assert large.startswith("its batch cannot be sent") and large.endswith("max_bytes is 1,000")
     assert others == [
@@ -304,72 +295,65 @@ def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
     ]
 
 
-def test_a_suspect_is_replayed_again_when_its_device_breaks_later():
-    def body(rank):
-        job = Job(rank)
-        loss = job.loss
-        job.loss = lambda batch: loss(batch | {"x": batch["x"].requires_grad_()})
-        job.scale = math.nan if rank == BAD else 1
-        job.train(1).scale = 1
-        job.train(8).fault.change = (lambda gradient: 100 * gradient) if rank == BAD else None
-        return job.train(2).outcomes()
-
-    assert on_all(body) == [(0, BAD, "data"), (9, BAD, "device")]
+@on_ranks(N, limit=90)
+def test_a_suspect_is_replayed_again_when_its_device_breaks_later(rank):
+    job = Job(rank)
+    loss = job.loss
+    job.loss = lambda batch: loss(batch | {"x": batch["x"].requires_grad_()})
+    job.scale = math.nan if rank == BAD else 1
+    job.train(1).scale = 1
+    job.train(8).fault.change = (lambda gradient: 100 * gradient) if rank == BAD else None
+    assert job.train(2).outcomes() == [(0, BAD, "data"), (9, BAD, "device")]
 
 
-def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data():
-    def body(rank):
-        job = Job(rank, robust={"momentum": 0.9}).train(1)
-        job.fault.change = once(lambda gradient: 1e4 * gradient) if rank == BAD else None
-        found = job.train(4).outcomes()
-        job = Job(rank, ddp={"broadcast_buffers": False})
-        norm, poison = job.ddp.module[1], once(lambda x: math.nan * x if rank == BAD else x)
-        norm.register_forward_pre_hook(lambda _, args: poison(args[0]))
-        norm.register_forward_hook(lambda _, args, output: output + norm.running_mean.clone())
-        return found + job.train(1).outcomes()
-
-    assert on_all(body) == [(3, BAD, "inconclusive"), (0, BAD, "inconclusive")]
+@on_ranks(N, limit=90)
+def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data(rank):
+    job = Job(rank, robust={"momentum": 0.9}).train(1)
+    job.fault.change = once(lambda gradient: 1e4 * gradient) if rank == BAD else None
+    found = job.train(4).outcomes()
+    job = Job(rank, ddp={"broadcast_buffers": False})
+    norm, poison = job.ddp.module[1], once(lambda x: math.nan * x if rank == BAD else x)
+    norm.register_forward_pre_hook(lambda _, args: poison(args[0]))
+    norm.register_forward_hook(lambda _, args, output: output + norm.running_mean.clone())
+    assert found + job.train(1).outcomes() == [(3, BAD, "inconclusive"), (0, BAD, "inconclusive")]
 
 
-def test_the_loss_gets_a_dict_whether_or_not_the_step_is_recorded():
-    def body(rank):
-        job, seen = Job(rank, every=2), set()
-        loss, batch = job.loss, job.batch
-        job.loss = lambda given: seen.add(type(given)) or loss(given)
-        job.batch = lambda: collections.UserDict(batch())
-        return job.train(2).outcomes(), seen
+@on_ranks(3, limit=90)
+def test_the_loss_gets_a_dict_whether_or_not_the_step_is_recorded(rank):
+    job, seen = Job(rank, every=2), set()
+    loss, batch = job.loss, job.batch
+    job.loss = lambda given: seen.add(type(given)) or loss(given)
+    job.batch = lambda: collections.UserDict(batch())
+    assert job.train(2).outcomes() == [(1, 0, "healthy")]
+    assert seen == {dict}
 
-    assert on_all(body, 3) == ([(1, 0, "healthy")], {dict})
 
+@on_ranks(3)
+def test_mistakes(rank):
+    def refused(message):
+        return pytest.raises(byzccl.InvalidArgument, match=message)
 
-def test_mistakes():
-    def body(rank):
-        def refused(message):
-            return pytest.raises(byzccl.InvalidArgument, match=message)
-
-        job = Job(rank)
-        for arguments, message in [
-            ({"robust": job.ddp}, "must come from byzccl.ddp.robustify, got"),
-            ({"loss": 1}, "loss must be callable"),
-            ({"on_verdict": 1}, "on_verdict must be callable"),
-            ({"exclude_file": 1}, "exclude_file must be a path"),
-            ({"every": -1}, "must not be negative"),
-            ({"every": rank}, "the same on all ranks"),
-        ]:
-            with refused(message):
-                byzccl.Replay(**{"robust": job.robust, "loss": job.loss} | arguments)
-        with refused("plain tuples, got .*Pair"):
-            job.replay.backward(collections.namedtuple("Pair", "x y")(1, 2))
-        with refused("must not require grad"):
-            job.replay.backward(torch.ones(1, requires_grad=True))
-        torch.distributed.algorithms.Join([job.ddp])
-        with refused("cannot run in a Join"):
-            job.train(1)
-        job.ddp.module.append(nn.SyncBatchNorm(1))
-        with refused("SyncBatchNorm"):
-            byzccl.Replay(job.robust, job.loss)
-        with refused("survive=True"):
-            Job(rank, ddp={"broadcast_buffers": False}, robust={"survive": True})
-        torch.distributed.barrier()
-
-    run(3, body)
+    job = Job(rank)
+    for arguments, message in [
+        ({"robust": job.ddp}, "must come from byzccl.ddp.robustify, got"),
+        ({"loss": 1}, "loss must be callable"),
+        ({"on_verdict": 1}, "on_verdict must be callable"),
+        ({"exclude_file": 1}, "exclude_file must be a path"),
+        ({"every": -1}, "must not be negative"),
+        ({"every": rank}, "the same on all ranks"),
+    ]:
+        with refused(message):
+            byzccl.Replay(**{"robust": job.robust, "loss": job.loss} | arguments)
+    with refused("plain tuples, got .*Pair"):
+        job.replay.backward(collections.namedtuple("Pair", "x y")(1, 2))
+    with refused("must not require grad"):
+        job.replay.backward(torch.ones(1, requires_grad=True))
+    torch.distributed.algorithms.Join([job.ddp])
+    with refused("cannot run in a Join"):
+        job.train(1)
+    job.ddp.module.append(nn.SyncBatchNorm(1))
+    with refused("SyncBatchNorm"):
+        byzccl.Replay(job.robust, job.loss)
+    with refused("survive=True"):
+        Job(rank, ddp={"broadcast_buffers": False}, robust={"survive": True})
+    torch.distributed.barrier()

@@ -17,7 +17,6 @@ import torch
 from torch.distributed import HashStore
 
 import byzccl
-import byzccl.__main__
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.run_log import Damage, RunLog, entries
@@ -73,33 +72,23 @@ def test_a_result_that_was_healed_is_in_the_log(tmp_path):
     assert (healed["step"], healed["owner"], healed["ranks"]) == (0, 2, [1, 3])
 
 
-@pytest.fixture
-def called(monkeypatch, capsys):
-    def call(*arguments: object) -> tuple[int, str, str]:
-        monkeypatch.setattr("sys.argv", ["byzccl", *map(str, arguments)])
-        code = byzccl.__main__.main()
-        return code, *capsys.readouterr()
-
-    return call
-
-
-def test_top_shows_the_newest_run(tmp_path, called, monkeypatch):
+def test_top_shows_the_newest_run(tmp_path, cli, monkeypatch):
     monkeypatch.setenv("COLUMNS", "120")
     path = tmp_path / "run.jsonl"
     write(path, 5, bad=1)
     write(path, 12, bad=4)
-    code, out, _ = called("top", path, "--once")
+    code, out, _ = cli("top", path, "--once")
     assert code == 0 and "krum(f=2), 7 ranks, step 11" in out
     (row,) = [line for line in out.splitlines() if "suspect since step 5" in line]
     assert row.split()[:3] == ["4", "node-4", "GPU-00000004"]
     assert out.splitlines()[-1] == "step 5: rank 4 <is> bad"
-    code, out, _ = called("top", path, "--json")
+    code, out, _ = cli("top", path, "--json")
     found = json.loads(out)
     assert found["step"] == 11 and found["ranks"][4]["not_finite"] == 1
     assert found["ranks"][4]["machine"] == {"host": "node-4", "gpu": "GPU-00000004-0000"}
 
 
-def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, called):
+def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     log = RunLog(path)
     log.start("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False)
@@ -109,21 +98,21 @@ def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, called):
     log.step(0, Suspicion(N, Limits()).observe(0, [report]), [report])
     log.close()
     title = "clipped_mean(f=1) (not enforced), 7 voters"
-    assert title in called("top", path, "--once")[1]
-    assert called("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
-    outlier = json.loads(called("top", path, "--json")[1])["ranks"][4]
+    assert title in cli("top", path, "--once")[1]
+    assert cli("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
+    outlier = json.loads(cli("top", path, "--json")[1])["ranks"][4]
     assert (outlier["flagged"], outlier["excluded"]) == (1, 0)
 
 
-def test_a_log_without_the_newer_fields_opens(tmp_path, called):
+def test_a_log_without_the_newer_fields_opens(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 6, bad=4)
     newer = ("kind", "enforced", "flagged", "zeros")
     with path.open("rb") as file:
         older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries(file)]
     path.write_text("".join(json.dumps(entry) + "\n" for entry in older))
-    assert "krum(f=2), 7 ranks, step 5" in called("top", path, "--once")[1]
-    assert called("report", path)[0] == 0
+    assert "krum(f=2), 7 ranks, step 5" in cli("top", path, "--once")[1]
+    assert cli("report", path)[0] == 0
 
 
 def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
@@ -137,7 +126,7 @@ def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
         assert [entry["step"] for entry in entries(file)] == [1]
 
 
-def test_top_and_report_count_damaged_lines(tmp_path, called):
+def test_top_and_report_count_damaged_lines(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 5, bad=4)
     lines = path.read_bytes().splitlines()
@@ -150,11 +139,11 @@ def test_top_and_report_count_damaged_lines(tmp_path, called):
     ):
         lines[place] = line
         path.write_bytes(b"\n".join(lines))
-        texts = [called("top", path, "--once")[1], called("report", path)[1]]
+        texts = [cli("top", path, "--once")[1], cli("report", path)[1]]
         for text in (*texts, (tmp_path / "run.html").read_text()):
             assert (said in text.replace(str(path.parent), "")) == (count > 0)
         for command in ("top", "report"):
-            found = json.loads(called(command, path, "--json")[1])
+            found = json.loads(cli(command, path, "--json")[1])
             assert found["skipped_lines"] == count
             assert found["first_skipped_line"] == [None, 5, 3, 3][count]
 
@@ -175,10 +164,10 @@ def test_damage_is_counted_once_while_a_log_grows(tmp_path):
     assert damage.first == 4
 
 
-def test_report_makes_a_page_that_needs_no_other_file(tmp_path, called):
+def test_report_makes_a_page_that_needs_no_other_file(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 900, bad=4)  # more steps than the heat map has columns
-    code, out, _ = called("report", path, "--json")
+    code, out, _ = cli("report", path, "--json")
     assert code == 0 and json.loads(out)["suspects"] == ["step 5: rank 4 <is> bad"]
     text = (tmp_path / "run.html").read_text()
     assert "rank 4 &lt;is&gt; bad" in text and "GPU-00000004-0000" in text
@@ -186,23 +175,23 @@ def test_report_makes_a_page_that_needs_no_other_file(tmp_path, called):
     assert not re.search(r'(src|href)="(?!data:|#)', text)
 
 
-def test_a_run_without_distances_has_no_heat_map(tmp_path, called):
+def test_a_run_without_distances_has_no_heat_map(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 12, bad=4, rule="median")
-    code, _, _ = called("report", path, "--out", tmp_path / "page.html")
+    code, _, _ = cli("report", path, "--out", tmp_path / "page.html")
     text = (tmp_path / "page.html").read_text()
     assert code == 0 and "<img" not in text and "no outlier is named" in text
 
 
-def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, called):
-    code, _, said = called("top", tmp_path / "none.jsonl")
+def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
+    code, _, said = cli("top", tmp_path / "none.jsonl")
     assert code == 2 and "No such file" in said
     path = tmp_path / "other.jsonl"
     path.write_text('{"event": "start"}\n')
-    code, _, said = called("report", path)
+    code, _, said = cli("report", path)
     assert code == 2 and "no entry of a watch" in said
     path.write_text("")
-    code, _, said = called("report", path)
+    code, _, said = cli("report", path)
     assert code == 2 and "has no step" in said
 
 
@@ -215,7 +204,7 @@ def test_a_full_disk_ends_the_log_and_not_the_training(caplog):
 
 
 @pytest.mark.parametrize("glued", [False, True])
-def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, called, glued):
+def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, cli, glued):
     path, second = tmp_path / "run.jsonl", tmp_path / "second.jsonl"
     write(path, 10, bad=1)
     path.write_bytes(path.read_bytes()[:-30])
@@ -224,9 +213,9 @@ def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, called, glued):
         path.write_bytes(path.read_bytes() + second.read_bytes())
     else:
         assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
-    found = json.loads(called("top", path, "--json")[1])
+    found = json.loads(cli("top", path, "--json")[1])
     assert (found["rule"], found["step"]) == ("mda(f=2)", 2)
-    assert json.loads(called("report", path, "--json")[1])["steps"] == 3
+    assert json.loads(cli("report", path, "--json")[1])["steps"] == 3
 
 
 SAVED = {
@@ -240,22 +229,22 @@ SAVED = {
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, called, monkeypatch, form):
+def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, cli, monkeypatch, form):
     path = tmp_path / "run.jsonl"
     write(path, 7, bad=4)
-    clean = called("top", path, "--json")
+    clean = cli("top", path, "--json")
     path.write_bytes(SAVED[form](path.read_text()))
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert called("top", "~/run.jsonl", "--json") == clean
+    assert cli("top", "~/run.jsonl", "--json") == clean
 
 
-def test_a_log_may_come_through_a_pipe(tmp_path, called):
+def test_a_log_may_come_through_a_pipe(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 3, bad=4)
     reader, writer = os.pipe()
     os.write(writer, path.read_bytes()[:-9])
     os.close(writer)
-    _, out, _ = called("top", f"/dev/fd/{reader}", "--json")
+    _, out, _ = cli("top", f"/dev/fd/{reader}", "--json")
     os.close(reader)
     assert json.loads(out)["step"] == 1
 
@@ -270,30 +259,30 @@ def test_a_log_may_come_through_a_pipe(tmp_path, called):
         (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
     ],
 )
-def test_a_damaged_log_is_refused_with_the_cause(tmp_path, called, change, message):
+def test_a_damaged_log_is_refused_with_the_cause(tmp_path, cli, change, message):
     path = tmp_path / "run.jsonl"
     write(path, 3, bad=4)
     path.write_text(change(path.read_text()))
-    code, _, said = called("report", path)
+    code, _, said = cli("report", path)
     assert code == 2 and message in said
 
 
-def test_top_refuses_a_file_of_other_lines(tmp_path, called):
+def test_top_refuses_a_file_of_other_lines(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     path.write_text(json.dumps({"event": "start"}, indent=2))
-    code, _, said = called("top", path, "--once")
+    code, _, said = cli("top", path, "--once")
     assert code == 2 and "one JSON object in each line" in said
     path.write_text('{"event":"st')
-    assert called("top", path, "--json")[:2] == (0, "null\n")
+    assert cli("top", path, "--json")[:2] == (0, "null\n")
 
 
-def test_report_does_not_replace_its_log(tmp_path, called):
+def test_report_does_not_replace_its_log(tmp_path, cli):
     path = tmp_path / "run.html"
     write(path, 3, bad=4)
     before = path.read_bytes()
     (tmp_path / "link").symlink_to(path)
     for flags in ([], ["--out", tmp_path / "link"]):
-        code, _, said = called("report", path, *flags)
+        code, _, said = cli("report", path, *flags)
         assert code == 2 and "would replace the log" in said
     assert path.read_bytes() == before
 
@@ -303,12 +292,12 @@ def with_host(path, host: str) -> None:
     path.write_text(path.read_text().replace('"node-0"', json.dumps(host)))
 
 
-def test_a_host_name_stays_text(tmp_path, called, monkeypatch):
+def test_a_host_name_stays_text(tmp_path, cli, monkeypatch):
     monkeypatch.setenv("COLUMNS", "140")
     path = tmp_path / "run.jsonl"
     with_host(path, "\x1b[2J[/b]$_$\udc80")
-    assert r"\x1b[2J[/b]$_$\udc80" in called("top", path, "--once")[1]
-    assert called("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
+    assert r"\x1b[2J[/b]$_$\udc80" in cli("top", path, "--once")[1]
+    assert cli("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
 
 
 def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):

@@ -20,7 +20,7 @@ from byzccl._watch.rank_watch import Watch
 from byzccl._watch.run_view import follow
 from byzccl.attack import inject
 from byzccl.machine import Machine
-from ranks import run
+from ranks import on_ranks, run
 
 N = 4
 RULE = "guarded_mean(f=1)"
@@ -83,15 +83,20 @@ def until_it_raises(take_step, factor, rank, steps):
     return None
 
 
+def scaled(model, **options):
+    """Robustifies the model. Returns its Robust, and a list with the factor of its gradients."""
+    factor = [1.0]
+    with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
+        return byzccl.robustify(model, RULE, **options), factor
+
+
 @pytest.mark.parametrize("late", [False, True], ids=["at once", "read late"])
 def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     """`late` reads reports with a delay, as on CUDA."""
 
     def body(rank):
-        factor = [1.0]
         ddp = replicas.model(bucket_cap_mb=1)
-        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
-            robust = byzccl.robustify(ddp, RULE)
+        robust, factor = scaled(ddp)
         byzccl.watch(robust)
         robust._hook.read_reports_late(late)
 
@@ -117,27 +122,24 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said
 
 
-def test_under_fsdp():
-    def body(rank):
-        factor = [1.0]
-        model = shards.sharded()
-        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
-            byzccl.watch(byzccl.robustify(model, RULE))
-        return until_it_raises(lambda _: shards.train(model, rank, 1), factor, rank, 22)
-
-    ((step, suspects, _),) = set(run(N, body, limit=90))
-    assert (step, suspects) == (20, (1, 3))
+@on_ranks(N, limit=90)
+def test_under_fsdp(rank):
+    model = shards.sharded()
+    robust, factor = scaled(model)
+    byzccl.watch(robust)
+    found = until_it_raises(lambda _: shards.train(model, rank, 1), factor, rank, 22)
+    assert found[:2] == (20, (1, 3))
+    return found
 
 
 @pytest.mark.parametrize("fsdp", [False, True], ids=["DDP", "FSDP"])
 def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
     def body(rank):
-        factor = [1.0]
         model = shards.sharded() if fsdp else replicas.model(bucket_cap_mb=1)
-        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
-            byzccl.robustify(model, RULE)
+        robust, factor = scaled(model)
         train = shards.train if fsdp else replicas.train
         assert until_it_raises(lambda _: train(model, rank, 1), factor, rank, 24) is None
+        assert [suspect.rank for suspect in robust.suspects()] == [1, 3]
         return [line for line in caplog.messages if line.endswith("The training continues")]
 
     (said,), *others = run(N, body, limit=90)
@@ -145,25 +147,21 @@ def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
     assert others == [[]] * (N - 1)
 
 
-def test_a_suspect_that_is_lost_counts_no_more():
-    def body(rank):
-        factor = [1.0]
-        ddp = replicas.model(bucket_cap_mb=1, broadcast_buffers=False)
-        with inject(tamper=lambda gradient: gradient.mul_(factor[0])):
-            robust = byzccl.robustify(ddp, RULE, timeout=20.0, survive=True)
-        byzccl.watch(robust)
+@on_ranks(N, lost={1}, limit=90)
+def test_a_suspect_that_is_lost_counts_no_more(rank):
+    ddp = replicas.model(bucket_cap_mb=1, broadcast_buffers=False)
+    robust, factor = scaled(ddp, timeout=20.0, survive=True)
+    byzccl.watch(robust)
 
-        def take_step(step):
-            if (rank, step) == (1, 12):
-                os._exit(0)
-            ddp.zero_grad()
-            replicas.once(ddp, rank, step)
+    def take_step(step):
+        if (rank, step) == (1, 12):
+            os._exit(0)
+        ddp.zero_grad()
+        replicas.once(ddp, rank, step)
 
-        found = until_it_raises(take_step, factor, rank, 22)
-        return found, robust.lost, [suspect.rank for suspect in robust.suspects()]
-
-    first, _, *others = run(N, body, lost={1}, limit=90)
-    assert [first, *others] == [(None, (1,), [1, 3])] * 3
+    found = until_it_raises(take_step, factor, rank, 22)
+    assert found is None and robust.lost == (1,)
+    assert [suspect.rank for suspect in robust.suspects()] == [1, 3]
 
 
 def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_path):

@@ -2,11 +2,9 @@
 """The watch identifies the faulty rank in DDP training across real processes."""
 
 import json
-import logging
 import math
 import re
 import socket
-from datetime import timedelta
 
 import pytest
 import torch
@@ -14,33 +12,20 @@ from torch.distributed.algorithms.join import Join
 
 import byzccl
 from byzccl.attack import inject
-from ranks import run
+from ranks import listen, on_ranks, run
 from replicas import gradients, model, once, train
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
-SECONDS = timedelta(seconds=20)
 N, BAD = 5, 2
 RULE = "guarded_mean(f=1)"
-
-
-class Heard(logging.Handler):
-    """Collects the lines of the library's logger."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.lines: list[str] = []
-        logging.getLogger("byzccl").addHandler(self)
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.lines.append(record.getMessage())
 
 
 def robustified(rank, rule=RULE, factor=-100.0, **options):
     """Builds a robust DDP model in which rank BAD multiplies its gradients by `factor`."""
     ddp = model(**options)
     with inject(tamper=(lambda gradient: gradient.mul_(factor)) if rank == BAD else None):
-        return ddp, byzccl.ddp.robustify(ddp, rule, timeout=SECONDS)
+        return ddp, byzccl.ddp.robustify(ddp, rule)
 
 
 def spoil(ddp, name: str) -> None:
@@ -56,7 +41,7 @@ def spoil(ddp, name: str) -> None:
 
 def test_a_bad_rank_is_named_once_without_asking():
     def body(rank):
-        heard = Heard()
+        heard = listen()
         ddp, robust = robustified(rank)
         train(ddp, rank, 6)
         (suspect,) = robust.suspects()
@@ -64,7 +49,7 @@ def test_a_bad_rank_is_named_once_without_asking():
         assert suspect.host == socket.gethostname() and suspect.gpu == ""
         assert suspect.exclusion_rate == 1 and suspect.times_farther > 10
         assert [record.rank for record in robust.watch.ranks()] == list(range(N))
-        return suspect, heard.lines
+        return suspect, heard
 
     results = run(N, body)
     assert len({suspect for suspect, _ in results}) == 1
@@ -83,7 +68,7 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
     """`late` reads reports one step later, as on a CUDA device."""
 
     def body(rank):
-        heard = Heard()
+        heard = listen()
         ddp, robust = robustified(rank, factor=1)
         robust._hook.read_reports_late(late)
         train(ddp, rank, 2)  # buckets are rebuilt after the first step
@@ -97,7 +82,7 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
             train(ddp, rank, 1)
             assert [(one.rank, one.bad_parameter) for one in robust.suspects()] == [(BAD, "")]
             train(ddp, rank, 3)  # The first takes the norms, and the last publishes their report.
-        return robust.suspects(), heard.lines
+        return robust.suspects(), heard
 
     results = run(N, body, limit=60)
     assert len({suspects for suspects, _ in results}) == 1
@@ -108,16 +93,15 @@ def test_where_a_gradient_is_not_finite_is_known_on_every_rank(late):
     assert len(lines) == 1 and (f"first in {suspect.bad_parameter} (bucket" in lines[0]) != late
 
 
-def test_a_gradient_that_is_a_view_of_its_bucket_is_gone():
-    def body(rank):
-        ddp, robust = robustified(rank, factor=1, gradient_as_bucket_view=True)
-        if rank == BAD:
-            spoil(ddp, "last.weight")
-        train(ddp, rank, 2)
-        (suspect,) = robust.suspects()
-        return suspect.not_finite, suspect.bad_parameter
-
-    assert run(N, body) == [(2, "")] * N
+@on_ranks(N)
+def test_a_gradient_that_is_a_view_of_its_bucket_is_gone(rank):
+    ddp, robust = robustified(rank, factor=1, gradient_as_bucket_view=True)
+    if rank == BAD:
+        spoil(ddp, "last.weight")
+    train(ddp, rank, 2)
+    (suspect,) = robust.suspects()
+    assert suspect.not_finite == 2
+    assert suspect.bad_parameter == ""
 
 
 def scale(ddp, name: str, factor) -> None:
@@ -125,7 +109,8 @@ def scale(ddp, name: str, factor) -> None:
     dict(ddp.module.named_parameters())[name].register_hook(lambda gradient: factor() * gradient)
 
 
-def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most():
+@on_ranks(N, limit=90)
+def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most(rank):
     """`late` reads reports with a delay, as on a CUDA device."""
     name = "layers.1.bias"
     cases = {
@@ -137,52 +122,44 @@ def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most():
         "momentum": ({}, {"momentum": 0.5}),
         "survive": ({"broadcast_buffers": False}, {"survive": True, "compress": "bf16"}),
     }
-
-    def body(rank):
-        found = {}
-        for case, (ddp_options, options) in cases.items():
-            ddp = model(**ddp_options)
-            robust = byzccl.robustify(ddp, "clipped_mean(f=1)", timeout=SECONDS, **options)
-            robust._hook.read_reports_late(case == "late")
-            scale(ddp, name, lambda: 1e4 if rank == BAD else 1)
-            for step in range(3):
-                ddp.zero_grad()
-                once(ddp, rank, step)
-            robust.watch.close()
-            found[case] = [(one.rank, one.deviating_parameter) for one in robust.suspects()]
-        return found
-
-    assert run(N, body, limit=90) == [{case: [(BAD, name)] for case in cases}] * N
-
-
-def test_the_deviating_parameter_need_not_have_the_largest_gradient():
-    """All ranks have almost the same gradient, and a large one in a channels-last parameter."""
-
-    def body(rank):
-        layer = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
-        ddp = torch.nn.parallel.DistributedDataParallel(layer)
-        robust = byzccl.robustify(ddp, RULE, timeout=SECONDS)
-        byzccl.watch(robust, threshold=4, k=1)
-        scale(ddp, "bias", lambda: -1 if rank == BAD else 1)
-        x = 100 * torch.arange(12.0).view(1, 3, 2, 2) + 0.01 * rank
-        ddp(x).sum().backward()
-        return [(one.rank, one.deviating_parameter) for one in robust.suspects()]
-
-    assert run(N, body) == [[(BAD, "bias")]] * N
-
-
-def test_a_rank_that_is_a_huge_outlier_now_and_then():
-    def body(rank):
-        ddp, robust = robustified(rank, factor=1, gradient_as_bucket_view=True)
-        scale(ddp, "last.bias", lambda: 1e6 if rank == BAD and step % 22 == 0 else 1)
-        for step in range(46):
+    found = {}
+    for case, (ddp_options, options) in cases.items():
+        ddp = model(**ddp_options)
+        robust = byzccl.robustify(ddp, "clipped_mean(f=1)", **options)
+        robust._hook.read_reports_late(case == "late")
+        scale(ddp, name, lambda: 1e4 if rank == BAD else 1)
+        for step in range(3):
             ddp.zero_grad()
             once(ddp, rank, step)
-        return robust.suspects()
+        robust.watch.close()
+        found[case] = [(one.rank, one.deviating_parameter) for one in robust.suspects()]
+    assert found == {case: [(BAD, name)] for case in cases}
 
-    ((suspect,),) = set(run(N, body, limit=90))
+
+@on_ranks(N)
+def test_the_deviating_parameter_need_not_have_the_largest_gradient(rank):
+    """All ranks have almost the same gradient, and a large one in a channels-last parameter."""
+    layer = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+    ddp = torch.nn.parallel.DistributedDataParallel(layer)
+    robust = byzccl.robustify(ddp, RULE)
+    byzccl.watch(robust, threshold=4, k=1)
+    scale(ddp, "bias", lambda: -1 if rank == BAD else 1)
+    x = 100 * torch.arange(12.0).view(1, 3, 2, 2) + 0.01 * rank
+    ddp(x).sum().backward()
+    assert [(one.rank, one.deviating_parameter) for one in robust.suspects()] == [(BAD, "bias")]
+
+
+@on_ranks(N, limit=90)
+def test_a_rank_that_is_a_huge_outlier_now_and_then(rank):
+    ddp, robust = robustified(rank, factor=1, gradient_as_bucket_view=True)
+    scale(ddp, "last.bias", lambda: 1e6 if rank == BAD and step % 22 == 0 else 1)
+    for step in range(46):
+        ddp.zero_grad()
+        once(ddp, rank, step)
+    (suspect,) = robust.suspects()
     assert (suspect.rank, suspect.suspect_since, suspect.huge_outliers) == (BAD, 44, 3)
     assert suspect.reason.endswith("3rd time in 1,000 steps, and deviates most in last.bias")
+    return suspect
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
@@ -193,13 +170,14 @@ def test_zeros_are_a_fault_unless_the_rank_has_joined_or_does_not_participate(al
             ddp = model()
             silent = rank == BAD and case != "joined"
             with inject(tamper=torch.Tensor.zero_ if silent else None):
-                robust = byzccl.robustify(ddp, RULE, algorithm=algorithm, timeout=SECONDS)
+                robust = byzccl.robustify(ddp, RULE, algorithm=algorithm)
             robust.participating = not (silent and case == "absent")
             if case == "joined":
                 with Join([ddp]):
                     train(ddp, rank, 1 if rank == BAD else 5)
             else:
                 train(ddp, rank, 4)
+            assert case != "fault" or robust.report().zeros == (BAD,)
             found.append([(one.rank, one.reason) for one in robust.suspects()])
         return found
 
@@ -211,11 +189,11 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
     path = tmp_path / "run.jsonl"
 
     def body(rank):
-        heard, found = Heard(), []
+        heard, found = listen(), []
         for factor in (1e4, math.nan, 0.0):
             ddp = model()
             with inject(tamper=torch.Tensor.zero_ if (rank, factor) == (3, 0) else None):
-                robust = byzccl.robustify(ddp, RULE, ranks_per_voter=2, timeout=SECONDS)
+                robust = byzccl.robustify(ddp, RULE, ranks_per_voter=2)
             byzccl.watch(robust, log=path)
             scale(ddp, "last.bias", lambda factor=factor: factor if rank == 3 else 1)
             train(ddp, rank, 3)
@@ -224,7 +202,7 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
             assert suspect.host == socket.gethostname() and len(robust.watch.ranks()) == 3
             found.append((suspect.deviating_parameter, suspect.bad_parameter))
             robust.watch.close()
-        return found, heard.lines
+        return found, heard
 
     results = run(6, body, limit=90)
     wanted = [("last.bias", ""), ("last.bias", "last.bias"), ("", "")]
@@ -240,11 +218,11 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
     path = tmp_path / "run.jsonl"
 
     def body(rank):
-        heard = Heard()
+        heard = listen()
         for rule in (RULE, "clipped_mean(f=1)"):
             ddp = model()
             with inject(tamper=(lambda g: g.mul_(-100)) if rank == BAD else None):
-                robust = byzccl.robustify(ddp, rule, enforce=False, timeout=SECONDS)
+                robust = byzccl.robustify(ddp, rule, enforce=False)
             with pytest.raises(byzccl.InvalidArgument, match="needs enforce=True"):
                 byzccl.watch(robust, policy="ignore")
             byzccl.watch(robust, log=path)
@@ -255,7 +233,7 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
             assert (suspect.rank, suspect.enforced, suspect.flagged_rate) == (BAD, False, 1)
             assert suspect.exclusion_rate == (rule == RULE) and not robust.report().enforced
             robust.watch.close()
-        return heard.lines
+        return heard
 
     guarded, clipped = run(N, body)[0]
     assert guarded.endswith(f"; {RULE} would have left out its gradient, but is not enforced")
@@ -296,12 +274,12 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
     path = tmp_path / "run.jsonl"
 
     def body(rank):
-        heard = Heard()
+        heard = listen()
         ddp, robust = robustified(rank, factor=1.0)
         byzccl.watch(robust, log=path, policy="raise")
         train(ddp, 1 if rank == 4 else rank, 6)
         assert robust.suspects() == ()
-        return heard.lines
+        return heard
 
     said, *others = run(N, body)
     assert others == [[]] * (N - 1)
@@ -315,151 +293,129 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
     assert equal["step"] == 2 and equal["ranks"] == [1, 4]
 
 
-def test_an_ignored_rank_has_no_say_until_it_is_released():
+@on_ranks(N)
+def test_an_ignored_rank_has_no_say_until_it_is_released(rank):
     """The rule would accept the rank's gradient again from the fourth step on."""
-
-    def body(rank):
-        factor = [-100.0]
-        ddp = model()
-        with inject(tamper=(lambda g: g.mul_(factor[0])) if rank == BAD else None):
-            robust = byzccl.ddp.robustify(ddp, RULE, timeout=SECONDS)
-        byzccl.watch(robust, policy="ignore")
-        train(ddp, rank, 3)
-        factor[0] = 1.0
-        weights = []
-        for step in range(4):
-            if step == 2:
-                robust.watch.release(BAD)
-            train(ddp, rank, 1)
-            weights.append(robust.report().weights[BAD].item())
-            assert robust.watch.ranks()[BAD].ignored == (step < 2)
-        assert weights == [0, 0, 1 / N, 1 / N]
-        assert robust.suspects() == ()
-        return gradients(ddp)
-
-    results = run(N, body)
-    assert all(torch.equal(results[0], other) for other in results[1:])
+    factor = [-100.0]
+    ddp = model()
+    with inject(tamper=(lambda g: g.mul_(factor[0])) if rank == BAD else None):
+        robust = byzccl.ddp.robustify(ddp, RULE)
+    byzccl.watch(robust, policy="ignore")
+    train(ddp, rank, 3)
+    factor[0] = 1.0
+    weights = []
+    for step in range(4):
+        if step == 2:
+            robust.watch.release(BAD)
+        train(ddp, rank, 1)
+        weights.append(robust.report().weights[BAD].item())
+        assert robust.watch.ranks()[BAD].ignored == (step < 2)
+    assert weights == [0, 0, 1 / N, 1 / N]
+    assert robust.suspects() == ()
+    return gradients(ddp)
 
 
-def test_every_rank_raises_alike():
-    def body(rank):
-        ddp, robust = robustified(rank)
-        byzccl.watch(robust, policy="raise")
-        with pytest.raises(byzccl.SuspectError, match=rf"rank {BAD} \(") as raised:
-            train(ddp, rank, 9)
-        assert raised.value.suspects == (BAD,)
-        train(ddp, rank, 2)  # a run that continues is not stopped again
-        return robust.report().step
-
-    assert run(N, body) == [4] * N
+@on_ranks(N)
+def test_every_rank_raises_alike(rank):
+    ddp, robust = robustified(rank)
+    byzccl.watch(robust, policy="raise")
+    with pytest.raises(byzccl.SuspectError, match=rf"rank {BAD} \(") as raised:
+        train(ddp, rank, 9)
+    assert raised.value.suspects == (BAD,)
+    train(ddp, rank, 2)  # a run that continues is not stopped again
+    assert robust.report().step == 4
 
 
 @pytest.mark.parametrize("policy", ["ignore", "raise"])
-def test_more_suspects_than_the_rule_tolerates_end_the_training(policy):
+@on_ranks(N)
+def test_more_suspects_than_the_rule_tolerates_end_the_training(rank, policy):
     why = r"\(\S+\) sent a gradient that is not finite.*3rd time in 20 steps \(step 2\)"
     said = rf"2 ranks are suspects.*tolerates 1: rank 1 {why}; rank 3 {why}"
-
-    def body(rank):
-        ddp = model()
-        bad = rank in (1, 3)
-        with inject(tamper=(lambda g: g.fill_(math.nan)) if bad else None):
-            robust = byzccl.ddp.robustify(ddp, RULE, timeout=SECONDS)
-        byzccl.watch(robust, policy=policy)
-        for step in range(5):  # NaN gradients are not applied
-            ddp.zero_grad()
-            if step < 3:
-                once(ddp, rank, step)
-                continue
-            with pytest.raises(byzccl.SuspectError, match=said):
-                once(ddp, rank, step)
-        return robust.report().step
-
-    assert run(N, body) == [2] * N
+    ddp = model()
+    bad = rank in (1, 3)
+    with inject(tamper=(lambda g: g.fill_(math.nan)) if bad else None):
+        robust = byzccl.ddp.robustify(ddp, RULE)
+    byzccl.watch(robust, policy=policy)
+    for step in range(5):  # NaN gradients are not applied
+        ddp.zero_grad()
+        if step < 3:
+            once(ddp, rank, step)
+            continue
+        with pytest.raises(byzccl.SuspectError, match=said):
+            once(ddp, rank, step)
+    assert robust.report().step == 2
 
 
-def test_a_column_rule_names_nobody_unless_distances_are_measured():
-    def body(rank):
-        ddp, robust = robustified(rank, "median")
-        train(ddp, rank, 2)
-        with pytest.warns(UserWarning, match="median measures no distances between ranks"):
-            assert robust.suspects() == ()
-        plain = [p.detach().clone() for p in ddp.parameters()]
-        byzccl.watch(robust, measure_every=2, k=2)
-        sent = []
-        for _ in range(4):
-            before = robust.communicator.bytes_sent
-            train(ddp, rank, 1)
-            sent.append(robust.communicator.bytes_sent - before)
-        assert sent[0] == sent[2] and sent[1] == sent[3] and 1.5 < sent[0] / sent[1] < 2.5
-        assert [suspect.rank for suspect in robust.suspects()] == [BAD]
-        assert robust.suspects()[0].suspect_since == 4
-        return plain, [p.detach() for p in ddp.parameters()]
-
-    results = run(N, body)
-    for plain, measured in results:
-        assert all(torch.equal(a, b) for a, b in zip(results[0][0], plain, strict=True))
-        assert all(torch.equal(a, b) for a, b in zip(results[0][1], measured, strict=True))
-
-
-def test_measuring_changes_no_gradient():
-    def body(rank):
-        seen = []
-        for every in (0, 1):
-            ddp, robust = robustified(rank, "trimmed_mean(f=1)")
-            if every:
-                byzccl.watch(robust, measure_every=every)
-            seen.append(torch.stack(train(ddp, rank, 3)))
-        return torch.equal(*seen)
-
-    assert run(N, body) == [True] * N
-
-
-def test_a_checkpoint_begins_anew():
-    def body(rank):
-        ddp, robust = robustified(rank)
-        train(ddp, rank, 4)
-        state = robust.state_dict()
-        assert len(robust.suspects()) == 1
-        robust.load_state_dict({**state, "steps": 100})
+@on_ranks(N)
+def test_a_column_rule_names_nobody_unless_distances_are_measured(rank):
+    ddp, robust = robustified(rank, "median")
+    train(ddp, rank, 2)
+    with pytest.warns(UserWarning, match="median measures no distances between ranks"):
         assert robust.suspects() == ()
-        train(ddp, rank, 4)
-        return robust.suspects()[0].suspect_since
-
-    assert run(N, body) == [102] * N
-
-
-def test_mistakes():
-    def body(rank):
-        _, robust = robustified(rank, "mean")
-        for options, said in (
-            ({"policy": "shoot"}, '"warn", "ignore" or "raise"'),
-            ({"policy": "ignore"}, "mean cannot ignore"),
-            ({"on_exceed": "skip"}, 'on_exceed must be "raise" or "warn"'),
-            ({"on_exceed": "warn", "policy": "raise"}, 'needs the policy "warn"'),
-            ({"threshold": 0.5}, "threshold must be at least 1"),
-            ({"threshold": math.nan}, "threshold must be at least 1"),
-            ({"k": 5, "m": 4}, "k must be from 1 to m"),
-            ({"measure_every": -1}, "measure_every must not be negative"),
-            ({"on_suspect": 3}, "on_suspect must be callable, got int"),
-        ):
-            with pytest.raises(byzccl.InvalidArgument, match=said):
-                byzccl.watch(robust, **options)
-        with pytest.raises(byzccl.InvalidArgument, match="no rank 2"):
-            robust.watch.release(2)
-
-    run(2, body)
+    plain = [p.detach().clone() for p in ddp.parameters()]
+    byzccl.watch(robust, measure_every=2, k=2)
+    sent = []
+    for _ in range(4):
+        before = robust.communicator.bytes_sent
+        train(ddp, rank, 1)
+        sent.append(robust.communicator.bytes_sent - before)
+    assert sent[0] == sent[2] and sent[1] == sent[3] and 1.5 < sent[0] / sent[1] < 2.5
+    assert [suspect.rank for suspect in robust.suspects()] == [BAD]
+    assert robust.suspects()[0].suspect_since == 4
+    return plain, [p.detach() for p in ddp.parameters()]
 
 
-def test_wrong_types_leave_the_old_watch_in_place():
-    def body(rank):
-        ddp, robust = robustified(rank, "mean")
-        old = robust.watch
-        names = ("threshold", "k", "m", "measure_every", "policy", "on_exceed")
-        wrong = [(name, value) for name in names for value in (None, [9], torch.ones(2))]
-        others = [("threshold", "far"), ("threshold", 10**400), ("log", True), ("on_suspect", 3)]
-        for name, value in (*wrong, *others, ("robust", None), ("robust", ddp)):
-            with pytest.raises(byzccl.InvalidArgument, match=f"^{name} must be") as caught:
-                byzccl.watch(**{"robust": robust, name: value})
-            assert isinstance(caught.value, TypeError) and robust.watch is old
+@on_ranks(N)
+def test_measuring_changes_no_gradient(rank):
+    seen = []
+    for every in (0, 1):
+        ddp, robust = robustified(rank, "trimmed_mean(f=1)")
+        if every:
+            byzccl.watch(robust, measure_every=every)
+        seen.append(torch.stack(train(ddp, rank, 3)))
+    assert torch.equal(*seen)
 
-    run(1, body)
+
+@on_ranks(N)
+def test_a_checkpoint_begins_anew(rank):
+    ddp, robust = robustified(rank)
+    train(ddp, rank, 4)
+    state = robust.state_dict()
+    assert len(robust.suspects()) == 1
+    robust.load_state_dict({**state, "steps": 100})
+    assert robust.suspects() == ()
+    train(ddp, rank, 4)
+    assert robust.suspects()[0].suspect_since == 102
+
+
+@on_ranks(2)
+def test_mistakes(rank):
+    _, robust = robustified(rank, "mean")
+    for options, said in (
+        ({"policy": "shoot"}, '"warn", "ignore" or "raise"'),
+        ({"policy": "ignore"}, "mean cannot ignore"),
+        ({"on_exceed": "skip"}, 'on_exceed must be "raise" or "warn"'),
+        ({"on_exceed": "warn", "policy": "raise"}, 'needs the policy "warn"'),
+        ({"threshold": 0.5}, "threshold must be at least 1"),
+        ({"threshold": math.nan}, "threshold must be at least 1"),
+        ({"k": 5, "m": 4}, "k must be from 1 to m"),
+        ({"measure_every": -1}, "measure_every must not be negative"),
+        ({"on_suspect": 3}, "on_suspect must be callable, got int"),
+    ):
+        with pytest.raises(byzccl.InvalidArgument, match=said):
+            byzccl.watch(robust, **options)
+    with pytest.raises(byzccl.InvalidArgument, match="no rank 2"):
+        robust.watch.release(2)
+
+
+@on_ranks(1)
+def test_wrong_types_leave_the_old_watch_in_place(rank):
+    ddp, robust = robustified(rank, "mean")
+    old = robust.watch
+    names = ("threshold", "k", "m", "measure_every", "policy", "on_exceed")
+    wrong = [(name, value) for name in names for value in (None, [9], torch.ones(2))]
+    others = [("threshold", "far"), ("threshold", 10**400), ("log", True), ("on_suspect", 3)]
+    for name, value in (*wrong, *others, ("robust", None), ("robust", ddp)):
+        with pytest.raises(byzccl.InvalidArgument, match=f"^{name} must be") as caught:
+            byzccl.watch(**{"robust": robust, name: value})
+        assert isinstance(caught.value, TypeError) and robust.watch is old
