@@ -138,6 +138,11 @@ HWY_INLINE void fetch_ahead(const T* element, std::size_t ahead) {
       0, 3);
 }
 
+/// Prefetches into the L2 cache, for data that is needed too late to stay in the L1 cache.
+HWY_INLINE void fetch_to_l2(std::uintptr_t address) {
+  __builtin_prefetch(reinterpret_cast<const void*>(address), 0, 2);
+}
+
 /// The prefetch distance within a row, in bytes. It is long enough to hide the memory latency, and
 /// short enough that the prefetched data of all rows fits in the L1 cache.
 constexpr std::size_t bytes_ahead(std::size_t rows) {

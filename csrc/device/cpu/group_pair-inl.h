@@ -8,9 +8,9 @@
 #define BYZCCL_GROUP_PAIR_INL_H_
 #endif
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <type_traits>
 
 #include "csrc/device/cpu/elements-inl.h"
 
@@ -23,12 +23,12 @@ inline constexpr std::size_t kGroup = 4;  // rows
 // their sums fit in the registers.
 inline constexpr std::size_t kAtOnce = kRegisters >= 32 ? 4 : 2;
 
-// Rows that will be needed next. They are prefetched while a pair of groups is summed, so that
-// memory reads overlap with computation.
+// Parts of rows that will be needed next. They are prefetched into the L2 cache while a pair of
+// groups is summed, so that memory reads overlap with computation.
 struct Ahead {
-  const char* rows[kGroup] = {};  ///< from the first column of the next block
-  std::size_t count = 0;
-  std::size_t column_bytes = 0;
+  const std::uintptr_t* rows;  ///< addresses, because a prefetch may pass the end of a row
+  std::size_t offset;          ///< the first byte of each row to prefetch
+  std::size_t stride;          ///< the bytes to advance for each cache line that is summed
 };
 
 /// The number of SIMD vectors that a row of T yields per step.
@@ -70,53 +70,92 @@ HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight
   }
 }
 
-/// sums [kGroup, kGroup, lanes] (+)= the squared differences of every row a with the first kAtOnce
-/// rows b, over `columns`, a multiple of kParts<T> * lanes. kSame: a and b are the same group, and
-/// all its pairs i < j are summed.
-template <class T, bool kSame>
-HWY_NOINLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t columns,
-                                 bool first, const Ahead& ahead, Compute<T>* HWY_RESTRICT sums) {
+/// sums [kGroup, kGroup, lanes] = `before` + the squared differences of every row a with the first
+/// kAtOnce rows b, over `columns`, which fill one or more whole cache lines. kSame: a and b are the
+/// same group, and all its pairs i < j are summed. kAhead rows are prefetched.
+template <bool kSame, std::size_t kAhead, class T>
+HWY_INLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t columns,
+                               Ahead ahead, const Compute<T>* before, Compute<T>* sums) {
   using C = Compute<T>;
   const Lanes<C> tag;
   constexpr std::size_t kLanes = lane_count<C>();
   constexpr std::size_t kRight = kSame ? kGroup : kAtOnce;
-  Vector<C> sum[kGroup][kRight];
+  Vector<C> sum[kGroup][kRight];  // gcc copies it through the stack unless its loops are unrolled
+  HWY_UNROLL(4)
   for (std::size_t i = 0; i < kGroup; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
-      sum[i][j] = first ? hn::Zero(tag) : hn::Load(tag, sums + (i * kGroup + j) * kLanes);
+      sum[i][j] = hn::Load(tag, before + (i * kGroup + j) * kLanes);
     }
   }
   const T* x[kGroup];
   const T* y[kRight];
   for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i];
   for (std::size_t j = 0; j < kRight; ++j) y[j] = b[j];
-  constexpr std::size_t kStep = kParts<T> * kLanes;
-  constexpr std::size_t kLine = std::max(kLineBytes / sizeof(T), kStep);
-  const auto add_step = [&](std::size_t column) HWY_ATTR {
-    add_part<0, kSame>(x, y, column, sum);
-    if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, column, sum);
-  };
+  constexpr std::size_t kLine = kLineBytes / sizeof(T);
   std::size_t column = 0;
-  for (; column + kLine <= columns; column += kLine) {
-    for (std::size_t k = 0; k < ahead.count; ++k) {
-      __builtin_prefetch(ahead.rows[k] + column * ahead.column_bytes, 0, 3);
+  do {
+    for (std::size_t k = 0; k < kAhead; ++k) fetch_to_l2(ahead.rows[k] + ahead.offset);
+    ahead.offset += ahead.stride;
+    for (std::size_t at = 0; at < kLine; at += kParts<T> * kLanes) {
+      add_part<0, kSame>(x, y, column + at, sum);
+      if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, column + at, sum);
     }
-    for (std::size_t at = 0; at < kLine; at += kStep) add_step(column + at);
-  }
-  for (; column < columns; column += kStep) add_step(column);
+    column += kLine;
+  } while (column < columns);
+  HWY_UNROLL(4)
   for (std::size_t i = 0; i < kGroup; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t j = kSame ? i + 1 : 0; j < kRight; ++j) {
       hn::Store(sum[i][j], tag, sums + (i * kGroup + j) * kLanes);
     }
   }
 }
 
-/// Adds the lanes in index order, so that the squares of a few columns are added in column order.
+/// Transposes [lanes, lanes]. Each round moves the lowest bit of an element's index to the top.
 template <class C>
-HWY_INLINE double sum_of_lanes(const C* sums) {
-  double sum = sums[0];
-  for (std::size_t lane = 1; lane < lane_count<C>(); ++lane) sum += static_cast<double>(sums[lane]);
-  return sum;
+HWY_INLINE void transpose(const C* from, C* to) {
+  const Lanes<C> tag;
+  constexpr std::size_t kLanes = lane_count<C>();
+  Vector<C> v[kLanes];
+  for (std::size_t i = 0; i < kLanes; ++i) v[i] = hn::Load(tag, from + i * kLanes);
+#if HWY_TARGET != HWY_SCALAR
+  HWY_UNROLL(4)
+  for (std::size_t round = 1; round < kLanes; round *= 2) {
+    Vector<C> next[kLanes];
+    for (std::size_t i = 0; i < kLanes / 2; ++i) {
+      next[i] = hn::ConcatEven(tag, v[2 * i + 1], v[2 * i]);
+      next[kLanes / 2 + i] = hn::ConcatOdd(tag, v[2 * i + 1], v[2 * i]);
+    }
+    for (std::size_t i = 0; i < kLanes; ++i) v[i] = next[i];
+  }
+#endif
+  for (std::size_t i = 0; i < kLanes; ++i) hn::Store(v[i], tag, to + i * kLanes);
+}
+
+/// totals [kGroup, kGroup] = the sums of the lanes of sums [kGroup, kGroup, lanes]. The lanes are
+/// added in index order, so that the squares of a few columns are added in column order. After a
+/// transposition, that order holds for several pairs in one SIMD vector.
+template <class C>
+HWY_INLINE void add_lanes(const C* sums, double* HWY_RESTRICT totals) {
+  constexpr std::size_t kLanes = lane_count<C>();
+  for (std::size_t first = 0; first < kGroup * kGroup; first += kLanes) {
+    alignas(64) C lanes[kLanes * kLanes];
+    transpose(sums + first * kLanes, lanes);
+    for (std::size_t k = 0; k < kLanes; k += lane_count<double>()) {
+      const Lanes<double> wide;
+      auto total = hn::Zero(wide);
+      for (std::size_t lane = 0; lane < kLanes; ++lane) {
+        const auto terms = hn::Load(hn::Rebind<C, Lanes<double>>(), lanes + lane * kLanes + k);
+        if constexpr (std::is_same_v<C, double>) {
+          total = hn::Add(total, terms);
+        } else {
+          total = hn::Add(total, hn::PromoteTo(wide, terms));
+        }
+      }
+      hn::StoreU(total, wide, totals + first + k);
+    }
+  }
 }
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE

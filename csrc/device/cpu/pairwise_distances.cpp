@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <byzccl/cpu.hpp>
 #include <byzccl/rules/grid.hpp>
+#include <memory>
 #include <vector>
 
 #include "csrc/device/cpu/float_mode.hpp"
@@ -44,7 +45,7 @@ constexpr std::int64_t kBatchBytes = std::int64_t{4} << 20;
 std::int64_t strip_tiles(std::int64_t tile_elements, std::span<const std::int64_t> ends) {
   if (ends.empty()) return 1;
   const std::int64_t share = ends.back() * tile_elements / (std::int64_t{8} * threads());
-  const std::int64_t elements = std::clamp(share, std::int64_t{1} << 16, std::int64_t{1} << 20);
+  const std::int64_t elements = std::clamp(share, std::int64_t{1} << 16, std::int64_t{1} << 21);
   return std::max<std::int64_t>(1, elements / tile_elements);
 }
 
@@ -59,17 +60,19 @@ void add_tiles(const Pass& pass, double* total, const AddStrip& add) {
   const std::int64_t strip = strip_tiles(pass.tile * pass.together, pass.ends);
   const std::int64_t batch =
       std::max<std::int64_t>(kBatchBytes / (8 * count_of_sums * strip), 16) * strip;
-  std::vector<double> sums(static_cast<std::size_t>(std::min(batch, tiles) * count_of_sums));
+  const auto sums =
+      std::make_unique_for_overwrite<double[]>(std::min(batch, tiles) * count_of_sums);
   std::vector<double> shard(static_cast<std::size_t>(count_of_sums), 0.0);
   auto end = std::find_if(pass.ends.begin(), pass.ends.end(), [](std::int64_t e) { return e > 0; });
   for (std::int64_t first = 0; first < tiles; first += batch) {
     const std::int64_t count = std::min(batch, tiles - first);
     const std::int64_t columns = std::min(count * pass.tile, pass.columns - first * pass.tile);
-    if (first > 0) std::fill(sums.begin(), sums.end(), 0.0);
     parallel((count + strip - 1) / strip, columns * pass.rows, [&](std::int64_t item) {
       const std::int64_t from = item * strip * pass.tile;
-      add(first * pass.tile + from, std::min(strip * pass.tile, columns - from),
-          sums.data() + item * strip * count_of_sums);
+      double* const out = sums.get() + item * strip * count_of_sums;
+      // Zeroing them here leaves the sums in the cache of the thread that adds to them.
+      std::fill_n(out, std::min(strip, count - item * strip) * count_of_sums, 0.0);
+      add(first * pass.tile + from, std::min(strip * pass.tile, columns - from), out);
     });
     for (std::int64_t t = 0; t < count; ++t) {
       for (std::int64_t p = 0; p < count_of_sums; ++p) shard[p] += sums[t * count_of_sums + p];

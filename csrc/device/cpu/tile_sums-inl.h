@@ -17,8 +17,10 @@
 
 #include <algorithm>
 #include <byzccl/rules/grid.hpp>
+#include <cstdint>
 #include <cstring>
 #include <new>
+#include <numeric>
 #include <type_traits>
 #include <vector>
 
@@ -38,7 +40,9 @@ template <class T>
 class StripSums {
   using C = Compute<T>;
   static constexpr std::size_t kLanes = lane_count<C>();
+  static constexpr std::size_t kCells = kGroup * kGroup * kLanes;  // the sums of a pair of groups
   static_assert(kRunColumns % (kRun * kLanes) == 0);
+  alignas(64) static constexpr C kZeros[kCells] = {};
 
  public:
   explicit StripSums(const Strip& strip)
@@ -46,16 +50,16 @@ class StripSums {
         n_(static_cast<std::size_t>(strip.n)),
         split_(static_cast<std::size_t>(strip.split)),
         groups_((n_ + kGroup - 1) / kGroup),
-        calls_(groups_ + (groups_ - 1) * ((n_ + kAtOnce - 1) / kAtOnce) -
-               groups_ * (groups_ - 1) / 2 * (kGroup / kAtOnce)),
         as_sent_(strip.mixes == nullptr && !(std::is_same_v<T, Float16> && groups_ > 2)),
-        block_(block_columns(n_, as_sent_ ? sizeof(T) : sizeof(C))),
+        block_(block_columns()),
         rows_(groups_ * kGroup),
         wide_rows_(groups_ * kGroup),
         filled_(hwy::AllocateAligned<T>(as_sent_ ? n_ * block_ : 1)),
         wide_(hwy::AllocateAligned<C>(as_sent_ ? 1 : n_ * block_)),
-        sums_(hwy::AllocateAligned<C>(groups_ * (groups_ + 1) / 2 * kGroup * kGroup * kLanes)) {
+        sums_(hwy::AllocateAligned<C>(groups_ * (groups_ + 1) / 2 * kCells)) {
     if (!filled_ || !wide_ || !sums_) throw std::bad_alloc();
+    std::fill_n(sums_.get(), groups_ * (groups_ + 1) / 2 * kCells, C(0));  // Some are in no pair.
+    plan_prefetches();
   }
 
   /// Adds to out [tiles, pairs].
@@ -68,56 +72,66 @@ class StripSums {
   }
 
  private:
-  static std::size_t block_columns(std::size_t n, std::size_t bytes) {
-    std::size_t columns = 4096 / bytes;  // with many rows, two groups fit in the L1 cache
-    while (2 * columns * n * bytes <= 32768 && 2 * columns <= kRun * kLanes) columns *= 2;
-    return std::min(columns, kRun * kLanes);
+  /// Two groups take at most half of the L1 cache. Where memory limits the speed, shorter blocks
+  /// spread the reads more evenly. A norm has too little work for short blocks.
+  std::size_t block_columns() const {
+    const std::size_t bytes = n_ <= 2 ? 4096 : as_sent_ && n_ <= 16 ? 1024 : 2048;
+    return std::min(bytes / (as_sent_ ? sizeof(T) : sizeof(C)), kRun * kLanes);
   }
 
-  std::int64_t add_run(std::int64_t column, std::int64_t end, double* out) {
-    const std::int64_t run_end =
-        std::min(end, column + static_cast<std::int64_t>(kRun * kLanes / block_ * block_));
-    bool first = true;
-    while (column < run_end) {
-      const std::int64_t count = std::min(run_end - column, static_cast<std::int64_t>(block_));
-      add_block(column, static_cast<std::size_t>(count), first);
-      column += count;
-      first = false;
+  /// Divides the prefetching of the next block evenly among the pairs of groups.
+  void plan_prefetches() {
+    std::vector<std::uintptr_t> rows;
+    rows.reserve(n_);
+    for (std::size_t i = 0; i < n_; ++i) {
+      if (strip_.x[i] != nullptr) rows.push_back(reinterpret_cast<std::uintptr_t>(strip_.x[i]));
     }
-    std::size_t pair = 0;
-    for (std::size_t i = 0; i < (split_ > 0 ? split_ : n_); ++i) {
-      const std::size_t from = std::max(i + 1, split_);
-      pair += from - (i + 1);
-      for (std::size_t j = from; j < n_; ++j, ++pair) {
-        const std::size_t cell = (i % kGroup) * kGroup + j % kGroup;
-        out[pair] += sum_of_lanes(sums_of(i / kGroup, j / kGroup) + cell * kLanes);
-      }
+    prefetches_ = !rows.empty();  // Formed rows are prefetched while they are formed.
+    if (!prefetches_) rows.push_back(reinterpret_cast<std::uintptr_t>(kZeros));
+    const std::size_t left = split_ / kGroup;
+    const std::size_t pairs = left > 0 ? left * (groups_ - left) : groups_ * (groups_ + 1) / 2;
+    rows_ahead_ = rows.size() <= pairs ? 1 : rows.size() <= 2 * pairs ? 2 : 4;
+    turns_ = std::max<std::size_t>(1, pairs / rows.size());
+    ahead_.assign(pairs * rows_ahead_, rows.back());
+    for (std::size_t k = 0; k < std::min(rows.size() * turns_, ahead_.size()); ++k) {
+      ahead_[k] = rows[k / turns_] + k % turns_ * block_ * sizeof(T) / turns_;
     }
-    return column;
   }
 
-  void add_block(std::int64_t column, std::size_t columns, bool first) {
+  std::int64_t add_run(std::int64_t first, std::int64_t end, double* out) {
+    end = std::min(end, first + static_cast<std::int64_t>(kRun * kLanes));
+    for (std::int64_t column = first; column < end; column += static_cast<std::int64_t>(block_)) {
+      const std::int64_t count = std::min(end - column, static_cast<std::int64_t>(block_));
+      add_block(column, static_cast<std::size_t>(count), column == first,
+                column + count == end ? out : nullptr);
+    }
+    return end;
+  }
+
+  /// `first` is set in the first block of a run, and `out` [pairs] in the last.
+  void add_block(std::int64_t column, std::size_t columns, bool first, double* out) {
     if (as_sent_) {
       for (std::size_t i = 0; i < n_; ++i) rows_[i] = row(i, column, columns);
-      add_pairs(rows_, column, whole_steps<T>(columns), first);
+      add_pairs(rows_, column, whole_lines<T>(columns), first, out);
     } else {
       for (std::size_t i = 0; i < n_; ++i) wide_rows_[i] = wide_row(i, column, columns);
-      add_pairs(wide_rows_, column, whole_steps<C>(columns), first);
+      add_pairs(wide_rows_, column, whole_lines<C>(columns), first, out);
     }
   }
 
+  /// Rounds columns of type E up to whole cache lines.
   template <class E>
-  static std::size_t whole_steps(std::size_t columns) {
-    constexpr std::size_t kStep = kParts<E> * kLanes;
-    return (columns + kStep - 1) / kStep * kStep;
+  static std::size_t whole_lines(std::size_t columns) {
+    constexpr std::size_t kLine = kLineBytes / sizeof(E);
+    return (columns + kLine - 1) / kLine * kLine;
   }
 
-  /// Row i of a block, padded with zeros to whole steps.
+  /// Row i of a block, padded with zeros to whole cache lines.
   const T* row(std::size_t i, std::int64_t column, std::size_t columns) {
-    const std::size_t whole = whole_steps<T>(columns);
+    const std::size_t whole = whole_lines<T>(columns);
     T* to = filled_.get() + i * block_;
     if (strip_.x[i] == nullptr) {
-      std::fill_n(to, whole, T{});
+      if (column == 0) std::fill_n(to, block_, T{});  // The zeros serve all later blocks.
       return to;
     }
     const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
@@ -129,74 +143,98 @@ class StripSums {
 
   /// Like row(), for a row that must be formed or widened first.
   const C* wide_row(std::size_t i, std::int64_t column, std::size_t columns) {
+    const std::size_t whole = whole_lines<C>(columns);
     C* to = wide_.get() + i * block_;
     if (strip_.mixes != nullptr && !strip_.mixes[i].copies()) {
       form_mix<T>(strip_.mixes[i], strip_.first_column + column, columns, to);
     } else if (strip_.x[i] == nullptr) {
-      std::fill_n(to, whole_steps<C>(columns), C(0));
+      std::fill_n(to, columns, C(0));
     } else {
       const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
       if constexpr (std::is_same_v<T, C>) {
-        if (whole_steps<C>(columns) == columns) return from;
+        if (whole == columns) return from;
       }
       std::size_t at = 0;
       for (; at + kLanes <= columns; at += kLanes) store(load(from + at), to + at);
       if (at < columns) store(load_first(from + at, columns - at), to + at);
     }
+    std::fill(to + columns, to + whole, C(0));
     return to;
   }
 
-  /// E is T or C, and `columns` is a whole number of steps for that type.
+  /// E is T or C, and `columns` fill whole cache lines of that type.
   template <class E>
   void add_pairs(std::vector<const E*>& padded, std::int64_t column, std::size_t columns,
-                 bool first) {
+                 bool first, double* out) {
     for (std::size_t i = n_; i < padded.size(); ++i) padded[i] = padded[n_ - 1];
-    const E* const* rows = padded.data();
-    const std::int64_t next = column + static_cast<std::int64_t>(columns);
-    std::size_t call = 0;
-    for (std::size_t i = 0; i < (split_ > 0 ? split_ / kGroup : groups_); ++i) {
-      const E* const* a = rows + i * kGroup;
-      if (split_ == 0) {
-        add_group_pair<E, true>(a, a, columns, first, ahead(next, call++), sums_of(i, i));
-      }
-      for (std::size_t j = std::max((i + 1) * kGroup, split_); j < n_; j += kAtOnce) {
-        add_group_pair<E, false>(a, rows + j, columns, first, ahead(next, call++),
-                                 sums_of(i, j / kGroup) + j % kGroup * kLanes);
+    const std::int64_t next = column + static_cast<std::int64_t>(block_);
+    Ahead ahead{ahead_.data(), 0, 0};  // Without a next block, the prefetches repeat a few lines.
+    if (prefetches_ && next < strip_.columns) {
+      ahead.offset = static_cast<std::size_t>(strip_.first_column + next) * sizeof(T);
+      ahead.stride = (kLineBytes / sizeof(E) * sizeof(T) + turns_ - 1) / turns_;
+    }
+    if (rows_ahead_ == 1) return add_groups<1>(padded.data(), columns, ahead, first, out);
+    if (rows_ahead_ == 2) return add_groups<2>(padded.data(), columns, ahead, first, out);
+    add_groups<4>(padded.data(), columns, ahead, first, out);
+  }
+
+  /// kAhead is rows_ahead_, which the innermost loop has no time to test.
+  template <std::size_t kAhead, class E>
+  HWY_NOINLINE void add_groups(const E* const* rows, std::size_t columns, Ahead ahead, bool first,
+                               double* out) {
+    C* sums = sums_.get();
+    const std::size_t n = n_, split = split_;
+    for (std::size_t i = 0; i < (split > 0 ? split : n); i += kGroup) {
+      for (std::size_t j = std::max(i, split); j < n; j += kGroup, sums += kCells) {
+        const C* const before = first ? kZeros : sums;
+        if (i == j) {
+          add_group_pair<true, kAhead>(rows + i, rows + i, columns, ahead, before, sums);
+        } else {
+          add_group_pair<false, kAhead>(rows + i, rows + j, columns, ahead, before, sums);
+          if (kAtOnce < kGroup && j + kAtOnce < n) {
+            add_group_pair<false, 0>(rows + i, rows + j + kAtOnce, columns, ahead,
+                                     before + kAtOnce * kLanes, sums + kAtOnce * kLanes);
+          }
+        }
+        ahead.rows += kAhead;
+        if (out != nullptr) add_totals(i, j, sums, out);
       }
     }
   }
 
-  /// The rows that call number `call` of a block prefetches. The calls share the rows evenly.
-  Ahead ahead(std::int64_t column, std::size_t call) const {
-    Ahead next;
-    next.column_bytes = sizeof(T);
-    if (column + static_cast<std::int64_t>(block_) > strip_.columns) return next;
-    for (std::size_t i = call * n_ / calls_; i < (call + 1) * n_ / calls_; ++i) {
-      if (strip_.x[i] == nullptr) continue;
-      next.rows[next.count++] =
-          static_cast<const char*>(strip_.x[i]) + (strip_.first_column + column) * sizeof(T);
+  /// Adds a run's sums of the groups that begin with rows i <= j to out [pairs].
+  HWY_NOINLINE void add_totals(std::size_t i, std::size_t j, const C* sums,
+                               double* HWY_RESTRICT out) const {
+    if (n_ == 2) {  // One pair, as for a norm, is not worth a transposition.
+      *out += std::accumulate(sums + kLanes, sums + 2 * kLanes, 0.0);
+      return;
     }
-    return next;
-  }
-
-  /// [kGroup, kGroup, lanes] of the pair of groups i <= j.
-  C* sums_of(std::size_t i, std::size_t j) {
-    const std::size_t before = i * (2 * groups_ - i + 1) / 2;
-    return sums_.get() + (before + j - i) * kGroup * kGroup * kLanes;
+    double totals[kGroup * kGroup];
+    add_lanes(sums, totals);
+    const bool is_whole = i < j && j + kGroup <= n_;
+    std::size_t pair = i * (2 * n_ - i - 1) / 2 + j - i - 1;  // rules::pair_index(i + a, j, n)
+    for (std::size_t a = 0; a < kGroup; pair += n_ - i - a - 2, ++a) {
+      for (std::size_t b = 0; b < kGroup; ++b) {
+        if (is_whole || (i + a < j + b && j + b < n_)) out[pair + b] += totals[a * kGroup + b];
+      }
+    }
   }
 
   const Strip& strip_;
   const std::size_t n_;
   const std::size_t split_;
   const std::size_t groups_;
-  const std::size_t calls_;          ///< calls of add_group_pair() per block
   const bool as_sent_;               ///< rows are compared without forming or widening them first
-  const std::size_t block_;          ///< columns per block
+  const std::size_t block_;          ///< columns per block; it divides a run
   std::vector<const T*> rows_;       ///< the current block's rows; the last group is padded
   std::vector<const C*> wide_rows_;  ///< the same, if not `as_sent_`
   hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if as sent
   hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block] if not
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]
+  bool prefetches_ = false;
+  std::size_t rows_ahead_ = 0;         ///< the rows that one pair of groups prefetches
+  std::size_t turns_ = 0;              ///< the pairs of groups that share the prefetch of a row
+  std::vector<std::uintptr_t> ahead_;  ///< [pairs of groups, rows_ahead_], at column 0
 };
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE
