@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <byzccl/cpu.hpp>
 #include <new>
 #include <vector>
 
@@ -72,8 +73,12 @@ namespace {
 
 HWY_EXPORT(column_range);
 
-// Columns that a thread takes at a time.
-constexpr std::int64_t kItemColumns = 8192;
+/// The columns that a thread takes at a time. Small items balance the threads, but nothing
+/// prefetches the first columns of an item.
+std::int64_t item_columns(std::int64_t columns) {
+  constexpr std::int64_t kLeast = 8192;
+  return kLeast * std::clamp<std::int64_t>(columns / (8 * kLeast * threads()), 1, 16);
+}
 
 /// Fills job.shared if the mixes share most of their vectors. Each row is then a dense sum over all
 /// of them, including weights of 0, at a third of the cost per term. Rows are summed eight at a
@@ -133,10 +138,11 @@ std::int64_t combine_columns(const Rows& rows, std::span<const Mix> mixes, const
   job.size = network_for(window.rows);
   if (job.size > 16) job.network = listed_network(job.size);
   std::atomic<std::int64_t> nan_columns{0};
-  const std::int64_t items = (rows.columns + kItemColumns - 1) / kItemColumns;
+  const std::int64_t each = item_columns(rows.columns);
+  const std::int64_t items = (rows.columns + each - 1) / each;
   parallel(items, rows.columns * window.rows, [&](std::int64_t item) {
-    const std::int64_t first = item * kItemColumns;
-    const std::int64_t end = std::min(first + kItemColumns, rows.columns);
+    const std::int64_t first = item * each;
+    const std::int64_t end = std::min(first + each, rows.columns);
     nan_columns += HWY_DYNAMIC_DISPATCH(column_range)(job, rows.dtype, first, end);
   });
   return nan_columns;

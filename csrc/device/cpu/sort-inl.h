@@ -11,11 +11,15 @@
 #include <algorithm>
 #include <array>
 #include <byzccl/rules/sorting_network.hpp>
+#include <cstdint>
 #include <span>
 #include <utility>
 
 #include "csrc/device/cpu/column_job.hpp"
 #include "csrc/device/cpu/column_keys-inl.h"
+
+// HWY_INLINE for a lambda.
+#define BYZCCL_INLINED HWY_ATTR __attribute__((always_inline))
 
 HWY_BEFORE_NAMESPACE();
 namespace byzccl::cpu::HWY_NAMESPACE {
@@ -33,7 +37,8 @@ struct RowVectors {
   const void* const* x;
   int count;
   std::int64_t column;
-  K beyond;  ///< the padding key for positions from `count` on
+  std::int64_t end;  ///< the column after the last one that will be sorted
+  K beyond;          ///< the padding key for positions from `count` on
 
   const K* at(int i) const { return static_cast<const K*>(x[i]) + column; }
   HWY_INLINE Vector<K> keys(int i, Vector<K>& seen) const {
@@ -41,68 +46,134 @@ struct RowVectors {
   }
 };
 
-template <int n>
-constexpr const auto& network_of() {
-  if constexpr (n > kRegisters) return rules::kLocalNetwork<n>;
-  return rules::kNetwork<n>;
-}
+// The most values that are sorted in one piece of unrolled code.
+inline constexpr int kMostAtOnce = 16;
 
-/// For each position, the first comparator that touches it.
-template <int n>
-inline constexpr auto kFirstUse = [] {
-  std::array<std::size_t, n> first{};
-  for (std::size_t k = network_of<n>().size(); k-- > 0;) {
-    first[network_of<n>()[k].low] = first[network_of<n>()[k].high] = k;
+/// The comparators of the network for m values. Above kMostAtOnce, these are only the ones that
+/// merge the even positions with the odd ones. The others form two networks for m / 2 values.
+template <int m>
+inline constexpr auto kStage = [] {
+  if constexpr (m <= kMostAtOnce) {
+    return rules::kNetwork<m>;
+  } else {
+    std::array<rules::Comparator, rules::network_size(m) - 2 * rules::network_size(m / 2)> merge{};
+    std::ranges::copy_if(rules::kLocalNetwork<m>, merge.begin(),
+                         [](rules::Comparator c) { return (c.high - c.low) % 2 == 1; });
+    return merge;
   }
-  return first;
 }();
 
-/// Runs comparator k of the network. Rows are loaded when they are first needed. Later columns are
-/// prefetched at even intervals, because a burst of prefetches would stall the sort until most had
-/// completed. If a cache line holds several SIMD vectors, the rows take turns to prefetch.
-template <int n, std::size_t k, class K>
-HWY_INLINE void sort_step(const RowVectors<K>& rows, Vector<K> (&v)[n], Vector<K>& seen) {
-  constexpr rules::Comparator c = network_of<n>()[k];
-  if constexpr (kFirstUse<n>[c.low] == k) v[c.low] = rows.keys(c.low, seen);
-  if constexpr (kFirstUse<n>[c.high] == k) v[c.high] = rows.keys(c.high, seen);
-  constexpr std::size_t kTurns = kLineBytes / sizeof(Vector<K>);
-  constexpr std::size_t kRequests = (n + kTurns - 1) / kTurns;
-  constexpr std::size_t request = k * kRequests / network_of<n>().size();
-  if constexpr (request != (k + 1) * kRequests / network_of<n>().size()) {
-    const std::size_t turn = static_cast<std::size_t>(rows.column) / lane_count<K>() % kTurns;
-    int row = static_cast<int>(request * kTurns + turn);
-    if constexpr ((request + 1) * kTurns > smaller_network(n)) row = std::min(row, rows.count - 1);
-    // In a long sort, processing two cache lines takes longer than the memory latency.
-    constexpr std::size_t kAhead = n > 16 ? 2 * kLineBytes : bytes_ahead(n);
-    fetch_ahead(rows.at(row), kAhead / sizeof(K));
-  }
+/// Whether one of the comparators [from, to) of a stage touches a position.
+template <int m>
+constexpr bool touches(std::size_t from, std::size_t to, int place) {
+  return std::any_of(kStage<m>.begin() + from, kStage<m>.begin() + to,
+                     [&](rules::Comparator c) { return c.low == place || c.high == place; });
+}
+
+/// Runs comparator k of a stage on the positions first + i * (n / m) of keys [n, lanes]. A position
+/// is loaded when it is first needed, from the rows in the first stage, and stored after its last
+/// use. fetch(r) must be inlined, or gcc removes it. It is called for each r < kRequests at even
+/// intervals, because a burst of prefetches would stall the sort until most had completed.
+template <int n, int m, std::size_t kRequests, std::size_t k, class K, class Fetch>
+HWY_INLINE void sort_step(const RowVectors<K>& rows, int first, Vector<K> (&v)[m], Vector<K>& seen,
+                          K* HWY_RESTRICT keys, const Fetch& fetch) {
+  constexpr rules::Comparator c = kStage<m>[k];
+  constexpr std::size_t kApart = n / m * lane_count<K>();
+  K* const own = keys + first * lane_count<K>();
+  const auto get = [&](int i) BYZCCL_INLINED {
+    if constexpr (m > kMostAtOnce) return hn::Load(Lanes<K>(), own + i * kApart);
+    const int row = first + i * (n / m);
+    const bool may_be_padding = (i + 1) * (n / m) > smaller_network(n) + 1;
+    if (may_be_padding && HWY_UNLIKELY(row >= rows.count)) return hn::Set(Lanes<K>(), rows.beyond);
+    if constexpr (n > m) fetch_ahead(rows.at(row), kLineBytes / sizeof(K));  // from the L2 cache
+    return load_keys(rows.at(row), seen);
+  };
+  const auto put = [&](int i) BYZCCL_INLINED { hn::Store(v[i], Lanes<K>(), own + i * kApart); };
+  if constexpr (!touches<m>(0, k, c.low)) v[c.low] = get(c.low);
+  if constexpr (!touches<m>(0, k, c.high)) v[c.high] = get(c.high);
+  constexpr std::size_t kSize = kStage<m>.size(), request = k * kRequests / kSize;
+  if constexpr (request != (k + 1) * kRequests / kSize) fetch(request);
   exchange<K>(v[c.low], v[c.high]);
+  if constexpr (!touches<m>(k + 1, kSize, c.low)) put(c.low);
+  if constexpr (!touches<m>(k + 1, kSize, c.high)) put(c.high);
 }
 
-template <int n, class K, std::size_t... Ks, std::size_t... Is>
-HWY_INLINE Vector<K> sort_fixed(const RowVectors<K> rows, K* HWY_RESTRICT keys,
-                                std::index_sequence<Ks...>, std::index_sequence<Is...>) {
-  if (rows.count <= smaller_network(n)) __builtin_unreachable();
-  Vector<K> v[n];
-  auto seen = hn::Zero(Lanes<K>());
-  (sort_step<n, Ks>(rows, v, seen), ...);
-  (hn::Store(v[Is], Lanes<K>(), keys + Is * lane_count<K>()), ...);
-  return seen;
+/// Runs all comparators of a stage. Returns `seen` of load_keys(). The code is unrolled, because
+/// the compiler turns a loop into a copy through memory.
+template <int n, int m, std::size_t kRequests, class K, class Fetch>
+HWY_INLINE Vector<K> sort_stage(const RowVectors<K> rows, int first, K* keys, const Fetch& fetch) {
+  return [&]<std::size_t... Ks>(std::index_sequence<Ks...>) BYZCCL_INLINED {
+    Vector<K> v[m];
+    auto seen = hn::Zero(Lanes<K>());
+    (sort_step<n, m, kRequests, Ks>(rows, first, v, seen, keys, fetch), ...);
+    return seen;
+  }(std::make_index_sequence<kStage<m>.size()>());
 }
 
-/// Sorts the rows in registers and writes them to keys [n, lanes]; n is the smallest of
-/// kNetworkSizes that holds them. Returns `seen` of load_keys(). The code is unrolled, because the
-/// compiler turns a loop into a copy through memory.
+/// Sorts the rows in registers and writes them to keys [n, lanes]; n <= kMostAtOnce is the smallest
+/// of kNetworkSizes that holds them. Returns `seen` of load_keys(). If a cache line holds several
+/// SIMD vectors, the rows take turns to prefetch.
 template <int n, class K>
-HWY_INLINE Vector<K> sort_fixed(const RowVectors<K>& rows, K* keys) {
-  return sort_fixed<n>(rows, keys, std::make_index_sequence<network_of<n>().size()>(),
-                       std::make_index_sequence<n>());
+HWY_INLINE Vector<K> sort_fixed(const RowVectors<K> rows, K* keys) {
+  constexpr std::size_t kTurns = kLineBytes / sizeof(Vector<K>);
+  const std::size_t turn = static_cast<std::size_t>(rows.column) / lane_count<K>() % kTurns;
+  const auto fetch = [&](std::size_t request) BYZCCL_INLINED {
+    int row = static_cast<int>(request * kTurns + turn);
+    if ((request + 1) * kTurns > smaller_network(n)) row = std::min(row, rows.count - 1);
+    fetch_ahead(rows.at(row), bytes_ahead(n) / sizeof(K));
+  };
+  return sort_stage<n, n, (n + kTurns - 1) / kTurns>(rows, 0, keys, fetch);
 }
 
 /// Like sort_fixed(), but not inlined, so it is compiled once per key type.
 template <int n, class K>
 HWY_NOINLINE Vector<K> sort_apart(const RowVectors<K>& rows, K* keys) {
   return sort_fixed<n>(rows, keys);
+}
+
+// The rows that a sort in stages prefetches side by side.
+inline constexpr std::size_t kRowsAhead = 4;
+
+/// Runs the stages up to the one for m of n values. Meanwhile, it prefetches its share of n SIMD
+/// vectors from the addresses `ahead`, which it advances.
+template <int n, int m, class K>
+HWY_INLINE Vector<K> sort_stages(const RowVectors<K>& rows, std::uintptr_t (&ahead)[kRowsAhead],
+                                 K* keys) {
+  auto seen = hn::Zero(Lanes<K>());
+  if constexpr (m > kMostAtOnce) seen = sort_stages<n, m / 2>(rows, ahead, keys);
+  constexpr std::size_t kBytes =
+      n * sizeof(Vector<K>) / kRowsAhead * kStage<m>.size() / rules::network_size(n) + 1;
+  constexpr std::size_t kRequests = (kBytes + kLineBytes - 1) / kLineBytes * kRowsAhead;
+  const auto fetch = [&](std::size_t request) BYZCCL_INLINED {
+    fetch_to_l2(ahead[request % kRowsAhead] + request / kRowsAhead * kLineBytes);
+  };
+  for (int first = 0; first < n / m; ++first) {
+    if constexpr (n > m) asm("" : "+r"(first));  // The compiler must not unroll this loop.
+    const auto part = sort_stage<n, m, kRequests>(rows, first, keys, fetch);
+    if constexpr (m <= kMostAtOnce) seen = hn::Add(seen, part);
+    for (std::uintptr_t& address : ahead) address += kBytes;
+  }
+  return seen;
+}
+
+/// Like sort_fixed(), for n > kMostAtOnce. The network runs in stages, whose loops fit in the cache
+/// of decoded instructions. A processor's prefetcher cannot follow so many rows, so the next block
+/// of n cache lines per row is prefetched kRowsAhead rows at a time.
+template <int n, class K>
+HWY_NOINLINE Vector<K> sort_in_stages(const RowVectors<K>& rows, K* keys) {
+  constexpr std::size_t kBlock = n * kLineBytes, kTurn = kRowsAhead * kLineBytes;
+  const std::size_t byte = static_cast<std::size_t>(rows.column) * sizeof(K);
+  const std::size_t next = (byte / kBlock + 1) * kBlock + byte % kTurn * (n / kRowsAhead);
+  const auto first_row = static_cast<int>(byte % kBlock / kTurn * kRowsAhead);
+  std::uintptr_t ahead[kRowsAhead];
+  for (std::size_t i = 0; i < kRowsAhead; ++i) {
+    const int row = first_row + static_cast<int>(i);
+    const bool is_needed =
+        row < rows.count && next < static_cast<std::size_t>(rows.end) * sizeof(K);
+    ahead[i] = is_needed ? reinterpret_cast<std::uintptr_t>(rows.x[row]) + next
+                         : reinterpret_cast<std::uintptr_t>(keys);
+  }
+  return sort_stages<n, n>(rows, ahead, keys);
 }
 
 /// Like sort_fixed(), but sorts `size` positions in memory with a list of comparators.
@@ -151,10 +222,10 @@ HWY_INLINE Vector<K> sort_rows(const RowVectors<K>& rows, int size,
     if (size == 16) return sort_apart<16>(rows, keys);
   }
   if constexpr (kLargestFixed<K> == 64) {
-    if (size == 24) return sort_apart<24>(rows, keys);
-    if (size == 32) return sort_apart<32>(rows, keys);
-    if (size == 48) return sort_apart<48>(rows, keys);
-    if (size == 64) return sort_apart<64>(rows, keys);
+    if (size == 24) return sort_in_stages<24>(rows, keys);
+    if (size == 32) return sort_in_stages<32>(rows, keys);
+    if (size == 48) return sort_in_stages<48>(rows, keys);
+    if (size == 64) return sort_in_stages<64>(rows, keys);
   }
   return sort_listed(rows, size, network, keys);
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The means of windows of sorted columns, one column per lane, for one instruction set.
+// The means of windows of sorted columns, one column per lane, for one instruction set. Loops over
+// the parts are unrolled explicitly, because gcc otherwise keeps their sums on the stack.
 
 #if defined(BYZCCL_WINDOW_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_WINDOW_INL_H_
@@ -23,14 +24,17 @@ template <class C, std::size_t kParts, class At>
 HWY_INLINE void mean_of_places(const rules::Places& places, const At& at,
                                Vector<C> (&mean)[kParts]) {
   const Lanes<C> tag;
+  HWY_UNROLL(4)
   for (std::size_t part = 0; part < kParts; ++part) mean[part] = at(places.first, part);
   for (int i = 1; i < places.count; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       mean[part] = hn::Add(mean[part], at(places.first + i, part));
     }
   }
   const auto count = hn::Set(tag, static_cast<C>(places.count));
-  for (auto& sum : mean) sum = hn::Div(sum, count);
+  HWY_UNROLL(4)
+  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Div(mean[part], count);
 }
 
 /// Values that are the same for all columns of a job, computed once.
@@ -56,6 +60,7 @@ HWY_INLINE void centre_of_window(const WindowPlaces& places, const At& at,
   const Lanes<C> tag;
   const int first = places.centre.first;
   const int last = first + places.centre.count - 1;
+  HWY_UNROLL(4)
   for (std::size_t part = 0; part < kParts; ++part) {
     const auto low = at(first, part);
     const auto high = at(last, part);
@@ -92,6 +97,7 @@ HWY_INLINE void mean_of_window(const WindowPlaces& places, const At& at,
   const auto stretch = hn::Set(tag, 1 + room);
   RowBuffer<hn::Mask<Lanes<C>>, kParts, kRows> lower_leaves(dropped);
   for (int i = 0; i < dropped; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       auto above = hn::Sub(at(upper + i, part), centre[part]);
       if (room > 0) {
@@ -103,13 +109,16 @@ HWY_INLINE void mean_of_window(const WindowPlaces& places, const At& at,
   }
   const int low = std::min(dropped, upper);
   const int high = std::max(dropped, upper);
-  for (auto& sum : mean) sum = hn::Zero(tag);
+  HWY_UNROLL(4)
+  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Zero(tag);
   for (int i = 0; i < low; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       mean[part] = hn::Add(mean[part], hn::IfThenZeroElse(lower_leaves[i][part], at(i, part)));
     }
   }
   for (int i = low; i < high; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       auto value = at(i, part);
       if (dropped > upper) {
@@ -120,13 +129,15 @@ HWY_INLINE void mean_of_window(const WindowPlaces& places, const At& at,
     }
   }
   for (int i = high; i < window.rows; ++i) {
+    HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       mean[part] =
           hn::Add(mean[part], hn::IfThenElseZero(lower_leaves[i - upper][part], at(i, part)));
     }
   }
   const auto keep = hn::Set(tag, static_cast<C>(window.keep));
-  for (auto& sum : mean) sum = hn::Div(sum, keep);
+  HWY_UNROLL(4)
+  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Div(mean[part], keep);
 }
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE

@@ -67,10 +67,13 @@ HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
   Vector<C> result[kVectors * kParts];
   mean_of_window<n, kNearest, C>(places, value, result);
   std::int64_t nan_columns = 0;
-  for (std::size_t v = 0; v < kVectors && v < count; ++v) {
+  HWY_UNROLL(4)
+  for (std::size_t v = 0; v < kVectors; ++v) {
+    if (v == count) break;
     if (HWY_UNLIKELY(!all_finite)) {  // +inf is its own key, restored or not
       const auto last = hn::Load(keys, sorted[v] + places.last_good * static_cast<int>(kKeys));
       nan_columns += static_cast<std::int64_t>(hn::CountTrue(keys, hn::Eq(last, Keys::infinity())));
+      HWY_UNROLL(2)
       for (std::size_t part = v * kParts; part < (v + 1) * kParts; ++part) {
         const auto infinity = hn::Set(tag, std::numeric_limits<C>::infinity());
         const auto nan = hn::Set(tag, std::numeric_limits<C>::quiet_NaN());
@@ -108,7 +111,7 @@ HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const void* const
     while (count < kVectors && column < end) {
       Key* const keys = room + count * size;
       const RowVectors<Key> from{all_finite ? x : clean.copy(x, rows, column), rows,
-                                 all_finite ? column : 0, Keys::kInfinity};
+                                 all_finite ? column : 0, all_finite ? end : 0, Keys::kInfinity};
       Vector<Key> seen;
       if constexpr (n > 0) {
         seen = sort_fixed<n>(from, keys);

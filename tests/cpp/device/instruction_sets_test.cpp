@@ -133,10 +133,33 @@ TEST_CASE("D has the bits of its kind, and hardly differs between kinds") {
   }
 }
 
+TEST_CASE("D has the bits of its kind in every pair, for each way to group and prefetch rows") {
+  const std::int64_t d = 512 + 37;  // more than one block, and a tail
+  const std::vector<std::int64_t> ends{1};
+  for (const DType dtype : test::kEveryDType) {
+    for (const int n : {3, 4, 5, 14, 31}) {
+      const auto rows = test::random_stack(n, d, dtype, 8, 1);
+      on_every_target([&](std::string_view name) {
+        CAPTURE(to_text(dtype), n);
+        std::vector<double> sums(static_cast<std::size_t>(n * (n - 1) / 2)), want;
+        cpu::pairwise_distances({test::pointers(rows), d, dtype}, 1024, ends, sums.data());
+        with_dtype(dtype, [&]<class T>(Type<T>) {
+          for (std::size_t i = 0; i < rows.size(); ++i) {
+            for (std::size_t j = i + 1; j < rows.size(); ++j) {
+              want.push_back(distance<T>(rows[i], rows[j], d, 1024, kSums.at(name)));
+            }
+          }
+        });
+        CHECK(sums == want);
+      });
+    }
+  }
+}
+
 TEST_CASE("sums and columns have the same bits on every instruction set") {
   const std::int64_t d = 1024 + 77;
   for (const DType dtype : test::kEveryDType) {
-    for (const int n : {3, 7, 16, 33}) {
+    for (const int n : {3, 7, 16, 17, 32, 33, 64}) {
       const auto rows = test::random_stack(n, d, dtype, 6, 1);
       const std::vector<const void*> x = test::pointers(rows);
       std::vector<double> weights;
