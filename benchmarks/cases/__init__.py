@@ -27,13 +27,17 @@ _FRAMEWORKS = [
     "megatron", "megatron+overlap", "megatron+shards", "torchft",
 ]
 _CLUSTERS = ["4x1", "8x1", "4x2", "2x4"]
+_SHOWN_KERNELS = (  # In a filter, "n:256" would add that size to every step.
+    "^(distances|weighted_sum|columns)/.*/d:10000000/|^aggregate/krum/float32/n:16/d:10000000/"
+    "|^select/([^s]|s[^m]).*:(8|64|128|256)/d"
+)
 _KERNEL_STEPS = ["sketch", "distances", "fused", "fused_ring"]
 _STEP_RULES = ("mda(f=1)", "median")
 
 CASES = {
     "kernels": Case(
         "kernels", "the CPU kernels against their roofline bound",
-        {"only": ".", "seconds": 0.15},
+        {"only": _SHOWN_KERNELS, "seconds": 0.15},
         {"only": "/n:(4|16)/d:(100000|1000000)/|^(select|serial_distances|sketch)/",
          "seconds": 0.03},
     ),

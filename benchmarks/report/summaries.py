@@ -82,19 +82,24 @@ def all_reduce(rows: list[Row]) -> str:
 def kernels(rows: list[Row]) -> str:
     """Shows the longest vectors. Selection omits smea, whose f and cost fall as n grows."""
     pattern = re.compile(r"(\w+)/(?:(.*)/)?(\w+)/n:(\d+)/d:(\d+)")
-    titles = {"weighted_sum": "weighted sum", "columns": "coordinate-wise"}
-    passes, selections = [], {}
+    titles = {"weighted_sum": "weighted sum", "columns": "coordinate-wise", "syrk": "NumPy `syrk`"}
+    passes = []
+    selections: dict[int, list[float]] = {}
+    krum = ""
     for row in rows:
         step, rule, dtype, n, d = pattern.findall(row["name"])[0]
         if step in ("distances", *titles):
             passes.append(row | {"line": f"{titles.get(step, step)}, {dtype}", "n": n, "d": int(d)})
         elif step == "select" and rule != "smea":
             selections.setdefault(int(n), []).append(row["real_time"] / 1000)  # from microseconds
-    longest = sorted(where(passes, d=max(row["d"] for row in passes)), key=lambda row: row["line"])
+        elif (rule, n) == ("krum", "16") and "reads" in row:
+            krum = f"`krum` takes {row['reads']:.2f} times one read of 16 float32 vectors.\n"
+    longest = where(passes, d=max(row["d"] for row in passes))
+    longest.sort(key=lambda row: row["line"].lower())
     shares = pivot(longest, "{line}", "n = {n}", lambda c: _span([100 * r["share"] for r in c]))
     slowest = [f"{number(max(selections[n]))} ms at n = {n}" for n in sorted(selections)[-3:]]
     return (
-        f"{shares}\n\nOn one thread, selection from the distances takes at most\n"
+        f"{shares}\n\n{krum}On one thread, selection from the distances takes at most\n"
         f"{', '.join(slowest)}, for every rule except `smea`."
     )
 
