@@ -126,7 +126,7 @@ Agreement HeaderExchange::agree(std::exception_ptr refusal) {
     // enqueued work cannot be canceled.
     if (agreement.error || is_on_device(among_)) echoes_.settle();
   }
-  // In any other call, a header that announces a summary is false, and its echoes show that.
+  // No honest rank sends a summary in such a call, so an announcement of one is ignored.
   if (!trusts && !agreement.error) return agreement;
   if (!summaries_.memory && std::any_of(headers_.begin(), headers_.end(), has_summary)) {
     post_summary(nullptr);
