@@ -75,8 +75,10 @@ HWY_EXPORT(column_range);
 
 /// The columns that a thread takes at a time. Small items balance the threads, but nothing
 /// prefetches the first columns of an item.
-std::int64_t item_columns(std::int64_t columns) {
+std::int64_t item_columns(const ColumnJob& job, std::int64_t columns) {
   constexpr std::int64_t kLeast = 8192;
+  // The sign of a zero depends on where the blocks of SharedMixes begin, so they must not move.
+  if (!job.shared.empty()) return kLeast;
   return kLeast * std::clamp<std::int64_t>(columns / (8 * kLeast * threads()), 1, 16);
 }
 
@@ -138,7 +140,7 @@ std::int64_t combine_columns(const Rows& rows, std::span<const Mix> mixes, const
   job.size = network_for(window.rows);
   if (job.size > 16) job.network = listed_network(job.size);
   std::atomic<std::int64_t> nan_columns{0};
-  const std::int64_t each = item_columns(rows.columns);
+  const std::int64_t each = item_columns(job, rows.columns);
   const std::int64_t items = (rows.columns + each - 1) / each;
   parallel(items, rows.columns * window.rows, [&](std::int64_t item) {
     const std::int64_t first = item * each;

@@ -2,6 +2,7 @@
 // Compares windows over the rows y = W x bitwise with the definition, both for rows that mix few
 // vectors and for rows that share most vectors.
 
+#include <byzccl/cpu.hpp>
 #include <cmath>
 #include <limits>
 #include <vector>
@@ -99,6 +100,33 @@ TEST_CASE("rows that share most vectors are the same sums in rank order") {
       }
     }
   }
+}
+
+TEST_CASE("shared mixes: a zero beside an overflow has one sign for any number of threads") {
+  constexpr std::int64_t kColumns = 131'072;
+  constexpr std::size_t kRows = 8;
+  auto rows = test::random_stack(kRows, kColumns, DType::kFloat32);
+  for (Row& row : rows) {
+    row.set(8191, -0.0);
+    row.set(8192, 3e38);
+  }
+  const std::vector<const void*> x = test::pointers(rows);
+  std::vector<cpu::Mix> mixes;
+  for (std::size_t i = 0; i < kRows; ++i) {
+    std::vector<double> weights(kRows, 1);
+    weights[i] = 0;
+    mixes.push_back(cpu::make_mix(x, weights.data(), true));
+  }
+  const auto median_on = [&](int count) {
+    const int before = threads();
+    set_threads(count);
+    Row out(kColumns, DType::kFloat32);
+    cpu::combine_columns({x, kColumns, DType::kFloat32}, mixes, {WindowKind::kMedian, kRows, 1, 0},
+                         out.data());
+    set_threads(before);
+    return out;
+  };
+  CHECK(median_on(1).same_bits(median_on(2)));
 }
 
 }  // namespace
