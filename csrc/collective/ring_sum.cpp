@@ -252,8 +252,8 @@ Subgroup RingSum::node() const {
   return among_.subgroup(among_.rank() - among_.rank() % ranks_per_node_, 1, ranks_per_node_);
 }
 
-/// Returns the pass that sums this rank's shard across the nodes. With the scatter before it and
-/// the gather in drain(), each rank sends as much as in one ring, but only it crosses the network.
+/// Runs the reduce-scatter inside the node, and returns the pass that sums this rank's shard across
+/// the nodes. Only that pass uses the network. end_previous() runs the all-gather inside the node.
 std::unique_ptr<RingSum::Pass> RingSum::scatter_in_node(const Bucket& bucket, void* out) {
   run(node(), Steps::kScatter, own_share(), bucket, out);
   const int local_rank = among_.rank() % ranks_per_node_;

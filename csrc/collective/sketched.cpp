@@ -16,8 +16,8 @@
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
 //
-// On the host, consecutive buckets overlap so that the link does not wait for round trips: 1 and 2
-// of the next bucket run during 5 (Path::sends_ahead), and the end of 5 during the next bucket.
+// On the host, the next bucket's summaries are exchanged during this bucket's sum, and the sum's
+// last messages stay in flight while the next one starts. That hides the latency of the links.
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>

@@ -156,8 +156,8 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   return outcome.agreement.last && (request.fused != nullptr || !path().confirms_finish);
 }
 
-/// Every rank sends one more header after an agreed bucket, so sending it early changes nothing but
-/// the time. The digest of a previous output is not worth computing early.
+/// Every rank sends one more header after an agreed bucket, so it is safe to send that header
+/// early. A task with a previous output is left out, because its header needs that output's digest.
 void Executor::send_next_header(const Request& request) {
   if (!path().sends_ahead || agreement_.sent_ahead()) return;
   const std::optional<Task> next = peek_next_task();

@@ -118,7 +118,7 @@ struct CommunicatorOptions {
   /// device, a repeated call is then launched on the calling thread without a host message, and a
   /// CUDA graph can capture it. In return, the communicator ends if ranks differ in such a call,
   /// and a rank can stay out of a reduction only with weights, or under `kSketched` with
-  /// Ballot::lowers_f. On the CPU it saves no time, because headers travel early. With `kSharded`,
+  /// Ballot::lowers_f. On the CPU this option does not make calls any faster. With `kSharded`,
   /// guarded_mean and clipped_mean decide for each bucket. It must be the same on all ranks, and
   /// cannot be combined with `integrity`.
   bool planned = false;

@@ -159,7 +159,7 @@ class CommunicatorOptions:
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
     if ranks differ in such a call, and `participating=False` needs `weights` or against="faults"
-    (docs/guide/cuda.md). On the CPU it saves no time, because headers travel early. With "sharded",
+    (docs/guide/cuda.md). On the CPU this option does not make calls any faster. With "sharded",
     guarded_mean and clipped_mean decide for each bucket, as `Report.buckets` shows. It cannot be
     combined with `integrity` or `survive`."""
 

@@ -105,7 +105,7 @@ TEST_CASE("overlap: results and reports are those of buckets that run one by one
     }
     reports[rank] = exchange.finish().report();
   });
-  // The ranks are not alike: only some have the next bucket early.
+  // Only some of the ranks submit their next bucket early.
   test::run(kTwoNodes, sketched(), [&](Communicator& communicator) {
     const int rank = communicator.rank();
     introduce(communicator);
