@@ -88,6 +88,14 @@ constexpr Feature kTensorParallel{"tensor parallelism",
     [](const Query& q) { return q.use.is_tensor_parallel; }};
 constexpr Feature kShardedModel{"FSDP2, HSDP, DeepSpeed, Megatron-Core",
     [](const Query& q) { return q.use.is_sharded; }};
+constexpr Feature kFindsUnused{"`find_unused_parameters`",
+    [](const Query& q) { return q.use.finds_unused; }};
+constexpr Feature kReplicaChecks{"replica checks over the same communicator",
+    [](const Query& q) { return q.use.compares_replicas; }};
+constexpr Feature kHostWork{"`probe_every`, `Replay`, `robust_buffers`, `check_replicas(every=)`, `tamper`, "
+    "`measure_every`, a watch that acts",
+    [](const Query& q) { return !q.use.host_work.empty(); },
+    [](const Query& q) { return std::string(q.use.host_work); }};
 // clang-format on
 
 struct Conflict {
@@ -112,6 +120,8 @@ constexpr Conflict kConflicts[] = {
      "because the others launch without asking"},
     {&kPlannedOnDevice, &kNoSum,
      "planned calls on a device need a transport with a sum of its own"},
+    {&kCapture, &kHostWork,
+     "a CUDA graph cannot capture a backward pass with {}, because replays do no work on the host"},
     {&kCapture, &kUnplanned,
      "a CUDA graph cannot capture this call: that works only with the option planned"},
     {&kParts, &kOtherOperation, "parts > 1 supports only all_reduce, got {}"},
@@ -120,6 +130,8 @@ constexpr Conflict kConflicts[] = {
      "ranks_per_voter cannot be combined with parts: the ranks that hold the parts of a vector "
      "vote as one already"},
     {&kVoters, &kOtherOperation, "ranks_per_voter > 1 supports only all_reduce, got {}"},
+    {&kVoters, &kReplicaChecks,
+     "replicas are compared rank by rank, which needs a communicator without ranks_per_voter"},
     {&kSurvive, &kPlanned,
      "survive cannot be combined with planned: the hosts confirm every reduction"},
     // Two malicious ranks can get an honest rank evicted. A bound on n stops such evictions before
@@ -130,6 +142,9 @@ constexpr Conflict kConflicts[] = {
     {&kSurvive, &kPrevious, "survive=True needs an all_reduce without previous"},
     {&kSurvive, &kProbes,
      "a probe or a Replay needs all ranks, so it cannot be used with survive=True"},
+    {&kSurvive, &kFindsUnused,
+     "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in each step "
+     "which parameters they used, and waits for those that are lost"},
     {&kTensorParallel, &kSurvive,
      "survive cannot apply with tensor parallelism: a lost rank takes its part of the model along"},
     {&kTensorParallel, &kVoters,

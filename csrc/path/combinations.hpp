@@ -33,6 +33,9 @@ struct Use {
   bool is_tensor_parallel = false;    ///< Each replica of a DDP model spans several ranks.
   bool is_sharded = false;            ///< Each rank keeps only a shard of the result, as in FSDP2.
   bool lacks_sum = false;             ///< The transport has no sum of its own.
+  bool finds_unused = false;          ///< DDP's find_unused_parameters
+  bool compares_replicas = false;     ///< The ranks vote on their parameters or buffers.
+  std::string_view host_work = {};    ///< an option that makes the host act in a training step
 };
 
 /// Returns why the path does not support this use, or "" if it does.

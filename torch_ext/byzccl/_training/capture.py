@@ -3,6 +3,7 @@
 
 import torch
 
+from byzccl import _C
 from byzccl.errors import InvalidArgument
 
 
@@ -19,7 +20,7 @@ def refusal(obstacle: str) -> InvalidArgument:
 
 
 def needs_host(option: str) -> InvalidArgument:
-    return refusal(f"with {option}, because replays run no Python")
+    return InvalidArgument(_C.describe_host_work(option))
 
 
 def unchangeable(option: str) -> InvalidArgument:

@@ -13,9 +13,9 @@
 #include <string>
 #include <utility>
 
+#include "csrc/path/resolve.hpp"
 #include "torch_ext/csrc/common/backward_errors.hpp"
 #include "torch_ext/csrc/common/completion_stream.hpp"
-#include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/refusal.hpp"
 
@@ -220,7 +220,7 @@ void ReductionQueue::run(const Task& task) {
 Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
   if (failure_) std::rethrow_exception(failure_);
   if (communicator_ && timeout == options_.timeout) return *communicator_;
-  if (communicator_ && options_.planned) {  // The other ranks and CUDA graphs rely on its plans.
+  if (uses_plans_) {  // The other ranks and CUDA graphs rely on its plans.
     if (options_.warn && !std::exchange(has_warned_, true)) {
       options_.warn(concat("with planned=True, robust sums keep the timeout of the first one, ",
                            options_.timeout.count(), " ms"));
@@ -266,8 +266,10 @@ void ReductionQueue::replace_communicator() {
   if (old) options_.first_step += old->calls();
   old.reset();  // A transport serves one communicator at a time.
   auto made = std::make_unique<Communicator>(transport_, options_, device_);
+  const Path path = resolve(made->options(), {made->size(), device_.is_cuda()});
+  uses_plans_ = path.uses_plans;
   const std::lock_guard lock(mutex_);
-  launches_from_caller_ = device_.is_cuda() && launches_from_caller(made->options(), made->size());
+  launches_from_caller_ = path.executor == ExecutorKind::kPlanned;
   communicator_ = std::move(made);
   if (aborted_) communicator_->abort(*aborted_);
 }

@@ -128,6 +128,7 @@ class ReductionQueue {
   std::atomic<Deadline> meeting_ends_ = Deadline::max();
 
   // Only the thread that runs a reduction uses these.
+  bool uses_plans_ = false;  // It is false until there is a communicator.
   bool has_warned_ = false;
   CommunicatorOptions options_;
   MeetingOptions meeting_options_;

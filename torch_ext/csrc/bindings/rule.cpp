@@ -123,6 +123,7 @@ void bind_rule(py::module_& m) {
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
         py::arg("has_voters") = false, py::arg("survives") = false, py::arg("probes") = false,
         py::arg("is_tensor_parallel") = false, py::arg("is_sharded") = false);
+  m.def("describe_host_work", &describe_host_work, py::arg("option"));
   m.def("excluded_combinations", &excluded_combinations);
   m.def("rule_table", [] { return table_of(rule_table()); });
   m.def("pre_aggregation_table", [] { return table_of(pre_aggregation_table()); });

@@ -6,6 +6,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 #include <string>
+#include <string_view>
 
 #include "csrc/path/resolve.hpp"
 
@@ -34,11 +35,14 @@ inline std::string find_capture_refusal(const CommunicatorOptions& options, int 
   return find_refusal(resolve(options, {ranks}), {.is_captured = true});
 }
 
+/// Returns why a CUDA graph cannot capture a training step with an option that needs the host.
+inline std::string describe_host_work(std::string_view option) {
+  return find_refusal({}, {.is_captured = true, .host_work = option});
+}
+
 /// @throws InvalidArgument if the Reducer's own collectives need every rank in every step
 inline void check_surviving_reducer(bool find_unused_parameters) {
-  BYZCCL_CHECK(!find_unused_parameters,
-               "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in "
-               "each step which parameters they used, and waits for those that are lost");
+  check({}, {.survives = true, .finds_unused = find_unused_parameters});
 }
 
 }  // namespace byzccl::torch

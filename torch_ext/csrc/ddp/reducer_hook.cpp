@@ -222,9 +222,7 @@ class ReducerHook::Impl {
     if (!is_capturing(device_)) return false;
     std::string reason = find_capture_refusal(open()->options(), open()->size());
     if (reason.empty() && (tamper_ || watching_.ever_measures())) {
-      reason = concat("a CUDA graph cannot capture a backward pass with ",
-                      tamper_ ? "tamper, which runs on the host"
-                              : "measure_every, whose steps the host chooses");
+      reason = describe_host_work(tamper_ ? "tamper" : "measure_every");
     }
     if (reason.empty()) return true;
     // Planned ranks do not wait for each other in a capture.

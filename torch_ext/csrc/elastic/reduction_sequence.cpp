@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <limits>
 
+#include "csrc/path/resolve.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
 
 namespace byzccl::torch {
@@ -35,9 +36,7 @@ at::Tensor bits_of(const at::Tensor& tensor) {
 
 ReductionSequence::ReductionSequence(Communicator& communicator, bool votes)
     : communicator_(communicator), votes_(votes) {
-  BYZCCL_CHECK(
-      communicator.options().ranks_per_voter == 1,
-      "replicas are compared rank by rank, which needs a communicator without ranks_per_voter");
+  check(resolve(communicator.options(), {communicator.size()}), {.compares_replicas = true});
 }
 
 at::Tensor ReductionSequence::reduce(const at::Tensor& tensor, const std::string& rule,
