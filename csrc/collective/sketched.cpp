@@ -36,6 +36,8 @@ namespace {
 
 /// The smallest tile size of a grid. A summary spans only a few tiles.
 constexpr std::int64_t kTile = 1024;
+/// The maximum number of buckets whose results are checked in one round of messages.
+constexpr std::size_t kCheckedTogether = 16;
 
 /// The type of the values of a summary.
 DType summary_dtype(DType dtype) { return dtype == DType::kFloat64 ? dtype : DType::kFloat32; }
@@ -76,6 +78,15 @@ Rounding rounding_of(DType dtype) {
   return {0x1p-24, 0x1p-150};
 }
 
+/// The values are scaled, so that their squares neither overflow nor underflow.
+double norm_of(std::span<const double> values) {
+  double scale = std::numeric_limits<double>::min();
+  for (const double value : values) scale = std::max(scale, std::fabs(value));
+  double squares = 0;
+  for (const double value : values) squares += (value / scale) * (value / scale);
+  return scale * std::sqrt(squares);
+}
+
 /// Summaries that were read to the host.
 class Summaries {
  public:
@@ -86,6 +97,11 @@ class Summaries {
     const std::size_t index = row * rules::kSummaryValues + static_cast<std::size_t>(value);
     return dtype_ == DType::kFloat64 ? read<double>(index)
                                      : static_cast<double>(read<float>(index));
+  }
+
+  /// Adds `weight` times the sketch in `row` to `sum` [rules::kSketchValues].
+  void add_to(std::span<double> sum, std::size_t row, double weight) const {
+    for (int i = 0; i < rules::kSketchValues; ++i) sum[i] += weight * at(row, i);
   }
 
  private:
@@ -166,7 +182,7 @@ class Sketched final : public Reduction {
     }
     if (checks_.on() && votes_.ranks > 1) {  // 6.
       comparison_.run();
-      for (const Add& add : adds_) check_sum(add);
+      for (std::size_t next = 0; next < adds_.size();) next = check_sums(next);
     }
     await_other_parts();
   }
@@ -186,17 +202,18 @@ class Sketched final : public Reduction {
     return add.bucket.previous != nullptr && !forgets_previous();
   }
 
-  /// Gives every rank the summary of each rank's `own` in `table` [ranks].
-  void share_summary(const rules::SketchedView& own, void* table, int index) {
+  /// Gives every rank the summaries of each rank's `own`, in `table` [ranks, own.size()].
+  void share_summaries(std::span<const rules::SketchedView> own, void* table, int index) {
     Subgroup& among = tools_.vectors;
-    const std::size_t bytes = summary_bytes(own.dtype);
-    {
+    const DType dtype = summary_dtype(own.front().dtype);
+    const std::size_t row_bytes = own.size() * summary_bytes(dtype);
+    auto* next = static_cast<std::byte*>(table) + among.rank() * row_bytes;
+    for (const rules::SketchedView& view : own) {
       const Timed timed(tools_.phases.distances, index);
-      tools_.device.summarize(
-          own, static_cast<std::byte*>(table) + static_cast<std::size_t>(among.rank()) * bytes);
+      tools_.device.summarize(view, std::exchange(next, next + summary_bytes(dtype)));
     }
     const Timed timed(tools_.phases.gather, index);
-    gather(among, checks_, {Content::kSketch, summary_dtype(own.dtype)}, table, bytes);
+    gather(among, checks_, {Content::kSketch, dtype}, table, row_bytes);
   }
 
   void gather_summaries(Add& add) {
@@ -204,7 +221,7 @@ class Sketched final : public Reduction {
     const std::size_t bytes = summary_bytes(bucket.dtype);
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
     add.summaries = {tools_.device.allocate((ranks + 1) * bytes), bytes, votes_.ranks};
-    share_summary(add.view, add.summaries.row_of(0), add.index);
+    share_summaries({&add.view, 1}, add.summaries.row_of(0), add.index);
     if (bucket.previous == nullptr) return;
     rules::SketchedView previous = add.view;
     previous.x = bucket.previous;
@@ -379,14 +396,33 @@ class Sketched final : public Reduction {
     return {x, own.size(), bucket.dtype, add.view.seed, own.begin};
   }
 
+  /// Checks the results of one or more buckets from `first` on, whose summaries are gathered
+  /// together. Returns the index of the next bucket.
+  std::size_t check_sums(std::size_t first) {
+    const DType dtype = summary_dtype(adds_[first].bucket.dtype);
+    std::vector<rules::SketchedView> own;
+    for (std::size_t i = first; i < adds_.size() && own.size() < kCheckedTogether; ++i) {
+      if (summary_dtype(adds_[i].bucket.dtype) != dtype) break;
+      own.push_back(own_result(adds_[i]));
+    }
+    const std::size_t bytes = votes_.ranks * own.size() * summary_bytes(dtype);
+    of_results_ = tools_.device.allocate(bytes);
+    share_summaries(own, of_results_.get(), adds_[first].index);
+    const Summaries parts(reader_.read(of_results_.get(), bytes), dtype);
+    for (std::size_t i = 0; i < own.size(); ++i) {
+      std::vector<double> sketch(rules::kSketchValues);
+      for (int rank = 0; rank < votes_.ranks; ++rank)
+        parts.add_to(sketch, rank * own.size() + i, 1);
+      check_sum(adds_[first + i], std::move(sketch));
+    }
+    return first + own.size();
+  }
+
   /// Checks the sketch of a bucket's result. All ranks compare the same numbers, so they agree.
   /// @throws ContradictionError that blames all ranks, since any of them may have altered a sum
-  void check_sum(const Add& add) {
+  void check_sum(const Add& add, std::vector<double> sketch) {
     const DType dtype = add.bucket.dtype;
     const auto ranks = static_cast<std::size_t>(votes_.ranks);
-    of_result_ = tools_.device.allocate(ranks * summary_bytes(dtype));
-    share_summary(own_result(add), of_result_.get(), add.index);
-    const Summaries result(reader_.read(of_result_.get(), ranks * summary_bytes(dtype)), dtype);
     const std::size_t rows = ranks + (has_previous(add) ? 1 : 0);
     const Summaries terms(reader_.read(add.summaries.row_of(0), rows * summary_bytes(dtype)),
                           dtype);
@@ -397,23 +433,17 @@ class Sketched final : public Reduction {
     std::vector<double> weights = std::move(decided.weights);
     weights.push_back(decided.previous_weight);
 
-    std::vector<double> errors(rules::kSketchValues);
     double size = 0;  // It bounds the norm of every partial sum.
     for (std::size_t row = 0; row < rows; ++row) {
       if (weights[row] == 0) continue;
-      double norm = 0;  // The exact norm is 0 if the squares underflow.
-      for (int i = 0; i < rules::kSketchValues; ++i) {
-        errors[i] += weights[row] * terms.at(row, i);
-        norm = std::hypot(norm, terms.at(row, i));
-      }
-      size += weights[row] * std::max(norm, terms.at(row, rules::kNormAt));
+      terms.add_to(sketch, row, -weights[row]);
+      std::vector<double> term(rules::kSketchValues);
+      terms.add_to(term, row, 1);
+      // The exact norm is 0 if the squares underflow.
+      size += weights[row] * std::max(norm_of(term), terms.at(row, rules::kNormAt));
     }
     if (!std::isfinite(size)) return;  // The plain mean propagates non-finite values.
-    double error = 0;
-    for (int i = 0; i < rules::kSketchValues; ++i) {
-      for (std::size_t rank = 0; rank < ranks; ++rank) errors[i] -= result.at(rank, i);
-      error = std::hypot(error, errors[i]);
-    }
+    const double error = norm_of(sketch);
     const double allowed = allowed_error(add.bucket, size);
     if (error <= allowed) return;
     std::vector<int> all;
@@ -440,9 +470,9 @@ class Sketched final : public Reduction {
   const Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
   RingSum sum_;
   std::deque<Add> adds_;
-  CheckTable given_;                 // from use_summaries()
-  std::shared_ptr<void> total_;      // [count_of(first_squares_)] over the buckets so far
-  std::shared_ptr<void> of_result_;  // [ranks] summaries; messages may arrive after a failure
+  CheckTable given_;                  // from use_summaries()
+  std::shared_ptr<void> total_;       // [count_of(first_squares_)] over the buckets so far
+  std::shared_ptr<void> of_results_;  // summaries; messages may arrive after a failure
 };
 
 }  // namespace

@@ -88,7 +88,7 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
   path.overlaps_sums = is_sketched && !platform.on_device && path.ranks_per_vector() == 1;
-  path.sends_ahead = path.overlaps_sums && !path.is_checked() && !path.uses_plans;
+  path.sends_ahead = path.overlaps_sums && !path.uses_plans;
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;
   path.splits_transport = options.planned || is_sketched;

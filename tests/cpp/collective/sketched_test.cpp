@@ -476,6 +476,34 @@ TEST_CASE("checked finds one element that is altered in either half of the ring"
     CHECK(errors[0].find("has altered the sum of add 0") != std::string::npos);
 }
 
+TEST_CASE("checked names the altered bucket among many of different dtypes") {
+  constexpr int kBuckets = 21;
+  const int altered = GENERATE(-1, 0, 15, 16, 18, 20);
+  CAPTURE(altered);
+  const auto columns_of = [](int bucket) { return 4 * (100 + bucket); };
+  const auto dtype_of = [](int bucket) { return bucket == 18 ? DType::kFloat64 : kFloat; };
+  const auto alter = [&, is_done = altered < 0](test::Message& m) mutable {
+    if (is_done || !m.holds(Content::kOwn)) return;
+    if (m.size() != columns_of(altered) / 4 * size_of(dtype_of(altered))) return;
+    std::ranges::fill(m.alter(), std::byte{0});
+    is_done = true;
+  };
+  const test::Transports ends = test::scripted_group(
+      4, [&](int rank) { return rank == 2 ? test::Script{alter} : test::Script{}; });
+  test::run(ends, sketched(1, Integrity::kChecked), [&](Communicator& communicator) {
+    std::vector<Bytes> x;
+    x.reserve(kBuckets);
+    Exchange exchange = communicator.begin(Rule::parse("clipped_mean(f=1)"));
+    for (int i = 0; i < kBuckets; ++i) {
+      x.push_back(test::random_vector(communicator.rank(), columns_of(i), dtype_of(i)));
+      exchange.add(x.back().data(), columns_of(i), dtype_of(i));
+    }
+    if (altered < 0) return exchange.finish().wait();
+    const std::string error = test::message_of<TransportError>([&] { exchange.finish().wait(); });
+    test::expect(error.find(concat("sum of add ", altered, ":")) != std::string::npos, error);
+  });
+}
+
 TEST_CASE("checked raises no false alarm where rounding errors add up, or values are tiny") {
   for (const DType dtype : test::kEveryDType) {
     for (const double value : {1.0, 0.1, 6e-8, 3e-5, 1e-30, 1e-44, 1e-320, 6e4}) {
