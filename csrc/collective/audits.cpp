@@ -19,20 +19,24 @@ Audits::Audits(Subgroup& among, const Call& call, const Plan& plan, Device& devi
   for (int owner = 0; owner < among.size(); ++owner) keys_.push_back(scheduler.draw_secret());
   digest_.emplace(scheduler.draw_secret());
   const bool adds_up = plan.combiner == Combiner::kWeightedSum && !plan.needs_previous;
-  if (adds_up && call.operation == Operation::kAllReduce) witnesses_.emplace(among, device, reader);
+  if (adds_up && call.operation == Operation::kAllReduce) witnesses_.emplace(among, reader);
 }
 
-void Audits::seal(const BucketState& add) {
+void Audits::record(const BucketState& add) {
   if (!on()) return;
+  device_.copy(add.place(among_.rank(), add.held.begin), add.own(add.held.begin),
+               add.bytes(add.held.size()));
   const std::vector<integrity::Digester> digesters(keys_.begin(), keys_.end());
   std::vector<MessageReader::Message> columns;
   for (int owner = 0; owner < among_.size(); ++owner) {
-    const Range theirs = shard(add.grid, owner);
+    // No auditor asks an owner for the seal of its own columns.
+    const Range theirs = owner == among_.rank() ? Range{} : shard(add.grid, owner);
     columns.push_back({digesters[static_cast<std::size_t>(owner)],
                        static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
                        add.bytes(theirs.size())});
   }
   adds_.push_back({&add, reader_.digests(columns)});
+  if (witnesses_) witnesses_->project(add);
 }
 
 void Audits::begin_sums(Squares squares, std::size_t bytes) {
@@ -154,7 +158,7 @@ void Audits::pull_columns(const Ranks& owners, const Work& work) {
     std::vector<Incoming> in;
     if (owner != kNobody) {
       BucketState& theirs = columns_.emplace_back(add.index, add.bucket, among_.size());
-      theirs.hold(shard(add.grid, owner), among_, device_, OwnColumns::kCome);
+      theirs.hold(shard(add.grid, owner), among_, device_, OwnColumns::kHeld);
       for (int of = 0; of < among_.size(); ++of) {
         in.push_back(
             {owner, theirs.place(of, theirs.held.begin), theirs.bytes(theirs.held.size())});

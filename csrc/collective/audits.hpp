@@ -66,14 +66,16 @@ class Audits {
 
   /// Whether audits are enabled. If so, the vectors of every bucket must be kept until run().
   bool on() const { return !keys_.empty(); }
-  /// Seals the caller's vector before the result overwrites it. `add` must live until run().
-  void seal(const BucketState& add);
-  /// These forward to Witnesses::send_own() and project() if the result is a weighted sum.
-  void send_own(const BucketState& add, std::vector<Outgoing>& out, std::vector<Incoming>& in) {
-    if (witnesses_) witnesses_->send_own(add, out, in);
+  /// Call it before the columns of each bucket are posted.
+  void announce() {
+    if (witnesses_) witnesses_->post_seeds();
   }
-  void project(const BucketState& add) {
-    if (witnesses_) witnesses_->project(add);
+  /// Copies, seals and projects the caller's vector before the result overwrites it. `add` must
+  /// have a row for the copy, and live until run().
+  void record(const BucketState& add);
+  /// Call it for each bucket in turn, once its result has arrived.
+  void record_result(const BucketState& add) {
+    if (witnesses_) witnesses_->project_result(add);
   }
   /// Starts a round in which the ranks gather sums of the kind `squares`, `bytes` per owner.
   void begin_sums(Squares squares, std::size_t bytes);

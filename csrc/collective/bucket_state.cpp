@@ -21,9 +21,6 @@ void BucketState::hold(Range columns, const Subgroup& among, Device& device,
   const std::byte* row = static_cast<const std::byte*>(received.get());
   for (int offset = 1; offset < n; ++offset, row += stride) rows[among.peer(-offset)] = row;
   if (own_columns != OwnColumns::kStay) rows[among.rank()] = row;
-  if (own_columns == OwnColumns::kCopied) {
-    device.copy(place(among.rank(), held.begin), own(held.begin), bytes(held.size()));
-  }
   if (bucket.previous == nullptr) return;
   rows.push_back(static_cast<const std::byte*>(bucket.previous) + bytes(held.begin));
 }

@@ -16,9 +16,8 @@ namespace byzccl::collective {
 
 /// Where the held columns of this rank's own vector are stored.
 enum class OwnColumns : std::uint8_t {
-  kStay,    ///< in the caller's vector
-  kCopied,  ///< copied next to the other ranks', as the caller's vector may be overwritten
-  kCome,    ///< received from another rank, like the other rows
+  kStay,  ///< in the caller's vector
+  kHeld,  ///< in a row next to the other ranks', which the caller of hold() fills
 };
 
 struct BucketState {

@@ -105,8 +105,7 @@ class Sharded final : public Reduction {
     const Timed timed(tools_.phases.exchange, add.index);
     Subgroup& among = tools_.vectors;
     add.hold(shard(add.grid, among.rank()), among, tools_.device,
-             audits_.on() ? OwnColumns::kCopied : OwnColumns::kStay);
-    audits_.seal(add);
+             audits_.on() ? OwnColumns::kHeld : OwnColumns::kStay);
     std::vector<Outgoing> out;
     std::vector<Incoming> in;
     for (int offset = 1; offset < among.size(); ++offset) {
@@ -116,9 +115,9 @@ class Sharded final : public Reduction {
       const Range theirs = shard(add.grid, to);
       out.push_back({to, add.own(theirs.begin), add.bytes(theirs.size())});
     }
-    audits_.send_own(add, out, in);
-    exchange({Content::kOwn, add.bucket.dtype}, out, in, false);
-    audits_.project(add);
+    audits_.announce();
+    exchange(among, checks_, {Content::kOwn, add.bucket.dtype}, out, in, false,
+             [&] { audits_.record(add); });
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {
@@ -329,6 +328,7 @@ class Sharded final : public Reduction {
         comparison_.add(owner, out + add.bytes(theirs.begin), add.bytes(theirs.size()),
                         add.bucket.dtype);
       }
+      audits_.record_result(add);
     } else {
       checks_.verify();
     }

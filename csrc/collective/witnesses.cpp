@@ -3,21 +3,22 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iterator>
+#include <utility>
 
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl::collective {
+namespace {
 
-void Witnesses::send_own(const BucketState& add, std::vector<Outgoing>& out,
-                         std::vector<Incoming>& in) {
-  const Range mine = shard(add.grid, among_.rank());
-  const Range theirs = shard(add.grid, owner());
-  owners_columns_ = device_.allocate_receive_buffer(add.bytes(theirs.size()));
-  in.push_back({owner(), owners_columns_.get(), add.bytes(theirs.size())});
-  out.push_back({among_.peer(1), add.own(mine.begin), add.bytes(mine.size())});
-}
+/// How many times larger than the columns of every other rank a result may be without an audit. An
+/// honest owner exceeds that only if its own vector dominates the sum.
+constexpr double kMaxNormRatio = 10;
 
-void Witnesses::exchange_seeds() {
+}  // namespace
+
+void Witnesses::post_seeds() {
+  if (!seeds_.empty()) return;
   const auto n = static_cast<std::size_t>(among_.size());
   seeds_.assign(n, 0);
   sent_.resize(n);
@@ -35,58 +36,83 @@ void Witnesses::exchange_seeds() {
     const int to = among_.peer(offset);
     if (to != owner()) out.push_back({to, &drawn, sizeof drawn});
   }
-  among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
+  seed_parcels_ = among_.post_uncut(Channel::kDigests, out, in);
+}
+
+/// @param x  the first column of that owner's shard, in a vector or in the result
+MessageReader::Columns Witnesses::columns_of(int shard_owner, const BucketState& add,
+                                             const void* x) const {
+  return {integrity::Projector(seeds_[static_cast<std::size_t>(shard_owner)]),
+          static_cast<std::uint64_t>(add.index), x, shard(add.grid, shard_owner).size()};
 }
 
 void Witnesses::project(const BucketState& add) {
-  if (seeds_.empty()) exchange_seeds();
+  if (adds_.empty()) among_.wait_for(seed_parcels_);
   adds_.push_back(&add);
   std::vector<MessageReader::Columns> all;
-  const auto take = [&](int of, const void* x) {
-    all.push_back({integrity::Projector(seeds_[static_cast<std::size_t>(of)]),
-                   static_cast<std::uint64_t>(add.index), x, shard(add.grid, of).size()});
-  };
-  for (int of = 0; of < among_.size(); ++of) {
-    if (of != among_.rank()) take(of, add.own(shard(add.grid, of).begin));
+  for (int offset = 1; offset < among_.size(); ++offset) {
+    const int of = among_.peer(offset);
+    all.push_back(columns_of(of, add, add.own(shard(add.grid, of).begin)));
   }
-  take(owner(), owners_columns_.get());
-  const std::vector<Projection> found = reader_.projections(all, add.bucket.dtype);
-  auto next = found.begin();
-  for (int of = 0; of < among_.size(); ++of) {
-    sent_[static_cast<std::size_t>(of)].push_back(of == among_.rank() ? Projection{} : *next++);
+  int offset = 0;
+  for (const Projection& found : reader_.projections(all, add.bucket.dtype)) {
+    sent_[static_cast<std::size_t>(among_.peer(++offset))].push_back(found);
   }
-  received_[static_cast<std::size_t>(owner())].push_back(*next);
-  owners_columns_.reset();
 }
 
-bool Witnesses::doubts(std::span<const double> weights) {
-  if (adds_.empty()) return false;
+void Witnesses::project_result(const BucketState& add) {
+  const auto* const out = static_cast<const std::byte*>(add.bucket.out);
+  const MessageReader::Columns result =
+      columns_of(owner(), add, out + add.bytes(shard(add.grid, owner()).begin));
+  results_.push_back(reader_.projections({&result, 1}, add.bucket.dtype).front());
+}
+
+void Witnesses::project_own_columns() {
+  const int rank = among_.rank();
+  constexpr std::size_t kBytes = sizeof(std::uint64_t);
+  const Outgoing out{owner(), &seeds_[static_cast<std::size_t>(owner())], kBytes};
+  const Incoming in{among_.peer(1), &seeds_[static_cast<std::size_t>(rank)], kBytes};
+  among_.wait_for(among_.post_uncut(Channel::kDigests, {&out, 1}, {&in, 1}));
+  // A device is waited for once for each run of buckets with the same dtype.
+  std::vector<Projection>& sent = sent_[static_cast<std::size_t>(rank)];
+  for (auto add = adds_.begin(); add != adds_.end();) {
+    const DType dtype = (*add)->bucket.dtype;
+    std::vector<MessageReader::Columns> all;
+    for (; add != adds_.end() && (*add)->bucket.dtype == dtype; ++add) {
+      all.push_back(columns_of(rank, **add, (*add)->rows[static_cast<std::size_t>(rank)]));
+    }
+    std::ranges::copy(reader_.projections(all, dtype), std::back_inserter(sent));
+  }
+}
+
+void Witnesses::exchange_projections() {
   const std::size_t bytes = adds_.size() * sizeof(Projection);
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (int offset = 1; offset < among_.size(); ++offset) {
     const int from = among_.peer(-offset);
-    if (from != owner()) {
-      received_[static_cast<std::size_t>(from)].resize(adds_.size());
-      in.push_back({from, received_[static_cast<std::size_t>(from)].data(), bytes});
-    }
-    const int witness = among_.peer(offset);
+    received_[static_cast<std::size_t>(from)].resize(adds_.size());
+    in.push_back({from, received_[static_cast<std::size_t>(from)].data(), bytes});
     const int of = among_.peer(offset - 1);
-    if (of != among_.rank()) {
-      out.push_back({witness, sent_[static_cast<std::size_t>(of)].data(), bytes});
-    }
+    out.push_back({among_.peer(offset), sent_[static_cast<std::size_t>(of)].data(), bytes});
   }
   among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
   received_[static_cast<std::size_t>(among_.rank())] = sent_[static_cast<std::size_t>(owner())];
+}
+
+bool Witnesses::doubts(std::span<const double> weights) {
+  if (adds_.empty()) return false;
+  project_own_columns();
+  exchange_projections();
   // If no vector has any weight, the result is NaN by design.
   if (std::all_of(weights.begin(), weights.end(), [](double w) { return w == 0; })) return false;
   for (std::size_t add = 0; add < adds_.size(); ++add) {
-    if (doubts(add, weights)) return true;
+    if (!is_weighted_sum(add, weights)) return true;
   }
-  return false;
+  return is_too_large(weights);
 }
 
-bool Witnesses::doubts(std::size_t add, std::span<const double> weights) const {
+bool Witnesses::is_weighted_sum(std::size_t add, std::span<const double> weights) const {
   double along = 0;
   double norms = 0;
   for (std::size_t rank = 0; rank < weights.size(); ++rank) {
@@ -95,20 +121,37 @@ bool Witnesses::doubts(std::size_t add, std::span<const double> weights) const {
     along += weights[rank] * x.along;
     norms += std::fabs(weights[rank]) * std::sqrt(x.squares);
   }
-  const BucketState& state = *adds_[add];
-  const Range columns = shard(state.grid, owner());
-  const auto* const result =
-      static_cast<const std::byte*>(state.bucket.out) + state.bytes(columns.begin);
-  const MessageReader::Columns combined{
-      integrity::Projector(seeds_[static_cast<std::size_t>(owner())]), add, result, columns.size()};
-  const Projection y = reader_.projections({&combined, 1}, state.bucket.dtype).front();
+  const Projection& y = results_[add];
   // The result must be finite exactly if the vectors are.
   const bool x_is_finite = std::isfinite(along) && std::isfinite(norms);
   const bool y_is_finite = std::isfinite(y.along) && std::isfinite(y.squares);
-  if (!x_is_finite || !y_is_finite) return x_is_finite != y_is_finite;
-  const double bound = integrity::rounding_bound(state.bucket.dtype, among_.size(), columns.size(),
-                                                 norms, std::sqrt(y.squares));
-  return !(std::fabs(y.along - along) <= bound);
+  if (!x_is_finite || !y_is_finite) return x_is_finite == y_is_finite;
+  const BucketState& state = *adds_[add];
+  const double bound =
+      integrity::rounding_bound(state.bucket.dtype, among_.size(),
+                                shard(state.grid, owner()).size(), norms, std::sqrt(y.squares));
+  return std::fabs(y.along - along) <= bound;
+}
+
+/// The norms are over all buckets, so that a layer which only the owner has used is no cause.
+bool Witnesses::is_too_large(std::span<const double> weights) const {
+  const auto squares_of = [](const std::vector<Projection>& of_buckets) {
+    double sum = 0;
+    for (const Projection& projection : of_buckets) sum += projection.squares;
+    return sum;
+  };
+  if (weights[static_cast<std::size_t>(owner())] == 0) return false;
+  double largest = 0;
+  for (std::size_t rank = 0; rank < weights.size(); ++rank) {
+    if (std::cmp_equal(rank, owner())) continue;
+    const double squares = squares_of(received_[rank]);
+    if (std::isfinite(squares)) {
+      largest = std::max(largest, squares);
+    } else if (weights[rank] != 0) {
+      return false;  // That vector explains a result that is not finite.
+    }
+  }
+  return !(squares_of(results_) <= kMaxNormRatio * kMaxNormRatio * largest);
 }
 
 }  // namespace byzccl::collective

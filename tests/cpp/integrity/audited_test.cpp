@@ -35,7 +35,7 @@ void alter_sums(Message& m) {
 }
 
 /// Simulates faulty memory: corrupts rank 0's columns after their checksum has been verified.
-/// @param digests  the number of checksums that the rank sends before it verifies those of others
+/// @param digests  the number of checksums and seeds that the rank sends before it verifies any
 Script bad_memory(int digests) {
   const auto columns = std::make_shared<std::byte*>();
   const auto send = [=](Message& m) mutable {
@@ -99,8 +99,8 @@ TEST_CASE("an owner that gives all the same wrong sums is named alone") {
 }
 
 TEST_CASE("an owner that combines other columns than it was sent is named with their rank") {
-  // For a weighted sum, the owner also sends columns to its witness.
-  for (const auto& [rule, digests] : {std::pair("median", 3), std::pair("mda(f=1)", 4)}) {
+  // For a weighted sum, the owner also sends the two seeds of a witness.
+  for (const auto& [rule, digests] : {std::pair("median", 3), std::pair("mda(f=1)", 5)}) {
     const auto scripts = [digests = digests](int rank, Bytes&) {
       return rank == kOwner ? bad_memory(digests) : Script{};
     };

@@ -70,6 +70,24 @@ TEST_CASE("no seed of a witness and no key of a seal is ever used again") {
   }
 }
 
+TEST_CASE("no owner gets the seed of its witness while it still can choose its result") {
+  constexpr int kOwner = 2;
+  int seeds = 0;
+  int seeds_before_result = -1;
+  const auto scripts = [&](int, Bytes&) -> Script {
+    return {.before_send = [&](Message& m) {
+      const bool is_seed = m.channel == Channel::kDigests && m.size() == sizeof(std::uint64_t);
+      if (is_seed && m.from == kOwner + 1 && m.peer == kOwner) ++seeds;
+      if (m.from != kOwner || !m.holds(Content::kCombined) || !m.goes_to_next_rank()) return;
+      pause_for(std::chrono::seconds(1));
+      seeds_before_result = seeds;
+    }};
+  };
+  check_results(reduce_over(scripts, Algorithm::kSharded, "mean", Integrity::kAudited, 1), "mean");
+  CHECK(seeds_before_result == 0);
+  CHECK(seeds == 1);
+}
+
 TEST_CASE("no key of a seal is revealed while an owner still can choose its columns") {
   for (std::uint64_t seed = 1; seed < 6; ++seed) {
     const Seen seen = audited_call(seed);

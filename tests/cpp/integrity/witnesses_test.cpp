@@ -2,6 +2,7 @@
 // Tests integrity="audited": for a weighted sum, a witness checks every shard in every call.
 
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <limits>
 #include <string>
@@ -51,6 +52,28 @@ void check_owner_named(const Script& script, const std::string& rule, bool has_n
   });
 }
 
+/// The owner scales its shard before the first send, so all ranks get the same wrong one.
+void scale_result(Message& m, float factor) {
+  if (!m.holds(Content::kCombined) || !m.goes_to_next_rank()) return;
+  auto* const y = reinterpret_cast<float*>(m.source.data());
+  for (std::size_t i = 0; i < m.size() / sizeof *y; ++i) y[i] *= factor;
+}
+
+/// The owner also tells its witness that its own columns explain the change. That message follows
+/// the seed, which is the only one that the owner sends to the rank before it after the result.
+Script scale_and_explain(float factor) {
+  return {.before_send = [=, has_combined = false, has_revealed = false](Message& m) mutable {
+    scale_result(m, factor);
+    has_combined = has_combined || m.holds(Content::kCombined);
+    if (!has_combined || m.channel != Channel::kDigests) return;
+    if (m.goes_to_next_rank() && std::exchange(has_revealed, false)) {
+      m.write(integrity::Projection{0, 1e60 * factor});
+    } else if (m.size() == sizeof(std::uint64_t)) {
+      has_revealed = true;
+    }
+  }};
+}
+
 }  // namespace
 
 TEST_CASE("no witness doubts what an honest owner has combined") {
@@ -87,14 +110,48 @@ TEST_CASE("an owner that alters a weighted sum is named in the same call") {
   const std::string rule = GENERATE("multi_krum(f=1)", "guarded_mean(f=1)", "mda(f=1)");
   for (const float factor : {-1.0f, 1.001f, std::numeric_limits<float>::infinity()}) {
     CAPTURE(rule, factor);
-    // It scales its shard before the first send, so all ranks get the same wrong one.
-    const auto scale = [=](Message& m) {
-      if (!m.holds(Content::kCombined) || !m.goes_to_next_rank()) return;
-      auto* const y = reinterpret_cast<float*>(m.source.data());
-      for (std::size_t i = 0; i < m.size() / sizeof *y; ++i) y[i] *= factor;
-    };
+    const auto scale = [=](Message& m) { scale_result(m, factor); };
     check_owner_named({.before_send = scale}, rule, true);
   }
+}
+
+TEST_CASE("an owner can blame a change on its own columns only while the result stays small") {
+  for (const float factor : {100.0f, std::numeric_limits<float>::infinity()}) {
+    CAPTURE(factor);
+    check_owner_named(scale_and_explain(factor), "guarded_mean(f=1)", true);
+  }
+  int audits = 0;
+  run_witnessed(5, audits, scale_and_explain(2), [&](Communicator& communicator) {
+    Bytes x = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
+    communicator.all_reduce(x.data(), 9000, DType::kFloat32, Rule::parse("mean")).wait();
+  });
+  CHECK(audits == 0);
+}
+
+TEST_CASE("an owner without weight cannot blame a change on its own columns") {
+  int audits = 0;
+  run_witnessed(5, audits, scale_and_explain(2), [&](Communicator& communicator) {
+    Bytes x = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
+    if (communicator.rank() == kOwner) x = test::constant_vector(1000, 9000, DType::kFloat32);
+    const std::string message = test::message_of<TransportError>([&] {
+      communicator.all_reduce(x.data(), 9000, DType::kFloat32, Rule::parse("mda(f=1)")).wait();
+    });
+    CHECK(message.starts_with("rank 2 broke the protocol: shard 2 of its result"));
+  });
+}
+
+TEST_CASE("a bucket in which only the owner has data causes no audit") {
+  int audits = 0;
+  run_witnessed(4, audits, {}, [&](Communicator& communicator) {
+    Bytes common = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
+    Bytes rare = test::random_vector(communicator.rank(), 9000, DType::kFloat64);
+    if (communicator.rank() != kOwner) rare = Bytes(rare.size());
+    Exchange exchange = communicator.begin(Rule::parse("mean"));
+    exchange.add(common.data(), 9000, DType::kFloat32);
+    exchange.add(rare.data(), 9000, DType::kFloat64);
+    exchange.finish().wait();
+  });
+  CHECK(audits == 0);
 }
 
 TEST_CASE("a result that the witness gets only when the ranks compare is audited") {
