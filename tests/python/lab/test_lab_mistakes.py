@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from byzccl.lab import fields
-from byzccl.lab.recipes import RECIPES
+from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.store import Store
 from lab_results import add
 
@@ -34,6 +34,7 @@ from lab_results import add
         (["run", "--config", "/nowhere.toml"], "/nowhere.toml"),
         (["sweep", "--rule", "mean", "kurm"], "kurm"),
         (["sweep", "--parallel", "0"], "at least 1, got 0"),
+        (["recipe", "momentum", "--parallel", "0"], "at least 1, got 0"),
         (["plan", "--seed", "1", "-1"], "seed"),
         (["plan", "--steps", "1e12"], "steps must be at most 1000000,"),
         (["plan", "--evaluations", "1e12"], "evaluations must be at most 1000000,"),

@@ -12,7 +12,8 @@ from byzccl import _C
 from byzccl.lab.checks import checked
 from byzccl.lab.engines import processes
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.recipes import RECIPES, against, contraction
+from byzccl.lab.recipes import against, contraction
+from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.recipes.recipe import SEEDS, pivot, rule_of
 from byzccl.lab.results import Result
 

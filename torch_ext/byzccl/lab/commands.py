@@ -7,6 +7,7 @@ import argparse
 import json
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -14,24 +15,27 @@ from typing import Any
 import torch
 
 from byzccl._inputs.user_input import error_line, printable, user_path
+from byzccl._page import Cell, Table
 from byzccl.lab import choice, code_version, console, fields, plan
 from byzccl.lab import sweep as sweeping
-from byzccl.lab.checks import checked
+from byzccl.lab.console import Content, Output, label, names_of
 from byzccl.lab.engines import run_experiment
 from byzccl.lab.environment import cores, environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
 from byzccl.lab.resilience import command as matrix
-from byzccl.lab.store import Store
+from byzccl.lab.store import STORE, Row, Store
 
-STORE = "results.sqlite"
+Action = Callable[[argparse.Namespace], Output | None]
+"""Executes a command. It returns None if nothing is left to print."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(dest="lab", required=True)
 
-    def command(name: str, text: str) -> argparse.ArgumentParser:
+    def command(name: str, action: Action, text: str) -> argparse.ArgumentParser:
         found: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
+        found.set_defaults(action=action)
         found.add_argument(
             "--out", type=user_path, default="lab-out",
             help=f"folder of the results; those of runs are in its {STORE} (default: lab-out)",
@@ -39,12 +43,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         found.add_argument("--json", action="store_true", help="print JSON and nothing else")
         return found
 
-    for name, text, many in (
-        ("run", "do one run, even if it was done before", False),
-        ("sweep", "do every combination of values that is not done yet", True),
-        ("plan", "say what lab sweep would run, and why", True),
+    for name, action, text in (
+        ("run", run, "do one run, even if it was done before"),
+        ("sweep", sweep, "do every combination of values that is not done yet"),
+        ("plan", show_plan, "say what lab sweep would run, and why"),
     ):
-        one = command(name, text)
+        one = command(name, action, text)
         one.add_argument("--config", type=user_path, help="TOML file of fields; flags override it")
         if name == "sweep":
             one.add_argument(
@@ -58,15 +62,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
                 metavar="N",
                 help="torch's threads in each run (default: 1)",
             )
-        fields.add_flags(one, many)
-    command("list", "list the results")
-    command("report", "write a page with all results: OUT/index.html")
-    answers.add_arguments(
-        command("recipe", "answer a question of the field: do its runs and print tables"), cores()
-    )
-    matrix.add_arguments(command("resilience", "measure how far Byzantine vectors push each rule"))
-    choose = command("choose", "choose hyper-parameters against the worst attack")
-    choose.add_argument(
+        fields.add_flags(one, many=name != "run")
+    command("list", show_list, "list the results")
+    command("report", report, "write a page with all results: OUT/index.html")
+    text = "answer a question of the field: do its runs and print tables"
+    answers.add_arguments(command("recipe", answers.recipe, text))
+    text = "measure how far Byzantine vectors push each rule"
+    matrix.add_arguments(command("resilience", matrix.resilience, text))
+    command("choose", choose, "choose hyper-parameters against the worst attack").add_argument(
         "--over", nargs="+", default=None, metavar="FIELD", help="fields to choose (default: "
         "those of lr, momentum, schedule, batch, local_steps that have several values)",
     )  # fmt: skip
@@ -76,12 +79,15 @@ def main(args: argparse.Namespace) -> int:
     """Returns the exit code: 0, 1 if a run failed, 2 for a usage error, 130 if interrupted."""
     # Runs are forked from this process, and their results must not depend on the core count.
     torch.set_num_threads(1)
-    action = {
-        "run": run, "sweep": sweep, "plan": show_plan, "list": show_list, "report": report,
-        "choose": choose, "recipe": recipe, "resilience": resilience,
-    }[args.lab]  # fmt: skip
     try:
-        return action(args)
+        output = args.action(args)
+        if output is None:
+            return 0
+        if args.json:
+            print(json.dumps(output.content, allow_nan=False))
+        else:
+            print("\n".join(map(printable, output.text.split("\n"))))
+        return 1 if output.failed else 0
     except (ValueError, OSError, ImportError) as error:
         print(f"lab {args.lab}: {error_line(error)}", file=sys.stderr)
         return 2
@@ -90,40 +96,29 @@ def main(args: argparse.Namespace) -> int:
         return 130
 
 
-def tell(args: argparse.Namespace, content: dict[str, Any], text: str) -> None:
-    """Prints the result in the form that was asked for."""
-    if args.json:
-        print(json.dumps(content, allow_nan=False))
-    else:
-        print("\n".join(map(printable, text.split("\n"))))
-
-
 def wanted(args: argparse.Namespace) -> list[dict[str, Any]]:
     config = fields.read_toml(args.config) if args.config else {}
     return fields.tables(config, fields.given(args))
 
 
-def opened(args: argparse.Namespace, make: bool = False) -> Store:
-    """Opens the store in --out. Raises ValueError if there is none and `make` is false."""
-    path = args.out / STORE
-    if make:
-        args.out.mkdir(parents=True, exist_ok=True)
-    elif not path.is_file():
+def opened(args: argparse.Namespace) -> Store:
+    """Opens the store in --out. Raises ValueError if there is none."""
+    if not (args.out / STORE).is_file():
         raise ValueError(f"there are no results in {args.out}: lab run and lab sweep make some")
-    return Store(path)
+    return Store(args.out / STORE)
 
 
-def run(args: argparse.Namespace) -> int:
+def run(args: argparse.Namespace) -> Output | None:
     tables = wanted(args)
     if len(tables) != 1:
         raise ValueError(f"{args.config} asks for {len(tables)} runs: take lab sweep")
-    experiment = checked(fields.single(tables[0]))
+    experiment = fields.single(tables[0])
     if int(os.environ.get("RANK", 0)) > 0:  # under torchrun, rank 0 stores and prints the result
         run_experiment(experiment)
-        return 0
+        return None
     plan.possible([experiment])
     settings, where = asdict(experiment), environment()
-    with opened(args, make=True) as store:
+    with Store(args.out / STORE) as store:
         key = store.claim(settings, code_version.version_of(settings), where, again=True)
         if key is None:
             raise ValueError("the same run is under way in another process")
@@ -138,81 +133,117 @@ def run(args: argparse.Namespace) -> int:
         content = {**outcome.to_json(), "versions": where, "key": key}
         store.finish(key, content)
     (args.out / "outcome.json").write_text(json.dumps(content, allow_nan=False), encoding="utf-8")
-    tell(args, content, console.outcome(content, args.out))
-    return 1 if outcome.failed else 0
+    return Output(content, f"{summary(content)}\nkept in {args.out}", bool(outcome.failed))
+
+
+def summary(content: Content) -> str:
+    """A summary of one run in a few lines."""
+    lines = [
+        f"{content['system']} ({content['engine']}), {content['rule']} against "
+        f"{content['attack']}: accuracy {100 * (content['accuracy'] or 0):.1f} % after "
+        f"{content['seconds']:.1f} s, {content['bytes_sent'] / 1e6:.1f} MB sent"
+    ]
+    if content["spread"]:
+        lines.append(f"largest distance of two honest models at the end: {content['spread'][-1]}")
+    lines += content["notes"]
+    if content["failed"]:
+        lines.append(f"ended early: {content['failed']}")
+    return "\n".join(lines)
 
 
 def combinations(args: argparse.Namespace) -> list[Experiment]:
     return [one for table in wanted(args) for one in fields.combinations(table)]
 
 
-def sweep(args: argparse.Namespace) -> int:
-    if args.parallel < 1 or args.threads < 1:
-        raise ValueError(
-            f"parallel and threads must be at least 1, got {args.parallel} and {args.threads}"
-        )
+def sweep(args: argparse.Namespace) -> Output:
     console.exit_on_sigterm()
     planned = sweeping.sweep(args.out / STORE, combinations(args), args.parallel, args.threads)
+    names = names_of(run.settings for run in planned.runs)
     with opened(args) as store:
-        content = console.swept(planned, store)
-    tell(args, content, console.swept_text(content, args.out))
-    return 1 if content["failed"] else 0
+        runs = [brief(row, names) for run in planned.runs if (row := store.row(run.key))]
+    failed = [run for run in runs if run["state"] != "done"]
+    done, before = len(runs) - len(failed), len(planned.runs) - len(planned.to_run())
+    refused, refusals = refused_ones(planned)
+    content = {
+        "runs": runs, "done": done, "failed": len(failed), "done_before": before,
+        "refused": refused,
+    }  # fmt: skip
+    lines = [
+        f"{done} runs done, {before} of them before; {len(failed)} failed. "
+        f"lab report --out {args.out} makes a page of all results there."
+    ]
+    lines += [f"failed: {label(run['settings'])}: {run['failed']}" for run in failed]
+    return Output(content, "\n".join(lines + refusals), bool(failed))
 
 
-def show_plan(args: argparse.Namespace) -> int:
-    found = plan.possible(combinations(args))
-    if (args.out / STORE).is_file():
-        with opened(args) as store:
-            planned = plan.plan(*found, store)
-    else:
-        planned = plan.plan(*found, None)
-    content = console.planned(planned)
-    tell(args, content, console.planned_text(content))
-    return 0
+def show_plan(args: argparse.Namespace) -> Output:
+    planned = plan.plan(combinations(args), args.out / STORE)
+    names = names_of(run.settings for run in planned.runs)
+    runs = [
+        {"key": run.key, "why": run.why, "settings": {k: run.settings[k] for k in names}}
+        for run in planned.runs
+    ]
+    to_run = len(planned.to_run())
+    refused, refusals = refused_ones(planned)
+    lines = [f"{run.why}: {label(run.settings, names)}" for run in planned.runs]
+    lines += [*refusals, f"{to_run} of {len(runs)} runs would run"]
+    return Output({"runs": runs, "to_run": to_run, "refused": refused}, "\n".join(lines))
 
 
-def show_list(args: argparse.Namespace) -> int:
+def refused_ones(planned: plan.Plan) -> tuple[list[Content], list[str]]:
+    """The combinations that cannot be run, as JSON content and as lines of text."""
+    names = names_of([*map(asdict, planned.refused), *(run.settings for run in planned.runs)])
+    refused: list[Content] = [
+        {"settings": {name: getattr(experiment, name) for name in names}, "why": why}
+        for experiment, why in planned.refused.items()
+    ]
+    return refused, [f"not possible: {label(one['settings'])}: {one['why']}" for one in refused]
+
+
+def brief(row: Row, names: list[str]) -> Content:
+    """A stored run as JSON content, with the settings `names`."""
+    found = row.outcome or {}
+    error = row.error.partition("\n")[0] if row.error else None
+    return {
+        "key": row.key, "state": row.state, "settings": {k: row.settings.get(k) for k in names},
+        "accuracy": found.get("accuracy"), "seconds": found.get("seconds"),
+        "failed": found.get("failed") or error, "attempts": row.attempts,
+    }  # fmt: skip
+
+
+def show_list(args: argparse.Namespace) -> Output | None:
     with opened(args) as store:
-        content = console.listed(store)
+        rows = store.rows(curves=False)
+        names = names_of(row.settings for row in rows)
+        for must in ("system", "rule", "attack"):
+            if rows and must not in names:
+                names.insert(0, must)
+        runs = [brief(r, names) | {"code": r.code, "state": store.state_of(r)} for r in rows]
     if args.json:
-        tell(args, content, "")
-    else:
-        console.show_list(content)
-    return 0
+        return Output({"runs": runs}, "")
+    table = Table("", ["key", "state", *names, "accuracy", "seconds"], [])
+    for one in runs:
+        accuracy, seconds = one["accuracy"], one["seconds"]
+        texts = [
+            one["key"], one["state"], *map(str, one["settings"].values()),
+            "-" if accuracy is None else f"{100 * accuracy:.1f} %",
+            "-" if seconds is None else f"{seconds:.1f}",
+        ]  # fmt: skip
+        table.rows.append([*map(Cell, texts)])
+    console.show_table(table, console.terminal(sys.stdout, 140), left=2 + len(names))
+    return None
 
 
-def report(args: argparse.Namespace) -> int:
+def report(args: argparse.Namespace) -> Output:
     from byzccl.lab.report import write
 
     with opened(args) as store:
         content = write(store, args.out / "index.html")
-    tell(args, content, f"{content['runs']} runs: {content['page']}")
-    return 0
+    return Output(content, f"{content['runs']} runs: {content['page']}")
 
 
-def recipe(args: argparse.Namespace) -> int:
-    console.exit_on_sigterm()
-    content = answers.recipe(args.names, args.quick, args.parallel, args.out / STORE)
-    text = answers.markdown(content)
-    if args.markdown is not None:
-        args.markdown.write_text(text, encoding="utf-8")
-    tell(args, content, text)
-    lacking = [one for one in content["recipes"] if one["runs"] < one["wanted"]]
-    return 1 if lacking else 0
-
-
-def resilience(args: argparse.Namespace) -> int:
-    """Returns 1 if a rule exceeds its bound."""
-    sizes = matrix.sizes(args.workers, args.byzantine)
-    content, text = matrix.resilience(args.rule, sizes, args.seed, args.out)
-    broken = len(content["broken"])
-    tell(args, content, f"{text}\nbeyond their bounds: {broken} cells; kept in {args.out}")
-    return 1 if broken else 0
-
-
-def choose(args: argparse.Namespace) -> int:
+def choose(args: argparse.Namespace) -> Output:
     with opened(args) as store:
         found = choice.choose(store, args.over)
-    content = {"choices": [asdict(one) for one in found]}
-    tell(args, content, "\n".join(map(choice.sentence, found)) or "nothing to choose from")
-    return 0
+    text = "\n".join(map(choice.sentence, found)) or "nothing to choose from"
+    return Output({"choices": [asdict(one) for one in found]}, text)

@@ -4,20 +4,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, fields
+from pathlib import Path
 from typing import Any
 
 from byzccl.lab import code_version, data, model
 from byzccl.lab.checks import checked
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.store import Row, Store, key_of
+from byzccl.lab.store import Store, key_of
 
-NEW = "new"
-CHANGED = "code changed"
-FAILED = "failed before"
-INTERRUPTED = "interrupted before"
-RUNNING = "running elsewhere"
-DONE = "done"
+WHY = {
+    "done": "done",
+    "failed": "failed before",
+    "interrupted": "interrupted before",
+    "running": "running elsewhere",
+}
+"""What a plan says about a run that the store has, by the state of that run."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +29,7 @@ class Planned:
 
     experiment: Experiment
     code: str
-    why: str  # one of the constants above
+    why: str  # "new", "code changed", or a value of WHY
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -38,63 +41,48 @@ class Planned:
 
 
 @dataclass(frozen=True)
-class Refused:
-    """A combination that cannot be run, such as one that the bound of its rule forbids."""
-
-    experiment: Experiment
-    why: str
-
-
-@dataclass(frozen=True)
 class Plan:
     runs: list[Planned]
-    refused: list[Refused]
+    refused: dict[Experiment, str]  # why a combination cannot be run, such as its rule's bound
 
     def to_run(self) -> list[Planned]:
-        return [run for run in self.runs if run.why != DONE]
+        return [run for run in self.runs if run.why != "done"]
 
 
-def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], list[Refused]]:
+def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], dict[Experiment, str]]:
     """Splits the experiments into runnable and rejected ones, without duplicates.
 
     If no combination with some field value can be run, that value is a usage error, and this raises
     ValueError with the reason. It also raises if a data set or model cannot be loaded.
     """
-    wanted = list(dict.fromkeys(experiments))
     good: list[Experiment] = []
-    refused: list[Refused] = []
-    for experiment in wanted:
+    refused: dict[Experiment, str] = {}
+    for experiment in dict.fromkeys(experiments):
         try:
             good.append(checked(experiment))
         except ValueError as error:
-            refused.append(Refused(experiment, str(error)))
+            refused[experiment] = str(error)
     for field in fields(Experiment):
         alive = {getattr(experiment, field.name) for experiment in good}
-        for one in refused:
-            if getattr(one.experiment, field.name) not in alive:
-                raise ValueError(one.why)
+        for experiment, why in refused.items():
+            if getattr(experiment, field.name) not in alive:
+                raise ValueError(why)
     for name, kind in dict.fromkeys((e.data, e.model) for e in good):
         dataset = data.load(name)
         model.build(kind, dataset.side, 0, dataset.channels, dataset.classes)
     return good, refused
 
 
-def plan(good: list[Experiment], refused: list[Refused], store: Store | None) -> Plan:
-    """Plans a sweep over the result of possible(), given the runs that the store already has."""
-    runs = []
-    for experiment in good:
-        code = code_version.version_of(asdict(experiment))
-        earlier = store.of_settings(asdict(experiment)) if store else []
-        runs.append(Planned(experiment, code, reason(earlier, code, store)))
-    return Plan(runs, refused)
+def plan(experiments: Iterable[Experiment], path: Path) -> Plan:
+    """Plans a sweep, given the runs in the store at `path`, if there is one. Raises ValueError."""
+    good, refused = possible(experiments)
+    with Store(path) if path.is_file() else nullcontext() as store:
+        return Plan([_planned(experiment, store) for experiment in good], refused)
 
 
-def reason(earlier: list[Row], code: str, store: Store | None) -> str:
-    """Why a run with these settings and this code would run."""
-    same = [row for row in earlier if row.code == code]
-    if not same:
-        return CHANGED if earlier else NEW
-    (row,) = same
-    if row.state != "begun":
-        return DONE if row.state == "done" else FAILED
-    return RUNNING if store is not None and store.running(row) else INTERRUPTED
+def _planned(experiment: Experiment, store: Store | None) -> Planned:
+    code = code_version.version_of(asdict(experiment))
+    if store is None or not (earlier := store.of_settings(asdict(experiment))):
+        return Planned(experiment, code, "new")
+    states = {row.code: store.state_of(row) for row in earlier}
+    return Planned(experiment, code, WHY[states[code]] if code in states else "code changed")

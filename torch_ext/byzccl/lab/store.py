@@ -11,14 +11,15 @@ import sqlite3
 import struct
 import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
 from byzccl.lab.experiment import Experiment
 
+STORE = "results.sqlite"
+"""The name of the file in a folder of results."""
 FORMAT = 1
 FIRST_FIELDS = frozenset({
     "system", "engine", "workers", "byzantine", "servers", "byzantine_servers", "graph", "rule",
@@ -110,11 +111,13 @@ class Store:
     def __init__(self, path: Path) -> None:
         """Opens or creates the file. Raises ValueError if it is not a store of this format."""
         self.path = path
+        path.parent.mkdir(parents=True, exist_ok=True)
         self._claims = open(f"{path}-claims", "ab")  # noqa: SIM115  # closed by close()
         # Serialize opening: SQLite does not wait if two processes switch a new file to WAL at once.
         fcntl.lockf(self._claims, fcntl.LOCK_EX, 1, 0, os.SEEK_SET)
         try:
             self._base = sqlite3.connect(path, timeout=60, isolation_level=None)
+            self._base.row_factory = sqlite3.Row
             self._base.execute("PRAGMA journal_mode = WAL")
             with self._transaction():
                 (found,) = self._base.execute("PRAGMA user_version").fetchone()
@@ -140,15 +143,10 @@ class Store:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @contextmanager
-    def _transaction(self) -> Iterator[None]:
+    def _transaction(self) -> sqlite3.Connection:
+        """Begins a transaction. The with block commits it, or rolls it back on an exception."""
         self._base.execute("BEGIN IMMEDIATE")
-        try:
-            yield
-        except BaseException:
-            self._base.execute("ROLLBACK")
-            raise
-        self._base.execute("COMMIT")
+        return self._base
 
     def claim(
         self, settings: Mapping[str, Any], code: str, environment: Mapping[str, Any],
@@ -207,6 +205,12 @@ class Store:
         kind, *_ = struct.unpack(FLOCK, fcntl.fcntl(self._claims, fcntl.F_GETLK, asked))
         return bool(kind != fcntl.F_UNLCK)
 
+    def state_of(self, row: Row) -> str:
+        """The row's state, with "running" or "interrupted" in place of "begun"."""
+        if row.state != "begun":
+            return row.state
+        return "running" if self.running(row) else "interrupted"
+
     def wait_for(self, key: str) -> None:
         """Returns once no other process has claimed the run."""
         row = self.row(key)
@@ -232,25 +236,18 @@ class Store:
     def _rows(self, where: str, values: tuple[str, ...], shown: str = BRIEF_OUTCOME) -> list[Row]:
         found = self._base.execute(
             "SELECT id, key, code, settings, environment, state, attempts, begun, ended, "
-            f"{shown}, error FROM runs {where} ORDER BY id",
+            f"{shown} AS outcome, error FROM runs {where} ORDER BY id",
             values,
         )
-        later = _later_defaults()
-        return [
-            Row(
-                number, key, code, later | parsed(settings), parsed(environment), state, attempts,
-                begun, ended, parsed(outcome), error,
-            )
-            for (
-                number, key, code, settings, environment, state, attempts, begun, ended, outcome,
-                error,
-            ) in found
-        ]  # fmt: skip
+        later, rows = _later_defaults(), []
+        for columns in map(dict, found):
+            for name in ("settings", "environment", "outcome"):
+                if columns[name] is not None:
+                    columns[name] = _DECODER.decode(columns[name])
+            columns["settings"] = later | columns["settings"]
+            rows.append(Row(**columns))
+        return rows
 
 
 # All runs share one copy of each key.
 _DECODER = json.JSONDecoder(object_pairs_hook=lambda pairs: {sys.intern(k): v for k, v in pairs})
-
-
-def parsed(text: str | None) -> Any:
-    return None if text is None else _DECODER.decode(text)

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import torch
 
-from byzccl.lab import console, plan
+from byzccl.lab import console
 from byzccl.lab.engines import run_experiment
 from byzccl.lab.engines.launcher import fork
 from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.plan import Plan, Planned
+from byzccl.lab.plan import Plan, Planned, plan
 from byzccl.lab.store import Store
 
 
@@ -41,10 +41,10 @@ def sweep(path: Path, experiments: Iterable[Experiment], parallel: int, threads:
     used more than one, because the children are forked from it. They end when it ends, for any
     reason.
     """
-    found = plan.possible(experiments)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with Store(path) as store:
-        planned = plan.plan(*found, store)
+    if parallel < 1 or threads < 1:
+        raise ValueError(f"parallel and threads must be at least 1, got {parallel} and {threads}")
+    planned = plan(experiments, path)
+    Store(path).close()  # An unusable file is reported here, and not by every child.
     with console.bars() as bars:
         execute(path, planned, parallel, threads, console.SweepBar(planned, bars))
     return planned

@@ -10,37 +10,43 @@ from pathlib import Path
 from typing import Any
 
 from byzccl._inputs.user_input import user_path
-from byzccl.lab.environment import environment
+from byzccl.lab.console import Output, exit_on_sigterm
+from byzccl.lab.environment import cores, environment
 from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.recipes.recipe import Recipe
 from byzccl.lab.results import done
-from byzccl.lab.store import Store
+from byzccl.lab.store import STORE, Store
 from byzccl.lab.sweep import sweep
 
 
-def add_arguments(parser: argparse.ArgumentParser, cores: int) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("names", nargs="+", choices=(*RECIPES, "all"), metavar="NAME",
         help="all, or some of: " + ", ".join(RECIPES))  # fmt: skip
     add("--quick", action="store_true", help="a few steps on synthetic data: shows that it runs")
-    add("--parallel", type=int, default=cores, metavar="N", help="runs at a time")
+    add("--parallel", type=int, default=cores(), metavar="N", help="runs at a time")
     add("--markdown", type=user_path, metavar="FILE", help="write questions and tables there, too")
 
 
-def recipe(names: list[str], quick: bool, parallel: int, path: Path) -> dict[str, Any]:
-    """The findings of each recipe: title, question, source, tables, runs, seconds."""
-    chosen = list(RECIPES.values()) if "all" in names else [RECIPES[name] for name in names]
-    found: dict[str, Any] = {"environment": environment(), "quick": quick, "recipes": []}
-    for one in chosen:
-        begin = time.monotonic()
-        sweep(path, one.experiments(quick), parallel)
-        with Store(path) as store:
-            found["recipes"].append(_answer(one, store, quick, time.monotonic() - begin))
-    return found
+def recipe(args: argparse.Namespace) -> Output:
+    """Answers the recipes that `args` names. It fails if one of their runs has no result."""
+    exit_on_sigterm()
+    names = RECIPES if "all" in args.names else args.names
+    found = [_answer(RECIPES[name], args.quick, args.parallel, args.out / STORE) for name in names]
+    content = {"environment": environment(), "quick": args.quick, "recipes": found}
+    text = markdown(content)
+    if args.markdown is not None:
+        args.markdown.write_text(text, encoding="utf-8")
+    return Output(content, text, any(one["runs"] < one["wanted"] for one in found))
 
 
-def _answer(one: Recipe, store: Store, quick: bool, seconds: float) -> dict[str, Any]:
-    results = one.results(done(store), quick)
+def _answer(one: Recipe, quick: bool, parallel: int, path: Path) -> dict[str, Any]:
+    """The findings of a recipe: title, question, source, tables, runs, seconds."""
+    begin = time.monotonic()
+    sweep(path, one.experiments(quick), parallel)
+    seconds = time.monotonic() - begin
+    with Store(path) as store:
+        results = one.results(done(store), quick)
     early = [r.outcome["failed"] for r in results if r.ended_early]
     return {
         "name": one.name, "title": one.title, "question": one.question, "source": one.source,

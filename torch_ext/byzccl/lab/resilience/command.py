@@ -6,11 +6,11 @@ from __future__ import annotations
 import argparse
 import json
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 from byzccl._inputs.input_limits import MOST_RANKS, MOST_SEED, check_at_most
 from byzccl.lab import spelling
+from byzccl.lab.console import Output
 from byzccl.lab.environment import environment
 from byzccl.lab.outcome import json_content
 from byzccl.lab.recipes.command import markdown_table
@@ -43,37 +43,33 @@ def sizes(workers: int | None, byzantine: int | None) -> tuple[tuple[int, int], 
     return ((workers, byzantine),)
 
 
-def resilience(
-    rules: list[str] | None, where: tuple[tuple[int, int], ...], seed: int, out: Path
-) -> tuple[dict[str, Any], str]:
-    """Measures the matrix. Returns it as JSON content and as text.
+def resilience(args: argparse.Namespace) -> Output:
+    """Measures the matrix. It fails if a rule exceeds its bound.
 
-    Writes resilience.json and resilience.svg into `out`. Raises ValueError if a rule cannot be
+    Writes resilience.json and resilience.svg into --out. Raises ValueError if a rule cannot be
     parsed, or if no rule allows any of the sizes.
     """
+    where, seed, out = sizes(args.workers, args.byzantine), args.seed, args.out
     check_at_most("seed", seed, MOST_SEED // 2)  # the matrix draws with 2 seed + 1
-    names = rules or list(matrix.rules())
+    names = args.rule or list(matrix.rules())
     cells = matrix.cells(names, where, seed)
     if not cells:
         raise ValueError(f"none of {', '.join(names)} allows n, f = {', '.join(map(str, where))}")
     pictured = PICTURED if PICTURED in where else where[0]
     shown = [cell for cell in cells if (cell.n, cell.f) == pictured]
     found = [tables.by_size(cells), *([tables.by_kind(shown)] if shown else [])]
-    content = {
-        "environment": environment(), "seed": seed,
-        "broken": [as_json(cell) for cell in cells if not cell.holds],
-        "worst": [
-            as_json(cell) for cell in
-            tables.worst(cells, lambda c: (c.rule, c.n, c.f, c.kind)).values()
-        ],
-    }  # fmt: skip
+    broken = [as_json(cell) for cell in cells if not cell.holds]
+    worst = [*map(as_json, tables.worst(cells, lambda c: (c.rule, c.n, c.f, c.kind)).values())]
+    content = {"environment": environment(), "seed": seed, "broken": broken, "worst": worst}
     out.mkdir(parents=True, exist_ok=True)
     (out / "resilience.json").write_text(json.dumps(content, allow_nan=False), encoding="utf-8")
     if shown:
         from byzccl.lab.resilience import picture  # deferred: it imports matplotlib
 
         picture.draw(shown, out / "resilience.svg")
-    return content, "\n".join(markdown_table(asdict(table)) for table in found)
+    parts = [markdown_table(asdict(table)) for table in found]
+    parts.append(f"beyond their bounds: {len(broken)} cells; kept in {out}")
+    return Output(content, "\n".join(parts), bool(broken))
 
 
 def as_json(cell: matrix.Cell) -> dict[str, Any]:
