@@ -178,10 +178,10 @@ def test_of_equal_settings_the_newest_code_counts(tmp_path):
         # A failure is no longer listed once a later version of the code has fixed it.
         key = store.claim(asdict(Experiment()), "old", ENVIRONMENT)
         store.fail(key, "no")
-        assert tables.troubles(store.rows()) is not None
+        assert tables.troubles(store.rows()).rows
         store.finish(store.claim(asdict(Experiment()), "new", ENVIRONMENT),
                      store.rows()[0].outcome)  # fmt: skip
-        assert tables.troubles(store.rows()) is None
+        assert not tables.troubles(store.rows()).rows
 
 
 def test_one_run_makes_a_page(tmp_path):

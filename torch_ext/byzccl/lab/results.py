@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.store import Store
+from byzccl.lab.store import Store, text_of
 
 ATTACK = ("attack", "server_attack")
 HYPER = ("lr", "momentum", "schedule", "batch")
@@ -61,9 +61,7 @@ def done(store: Store) -> list[Result]:
     for row in store.rows():
         if row.state == "done" and row.outcome is not None:
             known = {name: row.settings.get(name, value) for name, value in defaults.items()}
-            found[repr(sorted(known.items(), key=lambda item: item[0]))] = Result(
-                known, row.outcome
-            )
+            found[text_of(known)] = Result(known, row.outcome)
     return list(found.values())
 
 
@@ -127,16 +125,12 @@ def mean_of(results: list[Result]) -> Mean:
 
 def worst_of(results: list[Result]) -> tuple[str, Mean]:
     """The attack with the lowest mean accuracy over seeds, and that mean."""
-    means = {attack: mean_of(some) for attack, some in grouped(results, by_attack).items()}
+    means = {attack: mean_of(some) for attack, some in grouped(results, lambda r: r.attack).items()}
     return min(means.items(), key=lambda item: item[1].value)
 
 
 def attack_label(attack: str) -> str:
     return "no attack" if attack == "none" else attack
-
-
-def by_attack(result: Result) -> str:
-    return result.attack
 
 
 def heterogeneity(partition: str) -> tuple[int, float, str]:

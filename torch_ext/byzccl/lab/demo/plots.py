@@ -25,14 +25,9 @@ def _styles(is_plain: dict[str, bool]) -> Styles:
     return {line: look.get(line, PLAIN) for line in is_plain}
 
 
-def _curve(points: list[tuple[int, float]]) -> list[pictures.Points]:
-    steps, values = np.array(points, float).reshape(-1, 2).T
-    return [(steps, values)]
-
-
 def accuracy_curves(results: list[DemoResult], title: str) -> Figure:
     attacks = {
-        attack: {rule_label(rule): _curve(result.curve) for rule, result in rules.items()}
+        attack: {rule_label(rule): [result.curve] for rule, result in rules.items()}
         for attack, rules in by_attack(results).items()
     }
     look = _styles({rule_label(r.rule): r.rule == BASELINE for r in results})
@@ -44,9 +39,9 @@ def accuracy_curves(results: list[DemoResult], title: str) -> Figure:
 def systems(outcomes: dict[str, Outcome]) -> Figure:
     """Accuracy of every system on the left, the spread of ByzSGD's servers on the right."""
     look = _styles({name: one.experiment.rule == "mean" for name, one in outcomes.items()})
-    accuracy = {name: _curve([(s, a) for s, _, a in one.curve]) for name, one in outcomes.items()}
+    accuracy = {name: [[(s, a) for s, _, a in one.curve]] for name, one in outcomes.items()}
     spread = {
-        name: _curve([*enumerate(one.spread, 1)])
+        name: [list(enumerate(one.spread, 1))]
         for name, one in outcomes.items()
         if one.experiment.system == "byzsgd"
     }

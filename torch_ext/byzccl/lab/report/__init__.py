@@ -13,7 +13,7 @@ from byzccl.lab.report import heat, pictures, tables
 from byzccl.lab.report.comparison import Comparison, comparisons, task
 from byzccl.lab.report.throughput import Throughput
 from byzccl.lab.results import HYPER, Result, differing, done, settings_of
-from byzccl.lab.store import Store
+from byzccl.lab.store import Row, Store
 
 MOST = 12  # tasks whose curves are drawn; the tables have all
 
@@ -34,10 +34,10 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     curves = [one for comparison in several[:MOST] for one in pictures.of_comparison(comparison)]
     throughput = Throughput(kept)
     paces = [one for some in several[:MOST] if (one := throughput.picture(some)) is not None]
-    trouble = tables.troubles(store.rows(curves=False))
+    rows = store.rows(curves=False)
     sections = [
         Section("Runs", [tables.all_results(results)]),
-        Section("Chosen hyper-parameters", present(tables.choices(found))),
+        Section("Chosen hyper-parameters", [tables.choices(found)] if found else []),
         Section(
             "Heat maps", maps,
             "Accuracy in percent, mean over seeds ± standard deviation; worst: the least over "
@@ -49,9 +49,9 @@ def write(store: Store, path: Path) -> dict[str, Any]:
             "Throughput", [*paces, *present(throughput.table())],
             "All attacks and seeds of a line together.",
         ),
-        Section("Trouble", present(trouble)),
+        Section("Trouble", present(tables.troubles(rows))),
     ]  # fmt: skip
-    text = html("byzccl: experiments", summary(results, several, store), sections)
+    text = html("byzccl: experiments", summary(results, several, rows), sections)
     new = path.with_suffix(".new")
     size = new.write_bytes(text.encode(errors="backslashreplace"))
     os.replace(new, path)
@@ -66,8 +66,8 @@ def write(store: Store, path: Path) -> dict[str, Any]:
     }
 
 
-def present(table: Table | None) -> list[Table]:
-    return [] if table is None else [table]
+def present(table: Table) -> list[Table]:
+    return [table] if table.rows else []
 
 
 def note_on(several: list[Comparison]) -> str:
@@ -77,9 +77,8 @@ def note_on(several: list[Comparison]) -> str:
     return note
 
 
-def summary(results: list[Result], several: list[Comparison], store: Store) -> list[str]:
+def summary(results: list[Result], several: list[Comparison], rows: list[Row]) -> list[str]:
     seeds = sorted({result.settings["seed"] for result in results})
-    rows = store.rows(curves=False)
     newest = max(rows, key=lambda row: row.ended or 0).environment or {}
     codes = len({row.code for row in rows if row.state == "done"})
     lines = [

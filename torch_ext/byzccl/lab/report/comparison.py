@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.results import ATTACK, TASK, Result, by_attack, grouped, settings_of, telling
+from byzccl.lab.results import ATTACK, TASK, Result, grouped, settings_of, telling
 
 LINE = tuple(
     name for name in Experiment.__dataclass_fields__ if name not in (*TASK, *ATTACK, "seed")
@@ -37,12 +37,12 @@ class Comparison:
 
     def attack_counts(self) -> dict[str, int]:
         """The number of attacks that each line was run under, counting "none"."""
-        return {line: len(set(map(by_attack, some))) for line, some in self.lines().items()}
+        return {line: len({r.attack for r in some}) for line, some in self.lines().items()}
 
     @property
     def attacks(self) -> list[str]:
         """The attacks, with "none" first."""
-        found = list(dict.fromkeys(map(by_attack, self.results)))
+        found = dict.fromkeys(r.attack for r in self.results)
         return sorted(found, key=lambda attack: attack != "none")
 
 

@@ -25,7 +25,7 @@ def heat_map(
         values[rows.index(row), columns.index(column)] = 100 * mean.value
     axes.imshow(values, cmap="cividis", vmin=0, vmax=100, aspect="auto")
     for (row, column), mean in cells.items():
-        text = mean.text.replace(" ", "\n", 1) if mean.seeds > 1 else mean.text
+        text = mean.text.replace(" ", "\n", 1)
         axes.text(
             columns.index(column), rows.index(row), text + ("*" if mean.ended_early else ""),
             ha="center", va="center", fontsize=8,
@@ -80,10 +80,7 @@ def over_comparisons(comparisons: list[Comparison]) -> list[Picture]:
     """
     others = ("data", "model", "workers", "steps", "evaluations")
     found = []
-    groups: dict[str, list[Comparison]] = {}
-    for comparison in comparisons:
-        s = comparison.results[0].settings
-        groups.setdefault(", ".join(str(s[name]) for name in others), []).append(comparison)
+    groups = grouped(comparisons, lambda c: tuple(c.results[0].settings[name] for name in others))
     for several in groups.values():
         settings = [comparison.results[0].settings for comparison in several]
         fs = sorted({s["byzantine"] for s in settings})

@@ -3,23 +3,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from numpy.typing import NDArray
 
 from byzccl._page import Picture, literal, picture
-from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.results import Mean, Result, attack_label, worst_of
 from byzccl.lab.style import COLOURS, MARKERS
 
-Points = tuple[NDArray[np.float64], NDArray[np.float64]]
-Curves = Mapping[str, list[Points]]
+Points = Sequence[tuple[float, float | None]]
+"""The (x, y) pairs of one curve. None is what JSON has for a number that is not finite."""
+Curves = Mapping[str, Sequence[Points]]
 """The curves of each line, one for each seed."""
 Styles = Mapping[str, Mapping[str, Any]]
 
@@ -40,13 +39,11 @@ def styles(lines: list[str]) -> dict[str, dict[str, object]]:
 
 
 def curve_by_step(result: Result) -> Points:
-    rows = [(step, from_json(a)) for step, _, a in result.outcome["curve"]]
-    return np.array([r[0] for r in rows], float), np.array([r[1] for r in rows])
+    return [(step, accuracy) for step, _, accuracy in result.outcome["curve"]]
 
 
 def curve_by_time(result: Result) -> Points:
-    rows = [(from_json(seconds), from_json(a)) for _, seconds, a in result.outcome["curve"]]
-    return np.array([r[0] for r in rows]), np.array([r[1] for r in rows])
+    return [(seconds, accuracy) for _, seconds, accuracy in result.outcome["curve"]]
 
 
 def has_times(result: Result) -> bool:
@@ -55,8 +52,7 @@ def has_times(result: Result) -> bool:
 
 
 def spread_by_step(result: Result) -> Points:
-    values = np.array([from_json(value) for value in result.outcome["spread"]])
-    return np.arange(1, len(values) + 1, dtype=float), values
+    return list(enumerate(result.outcome["spread"], 1))
 
 
 def grid_of(
@@ -117,9 +113,9 @@ def panels(
     return by_attack(attacks, {line: look[line] for line in lines}, percent, axis, value)
 
 
-def draw(axes: Axes, curves: list[Points], look: Mapping[str, Any], percent: bool) -> None:
+def draw(axes: Axes, seeds: Sequence[Points], look: Mapping[str, Any], percent: bool) -> None:
     """Draws one line, after interpolating its seeds to common x values."""
-    curves = [(x, y) for x, y in curves if len(x)]
+    curves = [np.array(points, float).T for points in seeds if points]
     if not curves:
         return
     scale = 100.0 if percent else 1.0
@@ -177,7 +173,9 @@ def of_comparison(comparison: Comparison) -> list[Picture]:
     if apart:
         parted = comparison.of(apart)
         figure = panels(parted, spread_by_step, False, "step", "largest distance")
-        figure.axes[0].set_yscale("symlog", linthresh=smallest(apart))
+        # The axis is logarithmic above the smallest positive spread.
+        smallest = min(value for r in apart for value in r.outcome["spread"] if value)
+        figure.axes[0].set_yscale("symlog", linthresh=smallest)
         found.append(picture(
             figure, f"Spread of replicas: {comparison.title}",
             "Largest distance between two honest models over the steps, one graph an attack, for "
@@ -194,9 +192,3 @@ def of_comparison(comparison: Comparison) -> list[Picture]:
             f"Accuracy under the worst attack, one bar each, for {listed}.",
         ))  # fmt: skip
     return found
-
-
-def smallest(results: tuple[Result, ...]) -> float:
-    """The smallest positive spread. The axis is logarithmic above it."""
-    values = [from_json(value) for result in results for value in result.outcome["spread"]]
-    return min(value for value in values if value > 0)

@@ -9,7 +9,7 @@ from byzccl._page import Cell, Table
 from byzccl.lab.choice import Choice
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import LINE
-from byzccl.lab.results import ATTACK, TASK, Result, grouped, mean_of, settings_of, telling
+from byzccl.lab.results import ATTACK, TASK, Mean, Result, grouped, mean_of, settings_of, telling
 from byzccl.lab.store import Row, text_of
 from byzccl.lab.systems import system_of
 
@@ -46,17 +46,14 @@ def all_results(results: list[Result]) -> Table:
     )  # fmt: skip
 
 
-def choices(found: list[Choice]) -> Table | None:
-    if not found:
-        return None
+def choices(found: list[Choice]) -> Table:
     settings, over = list(found[0].setting), list(found[0].chosen)
     rows = [
         [
             *(Cell(str(one.setting[n])) for n in settings),
             *(Cell(str(one.chosen[n])) for n in over),
             Cell(one.worst_attack),
-            Cell(f"{100 * one.accuracy:.1f}" + (
-                f" ± {100 * one.deviation:.1f}" if len(one.seeds) > 1 else "")),
+            Cell(Mean(one.accuracy, one.deviation, len(one.seeds), ended_early=0).text),
             Cell(", ".join(map(str, one.seeds))), Cell(str(len(one.candidates))),
             Cell(str(one.incomplete)),
         ]
@@ -72,7 +69,7 @@ def choices(found: list[Choice]) -> Table | None:
     )  # fmt: skip
 
 
-def left_out(results: list[Result]) -> Table | None:
+def left_out(results: list[Result]) -> Table:
     """The share of steps in which Byzantine and honest workers had no weight."""
     names = names_of(results)
     rows = []
@@ -84,8 +81,6 @@ def left_out(results: list[Result]) -> Table | None:
         known = bool(some[0].settings["byzantine"])
         rows.append([*cells(some[0], names), Cell(f"{bad:.0f}" if known else "-"),
                      Cell(f"{good:.0f}")])  # fmt: skip
-    if not rows:
-        return None
     return Table(
         "Who was left out", [*names, "Byzantine (%)", "honest (%)"], rows,
         "Mean part of the steps in which a worker had no weight at some node that combined "
@@ -108,14 +103,12 @@ def shares_left_out(result: Result) -> tuple[float, float] | None:
     return share(nodes.byzantine_workers), share(nodes.honest_workers)
 
 
-def troubles(rows: list[Row]) -> Table | None:
+def troubles(rows: list[Row]) -> Table:
     """Runs that failed and have not been done since, and runs that ended early."""
     latest = {text_of(row.settings): row for row in rows}
     found = [(r, r.error.partition("\n")[0]) for r in latest.values() if r.error]
     found += [(r, r.outcome["failed"]) for r in latest.values()
               if r.outcome and r.outcome.get("failed")]  # fmt: skip
-    if not found:
-        return None
     table = [
         [Cell(row.key), Cell(row.settings["system"]), Cell(row.settings["rule"]),
          Cell(row.settings["attack"]), Cell(str(row.settings["seed"])), Cell(why, bad=True)]

@@ -31,9 +31,7 @@ class Throughput:
         """Steps per second of plain SGD on the same task; None if that was not run."""
         return self._plain.get(_task(result))
 
-    def table(self) -> Table | None:
-        if not self.results:
-            return None
+    def table(self) -> Table:
         names, rows = names_of(self.results), []
         for some in grouped(self.results, lambda r: r.without(SEED)).values():
             own, plain = speed(some), self.plain(some[0])

@@ -10,9 +10,8 @@ import numpy as np
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 
-from byzccl.lab.resilience.adversaries import KINDS
 from byzccl.lab.resilience.matrix import Cell
-from byzccl.lab.resilience.tables import number, worst
+from byzccl.lab.resilience.tables import distances_by_kind, number
 
 COLOURS = ("#f3f7fb", "#a9cbe6", "#3f7fb8", "#173a63")
 BEYOND, INK = "#a4243b", "#1b2733"
@@ -22,12 +21,7 @@ MOST = 2.0
 
 def draw(cells: list[Cell], path: Path) -> None:
     """Writes the heat map of cells that share n and f, with the most resilient rule first."""
-    found = worst(cells, lambda c: (c.rule, c.kind))
-    kinds = [kind for kind in KINDS if any(c.kind == kind for c in cells)]
-    rows = {
-        rule: [found[rule, kind].distance for kind in kinds]
-        for rule in dict.fromkeys(c.rule for c in cells)
-    }
+    kinds, rows = distances_by_kind(cells)
     rows = {rule: [*row, max(row)] for rule, row in sorted(rows.items(), key=lambda r: max(r[1]))}
     values = np.array(list(rows.values()))
 

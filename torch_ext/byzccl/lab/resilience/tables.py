@@ -12,18 +12,14 @@ from byzccl._page import Table
 from byzccl.lab.resilience.adversaries import KINDS
 from byzccl.lab.resilience.bounds import LIMITS
 from byzccl.lab.resilience.matrix import Cell
+from byzccl.lab.results import grouped
 
 Key = TypeVar("Key", bound=Hashable)
 
 
 def worst(cells: Iterable[Cell], key: Callable[[Cell], Key]) -> dict[Key, Cell]:
     """For each key, the cell whose output is farthest from the honest mean."""
-    found: dict[Key, Cell] = {}
-    for cell in cells:
-        one = key(cell)
-        if one not in found or cell.distance > found[one].distance:
-            found[one] = cell
-    return found
+    return {one: max(some, key=lambda c: c.distance) for one, some in grouped(cells, key).items()}
 
 
 def number(value: float) -> str:
@@ -56,14 +52,17 @@ def of_bound(cell: Cell) -> str:
     return f"{cell.distance:.1f} / {cell.bound:.1f}{mark}"
 
 
-def by_kind(cells: list[Cell]) -> Table:
-    """The worst distance by rule and kind of attack, for cells of one size."""
+def distances_by_kind(cells: list[Cell]) -> tuple[list[str], dict[str, list[float]]]:
+    """The kinds of attacks, and each rule's worst distance under each, for cells of one size."""
     found = worst(cells, lambda c: (c.rule, c.kind))
     kinds = [kind for kind in KINDS if any(c.kind == kind for c in cells)]
-    rows = [
-        [Entry(f"`{rule}`"), *(Entry(number(found[rule, kind].distance)) for kind in kinds)]
-        for rule in dict.fromkeys(c.rule for c in cells)
-    ]
+    rules = dict.fromkeys(c.rule for c in cells)
+    return kinds, {rule: [found[rule, kind].distance for kind in kinds] for rule in rules}
+
+
+def by_kind(cells: list[Cell]) -> Table:
+    kinds, found = distances_by_kind(cells)
+    rows = [[Entry(f"`{rule}`"), *(Entry(number(x)) for x in row)] for rule, row in found.items()]
     n, f = cells[0].n, cells[0].f
     return Table(
         f"Worst distance by attack, with {f} of {n} ranks Byzantine", ["rule", *kinds], rows
