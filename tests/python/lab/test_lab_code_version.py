@@ -63,5 +63,5 @@ def test_files_that_the_settings_name_count(tmp_path: Path):
 
 
 def test_a_module_that_is_not_there_is_reported():
-    with pytest.raises(ValueError, match="no such module"):
+    with pytest.raises(ValueError, match="No module named 'no_such_module'"):
         code_version.version_of({"model": "no_such_module:function"})

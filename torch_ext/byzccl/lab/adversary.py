@@ -4,11 +4,9 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 from byzccl import attack as adversaries
 
@@ -88,13 +86,3 @@ def wait_all(works: list[dist.Work | None]) -> None:
     for work in works:
         if work is not None:
             work.wait()
-
-
-def plain_hook(tamper: Adversary, group: dist.ProcessGroup) -> Any:
-    """Returns a hook that calls the adversary and then DDP's own all-reduce."""
-
-    def hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations as text
-        tamper(bucket.buffer())
-        return allreduce_hook(group, bucket)
-
-    return hook

@@ -9,17 +9,16 @@ from byzccl import attack as adversaries
 from byzccl._inputs import input_limits as limits
 from byzccl.lab import graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
-from byzccl.lab.experiment import ALL_REDUCES, ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment
+from byzccl.lab.experiment import ALL_REDUCES, CHOICES, Experiment
 from byzccl.lab.named import form
 from byzccl.lab.systems import fault, system_of
 
 
 def checked(e: Experiment) -> Experiment:
     """Returns `e`. Raises ValueError, with the violated bound, if it cannot be run."""
-    _one_of("system", e.system, SYSTEMS)
-    _one_of("engine", e.engine, ENGINES)
-    _one_of("schedule", e.schedule, SCHEDULES)
-    _one_of("integrity", e.integrity, INTEGRITY)
+    for name, known in CHOICES.items():
+        if getattr(e, name) not in known:
+            raise ValueError(f'unknown {name} "{getattr(e, name)}"; known: {", ".join(known)}')
     if e.integrity != "none" and (e.system not in ALL_REDUCES or e.engine != "processes"):
         raise ValueError(
             f"integrity = {e.integrity} is for ring, sharded and sketched with engine = processes, "
@@ -81,11 +80,6 @@ def _check_attack(text: str, n: int, f: int) -> None:
             raise ValueError(f"{error}; the lab also has {own}") from None
     if f > 0 and on_gradient(text) and not asks_rule(text):
         adversaries.Adversary(text).craft(torch.zeros(n - f, 64), n=n, f=f, rank=n - 1)
-
-
-def _one_of(name: str, value: str, known: tuple[str, ...]) -> None:
-    if value not in known:
-        raise ValueError(f'unknown {name} "{value}"; known: {", ".join(known)}')
 
 
 def _at_least(name: str, value: float, least: int) -> None:

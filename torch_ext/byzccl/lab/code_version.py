@@ -5,9 +5,7 @@ from __future__ import annotations
 
 import ast
 import hashlib
-import importlib.util
-import os
-import sys
+import inspect
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -46,7 +44,7 @@ def version_of(settings: Mapping[str, Any]) -> str:
                 digest.update(read_text(user_path(place)).encode())
         # mnist:data names a folder, although it looks like module:function.
         elif named.is_function(value) and not (name == "data" and kind in data.IN_FOLDERS):
-            digest.update(meaning(module_file(value)))
+            digest.update(meaning(Path(inspect.getfile(named.module(value)))))
     return digest.hexdigest()[:16]
 
 
@@ -74,16 +72,3 @@ def meaning(path: Path) -> bytes:
                 if not (isinstance(part, ast.Expr) and isinstance(part.value, ast.Constant))
             ]
     return ast.dump(tree).encode()
-
-
-def module_file(text: str) -> Path:
-    """The source file of the module that "module:function" names."""
-    if os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())
-    try:
-        found = importlib.util.find_spec(text.partition(":")[0])
-    except ImportError as error:
-        raise ValueError(f'"{text}" cannot be had: {error}') from error
-    if found is None or found.origin is None or not Path(found.origin).is_file():
-        raise ValueError(f'"{text}" cannot be had: there is no such module')
-    return Path(found.origin)

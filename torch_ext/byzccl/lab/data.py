@@ -181,9 +181,3 @@ def of_user(text: str) -> Dataset:
         arrays[0].astype(np.float32), arrays[1].astype(np.int64),
         arrays[2].astype(np.float32), arrays[3].astype(np.int64),
     )  # fmt: skip
-
-
-def shard(dataset: Dataset, rank: int, workers: int, seed: int) -> NDArray[np.int64]:
-    """Indices of the training images of one worker: an equal part of one random permutation."""
-    order = np.random.default_rng(seed).permutation(len(dataset.train_labels))
-    return order[rank::workers]

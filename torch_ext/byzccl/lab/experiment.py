@@ -14,9 +14,13 @@ from byzccl import catalog
 ALL_REDUCES = ("ring", "sharded", "sketched")
 """The systems that are algorithms of byzccl.Communicator."""
 SYSTEMS = ("parameter_server", "byzsgd", "gossip", *ALL_REDUCES)
-ENGINES = ("simulated", "processes")
-SCHEDULES = ("constant", "linear", "cosine")
-INTEGRITY = ("none", "checked", "audited")
+CHOICES = {
+    "system": SYSTEMS,
+    "engine": ("simulated", "processes"),
+    "schedule": ("constant", "linear", "cosine"),
+    "integrity": ("none", "checked", "audited"),
+}
+"""The fields whose value is one of a few names."""
 
 
 @cache

@@ -22,11 +22,11 @@ from byzccl._inputs.input_limits import (
 )
 from byzccl._inputs.user_input import read_text
 from byzccl.lab import spelling
-from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS, Experiment, grid
+from byzccl.lab.experiment import CHOICES, Experiment, grid
 
 HELP = {
-    "system": " | ".join(SYSTEMS),
-    "engine": " | ".join(ENGINES),
+    "system": " | ".join(CHOICES["system"]),
+    "engine": " | ".join(CHOICES["engine"]),
     "workers": "how many workers",
     "byzantine": "how many of them, the last ones, are Byzantine",
     "servers": "how many servers (parameter_server, byzsgd)",
@@ -48,7 +48,7 @@ HELP = {
     "partition": "iid, dirichlet(alpha=0.1), gamma(similarity=0.5), per_label or extreme",
     "batch": "pictures for each worker and step",
     "lr": "learning rate",
-    "schedule": "the learning rate's schedule: " + " | ".join(SCHEDULES),
+    "schedule": "the learning rate's schedule: " + " | ".join(CHOICES["schedule"]),
     "momentum": "momentum of each worker, below 1",
     "local_steps": "steps of SGD before a worker answers (FedAvg)",
     "quorum": "workers' answers to wait for (default: all)",
@@ -56,8 +56,8 @@ HELP = {
     "gather_every": "byzsgd: steps between contractions; 0: never",
     "filters": "byzsgd: workers read one server in each step and check its model",
     "learn": "gossip: LEARN, with gradients and rounds of agreement",
-    "integrity": "all-reduces, over processes: " + " | ".join(INTEGRITY) + "; finds messages "
-    "that are altered, and nodes that combine wrongly",
+    "integrity": "all-reduces, over processes: " + " | ".join(CHOICES["integrity"]) + "; finds "
+    "messages that are altered, and nodes that combine wrongly",
     "evaluations": "how often the accuracy is measured",
     "exact": "simulated: node by node, with the same bits as processes",
     "delays": "simulated: mean seconds of a message and of a gradient",

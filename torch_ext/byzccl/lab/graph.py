@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import combinations
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,15 +48,9 @@ class Graph:
         values = np.sort(np.abs(np.linalg.eigvalsh(self.weights())))
         return max(0.0, float(1 - values[-2]))
 
-    def without(self, gone: tuple[int, ...]) -> Graph:
-        """The graph without the nodes in `gone`. The other nodes are renumbered in order."""
-        kept = [node for node in range(self.size) if node not in gone]
-        place = {node: k for k, node in enumerate(kept)}
-        edges = (tuple(place[o] for o in self.neighbours[node] if o in place) for node in kept)
-        return Graph(self.text, tuple(edges))
-
-    def is_connected(self) -> bool:
-        reached, open_nodes = {0}, [0]
+    def is_connected(self, without: tuple[int, ...] = ()) -> bool:
+        """Whether node 0 reaches all nodes that are not in `without`, and needs none of those."""
+        reached, open_nodes = {0, *without}, [0]
         while open_nodes:
             for other in self.neighbours[open_nodes.pop()]:
                 if other not in reached:
@@ -87,12 +82,8 @@ def parse(text: str, n: int) -> Graph:
 Edges = list[tuple[int, int]]
 
 
-def _clique(nodes: range) -> Edges:
-    return [(a, b) for a in nodes for b in nodes if a < b]
-
-
 def _complete(n: int) -> Edges:
-    return _clique(range(n))
+    return list(combinations(range(n), 2))
 
 
 def _ring(n: int) -> Edges:
@@ -105,27 +96,26 @@ def _torus(n: int) -> Edges:
     if height < 3:
         raise ValueError(f"a torus needs n = a * b with a, b >= 3, got n = {n}")
     width = n // height
-    right = [
-        (r * width + c, r * width + (c + 1) % width) for r in range(height) for c in range(width)
-    ]
-    down = [
-        (r * width + c, (r + 1) % height * width + c) for r in range(height) for c in range(width)
-    ]
+    right = [(node, node // width * width + (node + 1) % width) for node in range(n)]
+    down = [(node, (node + width) % n) for node in range(n)]
     return right + down
+
+
+def _halves(n: int) -> Edges:
+    """Two cliques without an edge between them."""
+    return [*combinations(range(n // 2), 2), *combinations(range(n // 2, n), 2)]
 
 
 def _two_cliques(n: int) -> Edges:
     """Two cliques, with an edge from each node of the first to its counterpart in the second."""
-    half = n // 2
-    return [*_clique(range(half)), *_clique(range(half, n)), *((k, half + k) for k in range(half))]
+    return _halves(n) + [(node, n // 2 + node) for node in range(n // 2)]
 
 
 def _dumbbell(n: int) -> Edges:
     """Two cliques joined by one edge."""
     if n < 2:
         raise ValueError(f"a dumbbell needs n >= 2, got {n}")
-    half = n // 2
-    return [*_clique(range(half)), *_clique(range(half, n)), (half - 1, half)]
+    return [*_halves(n), (n // 2 - 1, n // 2)]
 
 
 _MAKERS = {

@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
@@ -35,13 +37,17 @@ class Task:
     def loss(self, model: torch.Tensor, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         return nn.functional.cross_entropy(self.outputs(model, inputs), labels)
 
-    @torch.no_grad()
     def accuracy(self, model: torch.Tensor, inputs: torch.Tensor, labels: torch.Tensor) -> float:
-        right = 0
-        for first in range(0, len(labels), 500):
-            part = slice(first, first + 500)
-            right += int((self.outputs(model, inputs[part]).argmax(1) == labels[part]).sum())
-        return right / len(labels)
+        return count_right(partial(self.outputs, model), inputs, labels) / len(labels)
+
+
+@torch.no_grad()
+def count_right(
+    outputs: Callable[[torch.Tensor], torch.Tensor], inputs: torch.Tensor, labels: torch.Tensor
+) -> int:
+    """How many inputs have their largest output at their label. Batches limit the memory."""
+    batches = zip(inputs.split(500), labels.split(500), strict=True)
+    return sum(int((outputs(batch).argmax(1) == wanted).sum()) for batch, wanted in batches)
 
 
 @dataclass

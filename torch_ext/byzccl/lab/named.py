@@ -9,6 +9,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 FORM = re.compile(r"\s*([a-z][a-z0-9_]*)\s*(?:\((.*)\))?\s*", re.DOTALL)
@@ -50,18 +51,24 @@ def is_function(text: str) -> bool:
     return FUNCTION.fullmatch(text) is not None
 
 
-def function(text: str) -> Callable[..., Any]:
-    """Imports "module:function". The current directory is searched too.
+def module(text: str) -> ModuleType:
+    """Imports the module of "module:function". The current directory is searched too.
 
     Raises ValueError if there is none. Importing a module runs it: only name modules you trust.
     """
-    module, _, name = text.partition(":")
-    here = os.getcwd()
-    if here not in sys.path:
-        sys.path.append(here)
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
     try:
-        found = getattr(importlib.import_module(module), name)
-    except (ImportError, AttributeError) as error:
+        return importlib.import_module(text.partition(":")[0])
+    except ImportError as error:
+        raise ValueError(f'"{text}" cannot be had: {error}') from error
+
+
+def function(text: str) -> Callable[..., Any]:
+    """Imports "module:function". Raises ValueError if there is none."""
+    try:
+        found = getattr(module(text), text.partition(":")[2])
+    except AttributeError as error:
         raise ValueError(f'"{text}" cannot be had: {error}') from error
     if not callable(found):
         raise ValueError(f'"{text}" is no function but {type(found).__name__}')

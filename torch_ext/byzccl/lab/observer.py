@@ -31,12 +31,9 @@ class Observer:
         count = len(self.labels) if last else CURVE_PICTURES
         images, labels = self.images[:count], self.labels[:count]
         found: dict[int, float] = {}
-        known: list[tuple[torch.Tensor, float]] = []
         for node, model in models.items():
-            same = [value for other, value in known if torch.equal(other, model)]
-            found[node] = same[0] if same else self.task.accuracy(model, images, labels)
-            if not same:
-                known.append((model, found[node]))
+            twin = next((other for other in found if torch.equal(models[other], model)), None)
+            found[node] = self.task.accuracy(model, images, labels) if twin is None else found[twin]
         mean = sum(found.values()) / len(found)
         self.outcome.curve.append((step, seconds, mean))
         if last:

@@ -17,7 +17,7 @@ from byzccl import catalog
 from byzccl.catalog import RuleInfo, StepInfo
 from byzccl.lab import data, graph, model, named, partition
 from byzccl.lab.adversary import LABEL_FLIP
-from byzccl.lab.experiment import ENGINES, INTEGRITY, SCHEDULES, SYSTEMS
+from byzccl.lab.experiment import CHOICES
 from byzccl.lab.systems import fault
 from byzccl.lab.systems.mixing import CLIP, PLAIN
 
@@ -26,10 +26,6 @@ Forms = Mapping[str, Sequence[str]]
 
 _TERM = re.compile(r"([^()]*)(?:\(([^()]*)\))?")
 _NUMBER = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-_NAMES = {
-    "system": SYSTEMS, "engine": ENGINES, "schedule": SCHEDULES, "integrity": INTEGRITY,
-    "model": model.MODELS,
-}  # fmt: skip
 
 
 def of_field(field: str, text: str) -> str:
@@ -46,7 +42,7 @@ def of_field(field: str, text: str) -> str:
     if field == "graph":
         kind, colon, path = text.partition(":")
         return f"{one_of(kind, ['file'])}:{path}" if colon else _term(text, graph.FORMS)
-    return one_of(text, _NAMES[field])
+    return one_of(text, model.MODELS if field == "model" else CHOICES[field])
 
 
 def one_of(text: str, known: Iterable[str]) -> str:

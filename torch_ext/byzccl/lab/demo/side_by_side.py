@@ -3,13 +3,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 from rich.progress import Progress
 
 from byzccl.lab.checks import checked
 from byzccl.lab.demo.runs import DemoSettings
-from byzccl.lab.engines.simulated import simulate
+from byzccl.lab.engines.simulated import Simulation
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
 
@@ -37,22 +38,18 @@ def experiments(settings: DemoSettings) -> dict[str, Experiment]:
         "ByzSGD without contraction": replace(replicated, gather_every=0),
         "parameter server, plain mean": replace(base, rule="mean"),
     }
-    return {name: e for name, e in wanted.items() if _possible(e)}
-
-
-def _possible(e: Experiment) -> bool:
-    try:
-        checked(e)
-    except ValueError:
-        return False
-    return True
+    possible = {}
+    for name, experiment in wanted.items():
+        with suppress(ValueError):
+            possible[name] = checked(experiment)
+    return possible
 
 
 def run_all(settings: DemoSettings, bars: Progress) -> dict[str, Outcome]:
     wanted, outcomes = experiments(settings), {}
     every = bars.add_task("systems, simulated", total=len(wanted))
     for name, experiment in wanted.items():
-        outcomes[name] = simulate(experiment, lambda step, accuracy: bars.refresh(), None)
+        outcomes[name] = Simulation(experiment, lambda step, accuracy: bars.refresh(), None).run()
         bars.advance(every)
     return outcomes
 

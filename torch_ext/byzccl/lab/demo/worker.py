@@ -8,15 +8,18 @@ import time
 import warnings
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl.ddp
 from byzccl.lab import adversary
-from byzccl.lab.data import CLASSES, Dataset, shard
+from byzccl.lab.data import CLASSES, Dataset
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run
+from byzccl.lab.learner import count_right
 from byzccl.lab.model import build
 from byzccl.lab.outcome import Progress
 
@@ -28,7 +31,8 @@ class Worker:
         self.settings = settings
         self.rank = dist.get_rank()
         self.side = dataset.side
-        mine = shard(dataset, self.rank, settings.workers, settings.seed)
+        order = np.random.default_rng(settings.seed).permutation(len(dataset.train_labels))
+        mine = order[self.rank :: settings.workers]  # an equal part of one random permutation
         self.images = torch.from_numpy(dataset.train_images[mine])
         self.labels = torch.from_numpy(dataset.train_labels[mine])
         # The replicas are identical, so each rank evaluates only its part of the test set.
@@ -86,16 +90,11 @@ class Worker:
         gc.collect()  # DDP must be gone before its process group
         return result
 
-    @torch.no_grad()
     def accuracy(self, model: nn.Module, pictures: int) -> float:
         """The accuracy on about `pictures` test images. All ranks return the same value."""
         part = -(-pictures // self.settings.workers)
         images, labels = self.test_images[:part], self.test_labels[:part]
-        right = 0
-        for first in range(0, len(labels), 500):
-            part_of = slice(first, first + 500)
-            right += int((model(images[part_of]).argmax(1) == labels[part_of]).sum())
-        counts = torch.tensor([right, len(labels)]) * int(self.counts)
+        counts = torch.tensor([count_right(model, images, labels), len(labels)]) * int(self.counts)
         dist.all_reduce(counts)
         return float(counts[0] / counts[1])
 
@@ -119,7 +118,12 @@ def attach(
         robust.watch.close()  # the demo already knows which ranks are Byzantine
         return robust
     if attacker is not None:
-        ddp.register_comm_hook(None, adversary.plain_hook(attacker, ddp.process_group))
+
+        def hook(group, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations as text
+            attacker(bucket.buffer())
+            return allreduce_hook(group, bucket)
+
+        ddp.register_comm_hook(ddp.process_group, hook)
     return None
 
 

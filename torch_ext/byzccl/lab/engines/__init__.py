@@ -20,9 +20,9 @@ def run_experiment(
     """
     e = checked(e)
     if e.engine == "simulated":
-        from byzccl.lab.engines.simulated import simulate
+        from byzccl.lab.engines.simulated import Simulation
 
-        return simulate(e, progress, replay)
+        return Simulation(e, progress, replay).run()
     if replay is not None:
         raise ValueError("the simulated engine replays records: set engine = simulated")
     from byzccl.lab.engines.processes import run_processes

@@ -43,45 +43,38 @@ class Reduction:
         nodes = tuple(sorted(wanted))
         rows = torch.stack([wanted[node].vector for node in nodes])
         step = wanted[nodes[0]].step
-        results: dict[int, torch.Tensor | None] = {}
-        left_out: tuple[int, ...] = ()
-        done: list[tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None]] = []
+        results, excluded = {}, {}
+        done: dict[object, tuple[torch.Tensor | None, tuple[int, ...]]] = {}
         for node in nodes:
-            seen = self.seen_by(node, rows)
-            previous = wanted[node].previous
-            for other, before, result in done:
-                if _same(other, seen) and _same(before, previous):
-                    results[node] = result
-                    break
-            else:
-                aggregator = Aggregator(self.e.rule_text)
-                aggregator.previous = previous
-                results[node], without = aggregator.combine(Heard(nodes, seen), step)
-                done.append((seen, previous, results[node]))
-                if node == 0:
-                    left_out = without
-        return results, left_out
+            lies, previous = self.lies_told_to(node), wanted[node].previous
+            key = lies, id(previous)  # Nodes that shared the last aggregate hold the same tensor.
+            if key not in done:
+                heard = Heard(nodes, self.altered(rows, lies))
+                done[key] = Aggregator(self.e.rule_text, previous).combine(heard, step)
+            results[node], excluded[node] = done[key]
+        return results, excluded[0]
 
-    def seen_by(self, node: int, rows: torch.Tensor) -> torch.Tensor:
-        """The vectors [n, d] as they reach `node` in the ring.
+    def lies_told_to(self, node: int) -> tuple[int, ...]:
+        """How often each node's vector is altered before it reaches `node` in the ring.
 
-        Under `equivocate`, all other nodes receive a Byzantine node's vector multiplied by -scale.
-        Under `tamper`, a Byzantine node multiplies every vector that it relays by -scale; a vector
-        passes through all nodes between its origin and `node`.
+        Under `equivocate`, a Byzantine node alters its own vector for all other nodes. Under
+        `tamper`, it alters every vector that it relays; a vector passes through all nodes between
+        its origin and `node`.
         """
         if not on_messages(self.e.attack):
-            return rows
-        n, factor = len(rows), -scale_of(self.e.attack)
-        liars = self.nodes.byzantine_workers
-        seen = rows.clone()
-        for origin in range(n):
-            if self.e.attack.startswith("equivocate"):
-                lies = int(origin in liars and origin != node)
-            else:
-                way = [(origin + k) % n for k in range(1, (node - origin) % n)]
-                lies = sum(relay in liars for relay in way)
-            for _ in range(lies):
-                seen[origin] *= factor
+            return ()
+        n, liars = len(self.nodes.all), self.nodes.byzantine_workers
+        if self.e.attack.startswith("equivocate"):
+            return tuple(int(origin in liars and origin != node) for origin in range(n))
+        ways = ([(origin + k) % n for k in range(1, (node - origin) % n)] for origin in range(n))
+        return tuple(sum(relay in liars for relay in way) for way in ways)
+
+    def altered(self, rows: torch.Tensor, lies: tuple[int, ...]) -> torch.Tensor:
+        """The vectors [n, d] after the lies, each of which multiplies a vector by -scale."""
+        seen = rows.clone() if lies else rows
+        for origin, count in enumerate(lies):
+            for _ in range(count):
+                seen[origin] *= -scale_of(self.e.attack)
         return seen
 
     def bytes_of_node(self, vector_bytes: int) -> int:
@@ -91,12 +84,6 @@ class Reduction:
             return (n - 1) * vector_bytes
         sketches = (n - 1) * SKETCH_BYTES if self.e.system == "sketched" else 0
         return 2 * (n - 1) * vector_bytes // n + sketches
-
-
-def _same(a: torch.Tensor | None, b: torch.Tensor | None) -> bool:
-    if a is None or b is None:
-        return a is b
-    return a is b or torch.equal(a, b)
 
 
 def scale_of(attack: str) -> float:

@@ -10,6 +10,7 @@ from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.learner import Learner, Task
 from byzccl.lab.systems import system_of
+from byzccl.lab.systems.fault import faulty, is_fault
 from byzccl.lab.systems.requests import Role
 
 
@@ -27,7 +28,9 @@ class Setup:
         self.parts = partition.split(form.train_labels, e.workers, e.partition, e.seed)
 
     def node(self, number: int) -> Role:
-        return self.nodes.with_fault(number, self.system.node(number, self.start))
+        """The node's role, wrapped in its fault if it has one: slow, silent or crash."""
+        role, attack = self.system.node(number, self.start), self.nodes.attack_of(number)
+        return faulty(role, attack) if is_fault(attack) else role
 
     def learner(self, number: int) -> Learner:
         """Builds the learner of the worker with this node number."""

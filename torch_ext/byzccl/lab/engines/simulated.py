@@ -59,15 +59,16 @@ class SimulatedNode:
 class Simulation:
     """A discrete-event simulation. Simultaneous events run in the order of their creation."""
 
-    def __init__(self, e: Experiment, progress: Progress, replay: History | None) -> None:
+    def __init__(self, e: Experiment, progress: Progress, replay: list[HeardBy] | None) -> None:
         self.e, self.progress = e, progress
         self.setup = Setup(e)
         self.nodes = self.setup.nodes
         self.outcome = Outcome(e, notes=self.setup.system.notes())
         self.observer = Observer(e, self.setup.task, self.setup.dataset, self.outcome)
         self.history = History(e.steps)
+        record = None if replay is None else History(e.steps, replay)
         self.simulated = [
-            SimulatedNode(k, self.setup.node(k), Inbox(k, e.steps, self.history, replay))
+            SimulatedNode(k, self.setup.node(k), Inbox(k, e.steps, self.history, record))
             for k in self.nodes.all
         ]
         self.learners = {k: self.setup.learner(k) for k in self.nodes.workers}
@@ -225,8 +226,3 @@ class Simulation:
         self.looked_at = step
         if accuracy is not None:
             self.progress(step, accuracy)
-
-
-def simulate(e: Experiment, progress: Progress, replay: list[HeardBy] | None) -> Outcome:
-    record = None if replay is None else History(e.steps, replay)
-    return Simulation(e, progress, record).run()

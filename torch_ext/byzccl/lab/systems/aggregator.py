@@ -14,9 +14,8 @@ from byzccl.rule import core_rule
 class Aggregator:
     """One node's rule, over the steps of a run."""
 
-    def __init__(self, rule: str) -> None:
-        self.rule = rule
-        self.previous: torch.Tensor | None = None
+    def __init__(self, rule: str, previous: torch.Tensor | None = None) -> None:
+        self.rule, self.previous = rule, previous
 
     def combine(
         self, heard: Heard, step: int, own: int | None = None

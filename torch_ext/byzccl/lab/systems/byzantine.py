@@ -13,6 +13,7 @@ from byzccl import attack as adversaries
 from byzccl.lab import adversary
 from byzccl.lab.graph import Graph
 from byzccl.lab.systems.filters import is_gather
+from byzccl.lab.systems.mixing import is_of_gossip
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import Collect, Heard, Kind, Part, Publish, Role, follow
 
@@ -27,9 +28,11 @@ class Liar:
         self.honest = nodes.honest_workers if worker else nodes.honest_servers
         self.node, self.kind, self.to, self.q = node, kind, to, q
         self.f = len(self.peers) - len(self.honest)
-        text = e.attack if worker else e.attack_of_servers
-        # The receivers' rule, which some attacks test their vectors against.
-        self.rule = nodes.rule if worker else f"median(f={e.declared_f_servers})"
+        text = nodes.attack_of(node)
+        # The receivers' rule, which some attacks test their vectors against. byzccl does not
+        # have the rules that are specific to gossip.
+        rule = e.rule_text if worker else f"median(f={e.declared_f_servers})"
+        self.rule = None if is_of_gossip(rule) else rule
         # An attack on messages (equivocate) sends different vectors to different receivers, so it
         # is not a function of the honest vectors.
         self.splits = adversary.on_messages(text)

@@ -59,8 +59,7 @@ class Gossip(System):
             raise ValueError(f"{e.attack} tries its vectors on a rule of byzccl, got {e.rule}")
         if e.learn and is_of_gossip(e.rule):
             raise ValueError(f"learn combines gradients by a rule of byzccl, got {e.rule}")
-        honest = found.without(self.nodes.byzantine_workers)
-        if not honest.is_connected():
+        if not found.is_connected(without=self.nodes.byzantine_workers):
             raise ValueError(
                 f"without its {e.byzantine} Byzantine nodes {e.graph} is not connected: "
                 "no rule can bring the honest ones together"

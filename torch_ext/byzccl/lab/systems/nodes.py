@@ -9,8 +9,7 @@ import torch
 
 from byzccl.lab import adversary
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.systems.fault import faulty, is_fault
-from byzccl.lab.systems.mixing import is_of_gossip
+from byzccl.lab.systems.fault import is_fault
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient, Kind, Part, Publish, Role
 
@@ -29,12 +28,6 @@ class Nodes:
         self.honest_workers = self.workers[: e.workers - e.byzantine]
         self.byzantine_servers = self.servers[servers - lying :]
         self.byzantine_workers = self.workers[e.workers - e.byzantine :]
-
-    @property
-    def rule(self) -> str | None:
-        """The byzccl rule that aggregates the workers' vectors; None for a gossip-specific rule."""
-        e = self.experiment
-        return None if is_of_gossip(e.rule) else e.rule_text
 
     @property
     def all(self) -> tuple[int, ...]:
@@ -58,11 +51,6 @@ class Nodes:
         """Whether the node sends crafted vectors or altered messages instead of its own vectors."""
         text = self.attack_of(node)
         return adversary.on_messages(text) or (adversary.on_gradient(text) and not is_fault(text))
-
-    def with_fault(self, node: int, role: Role) -> Role:
-        """Wraps an honest role in this node's fault, if it has one: slow, silent or crash."""
-        text = self.attack_of(node)
-        return faulty(role, text) if is_fault(text) else role
 
     def sees(self, kind: Kind) -> tuple[int, ...]:
         """The Byzantine nodes that get a copy of every honest vector of this kind."""
