@@ -94,12 +94,11 @@ def test_doctor_finds_nothing_broken():
 def test_doctor_counts_descriptors_and_times_names():
     free = len(os.listdir("/proc/self/fd")) + 20
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, free))
-    found = {finding.name: finding for finding in doctor._network()}
-    assert "ulimit" in found["file descriptors"].remedy
-    assert "64 ranks takes 70" in found["file descriptors"].problem
-    assert not found["file descriptors"].broken
+    (found,) = doctor._descriptors()
+    assert "ulimit" in found.remedy and "64 ranks takes 70" in found.problem
+    assert not found.broken
     doctor.SLOW = -1.0
-    slow = list(doctor._network())[-1]
+    (slow,) = doctor._names()
     assert "TCPStore looks" in slow.problem and "/etc/hosts" in slow.remedy
 
 
@@ -157,10 +156,10 @@ def test_doctor_names_a_wrong_build():
 
 @in_a_fork
 def test_doctor_says_what_fails():
-    def fail(_):
+    def fail(ranks, algorithm):
         raise RuntimeError("no such interface")
 
-    doctor.exchange_between_two = fail
+    doctor.time_mean = fail
     found = broken()
     assert [finding.name for finding in found] == [
         "Gloo, sharded",
@@ -201,23 +200,23 @@ UNLOADABLE = {**WITHOUT, "cuda_unloadable": "libc10_cuda.so is missing"}
 
 
 def test_doctor_tells_builds_and_drivers_apart():
-    line, _ = cuda.versions(WITHOUT, [])
+    line = cuda.cuda_version(WITHOUT, [])
     assert "built without" in line.value and not line.problem
-    line, _ = cuda.versions(WITHOUT, [H200])
+    line = cuda.cuda_version(WITHOUT, [H200])
     assert "built without CUDA" in line.problem and "BYZCCL_CUDA=ON" in line.remedy
     assert not line.broken
-    line, _ = cuda.versions(UNLOADABLE, [])
+    line = cuda.cuda_version(UNLOADABLE, [])
     assert "cannot be loaded" in line.value and not line.problem
-    line, _ = cuda.versions(UNLOADABLE, [H200])
+    line = cuda.cuda_version(UNLOADABLE, [H200])
     assert line.broken and "libc10_cuda.so is missing" in line.problem
-    line, _ = cuda.versions(WITH, [H200])
+    line = cuda.cuda_version(WITH, [H200])
     assert "built with 13.0, runtime 13.1, driver for up to 13.2" in line.value
     assert not line.problem
-    line, _ = cuda.versions({**WITH, "cuda_driver": 0}, [])
+    line = cuda.cuda_version({**WITH, "cuda_driver": 0}, [])
     assert "no driver" in line.value and not line.problem
-    line, _ = cuda.versions({**WITH, "cuda_driver": 12080}, [])
+    line = cuda.cuda_version({**WITH, "cuda_driver": 12080}, [])
     assert line.broken and "driver is for CUDA 12.8" in line.problem
-    line, _ = cuda.versions({**WITH, "cuda": 12080}, [H200])
+    line = cuda.cuda_version({**WITH, "cuda": 12080}, [H200])
     assert line.broken and "built with CUDA 12.8" in line.problem
 
 

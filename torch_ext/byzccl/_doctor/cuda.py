@@ -4,20 +4,19 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch._C._distributed_c10d import HashStore, PrefixStore, ProcessGroupGloo
+from torch._C._distributed_c10d import HashStore
 
 from byzccl import _C
 from byzccl._distributed import launch_order
 from byzccl._doctor.finding import Finding, tried
+from byzccl._doctor.paths import Ranks, time_mean
 from byzccl.local import aggregate
-from byzccl.options import CommunicatorOptions
 
 BUILD_AGAIN = "build byzccl with nvcc (docs/guide/install.md): BYZCCL_CUDA=ON pip install ."
 OLDEST = 80
@@ -94,13 +93,8 @@ def nccl_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
     )
 
 
-def versions(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
-    """Compares the CUDA and NCCL versions that byzccl was built with to those that run here."""
-    yield _cuda_version(info, devices)
-    yield nccl_version(info, devices)
-
-
-def _cuda_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
+def cuda_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
+    """Compares the CUDA that byzccl was built with to the runtime and the driver."""
     torchs = f"torch has CUDA {torch.version.cuda}" if torch.version.cuda else "torch has none"
     if info["cuda_unloadable"]:
         # Without a GPU this is not a problem, because a CPU-only torch may be intended.
@@ -151,19 +145,10 @@ def check_rule(device: str) -> str:
     return "krum chooses what docs/rules.md says"
 
 
-def _exchange(index: int) -> str:
+def _exchange() -> str:
     """Runs an all-reduce with a single rank, because NCCL rejects two ranks on the same GPU."""
-    store, limit = PrefixStore("doctor", HashStore()), timedelta(seconds=30)
-    gloo = ProcessGroupGloo(store, 0, 1, limit)
-    device = torch.device("cuda", index)
-    options = CommunicatorOptions("sharded", limit)._core()
-    communicator = _C.Communicator((gloo, -1, [], 1), store, options, device=device)
-    x = torch.full((1000,), 2.0, device=device)
-    start = time.perf_counter()
-    communicator.all_reduce(x, _C.Rule("mean")).wait()
-    if x.tolist() != [2.0] * 1000:
-        raise RuntimeError(f"the mean of 2 came out as {x[0].item()}")
-    seconds = time.perf_counter() - start
+    alone = Ranks(HashStore(), 0, 1, torch.device("cuda", 0), timedelta(seconds=30))
+    seconds = time_mean(alone, "sharded")
     return f"NCCL: one rank reduced 1000 values in {1000 * seconds:.1f} ms"
 
 
@@ -199,10 +184,4 @@ def work(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
         yield Finding("work", "CUDA tensors", why)
     else:
         remedy = "set NCCL_DEBUG=INFO and read what NCCL says"
-        yield tried("work", "CUDA tensors", partial(_exchange, 0), remedy)
-
-
-def findings(section: str) -> Iterator[Finding]:
-    """The findings about GPUs in one section of the doctor's output."""
-    parts = {"versions": versions, "devices": machine, "work": work}
-    return parts[section](_C.build_info(), gpus())
+        yield tried("work", "CUDA tensors", _exchange, remedy)

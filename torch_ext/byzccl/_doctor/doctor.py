@@ -11,18 +11,20 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 import torch
-from torch._C._distributed_c10d import HashStore, PrefixStore
+from torch._C._distributed_c10d import HashStore
 
 from byzccl import _C
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding, tried
-from byzccl.options import ALGORITHMS, CommunicatorOptions, default_algorithm
+from byzccl._doctor.paths import Ranks, time_mean
+from byzccl.options import ALGORITHMS, default_algorithm
 
 ENVIRONMENT = {
     "BYZCCL_ALGORITHM": "the algorithm where a program names none; sharded if not set",
@@ -60,23 +62,19 @@ def _descriptors() -> Iterator[Finding]:
     )
 
 
-def _look_up() -> str:
-    """Resolves this host's name to an address and back, as happens when ranks connect."""
-    address = socket.gethostbyname(socket.gethostname())
-    return socket.getnameinfo((address, 0), socket.NI_NUMERICSERV)[0]
-
-
 def _names() -> Iterator[Finding]:
     said: list[str] = []
 
-    def body() -> None:
+    def look_up() -> None:
+        """Resolves this host's name to an address and back, as happens when ranks connect."""
         try:
-            said.append(_look_up())
+            address = socket.gethostbyname(socket.gethostname())
+            said.append(socket.getnameinfo((address, 0), socket.NI_NUMERICSERV)[0])
         except OSError as error:
             said.append(f"not known ({error})")
 
     start = time.monotonic()
-    thread = threading.Thread(target=body, daemon=True)
+    thread = threading.Thread(target=look_up, daemon=True)
     thread.start()
     thread.join(PATIENCE)
     seconds = time.monotonic() - start
@@ -92,13 +90,8 @@ def _names() -> Iterator[Finding]:
     )
 
 
-def _network() -> Iterator[Finding]:
-    yield from _descriptors()
-    yield from _names()
-
-
 def _versions() -> Iterator[Finding]:
-    info = _C.build_info()
+    info, gpus = _C.build_info(), cuda.gpus()
     yield Finding("versions", "byzccl", _C.version)
     built, running = info["torch"], torch.__version__
     same = built.split(".")[:2] == running.split(".")[:2]
@@ -110,7 +103,8 @@ def _versions() -> Iterator[Finding]:
         "build byzccl again with this torch, or install that one",
         broken=not same,
     )
-    yield from cuda.findings("versions")
+    yield cuda.cuda_version(info, gpus)
+    yield cuda.nccl_version(info, gpus)
     yield Finding("versions", "Python", platform.python_version())
     yield Finding("versions", "compiler", info["compiler"])
 
@@ -133,41 +127,15 @@ def _devices() -> Iterator[Finding]:
         f"rules run on 1 thread, and there are {cores} cores" if idle else "",
         "set OMP_NUM_THREADS to the cores that each rank may use",
     )
-    yield from cuda.findings("devices")
-
-
-def exchange_between_two(algorithm: str) -> float:
-    """Returns the seconds that a Gloo all-reduce takes between two threads of this process."""
-    store, seconds = HashStore(), [0.0, 0.0]
-    failures: list[Exception] = []
-
-    def body(rank: int) -> None:
-        try:
-            own = PrefixStore("doctor", store)
-            met = _C.meet(own, rank, 2, 10_000, torch.device("cpu"))
-            options = CommunicatorOptions(algorithm, timedelta(seconds=10))
-            communicator = _C.Communicator(met, own, options._core())
-            x = torch.full((1000,), 2.0 * rank)
-            start = time.perf_counter()
-            communicator.all_reduce(x, _C.Rule("mean")).wait()
-            seconds[rank] = time.perf_counter() - start
-            if not torch.equal(x, torch.ones(1000)):
-                raise RuntimeError(f"the mean of 0 and 2 came out as {x[0].item()}")
-        except Exception as error:
-            failures.append(error)
-
-    threads = [threading.Thread(target=body, args=(rank,)) for rank in range(2)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failures:
-        raise failures[0]
-    return max(seconds)
+    yield from cuda.machine(_C.build_info(), cuda.gpus())
 
 
 def _exchange(algorithm: str) -> str:
-    seconds = exchange_between_two(algorithm)
+    """Runs an all-reduce over Gloo between two threads of this process."""
+    store, timeout = HashStore(), timedelta(seconds=10)
+    both = [Ranks(store, rank, 2, torch.device("cpu"), timeout) for rank in range(2)]
+    with ThreadPoolExecutor(2) as threads:
+        seconds = max(threads.map(partial(time_mean, algorithm=algorithm), both))
     return f"two ranks of this process met and reduced 1000 values in {1000 * seconds:.1f} ms"
 
 
@@ -190,7 +158,7 @@ def _work() -> Iterator[Finding]:
     remedy = "let this machine's name resolve, or set GLOO_SOCKET_IFNAME to an interface"
     for name in ALGORITHMS:
         yield tried("work", f"Gloo, {name}", partial(_exchange, name), remedy)
-    yield from cuda.findings("work")
+    yield from cuda.work(_C.build_info(), cuda.gpus())
 
 
 def _environment() -> Iterator[Finding]:
@@ -203,7 +171,7 @@ def _environment() -> Iterator[Finding]:
 
 def examine() -> list[Finding]:
     """Everything that `python -m byzccl doctor` prints."""
-    return [*_versions(), *_devices(), *_network(), *_work(), *_environment()]
+    return [*_versions(), *_devices(), *_descriptors(), *_names(), *_work(), *_environment()]
 
 
 def main(as_json: bool = False, selftest: bool = False, out: Path | None = None) -> int:

@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""The paths that a reduction can take, each of which the self-test checks and times."""
+"""The paths that a reduction can take, and how the doctor connects ranks over one of them."""
 
 from __future__ import annotations
 
 import os
+import time
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ from byzccl.options import ALGORITHMS, CommunicatorOptions
 
 
 class Ranks(NamedTuple):
-    """This process's place among the ranks of the self-test."""
+    """This process's place among the ranks of a check."""
 
     store: Store
     rank: int
@@ -59,13 +60,21 @@ class Path(NamedTuple):
         return _C.Communicator(met, store, options._core(), device=ranks.device)
 
 
-def may_fuse(device: torch.device) -> bool:
-    return device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
+def time_mean(ranks: Ranks, algorithm: str) -> float:
+    """Returns the seconds that a mean of 1000 values takes. Raises RuntimeError if it is wrong."""
+    communicator = Path(algorithm, fused=False).connect(ranks, "doctor")
+    x = torch.full((1000,), 2.0 * ranks.rank + 1, device=ranks.device)
+    start = time.perf_counter()
+    communicator.all_reduce(x, _C.Rule("mean")).wait()
+    if not (x == ranks.size).all():  # That is the mean of the first `size` odd numbers.
+        raise RuntimeError(f"a mean of {ranks.size} came out as {x[0].item()}")
+    return time.perf_counter() - start
 
 
 def paths(device: torch.device, size: int) -> list[Path]:
     """The fused paths come last, so that the others are checked even if a fused kernel hangs."""
-    fused = ("sharded", "ring") if may_fuse(device) else ()
+    may_fuse = device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
+    fused = ("sharded", "ring") if may_fuse else ()
     planned = ALGORITHMS if device.type == "cuda" else ("sketched",)
     in_pairs = ("sharded",) if size > 2 and size % 2 == 0 else ()
     return [
