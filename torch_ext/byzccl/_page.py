@@ -15,8 +15,8 @@ from byzccl._inputs.user_input import printable
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-PAGE = """
-body { font: 16px/1.5 system-ui, sans-serif; max-width: 62rem; margin: 2rem auto; padding: 0 1rem;
+STYLE = """
+body { font: 16px/1.5 system-ui, sans-serif; max-width: 76rem; margin: 2rem auto; padding: 0 1rem;
        color: #1a1a1a; }
 h1 { font-size: 1.6rem; } h2 { font-size: 1.2rem; margin-top: 2rem; }
 table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
@@ -24,12 +24,6 @@ th, td { padding: 0.3rem 0.8rem; border-bottom: 1px solid #ddd; text-align: righ
 th:first-child, td:first-child { text-align: left; }
 td.bad { color: #b3002d; font-weight: bold; }
 img { max-width: 100%; } .note { color: #555; font-size: 0.9rem; }
-"""
-"""The style sheet of every page."""
-
-
-STYLE = """
-body { max-width: 76rem; }
 figure { margin: 1.2rem 2rem 1.2rem 0; display: inline-block; vertical-align: top; }
 figcaption { font-weight: 600; }
 .wide { overflow-x: auto; } td { white-space: nowrap; }
@@ -147,7 +141,7 @@ def html(title: str, sentences: Sequence[str], sections: Sequence[Section]) -> s
 <html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <link rel="icon" href="data:,">
-<style>{PAGE}{STYLE}</style></head><body>
+<style>{STYLE}</style></head><body>
 <h1>{escape(title)}</h1>
 <ul>{points}</ul>
 <nav>{links}</nav>

@@ -26,6 +26,7 @@ from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.order_test import OrderTest
 from byzccl._watch.rule_traits import blindness, can_ignore, protects, tolerated
 from byzccl._watch.run_log import RunLog
+from byzccl._watch.run_view import far
 from byzccl._watch.self_report import SelfReport, SelfReports
 from byzccl._watch.suspicion import (
     Cause,
@@ -106,8 +107,7 @@ def lasting_reason(spell: Spell) -> str:
 
 
 def _farther(times: float) -> str:
-    figure = f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
-    return f"{figure} times farther out than most"
+    return f"{far(times)} times farther out than most"
 
 
 def _ordinal(count: int) -> str:
@@ -187,12 +187,10 @@ class Watch:
         self.voters = voters
         self.policy = policy
         self.limits = limits
-        self._suspicion = self._no_suspicion()
-        self._equal_gradients = EqualGradients(limits.k)
-        self._order_test = self._new_order_test()
+        self._lock: AbstractContextManager[object] = nullcontext()
+        """It becomes a real lock when a second thread starts to follow replays."""
+        self.begin_anew()
         self._alterations = Alterations(len(voters.machines))
-        self._first_step = 0
-        """The job's number of the step that the source numbers 0."""
         witness = voters.own if voters.member is None else voters.member
         self._self_reports = SelfReports(voters.store, witness)
         self._log = RunLog(log) if log is not None and voters.speaks() else None
@@ -202,14 +200,6 @@ class Watch:
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
-        self._reported: dict[int, RankRecord] = {}
-        """The record of each suspect at the step at which it became one."""
-        self._warned: set[int] = set()
-        """The suspects named by the warning that there are too many, while that holds."""
-        self._excess: tuple[str, list[int]] | None = None
-        """The arguments of the SuspectError, once there were more suspects than the rule
-        tolerates."""
-        self._raised: set[int] = set()
         self._ignored: set[int] = set()
         self._verdicts: dict[int, str] = {}
         self._released: set[int] = set()
@@ -218,12 +208,28 @@ class Watch:
         self._measure_every = 0
         self._follows_replays = False
         self._is_in_callback = False
-        self._lock: AbstractContextManager[object] = nullcontext()
-        """It becomes a real lock when a second thread starts to follow replays."""
         self._maker = os.getpid()
         self._owner: Callable[[], Any] = weakref.ref(owner)
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
+
+    def begin_anew(self) -> None:
+        """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
+        n, limits = len(self.voters.machines), self.limits
+        with self._lock:
+            self._suspicion = Suspicion(n, limits, self.voters.kind)
+            self._equal_gradients = EqualGradients(limits.k)
+            self._order_test = OrderTest(n, limits.threshold, self.voters.momentum)
+            self._first_step = 0
+            """The job's number of the step that the source numbers 0."""
+            self._reported: dict[int, RankRecord] = {}
+            """The record of each suspect at the step at which it became one."""
+            self._warned: set[int] = set()
+            """The suspects named by the warning that there are too many, while that holds."""
+            self._raised: set[int] = set()
+            self._excess: tuple[str, list[int]] | None = None
+            """The arguments of the SuspectError, once there were more suspects than the rule
+            tolerates."""
 
     @outside_compiler
     def look(self) -> None:
@@ -282,17 +288,6 @@ class Watch:
                 self._excess = None
             if self._log:
                 self._log.write("released", step=self._suspicion.next_step, rank=rank)
-
-    def begin_anew(self) -> None:
-        """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
-        with self._lock:
-            self._suspicion = self._no_suspicion()
-            self._equal_gradients = EqualGradients(self.limits.k)
-            self._order_test, self._first_step = self._new_order_test(), 0
-            self._reported.clear()
-            self._warned.clear()
-            self._raised.clear()
-            self._excess = None
 
     def close(self) -> None:
         """Processes the last steps, and stops watching. Waits for a CUDA device.
@@ -357,12 +352,6 @@ class Watch:
         self.source.ignore(sorted(ignored))
         self._ignored = ignored
         return True
-
-    def _no_suspicion(self) -> Suspicion:
-        return Suspicion(len(self.voters.machines), self.limits, self.voters.kind)
-
-    def _new_order_test(self) -> OrderTest:
-        return OrderTest(len(self.voters.machines), self.limits.threshold, self.voters.momentum)
 
     def _take_in(self, all: bool = False) -> None:
         # The garbage collector would close the watch in the middle of a step if it freed the owner.

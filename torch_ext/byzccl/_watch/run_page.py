@@ -16,8 +16,7 @@ from matplotlib.figure import Figure
 from byzccl._inputs.user_input import open_lines
 from byzccl._page import Cell, Picture, Section, Table, html, literal, picture
 from byzccl._watch.run_log import Damage, Entry, entries
-from byzccl._watch.run_top import far
-from byzccl._watch.run_view import RunView, follow
+from byzccl._watch.run_view import RunView, far, follow
 
 COLUMNS = 400
 """The maximum number of columns in the heat map. In a longer run several steps share one."""
@@ -83,14 +82,14 @@ def rank_table(view: RunView) -> Table:
     )  # fmt: skip
 
 
-def write(log: Path, out: Path, damage: Damage | None = None) -> dict[str, object]:
-    """Writes the page of the newest run in the log. Returns a summary, and fills `damage`.
+def report(log: Path, out: Path, as_json: bool) -> int:
+    """Writes the page of the newest run in the log, and prints a summary.
 
     Raises ValueError if that run has no step, or if `out` is the log itself.
     """
     if out.exists() and out.samefile(log):
         raise ValueError(f"the page would replace the log {log}: give another --out")
-    damage = damage or Damage()
+    damage = Damage()
     steps: list[int] = []
     rows: list[list[float]] = []
 
@@ -136,13 +135,8 @@ def write(log: Path, out: Path, damage: Damage | None = None) -> dict[str, objec
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
     text = html(f"byzccl: {log.name}", sentences, sections)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
-    return {"page": str(out), "steps": len(steps), "suspects": view.said, **damage.content()}
-
-
-def report(log: Path, out: Path, as_json: bool) -> int:
-    damage = Damage()
-    content = write(log, out, damage)
-    print(json.dumps(content) if as_json else f"{content['steps']} steps: {out}")
+    content = {"page": str(out), "steps": len(steps), "suspects": view.said, **damage.content()}
+    print(json.dumps(content) if as_json else f"{len(steps)} steps: {out}")
     if damage.count and not as_json:
         print(damage.sentence())
     return 0

@@ -15,15 +15,11 @@ from rich.text import Text
 
 from byzccl._inputs.user_input import open_lines, printable
 from byzccl._watch.run_log import Damage, entries
-from byzccl._watch.run_view import RunView, follow
+from byzccl._watch.run_view import RunView, far, follow
 
 REFRESH = 0.5
 """The refresh interval in seconds."""
 LINES = 8
-
-
-def far(times: float | None) -> str:
-    return "-" if times is None else f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
 
 
 def plain(text: str, style: str = "") -> Text:
@@ -50,13 +46,13 @@ def table(view: RunView) -> Table:
     return shown
 
 
-def screen(view: RunView | None, path: Path, damage: Damage | None = None) -> Group:
+def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
     if view is None:
         return Group(plain(f"{path} has no step yet"))
     head = f"{view.title}, step {view.step}, {view.pace:.1f} steps/s"
     lines = [plain(line) for line in (*view.said[-LINES:], view.exceeded) if line]
     # The notice precedes the table, which may be taller than the terminal.
-    notice = [plain(damage.sentence(), style="yellow")] if damage and damage.count else []
+    notice = [plain(damage.sentence(), style="yellow")] if damage.count else []
     return Group(plain(head, style="bold"), *notice, table(view), *lines)
 
 

@@ -11,6 +11,11 @@ from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
 
 
+def far(times: float | None) -> str:
+    """Formats how many times farther out than most a rank is."""
+    return "-" if times is None else f"{times:,.0f}" if times >= 10 else f"{times:.1f}"
+
+
 @dataclass
 class RankView:
     """One rank, over all steps of the run."""
