@@ -89,8 +89,9 @@ def fashion_mnist(root: Path) -> Dataset:
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
         pixels, labels = read_idx(root, part, "FashionMNIST")
-        count, height, width = pixels.shape
-        pooled = pixels.reshape(count, height // 2, 2, width // 2, 2).mean((2, 4), np.float32)
+        # Adding slices is several times faster than numpy's mean over two short axes.
+        rows = pixels[:, 0::2].astype(np.float32) + pixels[:, 1::2]
+        pooled = (rows[:, :, 0::2] + rows[:, :, 1::2]) / 4
         parts.append(((pooled - 72.9) / 80.0).astype(np.float32)[:, None])
         parts.append(labels)
     return Dataset("Fashion-MNIST (14 x 14)", *parts)  # type: ignore[arg-type]
