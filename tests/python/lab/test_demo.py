@@ -2,16 +2,20 @@
 """Tests the demo and rules commands end to end, with settings that take seconds."""
 
 import base64
+import io
 import json
 import os
 import re
 import subprocess
 import sys
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import byzccl
+from byzccl.__main__ import main
 from byzccl.lab.demo import command
 from byzccl.lab.demo.runs import DemoSettings
 from ranks import on_ranks
@@ -20,39 +24,48 @@ PACKAGE = Path(byzccl.__file__).parent.parent
 RULES = ["mean", "krum", "median(f=1)"]
 ATTACKS = ["none", "stale(age=2)", "label_flip", "tamper(scale=5)"]
 WORKERS, BYZANTINE, STEPS = 5, 1, 4
-
-
-def start(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Runs the command in a separate process, as a user does."""
-    return subprocess.run(
-        [sys.executable, "-m", "byzccl", *arguments],
-        env=os.environ | {"PYTHONPATH": str(PACKAGE)},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
+FLAGS = [
+    "--workers", str(WORKERS), "--byzantine", str(BYZANTINE), "--steps", str(STEPS), "--batch", "8",
+    "--data", "synthetic", "--model", "mlp", "--algorithm", "ring", "--json",
+]  # fmt: skip
 
 
 @pytest.fixture(scope="module")
 def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Forks the workers from this process, because a new interpreter takes seconds to start."""
     folder = tmp_path_factory.mktemp("demo") / "out"
-    sizes = ["--workers", str(WORKERS), "--byzantine", str(BYZANTINE), "--steps", str(STEPS)]
-    done = start(
-        "demo", *sizes, "--batch", "8", "--data", "synthetic", "--model", "mlp", "--json",
-        "--algorithm", "ring", "--rules", *RULES, "--attack", *ATTACKS, "--out", str(folder),
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "Accuracy on the test pictures" in done.stderr
-    assert f"{len(RULES) * len(ATTACKS)} runs" in done.stderr
-    assert "honest replicas parted in" in " ".join(done.stderr.split())  # Lines are wrapped.
-    assert json.loads(done.stdout) == json.loads((folder / "results.json").read_text())
+    words = ["byzccl", "demo", *FLAGS, "--rules", *RULES, "--attack", *ATTACKS, f"--out={folder}"]
+    stdout, stderr = io.StringIO(), io.StringIO()
+    with patch.object(sys, "argv", words), redirect_stdout(stdout), redirect_stderr(stderr):
+        code = main()
+    told = " ".join(stderr.getvalue().split())  # Lines are wrapped.
+    assert code == 0, told
+    assert "Accuracy on the test pictures" in told
+    assert f"{len(RULES) * len(ATTACKS)} runs" in told
+    assert "honest replicas parted in" in told
+    assert json.loads(stdout.getvalue()) == json.loads((folder / "results.json").read_text())
     return folder
 
 
 @pytest.fixture(scope="module")
 def content(out: Path) -> dict:
     return json.loads((out / "results.json").read_text())
+
+
+@pytest.mark.slow
+def test_the_demo_in_a_new_interpreter_prints_json_alone(tmp_path):
+    """This is how a user starts it. The workers' own output would show here too."""
+    flags = [*FLAGS, "--rules", "mean", "krum", "--attack", "nan", "--out", tmp_path]
+    done = subprocess.run(
+        [sys.executable, "-m", "byzccl", "demo", *flags],
+        env=os.environ | {"PYTHONPATH": str(PACKAGE)},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout) == json.loads((tmp_path / "results.json").read_text())
 
 
 def test_every_run_is_in_the_results(content):

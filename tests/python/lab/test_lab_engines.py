@@ -17,7 +17,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
 
 SMALL = Experiment(
-    data="synthetic", model="logistic", steps=8, batch=8, workers=7, byzantine=2,
+    data="synthetic", model="logistic", steps=5, batch=8, workers=7, byzantine=2,
     attack="sign_flip(scale=3)", rule="mda", momentum=0.5, seed=1, evaluations=1,
 )  # fmt: skip
 BYZSGD = replace(
@@ -154,16 +154,18 @@ def test_contraction_keeps_the_servers_together() -> None:
 
 def test_filters_turn_down_a_server_that_lies() -> None:
     """Workers read one server per step and reject the malicious one, so accuracy is kept."""
-    e = replace(SMALL, system="byzsgd", servers=5, byzantine_servers=1, filters=True, steps=40,
-                attack="none", lr=0.2)  # fmt: skip
+    e = replace(SMALL, system="byzsgd", servers=5, byzantine_servers=1, filters=True, steps=20,
+                workers=4, byzantine=1, attack="none", lr=0.2)  # fmt: skip
     good = run(replace(e, server_attack="none"))
     for attack in ("gaussian(sigma=100)", "nan", "sign_flip(scale=50)", "silent"):
         bad = run(replace(e, server_attack=attack))
         assert bad.failed is None
         assert bad.accuracy > good.accuracy - 0.05, attack
-        read = {node for heard in bad.heard for key, nodes in heard.items()
-                if key.endswith("/model") for node in nodes}  # fmt: skip
-        assert read >= {0, 1, 2, 3}
+        read = [nodes for heard in bad.heard for key, nodes in heard.items()
+                if key.endswith("/model")]  # fmt: skip
+        assert set().union(*read) >= {0, 1, 2, 3}
+        # The rule alone would keep the accuracy. A worker that reads server 4 must read the next.
+        assert [4] not in read and ([0, 4] in read) == (attack != "silent"), attack
     whole = run(replace(e, filters=False, server_attack="none"))
     assert good.bytes_sent < 0.8 * whole.bytes_sent
 

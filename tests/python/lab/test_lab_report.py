@@ -8,6 +8,7 @@ import subprocess
 from dataclasses import asdict
 from html.parser import HTMLParser
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -59,8 +60,9 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory) -> tuple[Path, dict]:
+    """The curves of two of the four tasks are drawn. The first task has every kind of picture."""
     folder = tmp_path_factory.mktemp("report")
-    with filled(folder / "results.sqlite") as store:
+    with filled(folder / "results.sqlite") as store, patch.object(report, "MOST", 2):
         return folder / "index.html", report.write(store, folder / "index.html")
 
 
@@ -98,6 +100,12 @@ def test_every_kind_of_picture_is_there(made):
                  "Under the worst attack", "Rule by attack", "f by heterogeneity",
                  "Throughput"):  # fmt: skip
         assert kind in titles
+
+
+def test_curves_are_drawn_for_the_first_tasks_only(made):
+    path, content = made
+    assert sum(title.startswith("Accuracy against step") for title in content["pictures"]) == 2
+    assert "Of 4 tasks the first 2 are drawn" in path.read_text()
 
 
 def test_seeds_are_one_row_with_their_deviation(page):
@@ -148,8 +156,8 @@ def test_throughput_is_against_plain_sgd_on_the_same_engine(page):
     assert "ring 67 %" in drawn and "sharded 100 %" in drawn and "gossip" not in drawn
 
 
-def test_heat_maps_take_the_least_over_attacks(tmp_path):
-    with filled(tmp_path / "r.sqlite") as store:
+def test_heat_maps_take_the_least_over_attacks(made):
+    with Store(made[0].with_name("results.sqlite")) as store:
         runs = [r for r in done(store) if r.settings["system"] == "parameter_server"]
     first = comparisons(runs)[0]
     cells, rows, columns = heat.by_attack(first)
@@ -161,13 +169,11 @@ def test_heat_maps_take_the_least_over_attacks(tmp_path):
     assert cells[krum, "worst"].text == "42.0 ± 1.0"
 
 
-def test_the_best_is_among_those_that_met_most_attacks(tmp_path):
+def test_the_best_is_among_those_that_met_most_attacks(page):
     """Plain SGD, which was never attacked, must not count as the best."""
-    with filled(tmp_path / "r.sqlite") as store:
-        maps = heat.over_comparisons(comparisons(done(store)))
-    (best,) = [one for one in maps if one.title.endswith("the best of all")]
-    assert "f = 1, iid: 42.0 ± 1.0 %" in best.alt
-    assert "f = 2, dirichlet(alpha=0.1): 12.0 ± 1.0 %" in best.alt
+    (best,) = [alt for alt in page.alts if "for the best of all" in alt]
+    assert "f = 1, iid: 42.0 ± 1.0 %" in best
+    assert "f = 2, dirichlet(alpha=0.1): 12.0 ± 1.0 %" in best
 
 
 def test_of_equal_settings_the_newest_code_counts(tmp_path):

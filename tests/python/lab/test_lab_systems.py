@@ -21,7 +21,7 @@ from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient
 
 SMALL: dict[str, Any] = {
-    "data": "synthetic", "model": "logistic", "steps": 7, "batch": 8, "exact": True,
+    "data": "synthetic", "model": "logistic", "steps": 4, "batch": 8, "exact": True,
     "attack": "sign_flip(scale=2)", "workers": 7, "byzantine": 2, "momentum": 0.5,
     "evaluations": 1,
 }  # fmt: skip
@@ -90,7 +90,7 @@ def test_byzsgd() -> None:
     """Workers use the median model. Servers apply the rule, and take a median every T steps."""
     models, outcome, setup = run(
         system="byzsgd", servers=5, byzantine_servers=1, rule="mda(f=2)", gather_every=3,
-        server_attack="gaussian(sigma=5)",
+        server_attack="gaussian(sigma=5)", steps=7,
     )  # fmt: skip
     workers, held = Workers(setup), [setup.start] * 4
     liar = byzccl.attack.Adversary("gaussian(sigma=5)")

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+from functools import cache
 
 import pytest
 
@@ -14,9 +15,15 @@ from byzccl.lab.resilience.adversaries import KIND_OF
 from byzccl.lab.resilience.bounds import LIMITS, bound, trimmed_mean
 
 
+@cache
+def measured(n, f):
+    """Returns the cells of every rule at one size. Several tests read them."""
+    return matrix.cells(matrix.rules(), [(n, f)])
+
+
 @pytest.mark.parametrize(("n", "f"), matrix.SIZES)
 def test_every_rule_stays_within_its_bound(n, f):
-    cells = matrix.cells(matrix.rules(), [(n, f)])
+    cells = measured(n, f)
     assert len(cells) > 1000
     assert [cell for cell in cells if not cell.holds] == []
     unbounded = {cell.rule for cell in cells if math.isinf(cell.bound)}
@@ -33,7 +40,7 @@ def test_bounds_hold_for_single_numbers(seed, monkeypatch):
 
 def test_the_plain_mean_in_place_of_a_rule_is_noticed():
     """The bounds are tight enough to reject the plain mean, and not only under NaN."""
-    cells = matrix.cells(["mean"], [(11, 2)])
+    cells = [cell for cell in measured(11, 2) if cell.rule == "mean"]
     for rule in set(matrix.rules()) - {"mean"}:
         most = bound(matrix.with_f(rule, 11, 2), 11, 2)
         beyond = {cell.kind for cell in cells if cell.distance > most}
@@ -47,7 +54,7 @@ def test_the_bound_of_centered_clipped_mean_holds():
 
 def test_caf_stays_far_within_its_bound():
     """The docs state this tighter limit. The proven bound is too loose to catch a regression."""
-    cells = matrix.cells(["caf"])
+    cells = [cell for size in matrix.SIZES for cell in measured(*size) if cell.rule == "caf"]
     assert {(cell.n, cell.f) for cell in cells} == set(matrix.SIZES)
     assert all(cell.distance <= 2 * trimmed_mean(cell.n, cell.f) for cell in cells)
 
@@ -56,7 +63,7 @@ def test_bounds_are_reached():
     """A bound that is reached cannot be improved."""
     reached = {
         cell.rule
-        for cell in matrix.cells(matrix.rules(), [(3, 1)])
+        for cell in measured(3, 1)
         if cell.distance >= 0.99 * cell.bound and cell.rule not in LIMITS
     }
     assert {"mda", "smea", "monna", "median", "trimmed_mean"} <= reached
