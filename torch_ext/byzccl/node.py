@@ -18,7 +18,7 @@ from torch.distributed import distributed_c10d as c10d
 from byzccl import _C
 from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
-from byzccl._inputs.arguments import group_of, integer_of, optional_tensor_of, tensor_of, type_name
+from byzccl._inputs.arguments import contiguous, group_of, integer_of, tensor_of, type_name
 from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
 from byzccl.errors import Error, InvalidArgument
 
@@ -140,7 +140,7 @@ class Node:
         core.publish(
             integer_of(kind, "kind", 32),
             integer_of(step, "step"),
-            source.contiguous() if source.layout == torch.strided else source,
+            contiguous(source),
             _ranks_of(to, "to"),
             copy,
         )
@@ -169,10 +169,7 @@ class Node:
             own: this rank's vector, which is then one of the q. It is not copied.
         """
         core = self._open()
-        mine = optional_tensor_of(own, "own")
-        if mine is not None:
-            mine = mine.detach()
-            mine = mine.contiguous() if mine.layout == torch.strided else mine
+        mine = None if own is None else contiguous(tensor_of(own, "own").detach())
         ranks = [] if sources is None else _ranks_of(sources, "sources")
         if sources is not None and not ranks:
             raise InvalidArgument("sources must be at least one rank, got none")

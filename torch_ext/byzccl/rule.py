@@ -65,12 +65,9 @@ class Term:
     def __str__(self) -> str:
         return self.text
 
-    def _call(self) -> str:
+    def __repr__(self) -> str:
         given = (f"{key}={value!r}" for key, value in self._parameters() if value is not None)
         return f"{type(self).__name__}({', '.join(given)})"
-
-    def __repr__(self) -> str:
-        return self._call()
 
 
 @dataclass(frozen=True, repr=False)
@@ -142,7 +139,7 @@ class Rule(Term):
         object.__setattr__(self, "text", text)
 
     def __repr__(self) -> str:
-        return " + ".join([*map(repr, self.steps), self._call()])
+        return " + ".join([*map(repr, self.steps), super().__repr__()])
 
     @classmethod
     def parse(cls, text: str) -> Self:

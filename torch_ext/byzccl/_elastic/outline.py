@@ -16,15 +16,10 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from byzccl._inputs.arguments import dense_of, type_name
+from byzccl._inputs.arguments import DTYPES, dense_of, type_name
 from byzccl.errors import InvalidArgument
 
-_CONSTANTS: dict[str, Any] = {
-    str(value): value
-    for value in (*vars(torch).values(), list, dict, set, int, float)
-    if isinstance(value, torch.dtype)
-    or any(value is kind for kind in (list, dict, set, int, float))
-}
+_CONSTANTS: dict[str, Any] = {str(kind): kind for kind in (list, dict, set, int, float)} | DTYPES
 """The dtypes, and the factories that a defaultdict may have."""
 _CONTEXT = "a key or the type of "
 

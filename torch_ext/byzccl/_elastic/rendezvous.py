@@ -81,10 +81,8 @@ class Rendezvous:
         self.rank = integer_of(rank, "rank", 32)
         self.size = integer_of(size, "size", 32)
         self._timeout = in_milliseconds(timeout)
-        least, timeout_ms = (
-            integer_of(least, "least", 32),
-            self._timeout // timedelta(milliseconds=1),
-        )
+        least = integer_of(least, "least", 32)
+        timeout_ms = self._timeout // timedelta(milliseconds=1)
         self._assembly = _C.Membership(store, self.rank, self.size, least, timeout_ms)
         self._excepthook = sys.excepthook
         self._communicators: weakref.WeakSet[Communicator] = weakref.WeakSet()

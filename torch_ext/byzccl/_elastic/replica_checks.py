@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 
 import torch
@@ -74,9 +75,7 @@ def check_replicas(
     # A shard's owner or an unchecked relay could forge the majority's values.
     options = CommunicatorOptions(algorithm="ring", timeout=timeout, integrity="checked")
     communicator = communicator_of(member, first.device, options)
-    return _check(
-        ReductionSequence(communicator), lambda: _all_parts(module, split, optimizer, ignored), heal
-    )
+    return _check(module, split, ignored, optimizer, heal, ReductionSequence(communicator))
 
 
 def _split_parameters(model: DistributedDataParallel) -> dict[str, torch.Tensor]:
@@ -92,23 +91,19 @@ def _split_parameters(model: DistributedDataParallel) -> dict[str, torch.Tensor]
     }
 
 
-def _all_parts(
-    module: torch.nn.Module,
-    split: dict[str, torch.Tensor],
-    optimizer: torch.optim.Optimizer | None,
-    ignored: Collection[str],
-) -> list[Part]:
-    shards = [Part(name, parameter.detach()) for name, parameter in split.items()]
-    return shards + parts_of(module, optimizer, {*ignored, *split})
-
-
 @torch.no_grad()
 def _check(
-    exchanges: ReductionSequence, parts: Callable[[], Sequence[Part]], heal: bool
+    module: torch.nn.Module,
+    split: dict[str, torch.Tensor],
+    ignored: Collection[str],
+    optimizer: torch.optim.Optimizer | None,
+    heal: bool,
+    exchanges: ReductionSequence,
 ) -> tuple[Drift, ...]:
     with exchanges.communicator._given():
-        found = parts()
-    return drift.check(exchanges, found, heal)
+        parts = [Part(name, parameter.detach()) for name, parameter in split.items()]
+        parts += parts_of(module, optimizer, {*ignored, *split})
+    return drift.check(exchanges, parts, heal)
 
 
 class _InACopy:
@@ -175,11 +170,8 @@ class Replicas:
         self.communicator = among_ranks(self.communicator, model.process_group)
         with self.communicator._given():
             steps = None if every is None else count_of(every, "every")
-        module, ignored, split = model.module, model.parameters_to_ignore, self._split
-
-        def run(exchanges: ReductionSequence) -> tuple[Drift, ...]:
-            return _check(exchanges, lambda: _all_parts(module, split, optimizer, ignored), heal)
-
+        ignored = model.parameters_to_ignore
+        run = partial(_check, model.module, self._split, ignored, optimizer, heal)
         drifts = run(ReductionSequence(self.communicator))
         if steps is not None:
             self._schedule = _Schedule(steps, run, self._hook.begun + steps) if steps else None

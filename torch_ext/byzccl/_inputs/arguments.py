@@ -14,6 +14,9 @@ import torch.distributed as dist
 from byzccl._compatibility import WrongType
 from byzccl.errors import InvalidArgument
 
+DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
+"""Every dtype by its text, so that a message can name one."""
+
 _MOST_LETTERS = 80
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
-from byzccl._inputs.arguments import integer_of, type_name
+from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._probe import random_state
 from byzccl._probe.peers import Impossible
@@ -92,12 +92,8 @@ class Replay:
             raise InvalidArgument(f"on_verdict must be callable, got {type_name(on_verdict)}")
         if exclude_file is not None and not isinstance(exclude_file, (str, os.PathLike)):
             raise InvalidArgument(f"exclude_file must be a path, got {type_name(exclude_file)}")
-        self._every = integer_of(every, "every")
-        self._max_bytes = integer_of(max_bytes, "max_bytes")
-        if self._every < 0 or self._max_bytes < 0:
-            raise InvalidArgument(
-                f"every and max_bytes must not be negative, got {every} and {max_bytes}"
-            )
+        self._every = count_of(every, "every")
+        self._max_bytes = count_of(max_bytes, "max_bytes")
         self._loss, self._on_verdict = loss, on_verdict
         self._exclude_file = None if exclude_file is None else user_path(exclude_file).absolute()
         self._model: Model = self._prober.model()

@@ -13,10 +13,9 @@ from typing import Any
 
 import torch
 
-from byzccl._inputs.arguments import type_name
+from byzccl._inputs.arguments import DTYPES, type_name
 from byzccl.errors import InvalidArgument
 
-_DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
 _BASES = (OrderedDict, dict, list, SimpleNamespace, object)
 _MOST_VALUES = 200_000
@@ -48,20 +47,13 @@ class TensorTree:
 
         Raises InvalidArgument if that would take more than `limit` bytes.
         """
-        plain = [local_part(tensor.detach()) for tensor in self.tensors]
-        orders = [_memory_order(tensor) for tensor in plain]
-        dense = [tensor.permute(order) for tensor, order in zip(plain, orders, strict=True)]
-        layouts = [
-            (
-                str(tensor.dtype),
-                tensor.shape,
-                order,
-                tensor.is_cpu,
-                given.requires_grad,
-                given.is_leaf,
-            )
-            for tensor, order, given in zip(dense, orders, self.tensors, strict=True)
-        ]
+        dense, layouts = [], []
+        for given in self.tensors:
+            plain = local_part(given.detach())
+            order = _memory_order(plain)
+            dense.append(plain.permute(order))
+            flags = plain.is_cpu, given.requires_grad, given.is_leaf
+            layouts.append((str(plain.dtype), dense[-1].shape, order, *flags))
         text = json.dumps([self._structure, layouts]).encode()
         header = bytearray(len(text).to_bytes(8, "little") + text)
         if (size := len(header) + sum(tensor.nbytes for tensor in dense)) > limit:
@@ -83,7 +75,7 @@ class TensorTree:
         structure, layouts = json.loads(bytes(message[8:end].tolist()))
         tensors = []
         for name, shape, order, is_cpu, requires_grad, is_leaf in layouts:
-            dtype = _DTYPES[name]
+            dtype = DTYPES[name]
             begin, end = end, end + torch.Size(shape).numel() * dtype.itemsize
             dense = message[begin:end].to("cpu" if is_cpu else device, copy=True)
             tensor = dense.view(dtype).view(shape).permute(sorted(order, key=order.__getitem__))
@@ -152,7 +144,7 @@ class TensorTree:
         if kind == "tensor":
             return tensors[content]
         if kind == "dtype":
-            return _DTYPES[content]
+            return DTYPES[content]
         if kind == "numpy":
             return self._build(content, tensors).numpy()[()]
         if kind == "object":

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 from torch.distributed.utils import _to_kwargs
@@ -134,7 +135,7 @@ class Trial:
             casts,
             modules.register_module_forward_pre_hook(self._before_module),
             modules.register_module_forward_hook(self._after_module),
-            _replaced(torch.autograd, "backward", _refuse_backward),
+            patch.object(torch.autograd, "backward", _refuse_backward),
             warnings.catch_warnings(),
         ):
             warnings.filterwarnings("ignore", ".*global hooks on modules")
@@ -188,15 +189,14 @@ class Trial:
 def _isolated() -> Iterator[None]:
     """Makes a pass independent of the contexts in which the training has started it."""
     with ExitStack() as stack:
-        stack.callback(setattr, _running, "value", False)
-        _running.value = True
+        stack.enter_context(patch.object(_running, "value", True, create=True))
         # Ranks may have compiled different kernels, with different random numbers. A recompilation
         # for another rank's shapes would also change the kernels of the training.
         stack.enter_context(torch.compiler.set_stance("force_eager"))
         stack.enter_context(optimized_execution(False))
         active = DistributedDataParallel._active_ddp_module
         stack.callback(setattr, DistributedDataParallel, "_active_ddp_module", active)
-        stack.enter_context(_replaced(checkpoint.CheckpointFunction, "apply", _checkpoint))
+        stack.enter_context(patch.object(checkpoint.CheckpointFunction, "apply", _checkpoint))
         if torch._C._autograd._top_saved_tensors_default_hooks(True) is not None:
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_detach, lambda x: x))
         yield
@@ -217,16 +217,6 @@ def _checkpoint(function: Callable[..., Any], preserves: bool, *args: object) ->
 
 def _refuse_backward(*args: object, **kwargs: object) -> None:
     raise Impossible("the forward pass calls backward(), so it would train the model")
-
-
-@contextmanager
-def _replaced(holder: object, name: str, value: object) -> Iterator[None]:
-    original = vars(holder).get(name)
-    try:
-        setattr(holder, name, value)
-        yield
-    finally:
-        delattr(holder, name) if original is None else setattr(holder, name, original)
 
 
 def _move_inputs(model: DistributedDataParallel, /, *inputs: object, **keywords: object) -> object:
