@@ -71,7 +71,10 @@ template <class Team>
 BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
   BudgetHistory& history = state.history;
   team.for_each(vectors, [&](int i) {
-    const double budget = exact_mul(state.threshold, typical_step_reach(state));
+    // The history lags behind a spike, and must not return the budget to a lasting outlier.
+    const bool is_strict = history.exceeded[i] && state.typical > 0;
+    const double typical = is_strict ? state.typical : typical_step_reach(state);
+    const double budget = exact_mul(state.threshold, typical);
     if (state.threshold > 0) history.exceeded[i] = budget > 0 && state.spent[i] > budget;
     state.spent[i] = 0;
   });

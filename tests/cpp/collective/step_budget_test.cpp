@@ -105,6 +105,17 @@ TEST_CASE("An outlier is altered once it has spent the budget, and then has none
   });
 }
 
+TEST_CASE("The budget does not return to a lasting outlier after a spike") {
+  train([](Trainer& t) {
+    for (int step = 0; step < 5; ++step) t.step({with(100)});  // The budget is 18.
+    for (int step = 0; step < 3; ++step) {
+      expect(t.step({{0.1F, 1, 0.1F, 0.1F}}) == Ranks{0}, concat("step ", step, " after it"));
+    }
+    t.step({usual()});
+    expect(t.ballot.budget->history().exceeded.empty(), "a usual step returns no budget");
+  });
+}
+
 TEST_CASE("A large fault is altered in the first step, and one that is not finite in any") {
   train([](Trainer& t) {
     expect(t.step({with(100), usual()}) == Ranks{0}, "the first step");
