@@ -3,7 +3,7 @@
 
 A new option is a field of CommunicatorOptions or StepOptions, and a key in one of the lists of
 keywords below them. Public functions take their keywords from those lists, collect them into these
-objects, and pass the objects on.
+objects, and pass the objects on. One table says why a list lacks an option.
 """
 
 from __future__ import annotations
@@ -374,6 +374,37 @@ _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
 } | {"probe_every": 0, "exclude_file": None, "mesh": None}
 
+_UNSUPPORTED: dict[type, dict[str, str]] = {
+    DdpKeywords: {"mesh": "is for HSDP: DDP reduces over its own process group"},
+    FsdpKeywords: {
+        "robust_buffers": "is for DDP: under fully_shard no rank sends buffers",
+        "compress": "is for DDP: give fully_shard a MixedPrecisionPolicy with reduce_dtype",
+        "survive": "is for DDP: under fully_shard a lost rank takes its part of the model along",
+        "momentum": "is for DDP: under fully_shard no rank has the memory for a whole gradient",
+        "ranks_per_voter": "is for DDP: under HSDP, the ranks of each replica vote as one",
+    },
+    TrainingKeywords: {
+        **dict.fromkeys(
+            ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh"),
+            "does not apply to {framework}",
+        ),
+        **dict.fromkeys(
+            ("probe_every", "exclude_file"),
+            "does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass",
+        ),
+    },
+    BackendKeywords: {
+        "timeout": "is that of the process group: give it to init_process_group or new_group",
+        "enforce": "needs reports, and the calls of a process group give none",
+        "survive": "cannot apply: the inner backend needs all ranks",
+        **dict.fromkeys(
+            ("weights", "participating", "weight_cap", "momentum", "compress", "robust_buffers"),
+            "is for robustify: a process group cannot tell gradients from other sums",
+        ),
+    },
+}
+"""For each list of keywords, the options that it lacks on purpose, and why."""
+
 
 def shows(keywords: type, *, unsupported: bool = False) -> Callable[[_Function], _Function]:
     """Makes inspect.signature() and help() list `keywords` in place of a function's `**` parameter.
@@ -400,25 +431,22 @@ def shows(keywords: type, *, unsupported: bool = False) -> Callable[[_Function],
 
 
 def complete(
-    function: str,
-    keywords: type,
-    given: Mapping[str, Any],
-    reasons: Mapping[str, str] | None = None,
+    function: str, keywords: type, given: Mapping[str, Any], framework: str = ""
 ) -> dict[str, Any]:
     """Returns the value of each of `keywords`: the one that `function` was given, or the default.
 
-    Raises InvalidArgument for an option in `reasons` that does not have its default, and TypeError
-    for any other name.
+    Raises InvalidArgument for an unsupported option that does not have its default, and TypeError
+    for any other name. An adapter gives the name of its `framework` for that message.
     """
-    taken = keywords.__annotations__
+    taken, reasons = keywords.__annotations__, _UNSUPPORTED.get(keywords, {})
     for name, value in given.items():
         if name in taken:
             continue
-        if reasons is None or name not in reasons:
+        if name not in reasons:
             raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
         default = _DEFAULTS[name]
         if not (value is default or (isinstance(value, (int, float, str)) and value == default)):
-            raise InvalidArgument(f"{name} {reasons[name]}")
+            raise InvalidArgument(f"{name} {reasons[name].format(framework=framework)}")
     return {name: given.get(name, _DEFAULTS[name]) for name in taken}
 
 

@@ -37,14 +37,14 @@ def arguments_of(
     rule: RuleLike,
     keywords: type,
     given: Mapping[str, Any],
-    reasons: Mapping[str, str],
+    framework: str = "",
     function: str = "robustify",
 ) -> dict[str, Any]:
     """Checks what robustify was `given`, and returns `rule` with the value of each of `keywords`.
 
-    `reasons` says why other options cannot apply. Raises InvalidArgument and TypeError.
+    Raises InvalidArgument and TypeError, which name the adapter's `framework` and the `function`.
     """
-    arguments = complete(function, keywords, given, reasons) | {"rule": rule}
+    arguments = complete(function, keywords, given, framework) | {"rule": rule}
     choose(arguments)
     return arguments
 

@@ -25,16 +25,6 @@ NAME = "byzccl"
 
 COLLECTIVES = ("all_reduce", "reduce", "reduce_scatter")
 
-_UNSUPPORTED = {
-    "timeout": "is that of the process group: give it to init_process_group or new_group",
-    "enforce": "needs reports, and the calls of a process group give none",
-    "survive": "cannot apply: the inner backend needs all ranks",
-    **dict.fromkeys(
-        ("weights", "participating", "weight_cap", "momentum", "compress", "robust_buffers"),
-        "is for robustify: a process group cannot tell gradients from other sums",
-    ),
-}
-
 
 class Options(_C.BackendOptions):
     """The options (`pg_options`) of a process group on the backend "byzccl".
@@ -78,8 +68,7 @@ class Options(_C.BackendOptions):
         assume_gradients: bool = False,
         **keywords: Unpack[BackendKeywords],
     ) -> None:
-        given = complete("Options", BackendKeywords, keywords, _UNSUPPORTED)
-        options = CommunicatorOptions(**given)
+        options = CommunicatorOptions(**complete("Options", BackendKeywords, keywords))
         if not isinstance(collectives, Iterable):
             raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
         names = list(map(str, collectives))

@@ -25,8 +25,6 @@ from byzccl.ddp._wrappers import ddp_of, modules_of
 from byzccl.options import DEFAULT_RULE, DdpKeywords, compressed_dtype, shows
 from byzccl.rule import RuleLike, core_rule
 
-_UNSUPPORTED = {"mesh": "is for HSDP: DDP reduces over its own process group"}
-
 
 @shows(DdpKeywords, unsupported=True)
 def robustify(
@@ -80,7 +78,7 @@ def robustify(
         exclude_file: a file to which rank 0 adds the host of each device that a probe confirms,
             one per line, unless `enforce` is False.
     """
-    arguments = setting.arguments_of(rule, DdpKeywords, keywords, _UNSUPPORTED)
+    arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group

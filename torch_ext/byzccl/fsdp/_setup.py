@@ -27,14 +27,6 @@ from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
 from byzccl.rule import RuleLike
 
-_UNSUPPORTED = {
-    "robust_buffers": "is for DDP: under fully_shard no rank sends buffers",
-    "compress": "is for DDP: give fully_shard a MixedPrecisionPolicy with reduce_dtype",
-    "survive": "is for DDP: under fully_shard a lost rank takes its part of the model along",
-    "momentum": "is for DDP: under fully_shard no rank has the memory for a whole gradient",
-    "ranks_per_voter": "is for DDP: under HSDP, the ranks of each replica vote as one",
-}
-
 
 class _Steps:
     """Runs the checks between a model's steps. The model keeps this object and `robust` alive.
@@ -203,7 +195,7 @@ def robustify(
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
             only the shard dimension.
     """
-    arguments = setting.arguments_of(rule, FsdpKeywords, keywords, _UNSUPPORTED)
+    arguments = setting.arguments_of(rule, FsdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     if mesh is not None and not isinstance(mesh, DeviceMesh):
         raise WrongType(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")

@@ -12,30 +12,16 @@ import torch
 import torch.distributed as dist
 
 from byzccl import fsdp
-from byzccl._training import setting
 from byzccl._training.backward_pass import is_in_backward
 from byzccl.errors import Error
 from byzccl.fsdp._robust import over_groups
-from byzccl.options import TrainingKeywords
 from byzccl.pending import Pending
-from byzccl.rule import RuleLike
-
-
-def arguments_of(
-    framework: str, rule: RuleLike, given: Mapping[str, Any], function: str = "robustify"
-) -> dict[str, Any]:
-    """Checks the keywords of an adapter, and rejects those that only DDP and FSDP2 support."""
-    names = ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh")
-    reasons = dict.fromkeys(names, f"does not apply to {framework}")
-    probes = f"does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass"
-    reasons |= dict.fromkeys(("probe_every", "exclude_file"), probes)
-    return setting.arguments_of(rule, TrainingKeywords, given, reasons, function)
 
 
 def connect(
     group: dist.ProcessGroup, device: torch.device, arguments: Mapping[str, Any]
 ) -> BucketReducer:
-    """Returns a reducer for the result of arguments_of()."""
+    """Returns a reducer for the result of setting.arguments_of()."""
     return BucketReducer(over_groups([(group, device)], arguments)._resizable())
 
 

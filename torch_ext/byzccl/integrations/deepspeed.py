@@ -21,10 +21,10 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage
+from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations._buckets import BucketReducer, arguments_of, before_each_pass, connect
+from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
 from byzccl.integrations._needs import needs
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
@@ -284,7 +284,7 @@ def robustify(
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
     named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
-    arguments = arguments_of("DeepSpeed", rule, named | unsupported)
+    arguments = setting.arguments_of(rule, TrainingKeywords, named | unsupported, "DeepSpeed")
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):

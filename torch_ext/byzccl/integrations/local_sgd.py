@@ -12,11 +12,11 @@ from torch.distributed.algorithms.model_averaging.averagers import ModelAverager
 from torch.distributed.algorithms.model_averaging.utils import get_params_to_average
 
 from byzccl._inputs.arguments import integer_of
-from byzccl._training import coverage
+from byzccl._training import coverage, setting
 from byzccl.errors import InvalidArgument
-from byzccl.integrations._buckets import arguments_of, connect, joined
+from byzccl.integrations._buckets import connect, joined
 from byzccl.integrations._parameters import center_rule
-from byzccl.options import DEFAULT_RULE
+from byzccl.options import DEFAULT_RULE, TrainingKeywords
 from byzccl.rule import RuleLike
 
 
@@ -56,7 +56,9 @@ class RobustModelAverager(ModelAverager):
         if not parameters:
             raise InvalidArgument("the model has no parameters")
         given = options | {"against": against}
-        arguments = arguments_of("a model averager", rule, given, "RobustModelAverager")
+        arguments = setting.arguments_of(
+            rule, TrainingKeywords, given, "a model averager", "RobustModelAverager"
+        )
         self._reducer = connect(self.process_group, parameters[0].device, arguments)
         self.robust = self._reducer.robust
         """Reports and counts, in which each average is one step."""

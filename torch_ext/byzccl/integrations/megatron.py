@@ -20,9 +20,9 @@ from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage
+from byzccl._training import coverage, setting
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations._buckets import BucketReducer, arguments_of, before_each_pass, connect
+from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
@@ -233,7 +233,7 @@ def robustify(
     A warning names trainable parameters that Megatron does not reduce.
     """
     named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
-    arguments = arguments_of("Megatron-Core", rule, named | unsupported)
+    arguments = setting.arguments_of(rule, TrainingKeywords, named | unsupported, "Megatron-Core")
     if not isinstance(model, DistributedDataParallel):
         raise WrongType(
             f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
