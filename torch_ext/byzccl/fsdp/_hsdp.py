@@ -8,7 +8,7 @@ replicas.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -157,12 +157,8 @@ class Replicas:
                 )
             self._finish()
             sent = buffer if packing is None else packing.pack(buffer)[0]
-            self._copy(sent)
-            ballot = self._selections.ballot()
-            succeeded = self._select(
-                group.name, lambda rule: self._communicator._all_reduce(sent, rule, None, ballot)
-            )
-            if succeeded and packing is not None:
+            wait = self._selections.all_reduce(group.name, self._communicator, sent)
+            if wait() and packing is not None:
                 packing.unpack(sent, buffer)
 
     def _send(self) -> None:
@@ -173,25 +169,16 @@ class Replicas:
             selections = self._selections
             self._exchange = self._communicator._begin(selections.rule, selections.ballot())
         gradient = self._reduced[-1].complete()
-        self._copy(gradient)
+        if self._selections.watched.measuring() is not None:
+            self._copies.append(gradient.clone())
         if _keeps_launch_order(gradient):
             self._exchange._core.add_in_call_order(gradient)
         else:
             self._exchange.add(gradient)
 
-    def _copy(self, gradient: torch.Tensor) -> None:
-        if self._selections.watched.measuring() is not None:
-            self._copies.append(gradient.clone())
-
-    def _select(self, name: str, start: Callable[[str], Pending]) -> bool:
-        try:
-            return self._selections.select(name, start, self._measure)
-        finally:
-            self._copies = []  # also after a failure, as each selection needs its own copies
-
-    def _measure(self, rule: str) -> Pending:
+    def _measure(self, copies: list[torch.Tensor], rule: str) -> Pending:
         exchange = self._communicator.begin(rule)
-        for copy in self._copies:
+        for copy in copies:
             exchange.add(copy)
         return exchange.finish()
 
@@ -205,8 +192,9 @@ class Replicas:
         finally:
             exchange, self._exchange = self._exchange, None
             reduced, self._reduced = self._reduced, []
+            copies, self._copies = self._copies, []
         assert exchange is not None
-        if not self._select("", lambda _: exchange.finish()):
+        if not self._selections.select("", exchange.finish, partial(self._measure, copies)):
             return
         for each in reduced:
             each.land()

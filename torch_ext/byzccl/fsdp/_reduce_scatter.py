@@ -16,7 +16,6 @@ from byzccl.errors import InvalidArgument
 from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
-from byzccl.pending import Pending
 
 _ReduceOp: TypeAlias = dist.ReduceOp | dist.ReduceOp.RedOpType
 
@@ -59,23 +58,17 @@ class RobustReduceScatter(ReduceScatter):
         async_op: bool = False,
     ) -> None:
         """Returns when the result is ready, on a GPU in the order of the current stream."""
-        selections = self._selections
-        selections.begin(input_tensor)
+        self._selections.begin(input_tensor)
+        self._reduce(output_tensor, input_tensor, group.rank(), _factor(op, self._selections.n))
 
-        def start(rule: str) -> Pending:
-            ballot = selections.ballot(self._index)
-            return self._communicator._reduce_scatter(output_tensor, input_tensor, rule, ballot)
-
-        def measure(rule: str) -> Pending:
-            unused = torch.empty_like(output_tensor)
-            return self._communicator.reduce_scatter(unused, input_tensor, rule)
-
+    def _reduce(self, shard: torch.Tensor, whole: torch.Tensor, rank: int, factor: float) -> None:
         # FSDP frees the input behind an event on this stream, so that the next layer reuses it.
         # After record_stream() each layer that the host is ahead would take a new one.
-        if selections.select(self._name, start, measure, records_stream=False):
-            output_tensor.mul_(_factor(op, selections.n))
-        else:
-            output_tensor.fill_(torch.nan)
+        wait = self._selections.reduce_scatter(
+            self._name, self._communicator, shard, whole, factor,
+            index=self._index, records_stream=False,
+        )  # fmt: skip
+        wait()
 
 
 class SplitReduceScatter(RobustReduceScatter):
@@ -92,27 +85,13 @@ class SplitReduceScatter(RobustReduceScatter):
         self._group = group
         self._split = split
 
-    def __call__(
-        self,
-        output_tensor: torch.Tensor,
-        input_tensor: torch.Tensor,
-        group: dist.ProcessGroup,
-        op: _ReduceOp,
-        async_op: bool = False,
-    ) -> None:
-        selections, packing = self._selections, self._split.packings[self._group]
-        selections.begin(input_tensor)
-        packed = packing.pack(input_tensor, selections.n)
-
+    def _reduce(self, shard: torch.Tensor, whole: torch.Tensor, rank: int, factor: float) -> None:
+        packing = self._split.packings[self._group]
+        packed = packing.pack(whole, self._selections.n)
         # Vectors in parts have only an all-reduce, of whose result this rank keeps its shard.
-        def start(rule: str) -> Pending:
-            return self._communicator._all_reduce(packed, rule, None, selections.ballot())
-
-        def measure(rule: str) -> Pending:
-            return self._communicator.all_reduce(packing.pack(input_tensor, selections.n), rule)
-
-        if selections.select(self._name, start, measure):
-            packing.unpack(packed[group.rank()], output_tensor)
-            output_tensor.mul_(_factor(op, selections.n))
+        wait = self._selections.all_reduce(self._name, self._communicator, packed)
+        if wait():
+            packing.unpack(packed[rank], shard)
+            shard.mul_(factor)
         else:
-            output_tensor.fill_(torch.nan)
+            shard.fill_(torch.nan)

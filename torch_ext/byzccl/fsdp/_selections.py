@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""Runs the rule's selections for FSDP2 and HSDP, and keeps their reports and errors."""
+"""Runs the selections of FSDP2, HSDP and the adapters, and keeps their reports and errors."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 
@@ -21,6 +22,12 @@ from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
 from byzccl.report import Report, read
 from byzccl.rule import RuleLike, core_rule
+
+Wait = Callable[[], bool]
+"""Waits for a selection, on a GPU in the order of the current stream. Returns whether it succeeded.
+
+All ranks must call these functions in the same order, once each.
+"""
 
 
 def _nothing() -> None:
@@ -142,14 +149,83 @@ class Selections:
                 self.fail_later(error)
         self._device = gradient.device
 
+    def all_reduce(
+        self, name: str, communicator: Communicator, gradient: torch.Tensor, factor: float = 1
+    ) -> Wait:
+        """Starts to replace `gradient` by `factor` times the aggregate, or by NaN if that fails."""
+        copy = self._to_measure(gradient)
+        return self._start(
+            name,
+            gradient,
+            factor,
+            lambda: communicator._all_reduce(gradient, self.rule, None, self.ballot()),
+            lambda rule: communicator.all_reduce(copy, rule),
+        )
+
+    def reduce_scatter(
+        self,
+        name: str,
+        communicator: Communicator,
+        shard: torch.Tensor,
+        gradient: torch.Tensor,
+        factor: float,
+        *,
+        index: int = 0,
+        records_stream: bool = True,
+    ) -> Wait:
+        """Like all_reduce(), but `shard`, which may lie in `gradient`, gets this rank's part.
+
+        `index` is that of the communicator among the model's. `records_stream` is as in select().
+        """
+        copy = self._to_measure(gradient)
+        return self._start(
+            name,
+            shard,
+            factor,
+            lambda: communicator._reduce_scatter(shard, gradient, self.rule, self.ballot(index)),
+            lambda rule: communicator.reduce_scatter(torch.empty_like(shard), copy, rule),
+            records_stream,
+        )
+
+    def _to_measure(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Returns a copy in the steps that the watch measures: a reduction may work in place."""
+        return gradient if self.watched.measuring() is None else gradient.clone()
+
+    def _start(
+        self,
+        name: str,
+        result: torch.Tensor,
+        factor: float,
+        start: Callable[[], Pending],
+        measure: Callable[[str], Pending],
+        records_stream: bool = True,
+    ) -> Wait:
+        started: Future[Pending] = Future()
+        try:
+            if capture.is_capturing(self._device):
+                self.before_capture()
+            started.set_result(start())
+        except Error as error:  # The other ranks learn of it when they wait, so raise it there too.
+            started.set_exception(error)
+
+        def wait() -> bool:
+            succeeded = self.select(name, started.result, measure, records_stream)
+            if not succeeded:
+                result.fill_(torch.nan)
+            elif factor != 1:
+                result.mul_(factor)
+            return succeeded
+
+        return wait
+
     def select(
         self,
         name: str,
-        start: Callable[[str], Pending],
+        reduction: Callable[[], Pending],
         measure: Callable[[str], Pending],
         records_stream: bool = True,
     ) -> bool:
-        """Runs the reduction `start(rule)`, waits for it, and returns whether it succeeded.
+        """Waits for `reduction()`, records its report, and returns whether it succeeded.
 
         If the watch needs distances in this step, `measure(rule)` runs a second reduction on
         copies of the same gradients. `records_stream` is as in Pending._wait().
@@ -159,7 +235,7 @@ class Selections:
             captures = capture.is_capturing(self._device)
             if captures:
                 self.before_capture()
-            pending = start(self.rule)
+            pending = reduction()
             pending._wait(records_stream)
             if (rule := self.watched.measuring()) is not None:
                 measured = measure(rule)

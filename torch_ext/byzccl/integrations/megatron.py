@@ -68,7 +68,7 @@ class _Handle:
     """The reductions of one bucket group, for which Megatron waits in finish_grad_sync()."""
 
     def __init__(self) -> None:
-        self.waits: list[Callable[[], None]] = []
+        self.waits: list[Callable[[], object]] = []
         self.has_started = False
 
     def wait(self) -> None:
