@@ -18,22 +18,19 @@ from megatron.core.pipeline_parallel import schedules
 from byzccl import fsdp
 from byzccl.integrations._buckets import before_each_pass
 from byzccl.integrations._token_votes import TokenVotes
+from byzccl.integrations._wrapping import around
 
 _ATTRIBUTE = "_byzccl_tokens"
 
 
 @functools.cache
 def _count_in_schedules() -> None:
-    loss_of = schedules.forward_step_calc_loss
-
-    @functools.wraps(loss_of)
-    def counted(model: Any, *arguments: Any, **keywords: Any) -> Any:
+    @around(schedules, "forward_step_calc_loss")
+    def counted(loss_of: Any, model: Any, *arguments: Any, **keywords: Any) -> Any:
         loss, count = loss_of(model, *arguments, **keywords)
         if (tokens := vars(model).get(_ATTRIBUTE)) is not None and torch.is_grad_enabled():
             tokens.add(count)
         return loss, count
-
-    schedules.forward_step_calc_loss = counted
 
 
 class Tokens:

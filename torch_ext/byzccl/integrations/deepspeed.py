@@ -8,7 +8,6 @@ for DeepSpeed's communication backend passes its sums to the rule.
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Callable, Sequence
 from itertools import chain
@@ -26,6 +25,7 @@ from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
 from byzccl.integrations._needs import needs
+from byzccl.integrations._wrapping import around
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
@@ -83,10 +83,9 @@ class _RobustBackend:
 
         With `is_padded`, the method's first argument lists the parameters that it reduce-scatters.
         """
-        method = getattr(owner, name)
 
-        @functools.wraps(method)
-        def robust(*arguments: Any, **keywords: Any) -> Any:
+        @around(owner, name)
+        def robust(method: Any, *arguments: Any, **keywords: Any) -> Any:
             self._padded = arguments[0] if is_padded else ()
             self._factor = factor
             self._plain, comm.cdb = comm.cdb, self
@@ -94,8 +93,6 @@ class _RobustBackend:
                 return method(*arguments, **keywords)
             finally:
                 comm.cdb, self._padded = self._plain, ()
-
-        setattr(owner, name, robust)
 
     def all_reduce(self, tensor: torch.Tensor, op: Any, group: Any, async_op: bool) -> None:
         self._check(op, group, async_op)
@@ -138,14 +135,11 @@ class _RobustBackend:
 
 def _after(owner: object, name: str, call: Callable[[], None]) -> None:
     """Makes a method of `owner`, which returns nothing, end with `call`."""
-    method = getattr(owner, name)
 
-    @functools.wraps(method)
-    def followed(*arguments: Any, **keywords: Any) -> None:
+    @around(owner, name)
+    def followed(method: Any, *arguments: Any, **keywords: Any) -> None:
         method(*arguments, **keywords)
         call()
-
-    setattr(owner, name, followed)
 
 
 def _copy_results_back(optimizer: Any) -> None:
@@ -154,15 +148,12 @@ def _copy_results_back(optimizer: Any) -> None:
     They copy back only the slices that a rank owns, but with offloading they look for overflow in
     whole gradients. There they would find the NaN that the rule has left out.
     """
-    reduce = optimizer.allreduce_bucket
 
-    @functools.wraps(reduce)
-    def reduce_in_place(bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
+    @around(optimizer, "allreduce_bucket")
+    def in_place(reduce: Any, bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
         result = reduce(bucket, *arguments, **keywords)
         torch._foreach_copy_(bucket, optimizer.unflatten(result, bucket))
         return result
-
-    optimizer.allreduce_bucket = reduce_in_place
 
 
 def _size(parameter: torch.Tensor) -> int:
@@ -200,8 +191,7 @@ class _Steps:
         self._sizes = sizes
         """The size of each gradient that has changed since the last comparison."""
         self._reduced = self._missed = 0
-        self._take_model_step = engine._take_model_step
-        engine._take_model_step = self._checked_step
+        around(engine, "_take_model_step")(self._checked_step)
         _after(engine, "step", self._begin_step)
         before_each_pass(engine, self._begin_step)
         _after(engine, "buffered_allreduce_fallback", self._compare)
@@ -218,7 +208,7 @@ class _Steps:
         self._missed += max(0, sum(self._sizes.values()) - reduced)
         self._sizes.clear()
 
-    def _checked_step(self, *arguments: Any, **keywords: Any) -> None:
+    def _checked_step(self, step: Any, *arguments: Any, **keywords: Any) -> None:
         self._compare()
         reduced, missed, self._reduced, self._missed = self._reduced, self._missed, 0, 0
         if missed or not reduced:
@@ -233,7 +223,7 @@ class _Steps:
         if self._groups:  # Only the first step checks them, because they never change.
             coverage.warn_of_strays(self._engine.optimizer, self._groups)
             self._groups = []
-        self._take_model_step(*arguments, **keywords)
+        step(*arguments, **keywords)
 
 
 # tests/released/check.py reads the released keywords from this source. Later ones need no line.

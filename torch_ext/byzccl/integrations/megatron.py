@@ -25,6 +25,7 @@ from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
+from byzccl.integrations._wrapping import around
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
@@ -131,7 +132,6 @@ def _is_guarded(bucket_group: Any) -> bool:
 
 def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> None:
     """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
-    zero_grad_buffer, finish_grad_sync = model.zero_grad_buffer, model.finish_grad_sync
     coverage.guard(model, model.params_with_grad)
     covered = coverage.Coverage(
         [model.module], "Megatron reduces only those that were trainable when its DDP was built"
@@ -154,8 +154,8 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
             warn_of_late_pass()
         reducer.robust._begin_step()
 
-    @functools.wraps(zero_grad_buffer)
-    def watched_zero(*arguments: Any, **keywords: Any) -> None:
+    @around(model, "zero_grad_buffer")
+    def watched_zero(zero_grad_buffer: Any, *arguments: Any, **keywords: Any) -> None:
         # After a failed step, the other buckets' reductions may still write to the buffer.
         for group in filter(_is_guarded, model.bucket_groups):
             handle, group.grad_reduce_handle = group.grad_reduce_handle, None
@@ -167,8 +167,8 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
             tokens.forget()
         reducer.robust._begin_step()
 
-    @functools.wraps(finish_grad_sync)
-    def checked_finish(*arguments: Any, **keywords: Any) -> None:
+    @around(model, "finish_grad_sync")
+    def checked_finish(finish_grad_sync: Any, *arguments: Any, **keywords: Any) -> None:
         if not all(map(_is_guarded, model.bucket_groups + model.expert_parallel_bucket_groups)):
             raise Error(
                 "a bucket group or its start_grad_sync was replaced after robustify, so no rule "
@@ -181,7 +181,6 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
             if tokens is not None:
                 tokens.forget()
 
-    model.zero_grad_buffer, model.finish_grad_sync = watched_zero, checked_finish
     before_each_pass(model, before_pass)
 
 

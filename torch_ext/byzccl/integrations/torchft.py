@@ -35,6 +35,7 @@ from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._needs import needs
 from byzccl.integrations._quorum_sums import Content, GatheredSums, SketchedSums, Sums
+from byzccl.integrations._wrapping import around
 from byzccl.machine import Machine
 from byzccl.options import (
     DEFAULT_RULE,
@@ -389,16 +390,12 @@ def _mark_outer_steps() -> None:
     """Wraps the methods in which LocalSGD and DiLoCo start their sums, which have no hook."""
 
     def mark(owner: type, name: str, content: Content) -> None:
-        method = getattr(owner, name)
-
-        @functools.wraps(method)
-        def marked(self: Any) -> Any:
+        @around(owner, name)
+        def marked(method: Any, self: Any) -> Any:
             if not isinstance(group := self._manager._pg, RobustProcessGroup):
                 return method(self)
             with group._as_one(content, self._sync_every):
                 return method(self)
-
-        setattr(owner, name, marked)
 
     mark(local_sgd.LocalSGD, "_average", "parameters")
     mark(local_sgd._StreamingDiLoCoFragment, "_average_grads", "changes")
@@ -409,11 +406,13 @@ def _route_sums(manager: Manager, group: RobustProcessGroup) -> None:
 
     The group computes an average itself, because the Manager divides only if its caller waits.
     """
-    allreduce = manager.allreduce
 
-    @functools.wraps(allreduce)
+    @around(manager, "allreduce")
     def routed(
-        tensor: torch.Tensor, should_quantize: bool = False, reduce_op: object = ReduceOp.AVG
+        allreduce: Any,
+        tensor: torch.Tensor,
+        should_quantize: bool = False,
+        reduce_op: object = ReduceOp.AVG,
     ) -> Any:
         # Without Triton, torchft ignores should_quantize. It would catch an error of the group.
         if should_quantize and torchft.manager.IS_TRITON_AVAILABLE:
@@ -432,8 +431,6 @@ def _route_sums(manager: Manager, group: RobustProcessGroup) -> None:
             return allreduce(tensor, should_quantize, reduce_op)
         finally:
             _request.reset(token)
-
-    manager.allreduce = routed
 
 
 class Robust:
@@ -495,18 +492,17 @@ class Robust:
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
-        start_quorum, should_commit = manager.start_quorum, manager.should_commit
 
-        @functools.wraps(start_quorum)
-        def watched_start(*arguments: Any, **keywords: Any) -> None:
+        @around(manager, "start_quorum")
+        def watched_start(start_quorum: Any, *arguments: Any, **keywords: Any) -> None:
             self._selections.uncommitted.clear()
             self._group._sums.begin_step()
             self._is_first_commit = True
             self.watch.look()
             start_quorum(*arguments, **keywords)
 
-        @functools.wraps(should_commit)
-        def watched_commit(*arguments: Any, **keywords: Any) -> bool:
+        @around(manager, "should_commit")
+        def watched_commit(should_commit: Any, *arguments: Any, **keywords: Any) -> bool:
             quorum = self._group._quorum
             if quorum is not None and quorum.members != self._selections.members:
                 if self._group._has_low_threshold() and self.watch is self._default_watch():
@@ -519,8 +515,6 @@ class Robust:
                 self._selections.commit()
                 self._check_bypass()
             return commits
-
-        manager.start_quorum, manager.should_commit = watched_start, watched_commit
 
     def _check_bypass(self) -> None:
         """Each optimizer commits separately, so only the first commit of a step is counted."""

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -24,6 +23,7 @@ from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_counts import TokenCounts
 from byzccl.integrations._token_votes import WEIGHT_CAP
+from byzccl.integrations._wrapping import around
 from byzccl.models import _is_parallel, _robustify
 from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
@@ -134,29 +134,25 @@ class RobustCallback(TrainerCallback):
         self._tokens: TokenCounts | None = None
         self._replicated: _ReplicatedParameters | None = None
         self._checkpoint: str | None = None
-        # Callbacks are not told the folder of a checkpoint, but all ranks call these two methods.
-        save, load = trainer._save_rng_state, trainer._load_optimizer_and_scheduler
 
-        def save_both(output_dir: str) -> None:
+        # Callbacks are not told the folder of a checkpoint, but all ranks call these two methods.
+        @around(trainer, "_save_rng_state")
+        def save_both(save: Any, output_dir: str) -> None:
             save(output_dir)
             if self.robust is not None:
                 torch.save(self.robust.state_dict(), self._file(output_dir))
 
-        def load_and_remember(checkpoint: str | None) -> None:
+        @around(trainer, "_load_optimizer_and_scheduler")
+        def load_and_remember(load: Any, checkpoint: str | None) -> None:
             load(checkpoint)
             self._checkpoint = checkpoint
 
-        get_batches = trainer.get_batch_samples
-
-        def get_and_count(epoch_iterator: Any, num_batches: int, device: Any) -> tuple[Any, Any]:
-            batches, total = get_batches(epoch_iterator, num_batches, device)
+        @around(trainer, "get_batch_samples")
+        def get_and_count(get: Any, epoch_iterator: Any, num_batches: int, device: Any) -> Any:
+            batches, total = get(epoch_iterator, num_batches, device)
             if self._tokens is not None and trainer.model_wrapped is self._model:
                 total = self._tokens.begin_step(batches, num_batches, total)
             return batches, total
-
-        trainer.get_batch_samples = get_and_count
-        trainer._save_rng_state = save_both
-        trainer._load_optimizer_and_scheduler = load_and_remember
 
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = self._trainer.model_wrapped
@@ -202,10 +198,8 @@ class RobustCallback(TrainerCallback):
         return robust
 
     def _wrap_backward(self, accelerator: Any) -> None:
-        backward = accelerator.backward
-
-        @functools.wraps(backward)
-        def robust_backward(loss: torch.Tensor, **options: Any) -> None:
+        @around(accelerator, "backward")
+        def robust_backward(backward: Any, loss: torch.Tensor, **options: Any) -> None:
             if self._trainer.model_wrapped is not self._model:  # Another callback has taken over.
                 backward(loss, **options)
                 return
@@ -213,8 +207,6 @@ class RobustCallback(TrainerCallback):
                 backward(loss if scale == 1 else loss * scale, **options)
                 if self._replicated is not None and accelerator.sync_gradients:
                     self._replicated.reduce()
-
-        accelerator.backward = robust_backward
 
     def _file(self, checkpoint: str) -> Path:
         return Path(checkpoint) / f"byzccl_rank_{self._trainer.args.process_index}.pt"
