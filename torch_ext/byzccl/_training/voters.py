@@ -3,14 +3,12 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
-from torch.nn.parallel import DistributedDataParallel
 
 from byzccl._distributed import jobs
 from byzccl.communicator import Communicator
@@ -71,32 +69,19 @@ class MeshCommunicator(Communicator):
         return rank if rank < 0 else self.global_ranks.index(sorted(self.global_ranks)[rank])
 
 
-def ranks(
-    communicator: Communicator, model: weakref.ref[DistributedDataParallel] | None = None
-) -> Voters:
-    """Returns the voters of a communicator: its ranks, its replicas, or groups of ranks.
-
-    `model` is the DDP module that they train.
-    """
-
-    def may_join() -> bool:
-        if model is None:
-            return False
-        # Join sets this flag on all ranks, and the end of the context cannot be detected.
-        ddp = model()
-        return ddp is None or ddp._join_config.enable
-
+def ranks(communicator: Communicator) -> Voters:
+    """Returns the voters of a communicator: its ranks, its replicas, or groups of ranks."""
     rank, machines, store = communicator.rank, communicator.machines, communicator.store
     if isinstance(communicator, MeshCommunicator):
         in_job = jobs.ranks_in_job(communicator.global_ranks)
-        voters = replicas(communicator, communicator._options.parts, in_job)
+        voters = _replicas(communicator, communicator._options.parts, in_job)
     else:
         in_job = jobs.ranks_in_job(communicator._group_ranks)
         voters = Voters(rank, True, lambda: communicator.left, machines, store, "rank")
     if communicator.ranks_per_voter > 1:
-        groups = replicas(communicator, communicator.ranks_per_voter, in_job)
+        groups = _replicas(communicator, communicator.ranks_per_voter, in_job)
         voters = groups._replace(kind="voter", members=machines, member=rank)
-    return voters._replace(may_join=may_join, job_ranks=in_job)
+    return voters._replace(job_ranks=in_job)
 
 
 def _numbers(ranks: list[int]) -> str:
@@ -107,12 +92,8 @@ def _numbers(ranks: list[int]) -> str:
     return f"ranks {', '.join(map(str, ranks))}"
 
 
-def replicas(communicator: Communicator, shards: int, names: Sequence[int] = ()) -> Voters:
-    """Returns voters of `shards` consecutive ranks each.
-
-    `names` are the rank numbers to show in messages, if they differ from the communicator's.
-    """
-    names = names or range(communicator.size)
+def _replicas(communicator: Communicator, shards: int, names: Sequence[int]) -> Voters:
+    """Returns voters of `shards` consecutive ranks each. Messages show the ranks as `names`."""
     machines = []
     for first in range(0, communicator.size, shards):
         several = communicator.machines[first : first + shards]

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -26,6 +27,12 @@ from byzccl.ddp._survival import check_start
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
 from byzccl.options import StepOptions, collect
 from byzccl.rule import RuleLike, core_rule
+
+
+def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
+    """Join sets this flag on all ranks, and the end of the context cannot be detected."""
+    ddp = model()
+    return ddp is None or ddp._join_config.enable
 
 
 class Robust(_robust.Robust):
@@ -114,7 +121,8 @@ class Robust(_robust.Robust):
         self._use_vote(step)
         if model.logger is not None:  # DDP's constructor makes it
             model.logger._set_comm_hook_name("byzccl")
-        voters = ranks(communicator, self._replicas.model)._replace(momentum=step.momentum)
+        may_join = partial(_may_join, self._replicas.model)
+        voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._watch = Watch(self, self._hook, voters, on_exceed="warn")
         self._probe_with(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)

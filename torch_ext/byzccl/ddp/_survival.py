@@ -13,13 +13,13 @@ from byzccl.ddp import _buffers
 from byzccl.errors import InvalidArgument, TransportError
 
 
-def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel | None) -> None:
+def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel) -> None:
     """Raises TransportError if ranks were lost before DDP has agreed with them on its buckets.
 
     DDP does that before its second step, or the third with a static graph, and would wait for the
     lost ranks.
     """
-    if not lost or ddp is None or begun > 1 + ddp.static_graph or not torch.is_grad_enabled():
+    if not lost or begun > 1 + ddp.static_graph or not torch.is_grad_enabled():
         return
     raise TransportError(
         f"ranks {', '.join(map(str, lost))} were lost in the first steps, in which DDP itself "

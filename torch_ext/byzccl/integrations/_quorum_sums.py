@@ -123,8 +123,8 @@ class GatheredSums(Sums):
     torchft connects and aborts that group, and each selection stands alone.
     """
 
-    def __init__(self, group: ProcessGroup, rules: Rules) -> None:
-        self.options = CommunicatorOptions("ring")  # Each rank gets all vectors there too.
+    def __init__(self, group: ProcessGroup, rules: Rules, options: CommunicatorOptions) -> None:
+        self.options = options
         self._group = group
         self._rules = rules
         self._in_flight: list[_Gather] = []

@@ -359,9 +359,9 @@ def _sums_for(
     manager: Manager, group: RobustProcessGroup, algorithm: str | None, sketch_seed: int | None
 ) -> Sums:
     if algorithm is None:
-        if sketch_seed is not None:
-            raise InvalidArgument('sketch_seed needs algorithm="sketched": no other has a seed')
-        return GatheredSums(manager._pg, group._rule_for)
+        # Each rank gets all vectors in a ring too. These options reject a sketch_seed.
+        options = CommunicatorOptions("ring", sketch_seed=sketch_seed)
+        return GatheredSums(manager._pg, group._rule_for, options)
     if text_of(algorithm, "algorithm") != "sketched":
         raise InvalidArgument(
             f'algorithm must be "sketched" or None under torchft, got {algorithm!r}'

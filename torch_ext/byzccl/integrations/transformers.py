@@ -174,16 +174,12 @@ class RobustCallback(TrainerCallback):
     def _robustify(self) -> ddp.Robust | fsdp.Robust:
         trainer = self._trainer
         has_peers = trainer.accelerator.num_processes > 1
-        if (
-            has_peers
-            and trainer.is_distributed_loading_by_transformers
-            and not _is_parallel(trainer)
-        ):
-            raise InvalidArgument(
-                "all ranks compute one gradient together, so a rule has nothing to compare. Give "
-                "DistributedConfig an fsdp_size or a dp_replicate_size of at least 3"
-            )
         if has_peers and not _is_parallel(trainer):
+            if trainer.is_distributed_loading_by_transformers:
+                raise InvalidArgument(
+                    "all ranks compute one gradient together, so a rule has nothing to compare. "
+                    "Give DistributedConfig an fsdp_size or a dp_replicate_size of at least 3"
+                )
             raise InvalidArgument(
                 "the Trainer has not wrapped its model for data parallelism, so each rank would "
                 "train alone. transformers does that after evaluate() or predict(): call train() "
