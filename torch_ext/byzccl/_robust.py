@@ -14,7 +14,6 @@ from typing_extensions import Self
 from byzccl import _C
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._probe.verdict import Verdict
-from byzccl._training import robust_state
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -195,13 +194,13 @@ class Robust(ABC):
                 self._voters,
             )
             return
-        self._load(robust_state.read(state, self._voters), state)
+        self._load(state)
         if self._watch is not None:
             self._watch.begin_anew()
 
     @abstractmethod
-    def _load(self, loaded: robust_state.State, state: Mapping[str, Any]) -> None:
-        """`loaded` is the validated part of `state`."""
+    def _load(self, state: Mapping[str, Any]) -> None:
+        """`state` has not been validated yet."""
 
     def _resizable(self) -> Self:
         """Makes load_state_dict() skip a state of another number of ranks, with a warning.

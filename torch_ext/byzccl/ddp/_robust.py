@@ -269,7 +269,8 @@ class Robust(_robust.Robust):
                 known[name] = torch.zeros(self._shapes[name], dtype=dtype, device=device)
         return list(known.items())
 
-    def _load(self, loaded: robust_state.State, state: Mapping[str, Any]) -> None:
+    def _load(self, state: Mapping[str, Any]) -> None:
+        loaded = robust_state.read(state, self._voters)
         counts, outputs, shown, _ = loaded
         if error := robust_state.misfit(outputs, self._shapes):
             if self._rule.needs_previous(self._voters):

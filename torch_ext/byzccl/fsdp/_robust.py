@@ -81,7 +81,8 @@ class Robust(_robust.Robust):
         budgets = [budget.history() for budget in self._selections.budgets]
         return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets))
 
-    def _load(self, loaded: robust_state.State, state: Mapping[str, Any]) -> None:
+    def _load(self, state: Mapping[str, Any]) -> None:
+        loaded = robust_state.read(state, self._voters)
         self._selections.tally.load(loaded.counts)
         robust_state.load_budgets(self._selections.budgets, loaded)
         self._selections.begin_step()

@@ -14,7 +14,7 @@ import socket
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ from typing import Any, Literal, NamedTuple, NoReturn
 import torch
 from torch._C._distributed_c10d import AllreduceOptions, HashStore, ReduceOp, Work
 
-from byzccl import _C
+from byzccl import _C, _robust
 from byzccl._inputs.arguments import text_of
 from byzccl._training import coverage, setting
 from byzccl._training.backward_pass import is_in_backward
@@ -44,7 +44,7 @@ from byzccl.options import (
     StepOptions,
     is_default,
 )
-from byzccl.report import Report, read
+from byzccl.report import Report
 from byzccl.rule import RuleLike, core_rule
 
 with needs("torchft"):
@@ -84,7 +84,7 @@ def _machine(member: bytes) -> Machine:
 
 
 class _Selections:
-    """The selections of the committed steps. It implements byzccl._watch.rank_watch.Source."""
+    """The selections of the committed steps. It is a Robust's Reducer and its watch's Source."""
 
     def __init__(self, check_measuring: Callable[[], None]) -> None:
         self._check_measuring = check_measuring
@@ -93,19 +93,48 @@ class _Selections:
         self.ignored: Sequence[int] = ()
         self.schedule = _C.WatchSchedule()
         self.uncommitted: list[Selected] = []
-        self.last: Selected | None = None
-        self.altered: Counter[int] = Counter()
+        self._last: _C.Report | None = None
+        self._excluded: Counter[int] = Counter()
+        self._altered: Counter[int] = Counter()
+        self._unguarded = 0
         self._kept: list[Selected] | None = None
 
+    def renumber(self, members: tuple[bytes, ...]) -> None:
+        """Restarts the counts for the members of a new quorum."""
+        self.members = members
+        self._excluded, self._altered, self._unguarded = Counter(), Counter(), 0
+
     def commit(self) -> None:
-        if self.uncommitted:
-            self.last = self.uncommitted[-1]
         for _, report, *_ in self.uncommitted:
+            self._last, voters = report, report.participating
+            if weights := report.weights:  # Coordinate-wise rules report none.
+                self._excluded.update(row for row in voters if weights[row] == 0)
             if len(report.reach) == report.n:  # After bucketing, the flags belong to buckets.
-                self.altered.update(report.flagged)
+                self._altered.update(report.flagged)
+            self._unguarded += len(voters) < LEAST_MAJORITY <= report.n
         if self._kept is not None:
             self._kept += self.uncommitted
         self.uncommitted = []
+
+    def report(self) -> _C.Report | None:
+        return self._last
+
+    def counts(self) -> _C.StepCounts:
+        """Only the counts that a Robust shows are kept."""
+        rows = range(len(self.members))
+        excluded = [self._excluded[row] for row in rows]
+        altered = [self._altered[row] for row in rows]
+        return _C.StepCounts(0, excluded, [], altered, self._unguarded, 0)
+
+    def use_rule(self, rule: _C.Rule) -> NoReturn:
+        raise InvalidArgument("torchft does not support a change of the rule: give it to robustify")
+
+    def use_vote(self, participates: bool, weight: float | None) -> None:
+        if not participates or weight is not None:
+            raise InvalidArgument(
+                "torchft does not support weights and participating=False: its Manager decides "
+                "which replica groups participate, and they count equally"
+            )
 
     def watch(self, on: bool) -> None:
         self._kept = [] if on else None
@@ -433,12 +462,12 @@ def _route_sums(manager: Manager, group: RobustProcessGroup) -> None:
             _request.reset(token)
 
 
-class Robust:
-    """The reports and suspects of a Manager's committed steps.
+class Robust(_robust.Robust):
+    """The reports, counts and suspects of a Manager's committed steps.
 
-    Reports and records number the replica groups by their rank in the current quorum, and a
-    record's `host` includes the `replica_id`. When a group joins, leaves or restarts, all records
-    begin again and no group stays ignored. There is no state to put into a checkpoint.
+    They number the replica groups by their rank in the current quorum, and a record's `host`
+    includes the `replica_id`. When a group joins, leaves or restarts, all counts and records begin
+    again and no group stays ignored. `rule`, `weights` and `participating` cannot be changed.
     """
 
     def __init__(self, manager: Manager, group: RobustProcessGroup) -> None:
@@ -446,42 +475,40 @@ class Robust:
         self._selections = group._selections = _Selections(self._check_measuring)
         least = 1 if group._given_rule else LEAST_MAJORITY
         rows = range(max(least, manager._min_replica_size))
+        rule = group._rule_for("gradients", len(rows))
+        super().__init__(self._selections, [], rule, group._step, len(rows))
         unknown = tuple(Machine.parse("") for _ in rows)
         before_quorum = Voters(0, False, lambda: rows, unknown, HashStore(), "replica")
         self.watch = Watch(self, self._selections, before_quorum, on_exceed="warn")
-        """Keeps a record of each replica group; byzccl.watch() gives it other settings."""
         self._default_watch = weakref.ref(self.watch)
         self._is_first_commit = self._has_warned = False
         self._follow(manager)
 
-    @property
+    @property  # type: ignore[misc]
     def rule(self) -> str:
         """The rule's canonical text. Under `against`, it is that for the current quorum."""
         return self._group._rule_for(self._group._sums.content, len(self.watch.voters.machines))
 
-    @property
-    def against(self) -> str | None:
-        """The threat that robustify was given, or None."""
-        return self._group._step.against
-
+    # tests/released/check.py reads this source without base classes, so it needs the next three.
     @property
     def enforce(self) -> bool:
         """Always True: gradients are the rule's result."""
-        return True
-
-    @property
-    def altered(self) -> tuple[int, ...]:
-        """For each group of the quorum, the committed selections that flagged it as an outlier."""
-        return tuple(self._selections.altered[row] for row in range(len(self._selections.members)))
+        return super().enforce
 
     def report(self) -> Report | None:
         """Returns the report of the last committed step's last selection; None before the first."""
-        last = self._selections.last
-        return None if last is None else read(last.report)
+        return super().report()
 
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the replica groups that are currently suspects, like `watch.suspects()`."""
-        return self.watch.suspects()
+        return super().suspects()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns an empty dict, because nothing outlasts a quorum."""
+        return {}
+
+    def _load(self, state: Mapping[str, Any]) -> None:
+        """There is nothing to load."""
 
     def probe(self, loss: object = None, batch: object = None) -> NoReturn:
         """Raises InvalidArgument, because a probe needs a fixed set of ranks."""
@@ -508,8 +535,7 @@ class Robust:
                 if self._group._has_low_threshold() and self.watch is self._default_watch():
                     self.watch.limits = Limits(_OUTER_THRESHOLD)
                 self._restart_watch(quorum.voters, reopens=not self.watch._closed)
-                self._selections.members = quorum.members
-                self._selections.altered.clear()
+                self._selections.renumber(quorum.members)
             commits: bool = should_commit(*arguments, **keywords)
             if commits:
                 self._selections.commit()
