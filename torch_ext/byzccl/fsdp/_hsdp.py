@@ -157,7 +157,7 @@ class Replicas:
                 )
             self._finish()
             sent = buffer if packing is None else packing.pack(buffer)[0]
-            wait = self._selections.all_reduce(group.name, self._communicator, sent)
+            wait = self._selections.start(group.name, self._communicator, sent)
             if wait() and packing is not None:
                 packing.unpack(sent, buffer)
 

@@ -64,8 +64,8 @@ class RobustReduceScatter(ReduceScatter):
     def _reduce(self, shard: torch.Tensor, whole: torch.Tensor, rank: int, factor: float) -> None:
         # FSDP frees the input behind an event on this stream, so that the next layer reuses it.
         # After record_stream() each layer that the host is ahead would take a new one.
-        wait = self._selections.reduce_scatter(
-            self._name, self._communicator, shard, whole, factor,
+        wait = self._selections.start(
+            self._name, self._communicator, whole, factor, shard,
             index=self._index, records_stream=False,
         )  # fmt: skip
         wait()
@@ -89,7 +89,7 @@ class SplitReduceScatter(RobustReduceScatter):
         packing = self._split.packings[self._group]
         packed = packing.pack(whole, self._selections.n)
         # Vectors in parts have only an all-reduce, of whose result this rank keeps its shard.
-        wait = self._selections.all_reduce(self._name, self._communicator, packed)
+        wait = self._selections.start(self._name, self._communicator, packed)
         if wait():
             packing.unpack(packed[rank], shard)
             shard.mul_(factor)

@@ -149,62 +149,40 @@ class Selections:
                 self.fail_later(error)
         self._device = gradient.device
 
-    def all_reduce(
-        self, name: str, communicator: Communicator, gradient: torch.Tensor, factor: float = 1
-    ) -> Wait:
-        """Starts to replace `gradient` by `factor` times the aggregate, or by NaN if that fails."""
-        copy = self._to_measure(gradient)
-        return self._start(
-            name,
-            gradient,
-            factor,
-            lambda: communicator._all_reduce(gradient, self.rule, None, self.ballot()),
-            lambda rule: communicator.all_reduce(copy, rule),
-        )
-
-    def reduce_scatter(
+    def start(
         self,
         name: str,
         communicator: Communicator,
-        shard: torch.Tensor,
         gradient: torch.Tensor,
-        factor: float,
+        factor: float = 1,
+        shard: torch.Tensor | None = None,
         *,
         index: int = 0,
         records_stream: bool = True,
     ) -> Wait:
-        """Like all_reduce(), but `shard`, which may lie in `gradient`, gets this rank's part.
+        """Starts an all-reduce of `gradient`, or a reduce-scatter into `shard`, which may be in it.
 
-        `index` is that of the communicator among the model's. `records_stream` is as in select().
+        The result is `factor` times the aggregate, or NaN if the reduction fails. `index` is that
+        of the communicator among the model's. `records_stream` is as in Pending._wait().
         """
-        copy = self._to_measure(gradient)
-        return self._start(
-            name,
-            shard,
-            factor,
-            lambda: communicator._reduce_scatter(shard, gradient, self.rule, self.ballot(index)),
-            lambda rule: communicator.reduce_scatter(torch.empty_like(shard), copy, rule),
-            records_stream,
-        )
+        result = gradient if shard is None else shard
+        copy = gradient if self.watched.measuring() is None else gradient.clone()
 
-    def _to_measure(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Returns a copy in the steps that the watch measures: a reduction may work in place."""
-        return gradient if self.watched.measuring() is None else gradient.clone()
+        def reduce(rule: str, ballot: _C.Ballot) -> Pending:
+            if shard is None:
+                return communicator._all_reduce(gradient, rule, None, ballot)
+            return communicator._reduce_scatter(shard, gradient, rule, ballot)
 
-    def _start(
-        self,
-        name: str,
-        result: torch.Tensor,
-        factor: float,
-        start: Callable[[], Pending],
-        measure: Callable[[str], Pending],
-        records_stream: bool = True,
-    ) -> Wait:
+        def measure(rule: str) -> Pending:
+            if shard is None:
+                return communicator.all_reduce(copy, rule)
+            return communicator.reduce_scatter(torch.empty_like(shard), copy, rule)
+
         started: Future[Pending] = Future()
         try:
             if capture.is_capturing(self._device):
                 self.before_capture()
-            started.set_result(start())
+            started.set_result(reduce(self.rule, self.ballot(index)))
         except Error as error:  # The other ranks learn of it when they wait, so raise it there too.
             started.set_exception(error)
 

@@ -43,10 +43,7 @@ def joined(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
 
 
 class BucketReducer:
-    """Runs one selection for each bucket, in which each rank of a group is one vote.
-
-    Selections.all_reduce() and Selections.reduce_scatter() describe the methods.
-    """
+    """Runs one selection for each bucket, in which each rank of a group is one vote."""
 
     def __init__(self, robust: fsdp.Robust) -> None:
         self.robust = robust
@@ -58,16 +55,10 @@ class BucketReducer:
         """Returns the number of reductions that have begun."""
         return self._reductions
 
-    def all_reduce(self, name: str, bucket: torch.Tensor, factor: float) -> Wait:
-        self._begin(bucket)
-        return self._selections.all_reduce(name, self._communicator, bucket, factor)
-
-    def reduce_scatter(
-        self, name: str, shard: torch.Tensor, bucket: torch.Tensor, factor: float
+    def start(
+        self, name: str, bucket: torch.Tensor, factor: float = 1, shard: torch.Tensor | None = None
     ) -> Wait:
-        self._begin(bucket)
-        return self._selections.reduce_scatter(name, self._communicator, shard, bucket, factor)
-
-    def _begin(self, bucket: torch.Tensor) -> None:
+        """Starts an all-reduce or a reduce-scatter, as Selections.start() describes."""
         self._reductions += 1
         self._selections.begin(bucket)
+        return self._selections.start(name, self._communicator, bucket, factor, shard)

@@ -96,7 +96,7 @@ class _RobustBackend:
 
     def all_reduce(self, tensor: torch.Tensor, op: Any, group: Any, async_op: bool) -> None:
         self._check(op, group, async_op)
-        wait = self._reducer.all_reduce(self._next_bucket(tensor.numel()), tensor, self._factor)
+        wait = self._reducer.start(self._next_bucket(tensor.numel()), tensor, self._factor)
         wait()
 
     def reduce(self, tensor: torch.Tensor, dst: int, op: Any, group: Any, async_op: bool) -> None:
@@ -115,7 +115,7 @@ class _RobustBackend:
         counts = list(map(_size, self._padded)) or [input_tensor.numel()]
         clear_padding(input_tensor, counts, len(self._ranks))
         name = self._next_bucket(sum(counts))
-        wait = self._reducer.reduce_scatter(name, output_tensor, input_tensor, self._factor)
+        wait = self._reducer.start(name, input_tensor, self._factor, output_tensor)
         wait()
 
     def _check(self, op: Any, group: Any, async_op: bool) -> None:

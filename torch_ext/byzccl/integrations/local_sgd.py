@@ -83,7 +83,7 @@ class RobustModelAverager(ModelAverager):
             if finder := center_rule(self.robust.rule, communicator.size):
                 communicator.all_reduce(center := values.clone(), finder).wait()
                 values -= center
-            self._reducer.all_reduce("parameters", values, 1)()
+            self._reducer.start("parameters", values)()
             if center is not None:
                 values += center
         self.robust._begin_step()

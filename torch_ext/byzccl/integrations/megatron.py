@@ -108,19 +108,16 @@ class _Reduction:
     def _start(self, handle: _Handle, force_all_reduce: bool) -> None:
         group, config = self._bucket_group, self._bucket_group.ddp_config
         summed = 1 if config.average_in_collective else self._n
+        scatters = config.use_distributed_optimizer and not force_all_reduce
         handle.has_started = True
         for index, bucket in enumerate(group.buckets, self._first):
             # Megatron scales before its sum. The rule sees the gradients unscaled, as under DDP.
             gradients, factor = bucket.grad_data, summed * bucket.gradient_scaling_factor
-            name = f"bucket {index}"
+            shard = gradients.view(self._n, -1)[self._rank] if scatters else None
             with nullcontext(1) if self._tokens is None else self._tokens.vote() as scale:
                 if scale != 1:
                     gradients.mul_(scale)
-                if config.use_distributed_optimizer and not force_all_reduce:
-                    shard = gradients.view(self._n, -1)[self._rank]
-                    wait = self._reducer.reduce_scatter(name, shard, gradients, factor)
-                else:
-                    wait = self._reducer.all_reduce(name, gradients, factor)
+                wait = self._reducer.start(f"bucket {index}", gradients, factor, shard)
             handle.waits.append(wait)
             if not config.overlap_grad_reduce or (gradients.is_cuda and launch_order.serial()):
                 handle.wait()

@@ -74,13 +74,13 @@ class _ReplicatedParameters:
         """Each rank of a replica sends one part of the replica's mean."""
         name = "parameters that are not sharded"
         if self._replica is None:
-            self._reducer.all_reduce(name, bucket, 1)()
+            self._reducer.start(name, bucket)()
             return
         parts = self._replica.size()
         whole = torch.nn.functional.pad(bucket, (0, -len(bucket) % parts)) / parts
         part = whole.new_empty(len(whole) // parts)
         dist.reduce_scatter_tensor(part, whole, group=self._replica)
-        self._reducer.all_reduce(name, part, 1)()
+        self._reducer.start(name, part)()
         dist.all_gather_into_tensor(whole, part, self._replica)
         bucket.copy_(whole[: len(bucket)])
 
