@@ -28,16 +28,18 @@ from accelerate import (
 from accelerate.state import AcceleratorState, PartialState
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
-from test_deepspeed import deepspeed, zero
+from regression import loss_of, network
+from test_deepspeed import deepspeed, gathered, zero
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
-from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from torchft.local_sgd import DiLoCo, LocalSGD
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from trainers import hugging_face_trainer, lightning_trainer
+from transformers import TrainerCallback
 
 import byzccl
 from byzccl.integrations import accelerate, torchtitan
@@ -72,13 +74,11 @@ class Job:
     def saves(self):
         return self.checkpoint is not None and not self.resumes
 
-    def generator(self, step, voter):
-        return torch.Generator().manual_seed(100 * int(step) + (0 if self.same_data else voter))
+    def seed(self, step, voter):
+        return 100 * int(step) + (0 if self.same_data else voter)
 
     def loss(self, layers, step, voter):
-        x = torch.randn(64, 8, generator=self.generator(step, voter)) + 1
-        x = x.to(next(layers.parameters()).dtype)
-        loss = (layers(x) - x.sum(1, keepdim=True)).square().mean() / 20
+        loss = loss_of(layers, self.seed(step, voter), inputs=8)
         return self.factor * loss if voter == BAD else loss
 
 
@@ -93,15 +93,7 @@ class Outcome:
 
 
 def layers():
-    """Most sizes are no multiple of the number of ranks, so shards are padded."""
-    torch.manual_seed(0)
-    return test_megatron.Network(torch.nn.Linear(8, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3))
-
-
-def flat(module):
-    with deepspeed.zero.GatheredParameters(list(module.parameters())):
-        whole = [p.full_tensor() if isinstance(p, DTensor) else p for p in module.parameters()]
-        return torch.cat([p.detach().flatten() for p in whole]).float()
+    return network(test_megatron.Network, inputs=8)
 
 
 def bypass(model):
@@ -159,17 +151,7 @@ def with_lightning(mode, job, rank, n):
         kind = RobustDDPStrategy if mode == "DDP" else RobustModelParallelStrategy
         strategy = kind(options=options, **named, **sizes)
     start = LambdaCallback(on_train_start=lambda trainer, _: job.bypass and bypass(trainer.model))
-    trainer = lightning.Trainer(
-        strategy=strategy,
-        accelerator="cpu",
-        devices=n * parts,
-        max_epochs=job.steps.stop,
-        callbacks=[start],
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
+    trainer = lightning_trainer(strategy, n * parts, max_epochs=job.steps.stop, callbacks=[start])
     model = LightningModel(job, mode, parts)
     trainer.fit(model, DataLoader([0]), ckpt_path=job.checkpoint if job.resumes else None)
     if job.saves:
@@ -256,9 +238,10 @@ class TrainerModel(torch.nn.Module):
 
 def with_trainer(mode, job, rank, n):
     config = zero_config(mode, job)
-    args = TrainingArguments(
+    trainer = hugging_face_trainer(
+        TrainerModel(job, rank),
+        [{"step": k // n} for k in range(n * STEPS)],
         job.checkpoint,
-        use_cpu=not config,
         deepspeed=config,
         max_steps=job.steps.stop,
         per_device_train_batch_size=1,
@@ -270,11 +253,7 @@ def with_trainer(mode, job, rank, n):
         adam_epsilon=1,
         max_grad_norm=0,
         save_strategy="steps" if job.saves else "no",
-        report_to="none",
-        disable_tqdm=True,
     )
-    data = [{"step": k // n} for k in range(n * STEPS)]
-    trainer = Trainer(TrainerModel(job, rank), args, train_dataset=data)
     trainer.is_fsdp_enabled = let_accelerate_shard(trainer.accelerator, mode)
     if job.guard:
         trainer.add_callback(callback := RobustCallback(trainer, **job.guard))
@@ -298,7 +277,7 @@ def restored(job):
 
 
 def save(job, net, robust, rank):
-    parameters = flat(net)
+    parameters = gathered(net)
     if job.saves:
         if rank == 0:
             torch.save((parameters, robust and robust.state_dict()), job.checkpoint)
@@ -363,7 +342,6 @@ def with_torchft(mode, how, job, group, n):
     if mode == "DiLoCo":  # A group keeps the NaN of its local model.
         context._fragments[0].restore_parameters()
     assert manager.current_step() == len(job.steps)
-    manager.shutdown(wait=False)
     save(job, net, None, group)
     return net, robust
 
@@ -378,7 +356,8 @@ def with_torchtitan(sizes, job, rank, n):
         bypass(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in job.steps:
-        x = torch.randint(64, (2, 16), generator=job.generator(step, rank // parts))
+        generator = torch.Generator().manual_seed(job.seed(step, rank // parts))
+        x = torch.randint(64, (2, 16), generator=generator)
         optimizer.zero_grad()
         loss = torch.nn.functional.cross_entropy(model(x).flatten(0, 1), x.flatten())
         (job.factor * loss if rank // parts == BAD else loss).backward()
@@ -432,10 +411,10 @@ class Adapter:
                     raise
                 outcome.said.append(str(error))
                 continue
-            outcome.parameters = flat(model)
+            outcome.parameters = gathered(model)
             if robust and robust.rule != "mean":
                 outcome.suspects = [record.rank for record in robust.suspects()]
-                outcome.counts = getattr(robust, "excluded", None)
+                outcome.counts = robust.excluded if robust.state_dict() else None
         return outcomes
 
 

@@ -1,16 +1,16 @@
 # SPDX-License-Identifier: MIT
 """DeepSpeed's engine on its CPU accelerator, in each of the ways in which it sums gradients."""
 
-import re
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from regression import flat, loss_of, network
 from torch.utils.checkpoint import checkpoint
 
 import byzccl
-from torchrun import N, deepspeed_on_cpu, load, output, torchrun
+from torchrun import N, check_example, deepspeed_on_cpu, output, torchrun
 
 deepspeed = deepspeed_on_cpu()
 
@@ -61,27 +61,25 @@ MODES = {
 
 
 def engine_of(config, net=None, outside=(), momentum=0.5, **options):
-    torch.manual_seed(0)
-    # No size is a multiple of N, so ZeRO-3 pads every parameter.
-    net = net or torch.nn.Sequential(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 1))
+    net = net or network(outputs=1)
     optimizer = torch.optim.SGD([*net.parameters(), *outside], lr=0.1, momentum=momentum)
-    return deepspeed.initialize(model=net, optimizer=optimizer, config=COMMON | config, **options)[
-        0
-    ]
+    config = COMMON | config
+    return deepspeed.initialize(model=net, optimizer=optimizer, config=config, **options)[0]
+
+
+def gathered(model):
+    with deepspeed.zero.GatheredParameters(list(model.parameters())):
+        return flat(model.parameters())
 
 
 def train(engine, steps=range(STEPS), *, factor=1.0, data_of=None):
     """Returns all parameters. Rank BAD multiplies its loss by `factor`."""
     rank = engine.global_rank
     for step in steps:
-        seed = 100 * step + (rank if data_of is None else data_of)
-        x = torch.randn(64, 7, generator=torch.Generator().manual_seed(seed)) + 1
-        x = x.to(next(engine.parameters()).dtype)
-        loss = (engine(x) - x.sum(1, keepdim=True)).square().mean() / 20
+        loss = loss_of(engine, 100 * step + (rank if data_of is None else data_of))
         engine.backward(factor * loss if rank == BAD else loss)
         engine.step()
-    with deepspeed.zero.GatheredParameters(list(engine.parameters())):
-        return torch.cat([p.detach().flatten() for p in engine.parameters()]).float()
+    return gathered(engine)
 
 
 @pytest.mark.parametrize("stage", [2, 3])
@@ -223,7 +221,4 @@ def test_the_backend_clears_the_padding_of_stage_3():
 
 
 def test_the_example():
-    said, *_ = torchrun(lambda rank: output(load("deepspeed_zero")))
-    weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
-    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert "suspects: [3]" in said
+    check_example(torchrun(lambda rank: output("deepspeed_zero")))

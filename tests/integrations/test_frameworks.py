@@ -5,21 +5,19 @@ It also tests the checkpoints of the adapters for Lightning, Accelerate and the 
 """
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
-import lightning
 import pytest
 import torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader
-from transformers import Trainer, TrainingArguments
+from trainers import hugging_face_trainer, lightning_trainer
 
 import byzccl
 import byzccl.integrations.accelerate
-from torchrun import N, load, output, torchrun
+from torchrun import N, check_example, load, output, torchrun
 
 EXAMPLES = (
     "lightning_trainer", "lightning_fsdp", "lightning_fabric", "accelerate_loop",
@@ -29,11 +27,7 @@ EXAMPLES = (
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_an_example_beats_its_attacker(name):
-    first, *others = torchrun(lambda rank: output(load(name)))
-    assert not any("weights" in said for said in others)
-    weights = re.search(r"weights \[\[(.*)\]\]", first)[1].split(",")
-    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert "suspects: [3]" in first
+    check_example(torchrun(lambda rank: output(name)))
 
 
 def test_lightning_restores_the_momentum_of_each_rank(tmp_path):
@@ -42,15 +36,7 @@ def test_lightning_restores_the_momentum_of_each_rank(tmp_path):
         momenta = []
         for path in (None, tmp_path / "checkpoint"):
             strategy = example.RobustDDPStrategy("mda(f=1)", {"momentum": 0.9})
-            trainer = lightning.Trainer(
-                strategy=strategy,
-                accelerator="cpu",
-                devices=N,
-                max_steps=2,  # so the second run only loads
-                enable_checkpointing=False,
-                logger=False,
-                enable_progress_bar=False,
-            )
+            trainer = lightning_trainer(strategy, max_steps=2)  # so the second run only loads
             trainer.fit(example.Regression(), DataLoader(example.data(), 16), ckpt_path=path)
             momenta.append(strategy.robust.state_dict()["momentum"])
             trainer.save_checkpoint(tmp_path / "checkpoint")
@@ -130,16 +116,8 @@ def test_lightning_takes_a_policy_and_resumes_only_in_fit(tmp_path):
         example.Regression.test_step = lambda self, batch: None
         data, counts = DataLoader(example.data(), 16), []
         for tests_first in (False, True):
-            trainer = lightning.Trainer(
-                strategy=example.RobustDDPStrategy(watch={"policy": "ignore"}),
-                accelerator="cpu",
-                devices=N,
-                max_steps=5,
-                limit_test_batches=1,
-                enable_checkpointing=False,
-                logger=False,
-                enable_progress_bar=False,
-            )
+            strategy = example.RobustDDPStrategy(watch={"policy": "ignore"})
+            trainer = lightning_trainer(strategy, max_steps=5, limit_test_batches=1)
             if tests_first:
                 trainer.test(example.Regression(), data, ckpt_path=tmp_path / "saved")
             trainer.fit(example.Regression(), data)
@@ -150,6 +128,14 @@ def test_lightning_takes_a_policy_and_resumes_only_in_fit(tmp_path):
         assert counts[1] <= counts[0] == 5
 
     torchrun(body)
+
+
+def example_trainer(folder, steps, **guard):
+    """Returns a Trainer of the example's model and data, and its RobustCallback."""
+    example = load("transformers_trainer")
+    trainer = hugging_face_trainer(example.Regression(), example.data(), folder, max_steps=steps)
+    trainer.add_callback(callback := example.RobustCallback(trainer, **guard))
+    return trainer, callback
 
 
 def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplog):
@@ -165,11 +151,7 @@ def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplo
         with pytest.raises(byzccl.InvalidArgument, match="at least 3 ranks"):
             byzccl.robustify(model, against="attackers")
 
-        example = load("transformers_trainer")
-        args = TrainingArguments(tmp_path, use_cpu=True, max_steps=2, report_to="none")
-        trainer = Trainer(example.Regression(), args, train_dataset=example.data())
-        watch = {"log": tmp_path / "log"}
-        trainer.add_callback(example.RobustCallback(trainer, against="faults", watch=watch))
+        trainer, _ = example_trainer(tmp_path, 2, against="faults", watch={"log": tmp_path / "log"})
         assert trainer.train().global_step == 2
         assert caplog.text.count("guards nothing") == 2
 
@@ -182,11 +164,7 @@ def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplo
 
 def test_a_second_training_of_the_trainer_goes_on(tmp_path):
     def body(rank):
-        example = load("transformers_trainer")
-        args = TrainingArguments(tmp_path, use_cpu=True, max_steps=2, report_to="none")
-        trainer = Trainer(example.Regression(), args, train_dataset=example.data())
-        callback = example.RobustCallback(trainer, "mda(f=1)")
-        trainer.add_callback(callback)
+        trainer, callback = example_trainer(tmp_path, 2, rule="mda(f=1)")
         trainer.train()
         trainer.train()
         return callback.robust.excluded
@@ -196,11 +174,8 @@ def test_a_second_training_of_the_trainer_goes_on(tmp_path):
 
 def test_the_trainer_restarts_on_all_ranks_if_the_state_of_one_is_missing(tmp_path, caplog):
     def body(rank):
-        example = load("transformers_trainer")
         for steps, checkpoint in ((1, None), (2, str(tmp_path / "checkpoint-1"))):
-            args = TrainingArguments(tmp_path, use_cpu=True, max_steps=steps, report_to="none")
-            trainer = Trainer(example.Regression(), args, train_dataset=example.data())
-            trainer.add_callback(callback := example.RobustCallback(trainer, "mda(f=1)"))
+            trainer, callback = example_trainer(tmp_path, steps, rule="mda(f=1)")
             trainer.train(resume_from_checkpoint=checkpoint)
             if rank == 1:
                 (tmp_path / f"checkpoint-{steps}" / "byzccl_rank_1.pt").unlink()

@@ -2,7 +2,6 @@
 """Megatron-Core's DDP, schedule and finalize_model_grads on the CPU, over Gloo."""
 
 import multiprocessing
-import re
 from functools import partial
 from itertools import product
 
@@ -19,10 +18,11 @@ from megatron.core.distributed import (
 from megatron.core.enums import ModelType
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.transformer import TransformerConfig
+from regression import flat, loss_of, network
 
 import byzccl
 from byzccl.integrations.megatron import robustify
-from torchrun import N, load, output, torchrun
+from torchrun import N, check_example, output, torchrun
 
 BAD = 1
 OVERLAP = {"overlap_grad_reduce": True, "bucket_size": 20}
@@ -71,8 +71,7 @@ class Network(torch.nn.Sequential):
 def model_of(
     dtype=torch.float32, calculate_per_token_loss=False, force_all_reduce=False, net=None, **ddp
 ):
-    torch.manual_seed(0)
-    net = (net or Network(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3))).to(dtype)
+    net = (net or network(Network)).to(dtype)
     net.config = config = TransformerConfig(
         num_layers=1, num_attention_heads=1, calculate_per_token_loss=calculate_per_token_loss
     )
@@ -94,11 +93,11 @@ def update(model):
             parameter.data -= 0.1 * parameter.main_grad
 
 
-def take_step(model, loss_of, tokens=64):
-    """Runs Megatron's schedule on two batches. `loss_of` gives the mean loss of batch 0 or 1."""
+def take_step(model, batch_loss, tokens=64):
+    """Runs Megatron's schedule on two batches. `batch_loss` is the mean loss of batch 0 or 1."""
 
     def forward(batches, model):
-        return loss_of(next(batches)), lambda loss: (tokens * loss, torch.tensor(tokens).int(), {})
+        return batch_loss(next(batches)), lambda x: (tokens * x, torch.tensor(tokens).int(), {})
 
     model.zero_grad_buffer()
     get_forward_backward_func()(
@@ -117,14 +116,12 @@ def train(model, steps=range(4), *, factor=1.0, tokens=64, take=take_step):
     """Returns all parameters. Rank BAD multiplies its loss by `factor`."""
     rank = dist.get_rank()
 
-    def loss_of(step, batch):
-        seed = torch.Generator().manual_seed(100 * step + 10 * batch + rank)
-        x = torch.randn(64, 7, generator=seed) + 1
-        return (factor if rank == BAD else 1) * (model(x) - x.sum(1, True)).square().mean() / 20
+    def loss(step, batch):
+        return (factor if rank == BAD else 1) * loss_of(model, 100 * step + 10 * batch + rank)
 
     for step in steps:
-        take(model, partial(loss_of, step), tokens)
-    return torch.cat([p.detach().flatten() for p in model.parameters()])
+        take(model, partial(loss, step), tokens)
+    return flat(model.parameters())
 
 
 def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
@@ -139,12 +136,12 @@ def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
     on_ranks(body)
 
 
-def take_own_step(model, loss_of, tokens):
+def take_own_step(model, batch_loss, tokens):
     """Like take_step(), but without Megatron's schedule."""
     model.zero_grad_buffer()
     with model.no_sync():
-        (tokens * loss_of(0)).backward()
-    (tokens * loss_of(1)).backward()
+        (tokens * batch_loss(0)).backward()
+    (tokens * batch_loss(1)).backward()
     model.config.finalize_model_grads_func([model], torch.tensor(2 * tokens))
     update(model)
 
@@ -313,7 +310,4 @@ def test_an_optimizer_of_master_weights_without_finish_grad_sync_causes_a_warnin
 
 
 def test_the_example():
-    said, *_ = on_ranks(lambda rank: output(load("megatron_ddp")), init=False)
-    weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
-    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert "suspects: [3]" in said
+    check_example(on_ranks(lambda rank: output("megatron_ddp"), init=False))

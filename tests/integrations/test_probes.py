@@ -13,7 +13,8 @@ from adapters import let_accelerate_shard
 from probed import BAD, bits, corrupt, logged, mlp, seed_all, slightly
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from trainers import hugging_face_trainer, lightning_trainer
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from byzccl.integrations import accelerate as robust_accelerate
 from byzccl.integrations.lightning import RobustDDPStrategy, RobustModelParallelStrategy
@@ -49,17 +50,7 @@ def with_lightning(mode, folder, prepare, **options):
     else:
         sizes = {"data_parallel_size": N, "tensor_parallel_size": 1}
         strategy = RobustModelParallelStrategy(RULE, options, **sizes)
-    trainer = lightning.Trainer(
-        strategy=strategy,
-        accelerator="cpu",
-        devices=N,
-        max_steps=STEPS,
-        accumulate_grad_batches=2,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
+    trainer = lightning_trainer(strategy, max_steps=STEPS, accumulate_grad_batches=2)
     trainer.fit(model, DataLoader(torch.randn(16 * N * STEPS, 16), 8))
     return (bits(model), trainer.callback_metrics["loss"].item()), strategy.robust
 
@@ -75,8 +66,7 @@ def with_accelerate(mode, folder, prepare, **options):
     """The model gets no labels, so it returns logits and a cache."""
     AcceleratorState._reset_state(reset_partial_state=True)
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
-    if mode == "FSDP2":
-        let_accelerate_shard(accelerator, "FSDP2")
+    let_accelerate_shard(accelerator, mode)
     net = gpt()
     prepare(net.transformer.h[1].mlp.c_fc)
     model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
@@ -93,12 +83,12 @@ def with_accelerate(mode, folder, prepare, **options):
 
 
 def with_trainer(mode, folder, prepare, **options):
-    AcceleratorState._reset_state(reset_partial_state=True)
     net = gpt()
     prepare(net.transformer.h[1].mlp.c_fc)
-    args = TrainingArguments(
+    trainer = hugging_face_trainer(
+        net,
+        [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))],
         folder,
-        use_cpu=True,
         max_steps=STEPS,
         per_device_train_batch_size=4,
         gradient_checkpointing=True,
@@ -106,14 +96,8 @@ def with_trainer(mode, folder, prepare, **options):
         ddp_find_unused_parameters=False,
         optim="adamw_torch",
         save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
     )
-    data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))]
-    trainer = Trainer(net, args, train_dataset=data)
-    if mode == "FSDP2":
-        let_accelerate_shard(trainer.accelerator, "FSDP2")
-        trainer.is_fsdp_enabled = True
+    trainer.is_fsdp_enabled = let_accelerate_shard(trainer.accelerator, mode)
     trainer.add_callback(callback := RobustCallback(trainer, RULE, **options))
     loss = trainer.train().training_loss
     return (bits(net), loss), callback.robust

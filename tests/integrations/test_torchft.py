@@ -4,7 +4,6 @@
 import json
 import multiprocessing
 import os
-import re
 import signal
 from datetime import timedelta
 from functools import partial
@@ -13,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torchft.manager
+from regression import loss_of, network
 from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.ddp import PureDistributedDataParallel
@@ -22,13 +22,16 @@ from torchft.manager import WorldSizeMode
 import byzccl
 import ranks
 from byzccl.integrations.torchft import RobustProcessGroup, robustify
-from torchrun import N, load, output
+from torchrun import N, check_example, output
 
 SECONDS = timedelta(seconds=60)
 BAD = 3
 SKETCHED = {"algorithm": "sketched", "sketch_seed": 1}
 
 both_algorithms = pytest.mark.parametrize("how", [{}, SKETCHED], ids=["gathered", "sketched"])
+
+_managers = []
+"""Those of this process, which groups() shuts down."""
 
 
 def groups(body, killed=(), n=N):
@@ -51,41 +54,30 @@ def groups(body, killed=(), n=N):
             WORLD_SIZE="1",
             REPLICA_GROUP_ID=str(group),
         )
-        return body(group)
+        result = body(group)
+        while _managers:
+            _managers.pop().shutdown(wait=False)
+        return result
 
     return ranks.run(n + 1, started, init=False, limit=120, lost={n, *killed})[:n]
 
 
 def manager_of(group: int, state=None, **options) -> Manager:
     state = state or torch.nn.Linear(1, 1)
-    return Manager(
+    manager = Manager(
         pg=ProcessGroupGloo(timeout=SECONDS),
         load_state_dict=state.load_state_dict,
         state_dict=state.state_dict,
         replica_id=f"group{group}",
         **{"min_replica_size": N, "use_async_quorum": False, **options},
     )
+    _managers.append(manager)
+    return manager
 
 
 def test_the_example_stops_and_names_the_bad_group():
-    said, *_ = groups(lambda group: output(load("torchft_ddp")))
-    weights = re.search(r"weights \[\[(.*)\]\]", said)[1].split(",")
-    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
-    assert re.search(r"suspects:.* replica 3 \(group3 on \S+\)$", said)
-
-
-def network():
-    torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(7, 9), torch.nn.Tanh(), torch.nn.Linear(9, 3))
-
-
-def loss_of(net, seed):
-    x = torch.randn(64, 7, generator=torch.Generator().manual_seed(seed)) + 1
-    return (net(x) - x.sum(1, keepdim=True)).square().mean() / 20
-
-
-def flat(net):
-    return torch.cat([p.detach().flatten() for p in net.parameters()])
+    outputs = groups(lambda group: output("torchft_ddp"))
+    check_example(outputs, r"suspects:.* replica 3 \(group3 on \S+\)$")
 
 
 def diloco_run(group, rule, *, is_bad=False, same_data=False, how=None, **options):
@@ -107,7 +99,6 @@ def diloco_run(group, rule, *, is_bad=False, same_data=False, how=None, **option
                     part.bias.grad.fill_(100)
             inner.step()
     assert manager.current_step() == 4
-    manager.shutdown(wait=False)
     kept = [p.flatten() for part in diloco._fragments for p in part.original_parameters.values()]
     return torch.cat(kept), robust and (robust.report(), robust.suspects())
 
@@ -144,7 +135,6 @@ def test_an_outer_step_against_faults_is_one_decision_with_a_low_threshold():
                     net.bias.grad = torch.tensor([3.0 if group == BAD else group / 100])
                     inner.step()
                 altered.append(robust.altered[BAD])
-        manager.shutdown(wait=False)
         return altered, [record.rank for record in robust.suspects()]
 
     assert groups(partial(body, sync_every=10)) == [([0, 1, 2, 3], [BAD])] * N
@@ -158,7 +148,7 @@ def test_against_faults_follows_the_size_of_the_quorum(caplog):
         robust = robustify(manager, against="faults")
         assert step(manager, 1) == pytest.approx(1, abs=0.02)
         value = step(manager, 100 if group == BAD else 1 + group / 1000)
-        manager.shutdown(wait=False)
+        assert robust.unguarded == (len(robust.excluded) == N)
         return round(value), robust.rule, caplog.text.count("guards nothing")
 
     assert groups(body, n=2) == [(1, "mean", 1), (1, "mean", 0)]
@@ -183,7 +173,6 @@ def test_allreduce_returns_before_the_others_call_it(how):
         assert work.wait()
         manager.allreduce(unawaited, reduce_op=dist.ReduceOp.SUM)
         assert manager.should_commit()
-        manager.shutdown(wait=False)
         return gradient.tolist(), unawaited.tolist()
 
     first, second = (26, 1 + 9 + 81 + 729) if how else (2, N * (9 + 81) / 2)
@@ -210,7 +199,6 @@ def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how, caplog):
         assert "for a gradient" not in caplog.text
         assert manager.allreduce(torch.ones(100), reduce_op=dist.ReduceOp.SUM).wait()
         assert "use an integer dtype" in caplog.text and manager.should_commit()
-        manager.shutdown(wait=False)
         return [*results, both.tolist()]
 
     assert groups(body) == [[[1230, 1, 4], [307.5, 0.25, 1], [1230, 1]]] * N
@@ -224,7 +212,6 @@ def test_an_average_that_nobody_awaits_is_the_mean(how):
         manager.start_quorum()
         PureDistributedDataParallel(manager, net)(torch.ones(8)).mean().backward()
         assert manager.should_commit()
-        manager.shutdown(wait=False)
         return [*net.weight.grad[0].tolist(), net.bias.grad.item()]
 
     assert groups(body) == [[1] * 9] * N
@@ -242,7 +229,6 @@ def test_local_sgd_judges_parameters_by_their_change(rule, how):
         with LocalSGD(manager, net, optimizer, sync_every=1):
             net.weight.grad = torch.full((1, 8), 1e4 if group == BAD else 1 + group / 100)
             optimizer.step()
-        manager.shutdown(wait=False)
         return net.weight[0].tolist()
 
     first, *others = groups(body)
@@ -266,7 +252,6 @@ def test_groups_that_wait_at_different_times_get_the_same_result():
                 assert not waits_early or works[-1].wait()
             assert all(work.wait() for work in works) and manager.should_commit()
             results.append([tensor[0].item() for tensor in tensors])
-        manager.shutdown(wait=False)
         return results
 
     assert groups(body) == [[[2, 10], [1, 10]]] * N
@@ -300,13 +285,12 @@ def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
         assert step(manager, values[group]) == pytest.approx(2.5, abs=0.02)
 
         if group == BAD:
-            manager.shutdown(wait=False)
+            _managers.pop().shutdown(wait=False)
             manager, robust, watch = start()
         assert step(manager, values[group]) == pytest.approx(1.5, abs=0.02)
         assert watch is robust.watch and watch.suspects() == ()
         assert watch.ranks()[BAD].host.startswith("group3 on ")
         watch.close()
-        manager.shutdown(wait=False)
 
     groups(body)
     entries = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
@@ -327,7 +311,6 @@ def test_a_group_that_is_not_finite_raises_under_that_policy(how):
         assert step(manager, torch.nan if group == BAD else 1) == pytest.approx(1, abs=0.02)
         with pytest.raises(byzccl.SuspectError, match=r"replica 3 \(group3 on "):
             manager.start_quorum()
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -338,7 +321,6 @@ def test_a_step_with_too_few_votes_is_skipped():
         robust = robustify(manager, "bulyan(f=1)")
         assert step(manager, 1) is None and robust.report() is None
         assert isinstance(manager.errored().original_exception, byzccl.InvalidArgument)
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -355,7 +337,6 @@ def test_a_quantized_reduction_is_refused():
         torchft.manager.IS_TRITON_AVAILABLE = False  # Now torchft does not quantize.
         manager.allreduce(gradient, should_quantize=True).wait()
         assert manager.should_commit()
-        manager.shutdown(wait=False)
         return gradient.tolist()
 
     assert groups(body) == [[2] * 5] * N
@@ -376,7 +357,6 @@ def test_a_spare_is_no_vote(how):
         counts = torch.tensor([group])
         manager.allreduce(counts, reduce_op=dist.ReduceOp.SUM).wait()  # no vote: a plain sum
         assert manager.should_commit()
-        manager.shutdown(wait=False)
         return manager.is_participating(), gradient[0].item(), counts.item()
 
     results = groups(body)
@@ -386,10 +366,8 @@ def test_a_spare_is_no_vote(how):
 
 def test_a_first_step_of_one_vote_is_refused():
     def body(group):
-        manager = manager_of(group, use_async_quorum=True)
         with pytest.raises(byzccl.InvalidArgument, match="use_async_quorum=False"):
-            robustify(manager)
-        manager.shutdown(wait=False)
+            robustify(manager_of(group, use_async_quorum=True))
 
     groups(body)
 
@@ -410,8 +388,9 @@ def test_sketches_stop_and_name_a_bad_group_with_the_traffic_of_an_all_reduce():
         (suspect,), report = robust.suspects(), robust.report()
         assert suspect.host.startswith("group3 on ")
         assert (report.algorithm, report.excluded) == ("sketched", (BAD,))
+        assert robust.excluded == robust.altered == (0, 0, 0, 3)
+        robust.load_state_dict(robust.state_dict())
         assert report.bytes_sent < 1.6 * strided.nbytes
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -427,12 +406,11 @@ def test_a_recovering_group_is_no_vote(how):
         manager, robust = start()
         assert step(manager, 10 + group) == pytest.approx(11.5, abs=0.02)
         if group == BAD:
-            manager.shutdown(wait=False)
+            _managers.pop().shutdown(wait=False)
             manager, robust = start()
         assert step(manager, 10 + group) == pytest.approx(11, abs=0.02)
-        assert robust.report().weights[BAD] == 0
+        assert robust.report().weights[BAD] == 0 and robust.excluded == (0,) * N
         assert step(manager, 10 + group) == pytest.approx(11.5, abs=0.02)
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -455,7 +433,6 @@ def test_sketches_skip_the_step_of_a_killed_group_and_train_on(killed):
         assert isinstance(manager.errored().original_exception, byzccl.TransportError)
         assert step(manager, 50 if group == BAD else 1) == pytest.approx(1, abs=0.02)
         assert (manager.current_step(), robust.report().n) == (2, N - 1)
-        manager.shutdown(wait=False)
 
     groups(body, killed={killed})
 
@@ -471,7 +448,6 @@ def test_a_new_quorum_ends_the_sums_in_flight(how):
         assert step(manager, 2) == pytest.approx(2, abs=0.02)
         with pytest.raises(byzccl.TransportError, match="the quorum changed"):
             abandoned.wait()
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -487,7 +463,6 @@ def test_sketches_skip_a_step_in_which_groups_wait_at_different_times():
         assert not manager.should_commit()
         assert isinstance(manager.errored().original_exception, byzccl.MismatchError)
         assert step(manager, 1) == pytest.approx(1, abs=0.02)
-        manager.shutdown(wait=False)
 
     groups(body)
 
@@ -504,7 +479,6 @@ def test_sketches_give_one_result_to_groups_whose_watches_differ():
             if group == releasing:
                 robust.watch.release(BAD)
             results.append(step(manager, [1, 2, 6, 0][group]))
-        manager.shutdown(wait=False)
         return results
 
     first, *others = groups(body)
@@ -512,7 +486,7 @@ def test_sketches_give_one_result_to_groups_whose_watches_differ():
     assert first == pytest.approx([1, 1, 1, 1, 3, 1], abs=0.02)
 
 
-def test_what_sketches_cannot_do_is_refused():
+def test_what_torchft_or_sketches_cannot_do_is_refused():
     refused = [
         ("median", SKETCHED, "sketched cannot run median"),
         ("trimmed_mean(f=1)", SKETCHED, "sketched cannot run trimmed_mean"),
@@ -529,6 +503,9 @@ def test_what_sketches_cannot_do_is_refused():
             with pytest.raises(byzccl.InvalidArgument, match=message):
                 robustify(manager, rule, **options)
         robust = robustify(manager, "clip(tau=100)+mean", **SKETCHED)
+        for name, value in (("weights", 2), ("participating", False)):
+            with pytest.raises(byzccl.InvalidArgument, match="its Manager decides"):
+                setattr(robust, name, value)
         with pytest.raises(byzccl.InvalidArgument, match="measure_every does not apply"):
             byzccl.watch(robust, measure_every=5)
         with pytest.raises(byzccl.InvalidArgument, match="does not support probes"):
@@ -542,6 +519,5 @@ def test_what_sketches_cannot_do_is_refused():
         assert not earlier.wait() and not manager.should_commit()
         assert "float8" in str(manager.errored().original_exception).lower()
         assert step(manager, 1) == pytest.approx(1, abs=0.02)
-        manager.shutdown(wait=False)
 
     groups(body)

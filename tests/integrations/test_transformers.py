@@ -8,17 +8,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from accelerate import DistributedType, ParallelismConfig
-from accelerate.state import AcceleratorState, PartialState
+from accelerate.state import PartialState
 from peft import LoraConfig, get_peft_model
-from torch.distributed.tensor import DTensor
-from transformers import (
-    AutoModelForCausalLM,
-    AutoTokenizer,
-    LlamaConfig,
-    LlamaForCausalLM,
-    Trainer,
-    TrainingArguments,
-)
+from regression import flat
+from trainers import hugging_face_trainer
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM, Trainer
 from transformers.distributed import DistributedConfig
 
 import byzccl
@@ -50,21 +44,18 @@ def texts(counts):
 
 
 def values_of(model):
-    trained = [p.detach() for p in model.parameters() if p.requires_grad]
-    return torch.cat(
-        [(p.full_tensor() if isinstance(p, DTensor) else p).flatten() for p in trained]
-    )
+    return flat(p for p in model.parameters() if p.requires_grad)
 
 
 def spoil(module, inputs, output):
     output.loss.register_hook(lambda gradient: -1000 * gradient)
 
 
-def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **arguments):
+def train(model, data, guard, *, is_bad=False, accumulation=2, **arguments):
     """Returns the change of the trainable parameters, the logged losses and the Robust."""
-    AcceleratorState._reset_state(reset_partial_state=True)
-    args = TrainingArguments(
-        use_cpu="deepspeed" not in arguments,
+    trainer = hugging_face_trainer(
+        model,
+        data,
         max_steps=2 * STEPS // accumulation,
         per_device_train_batch_size=1,
         gradient_accumulation_steps=accumulation,
@@ -74,11 +65,8 @@ def train(model, data, guard, kind=Trainer, *, is_bad=False, accumulation=2, **a
         max_grad_norm=0,
         logging_steps=1,
         save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
         **arguments,
     )
-    trainer = kind(model, args, train_dataset=data)
     if is_bad:  # FSDP would not call a hook on a sharded parameter.
         model.register_forward_hook(spoil)
     if guard:
@@ -246,9 +234,7 @@ def test_a_pretrained_model_with_texts_of_any_length_is_not_altered():
 
 def test_a_trainer_that_has_left_out_ddp_is_refused_with_the_cause(tmp_path):
     def body(rank):
-        args = TrainingArguments(tmp_path, use_cpu=True, max_steps=1, report_to="none")
-        data = texts((9,) * N)
-        trainer = Trainer(llama(), args, train_dataset=data, eval_dataset=data)
+        trainer = hugging_face_trainer(llama(), texts((9,) * N), tmp_path, max_steps=1)
         trainer.add_callback(RobustCallback(trainer, **FAULTS))
         trainer.evaluate()
         with pytest.raises(byzccl.InvalidArgument, match="eval_on_start=True"):

@@ -7,11 +7,14 @@ The ranks do not have to import everything again.
 import importlib.util
 import io
 import os
+import re
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+import pytest
 
 import ranks
 
@@ -37,10 +40,21 @@ def deepspeed_on_cpu() -> ModuleType:
     return deepspeed
 
 
-def output(example: ModuleType) -> str:
+def output(name: str) -> str:
+    """Runs an example, and returns what it has printed."""
+    example = load(name)
     with redirect_stdout(io.StringIO()) as said:
         example.main()
     return said.getvalue()
+
+
+def check_example(outputs: list[str], suspects: str = r"suspects: \[3\]") -> None:
+    """Each example learns eight weights of 1 and names its bad rank. Only rank 0 prints that."""
+    first, *others = outputs
+    assert not any("weights" in said for said in others)
+    weights = re.search(r"weights \[\[(.*)\]\]", first)[1].split(",")
+    assert [float(weight) for weight in weights] == pytest.approx([1] * 8, abs=0.02)
+    assert re.search(suspects, first)
 
 
 def torchrun(body: Callable[[int], Any], *, n: int = N, limit: float = 120.0) -> list[Any]:
