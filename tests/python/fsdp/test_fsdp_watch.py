@@ -5,6 +5,7 @@ import math
 import re
 import warnings
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -173,7 +174,10 @@ def test_late_reports_follow_one_step_later_unless_they_are_requested():
     assert found == [[], [0, 0], [1, 1, 2, 2], [], [3, 3]]
 
 
-def test_the_copies_of_a_failed_selection_are_not_measured_later():
+def test_the_copies_of_a_failed_selection_are_not_measured_later(monkeypatch):
+    # Each gradient is the last one of a backward pass.
+    monkeypatch.setattr("byzccl.fsdp._hsdp._why_not_wait", lambda group: "")
+    monkeypatch.setattr("byzccl.fsdp._hsdp.at_end_of_backward", lambda call: call())
     measured = []
     exchange = SimpleNamespace(add=measured.append, finish=lambda: None)
     ends = iter([False, True])
@@ -187,11 +191,12 @@ def test_the_copies_of_a_failed_selection_are_not_measured_later():
     selections = SimpleNamespace(
         begin=lambda gradient: None,
         select=select,
+        rule="median",
         ballot=lambda: None,
         watched=SimpleNamespace(measuring=lambda: "krum(f=1)"),
     )
-    communicator = SimpleNamespace(begin=lambda rule: exchange, _all_reduce=print)
+    communicator = SimpleNamespace(begin=lambda rule: exchange, _begin=lambda *_: Mock())
     replicas = Replicas(communicator, selections)
     for value in (1.0, 2.0):
-        replicas.reduce(SimpleNamespace(name=""), torch.full((3,), value))
+        replicas.reduce(SimpleNamespace(parameters=[]), torch.full((3,), value))
     assert [gradient.tolist() for gradient in measured] == [[2.0] * 3]
