@@ -166,7 +166,9 @@ class Selections:
         of the communicator among the model's. `records_stream` is as in Pending._wait().
         """
         result = gradient if shard is None else shard
-        copy = gradient if self.watched.measuring() is None else gradient.clone()
+        is_overwritten = result.untyped_storage() is gradient.untyped_storage()
+        needs_copy = is_overwritten and self.watched.measuring() is not None
+        copy = gradient.clone() if needs_copy else gradient
 
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
             if shard is None:
