@@ -48,6 +48,11 @@ def warm_compiler():
         torch._dynamo.utils.counters.clear()  # Probes read from these whether a rank has compiled.
 
 
+@pytest.fixture(scope="module", autouse=True)
+def cheap_forks():
+    ranks.use_huge_pages()
+
+
 @pytest.fixture(scope="module")
 def pool():
     with contextlib.closing(ranks.Pool()) as pool:

@@ -6,6 +6,7 @@ through the fixture `reused_ranks`.
 """
 
 import contextlib
+import ctypes
 import faulthandler
 import gc
 import inspect
@@ -13,6 +14,7 @@ import logging
 import os
 import pickle
 import random
+import re
 import signal
 import socket
 import sys
@@ -167,6 +169,22 @@ def _exit(status: int) -> NoReturn:
         sys.stderr.flush()
     finally:
         os._exit(status)
+
+
+def use_huge_pages() -> None:
+    """Moves this process's heap to huge pages, if the kernel can (Linux 6.1).
+
+    A fork copies an entry for each page, and the child's exit frees it. With torch's 300 MB in
+    small pages, these two take longer than many tests. Writing to a page while a child shares it
+    splits it again.
+    """
+    collapse, page = 25, 2 << 20  # MADV_COLLAPSE
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = [ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int]
+    anonymous = re.compile(r"^(\w+)-(\w+) rw-p \w+ 00:00 0 +(?:\[heap\])?$", re.MULTILINE)
+    for begin, end in anonymous.findall(Path("/proc/self/maps").read_text()):
+        if (size := int(end, 16) - int(begin, 16)) >= page:
+            madvise(int(begin, 16), size, collapse)
 
 
 def _fork(main: Callable[[], None]) -> int:
