@@ -28,7 +28,7 @@ from typing import NamedTuple
 import torch
 
 import byzccl
-from ranks import run
+from ranks import die, run, use_huge_pages
 
 TIMEOUT = timedelta(seconds=2)
 CALLS = 3
@@ -57,7 +57,7 @@ def _shut(how: int) -> None:
 
 
 WAYS: dict[str, Callable[[], None]] = {
-    "is killed": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "is killed": die,
     "exits": lambda: os._exit(3),
     "stops": lambda: os.kill(os.getpid(), signal.SIGSTOP),
     "stops for half the time limit": _pause,
@@ -192,6 +192,7 @@ def main() -> int:
     parser.add_argument("--cases", type=_range, default=range(len(cases)), metavar="A:B")
     wanted = parser.parse_args().cases
     ends: Counter[tuple[str, str, str]] = Counter()
+    use_huge_pages()
     for number in wanted:
         case = cases[number]
         level = f"{case.algorithm}, {case.integrity}"

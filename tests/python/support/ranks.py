@@ -56,25 +56,21 @@ def hosted_store(host: Callable[[int], dist.Store] = _host_store) -> Iterator[in
     """
     port = free_port()
     heard, told = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        try:
-            store = host(port)
-            os.write(told, b"!")
-            while store is not None and os.getppid() != 1:
-                time.sleep(1)
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            os._exit(0)
+
+    def serve() -> None:
+        store = host(port)
+        os.write(told, b"!")
+        while store is not None and os.getppid() != 1:
+            time.sleep(1)
+
+    pid = fork(serve)
     os.close(told)
     try:
         with open(heard, "rb") as pipe:
             assert pipe.read(1), f"no store listens on port {port}"
         yield port
     finally:
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        kill(pid)
 
 
 def join_world(rank: int, n: int, where: str) -> None:
@@ -187,7 +183,8 @@ def use_huge_pages() -> None:
             madvise(int(begin, 16), size, collapse)
 
 
-def _fork(main: Callable[[], None]) -> int:
+def fork(main: Callable[[], None]) -> int:
+    """Returns the pid of a process that calls main(), and exits with 1 if that raises."""
     sys.stdout.flush()
     sys.stderr.flush()
     pid = os.fork()
@@ -201,6 +198,12 @@ def _fork(main: Callable[[], None]) -> int:
             _exit(1)
         _exit(0)
     return pid
+
+
+def kill(pid: int) -> int:
+    """Kills a child process, and returns its exit code."""
+    os.kill(pid, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
 def _process_state() -> tuple[Any, ...]:
@@ -239,8 +242,7 @@ class Pool:
         pid, jobs = self._ranks.pop(rank)
         with contextlib.suppress(ChildProcessError):  # It has been waited for.
             if os.waitpid(pid, os.WNOHANG)[0] == 0:
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
+                kill(pid)
         with contextlib.suppress(BrokenPipeError):
             jobs.close()
 
@@ -251,7 +253,7 @@ class Pool:
         for rank in range(n):
             if rank not in self._ranks:
                 theirs, ours = os.pipe()
-                pid = _fork(partial(self._serve, rank, theirs, ours))
+                pid = fork(partial(self._serve, rank, theirs, ours))
                 os.close(theirs)
                 self._ranks[rank] = pid, open(ours, "wb")  # noqa: SIM115
         for rank in range(n):
@@ -310,7 +312,7 @@ def run(
         if pool is not None and init and not (lost or tcp or fresh):
             failures = pool.run(n, attempt, limit, folder)
         else:
-            pids = {rank: _fork(partial(attempt, rank)) for rank in range(n)}
+            pids = {rank: fork(partial(attempt, rank)) for rank in range(n)}
             failures = _collect(pids, limit, lost, folder)
         if failures:
             raise AssertionError("\n".join(failures))
@@ -390,6 +392,5 @@ def _collect(pids: dict[int, int], limit: float, lost: Collection[int], folder: 
         if set(running) - set(lost):
             signal.sigtimedwait({signal.SIGCHLD}, 0.05)  # Another thread may take the signal.
     for pid in running.values():
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        kill(pid)
     return failures

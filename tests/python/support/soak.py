@@ -36,14 +36,13 @@ from typing import IO
 from unittest import mock
 
 import torch
-import torch._dynamo  # Optimizers import this slow module. Import it once, before forking.
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from footprint import SIZES, growth, sizes
-from ranks import hosted_store
+from ranks import die, fork, hosted_store, kill
 
 TIMEOUT = timedelta(minutes=5)
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "recover.py"
@@ -105,7 +104,7 @@ class Trainer:
         self.fails = True
 
     def is_killed(self) -> None:
-        os.kill(os.getpid(), signal.SIGKILL)
+        die()
 
     def before_message(self, number: int) -> None:
         if self.fails:
@@ -143,8 +142,7 @@ class Trainer:
             periods = [json.loads(line) for line in self.kept]
             # Skip the periods in which each fault first occurs.
             grown = growth(periods[len(self.options.faults) :])
-            if grown:
-                raise SystemExit(f"soak: {grown}")
+            assert not grown, grown
 
     def take_step(self, ddp: DistributedDataParallel, robust: byzccl.ddp.Robust) -> None:
         victim, way, moment = self.fault()
@@ -197,29 +195,17 @@ def start(rank: int, port: int, options: argparse.Namespace) -> int:
         with tempfile.TemporaryFile("w+") as kept:
             Trainer(rank, port, options, kept).run()
 
-    return fork(train)
+    return fork_rank(train)
 
 
-def fork(work: Callable[[], None]) -> int:
-    sys.stdout.flush()
-    pid = os.fork()
-    if pid:
-        return pid
-    status = 1
-    try:
+def fork_rank(work: Callable[[], None]) -> int:
+    def main() -> None:
         torch.set_num_threads(1)
         # Torch would keep its last 2,000 collectives, which looks like a leak for a long time.
         os.environ["TORCH_FR_BUFFER_SIZE"] = "0"
         work()
-        status = 0
-    except SystemExit as error:
-        print(error)
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(status)
+
+    return fork(main)
 
 
 def supervise(port: int, options: argparse.Namespace) -> int:
@@ -244,8 +230,7 @@ def supervise(port: int, options: argparse.Namespace) -> int:
 
 def stop(running: dict[int, int], why: str) -> int:
     for pid in running:
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        kill(pid)
     print(f"soak: {why}", flush=True)
     return 1
 
@@ -307,7 +292,7 @@ class KilledExample:
 
     def restart(self, rank: int) -> None:
         self.has_trained[rank] = False
-        self.running[fork(partial(self.train, rank))] = rank
+        self.running[fork_rank(partial(self.train, rank))] = rank
 
     def wait_until(self, is_so: Callable[[], bool]) -> None:
         end = time.monotonic() + 20 * self.options.timeout
@@ -334,8 +319,7 @@ class KilledExample:
             if (sum(self.has_trained) > 2 if self.has_trained[rank] else follows)
         ]
         pid = draw.choice(may_die)
-        os.kill(pid, signal.SIGKILL)
-        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
+        assert kill(pid) == -signal.SIGKILL
         rank = self.running.pop(pid)
         print(f"kill {number + 1}: process {rank} at step {max(self.begun)}", flush=True)
         self.restart(rank)
@@ -352,8 +336,7 @@ class KilledExample:
             self.wait_until(lambda: 2 * len(self.ended) > self.SIZE)
         finally:
             for pid in self.running:
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
+                kill(pid)
         results = {path.read_text() for path in map(self.result_of, self.ended) if path.exists()}
         assert len(results) == 1, results
         print(f"soak: {self.options.kills} kills survived, {self.steps} steps")
