@@ -33,8 +33,7 @@ target_link_libraries(bench_harness PUBLIC bench_machine benchmark::benchmark PR
 target_compile_options(bench_machine PRIVATE -O0)
 target_compile_options(bench_harness PRIVATE -O0)
 
-add_executable(byzccl_kernels_bench
-  cpu/add_cost.cpp cpu/kernels.cpp cpu/rates.cpp cpu/selection_cost.cpp cpu/suite.cpp)
+add_executable(byzccl_kernels_bench cpu/kernels.cpp cpu/rates.cpp cpu/selection_cost.cpp cpu/suite.cpp)
 target_include_directories(byzccl_kernels_bench SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
 target_link_libraries(byzccl_kernels_bench PRIVATE bench_harness byzccl_flags ${HWY_LIBRARY})
 byzccl_unity_build(16 bench_harness byzccl_kernels_bench)
@@ -49,7 +48,7 @@ endif()
 
 if(with_tests)
   byzccl_benchmark_test(kernels_bench byzccl_kernels_bench --benchmark_min_time=0
-    "--benchmark_filter=/n:(4|7)/d:1000/|^(sketch|digests)/.*/d:1000/|^add_.*/mean/")
+    "--benchmark_filter=/n:(4|7)/d:1000/|^(sketch|digests)/.*/d:1000/")
   # The GPU's benchmarks, on the CUDA emulator, where times mean nothing.
   add_library(bench_loops_on_cpu OBJECT gpu/loops.cu)
   set_source_files_properties(gpu/loops.cu PROPERTIES LANGUAGE CXX)

@@ -38,7 +38,7 @@ CASES = {
     "kernels": Case(
         "kernels", "the CPU kernels against their roofline bound",
         {"only": _SHOWN_KERNELS, "seconds": 0.15},
-        {"only": "/n:(4|16)/d:(100000|1000000)/|^(select|serial_distances|sketch)/",
+        {"only": "/n:(4|16)/d:(100000|1000000)/|^(select|sketch)/",
          "seconds": 0.03},
     ),
     "peers": Case(
@@ -53,14 +53,8 @@ CASES = {
          "rules": ("mean", "guarded_mean(f=1)", *_STEP_RULES), "turns": 15, "seconds": 8},
         {"ranks": 4, "megabytes": 25, "seconds": 2},
     ),
-    "ddp_step": Case(
-        "overlap", "a DDP step against plain DDP and against perfect overlap",
-        {"cpu": ["idle", "busy"], "ranks": [4, 8], "megabytes": [1, 25, 100],
-         "rules": _STEP_RULES, "turns": 15, "seconds": 8},
-        {"ranks": 4, "megabytes": 25, "seconds": 2},
-    ),
     "trace": Case(
-        "overlap", "the phases of one DDP step on each rank",
+        "trace", "the phases of one DDP step on each rank",
         {"ranks": 4, "megabytes": 25, "rules": _STEP_RULES},
     ),
     "hosts": Case(
@@ -89,11 +83,6 @@ CASES = {
         "sketch_size", "the error of distances between sketches of each size",
         {"steps": (0, 30, 100, 300), "sketches": 25},
         {"steps": (0,), "sketches": 2},
-    ),
-    "surfaces": Case(
-        "surfaces", "a step through each API against torch's DDP, hooks and FSDP2",
-        {"ranks": [4, 8], "model": ["1MB", "25MB", "small"], "turns": 15, "seconds": 14},
-        {"ranks": 4, "model": "1MB", "turns": 3},
     ),
     "connect": Case(
         "collectives", "creating a communicator against creating a Gloo group",
@@ -131,11 +120,6 @@ CASES = {
         {"framework": _FRAMEWORKS, "cpu": "busy", "megabytes": 25, "turns": 40, "seconds": 10},
         {"megabytes": 4, "turns": 3},
     ),
-    "flower": Case(
-        "flower", "RobustStrategy against Flower's strategies for 20 clients; needs flwr",
-        {"elements": 2_000_000, "turns": 5},
-        {"elements": 100_000},
-    ),
     "systems": Case("systems", "the bytes and message rounds of each system of the lab"),
     "instructions": Case(
         "instructions", "the instructions of CUDA kernels, counted without a GPU",
@@ -167,8 +151,8 @@ CASES = {
 }
 
 DEFAULT = [
-    "kernels", "peers", "all_reduce", "ddp_step", "trace", "hosts", "sites", "one_host",
-    "step_memory", "sketch_size",
+    "kernels", "peers", "all_reduce", "trace", "hosts", "sites", "one_host", "step_memory",
+    "sketch_size",
 ]
 """The cases that run if none is named."""
 # fmt: on
@@ -187,7 +171,6 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "cluster": {"help": "the hosts and the ranks of each", "choices": _CLUSTERS},
     "delay_ms": {"help": "the latency of each host's link in each direction"},
     "megabits": {"help": "the rate of each host's link, per second"},
-    "model": {"help": "a size such as 25MB, or small: 1,000 parameters", "type": str},
     "framework": {"help": "the framework and its mode", "choices": _FRAMEWORKS},
     "only": {"help": "a regular expression for the names of kernel benchmarks", "type": str},
     "vectors": {"help": "the number of vectors"},

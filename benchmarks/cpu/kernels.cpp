@@ -131,7 +131,6 @@ int run_on_cpu() {
     if (shape.n == 1) add({shape, "digests"}, 1, digests);
   }
   add_selection_cases();
-  add_exchange_cases();
   return run_cases(machine_facts(), {{"subtract_fma_rate", peak.subtract_fma},
                                      {"fma_rate", peak.fma},
                                      {"min_max_rate", peak.min_max},

@@ -1,9 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Measures how the rules' selection time grows with the number of vectors, compared with computing
-// the distance matrix D for vectors of 1,000 elements, on one thread.
+// Measures how the rules' selection time grows with the number of vectors, on one thread.
 
 #include <algorithm>
-#include <byzccl/cpu.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/scaling.hpp>
 #include <byzccl/rules/select.hpp>
@@ -17,31 +15,18 @@ namespace {
 
 constexpr std::int64_t kColumns = 1000;
 
-/// Computes the squared distances between all pairs of rows.
-void pair_sums(const Rows& rows, std::vector<double>& sums) {
-  const int count = static_cast<int>(rows.x.size());
-  const std::int64_t ends[] = {1};
-  sums.resize(rules::pair_count(count));
-  cpu::pairwise_distances(rows, rules::grid(kColumns, count).tile, ends, sums.data());
-}
-
 /// Returns the distance matrix D [n + 1, n]. Its last row holds the squared norms, which equal the
 /// distances to the initial previous output and approximate the distances to the centre.
 std::vector<double> distance_matrix(const Shape& shape) {
   Vectors vectors(shape);
   vectors.x.push_back(nullptr);  // the zero vector
-  std::vector<double> sums;
-  pair_sums({vectors.x, shape.d, shape.dtype}, sums);
+  const std::int64_t ends[] = {1};
+  std::vector<double> sums(rules::pair_count(shape.n + 1));
+  cpu::pairwise_distances({vectors.x, shape.d, shape.dtype},
+                          rules::grid(kColumns, shape.n + 1).tile, ends, sums.data());
   std::vector<double> D(static_cast<std::size_t>(shape.n) * (shape.n + 1));
   make_cpu_device()->assemble(sums.data(), 1, shape.n + 1, shape.n, D.data());
   return D;
-}
-
-void serial_distances(State& state, const Case& which) {
-  set_threads(1);
-  const Vectors vectors(which);
-  std::vector<double> sums;
-  time_best(state, [&] { pair_sums({vectors.x, which.d, which.dtype}, sums); });
 }
 
 void selection(State& state, const Case& which) {
@@ -71,7 +56,6 @@ bool selects(const Plan& plan) {
 void add_selection_cases() {
   for (const Shape& shape : shapes({DType::kFloat32}, {8, 16, 32, 64, 128, 256}, {kColumns})) {
     if (shape.d != kColumns) continue;  // The selection does not depend on d.
-    add_case({shape, "serial_distances"}, serial_distances);
     for (const std::string& rule : rule_texts(shape, selects)) {
       add_case({shape, "select", rule}, selection);
     }

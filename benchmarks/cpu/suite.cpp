@@ -26,20 +26,16 @@ Vectors::Vectors(const Shape& shape) {
   });
 }
 
-Times time_calls(std::int64_t count, const std::function<void()>& work) {
-  work();
-  std::vector<double> seconds(count);
-  for (double& each : seconds) {
-    const auto begin = std::chrono::steady_clock::now();
-    work();
-    each = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
-  }
-  return times_of(std::move(seconds));
-}
-
 double time_best(State& state, const std::function<void()>& work) {
   return run_batch(state, 3, [&](std::int64_t count) {
-    const Times times = time_calls(count, work);
+    work();
+    std::vector<double> seconds(count);
+    for (double& each : seconds) {
+      const auto begin = std::chrono::steady_clock::now();
+      work();
+      each = std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
+    }
+    const Times times = times_of(std::move(seconds));
     state.counters["median_seconds"] = times.median;
     return times.best;
   });

@@ -21,13 +21,10 @@ struct Vectors {
   void* out = nullptr;
 };
 
-/// Runs the work once to warm up, then times each of `count` calls.
-Times time_calls(std::int64_t count, const std::function<void()>& work);
-
-/// Reports and returns the seconds of the fastest iteration, and sets the counter median_seconds.
+/// Runs the work once to warm up. Then reports and returns the seconds of the fastest iteration,
+/// and sets the counter median_seconds.
 double time_best(State& state, const std::function<void()>& work);
 
 void add_selection_cases();
-void add_exchange_cases();
 
 }  // namespace byzccl::bench

@@ -46,7 +46,7 @@ def main() -> None:
     elif options.json:
         print(json.dumps(tables.figures(clusters)))
     else:
-        print("\n\n".join(tables.all_tables(clusters)))
+        print("\n\n".join([*tables.page_tables(clusters), tables.where_it_pays(clusters)]))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from benchmarks.scaling.seconds import (
     seconds,
     through_card,
 )
-from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job, nccl_ring_sum
+from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job
 
 MOST_VECTORS, MOST_FUSED = 256, 16
 MOST_LEFT_OUT = 31  # the largest f of mda
@@ -79,26 +79,18 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
     ]  # fmt: skip
 
 
-def costs(what: str, jobs: Iterable[tuple[str, Cluster, Job]], algorithms: Sequence[str]) -> str:
+def in_a_node(cluster: Cluster) -> str:
     """Tabulates times as multiples of NCCL's default sum and, in brackets, of its ring."""
     rows = []
-    for name, cluster, job in jobs:
-        row = [name, number(1e3 * nccl_default(cluster, job))]
-        for algorithm in algorithms:
+    for d in sorted((*SIZES, BUCKET)):
+        job = cluster.job(cluster.gpus, d)
+        row = [f"{power(d)}, {size(job.bytes)}", number(1e3 * nccl_default(cluster, job))]
+        for algorithm in IN_NODE:
             one = cost(cluster, algorithm, job)
             text = f"{number(one['of_nccl'])} ({number(one['of_nccl_ring'])})"
             row.append(text if one["accepted"] else f"*{text}*")
         rows.append(row)
-    return table([what, "NCCL, ms", *algorithms], rows)
-
-
-def of_vector(d: int) -> str:
-    return f"{power(d)}, {size(ELEMENT * d)}"
-
-
-def in_a_node(cluster: Cluster) -> str:
-    jobs = [(of_vector(d), cluster, cluster.job(cluster.gpus, d)) for d in sorted((*SIZES, BUCKET))]
-    return costs(f"NVLink, {cluster.gpus} ranks", jobs, IN_NODE)
+    return table([f"NVLink, {cluster.gpus} ranks", "NCCL, ms", *IN_NODE], rows)
 
 
 def overview(clusters: Sequence[Cluster]) -> str:
@@ -126,57 +118,6 @@ def overview(clusters: Sequence[Cluster]) -> str:
         ["modelled call", "NCCL, ms", *algorithms, *(f"{one}, not planned" for one in unplanned)],
         rows,
     )
-
-
-def by_ranks(clusters: Iterable[Cluster], d: int = GRADIENT) -> str:
-    jobs = [(f"{c.name}, {n:,} ranks", c, c.job(n, d)) for c in clusters for n in RANKS]
-    return costs(f"d = {of_vector(d)}", jobs, OVER_NODES)
-
-
-def by_size(clusters: Iterable[Cluster], n: int = 64) -> str:
-    jobs = [(f"{c.name}, {of_vector(d)}", c, c.job(n, d)) for c in clusters for d in SIZES]
-    return costs(f"{n} ranks", jobs, OVER_NODES)
-
-
-def where_time_goes(clusters: Sequence[Cluster], n: int = 64) -> str:
-    """Tabulates the milliseconds of transfer, latency and computation."""
-    first = clusters[0]
-    inside = [("NVLink", first, first.gpus, IN_NODE)] if first.gpus > 1 else []
-    places = [*inside, *((cluster.name, cluster, n, OVER_NODES) for cluster in clusters)]
-    sizes = (BUCKET, GRADIENT)
-    rows = []
-    for name, cluster, ranks, algorithms in places:
-        for algorithm in algorithms:
-            row = [f"{name}, {ranks}: {algorithm}"]
-            for d in sizes:
-                took = duration(cluster, algorithm, cluster.job(ranks, d))
-                row += [number(1e3 * part) for part in (took.bytes, took.latency, took.computing)]
-            rows.append(row)
-    head = ["ms"]
-    for d in sizes:
-        head += [f"{size(ELEMENT * d)}: bytes", "latency", "computing"]
-    return table(head, rows)
-
-
-def sent(cluster: Cluster) -> str:
-    """Tabulates the traffic of one rank, and of the busiest NIC of a node."""
-    ranks = (8, 64, 4096)
-    rows = []
-    for name, algorithm in {"NCCL's ring": nccl_ring_sum, **ALGORITHMS}.items():
-        row = [name]
-        for n in ranks:
-            job = cluster.job(n, 10**9)
-            hops = algorithm(job)
-            cells = [size(sum(hop.total for hop in hops)), f"{sum(h.messages for h in hops):,}"]
-            if job.far:
-                cells.append(size(sum(through_card(cluster, hop) for hop in hops)))
-            possible = ("NCCL's ring", *(OVER_NODES if job.far else IN_NODE))
-            row += cells if name in possible else ["-"] * len(cells)
-        rows.append(row)
-    head = ["d = 1e9"]
-    for n in ranks:
-        head += [f"{n:,} ranks", "messages", *(["a card"] if n > cluster.gpus else [])]
-    return table(head, rows)
 
 
 def pays_from(cluster: Cluster, n: int, one: str, other: str) -> str:
@@ -249,15 +190,4 @@ def page_tables(clusters: Sequence[Cluster]) -> list[str]:
         overview(clusters),
         *([in_a_node(first)] if first.gpus > 1 else []),
         selection(first),
-    ]
-
-
-def all_tables(clusters: Sequence[Cluster]) -> list[str]:
-    return [
-        *page_tables(clusters),
-        by_ranks(clusters),
-        by_size(clusters),
-        where_it_pays(clusters),
-        where_time_goes(clusters),
-        sent(clusters[0]),
     ]
