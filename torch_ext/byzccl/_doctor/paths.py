@@ -60,6 +60,10 @@ class Path(NamedTuple):
         return _C.Communicator(met, store, options._core(), device=ranks.device)
 
 
+def may_fuse(device: torch.device) -> bool:
+    return device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
+
+
 def time_mean(ranks: Ranks, algorithm: str) -> float:
     """Returns the seconds that a mean of 1000 values takes. Raises RuntimeError if it is wrong."""
     communicator = Path(algorithm, fused=False).connect(ranks, "doctor")
@@ -73,8 +77,7 @@ def time_mean(ranks: Ranks, algorithm: str) -> float:
 
 def paths(device: torch.device, size: int) -> list[Path]:
     """The fused paths come last, so that the others are checked even if a fused kernel hangs."""
-    may_fuse = device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
-    fused = ("sharded", "ring") if may_fuse else ()
+    fused = ("sharded", "ring") if may_fuse(device) else ()
     planned = ALGORITHMS if device.type == "cuda" else ("sketched",)
     in_pairs = ("sharded",) if size > 2 and size % 2 == 0 else ()
     return [
