@@ -68,7 +68,6 @@ HeaderExchange::HeaderExchange(Subgroup& among, Device& device)
       arriving_(headers_) {}
 
 void HeaderExchange::post(const Header& own, const rules::SketchedView* summarized) {
-  among_.clear();
   if (!is_on_device(among_) && !trusts_peers(own)) echoes_.expect();
   arriving_[among_.rank()] = own;
   arriving_[among_.rank()].has_summary = summarized != nullptr ? 1 : 0;
@@ -106,6 +105,7 @@ void HeaderExchange::await_summaries(Deadline deadline) {
 }
 
 Agreement HeaderExchange::agree(std::exception_ptr refusal) {
+  among_.clear();
   const Deadline deadline = among_.deadline();
   among_.are_due(header_parcels_);
   among_.wait_received(header_parcels_, deadline);

@@ -63,12 +63,10 @@ PendingReport Reduction::pending_report() const {
 /// Payload is posted before the echoes arrive, so that both overlap. The echoes are awaited first,
 /// because a rank that received a different header sends no payload.
 void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
-                         std::span<const Outgoing> out, std::span<const Incoming> in, bool shared,
-                         const std::function<void()>& in_flight) {
+                         std::span<const Outgoing> out, std::span<const Incoming> in, bool shared) {
   const std::size_t end = among.post(tag, out, in);
   checks.post(tag, out, in, shared);
   tools_.echoes.settle();
-  if (in_flight) in_flight();
   among.wait_through(end);
   checks.verify();
   among.clear();

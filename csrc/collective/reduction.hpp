@@ -108,10 +108,8 @@ class Reduction {
     exchange(tools_.vectors, checks_, tag, out, in, shared);
   }
   /// The same among other ranks, or with other checks.
-  /// @param in_flight  is called while the messages are in flight
   void exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
-                std::span<const Outgoing> out, std::span<const Incoming> in, bool shared,
-                const std::function<void()>& in_flight = nullptr);
+                std::span<const Outgoing> out, std::span<const Incoming> in, bool shared);
   /// Completes `table` [among.size() rows], in which the device has written this rank's row.
   void gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
               std::size_t row_bytes);

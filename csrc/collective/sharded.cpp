@@ -100,7 +100,8 @@ class Sharded final : public Reduction {
     std::size_t sent = 0;            ///< the argument of wait_through() that awaits the result
   };
 
-  /// This rank's own columns of its shard are read in place, unless an audit needs a copy.
+  /// Like exchange(), with more work while the messages are in flight. This rank's own columns of
+  /// its shard are read in place, unless an audit needs a copy.
   void exchange_shards(Add& add) {
     const Timed timed(tools_.phases.exchange, add.index);
     Subgroup& among = tools_.vectors;
@@ -116,8 +117,16 @@ class Sharded final : public Reduction {
       out.push_back({to, add.own(theirs.begin), add.bytes(theirs.size())});
     }
     audits_.announce();
-    exchange(among, checks_, {Content::kOwn, add.bucket.dtype}, out, in, false,
-             [&] { audits_.record(add); });
+    const ContentTag tag{Content::kOwn, add.bucket.dtype};
+    const std::size_t end = among.post(tag, out, in);
+    checks_.post(tag, out, in, false);
+    tools_.echoes.settle();
+    audits_.record(add);
+    tools_.send_next_header();
+    among.wait_through(end);
+    tools_.send_next_header();  // The next task may have been submitted only now.
+    checks_.verify();
+    among.clear();
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {

@@ -54,8 +54,8 @@ struct Path {
   bool plan_check_has_summaries = false;
   /// Whether the sum of a bucket under `sketched` may still be in flight when the next one begins.
   bool overlaps_sums = false;
-  /// Whether a header of `sketched` is sent while the bucket before is summed. Without integrity
-  /// checks, the summary travels beside it.
+  /// Whether a header is sent while the bucket before is in flight. Under `sketched` without
+  /// integrity checks, the summary travels beside it.
   bool sends_ahead = false;
   /// Whether `sharded` decides for each bucket under guarded_mean and clipped_mean.
   bool sharded_decides_per_bucket = false;

@@ -87,8 +87,9 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.plan_check_has_summaries = options.planned && is_sketched && path.ranks_per_vector() == 1;
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
-  path.overlaps_sums = is_sketched && !platform.on_device && path.ranks_per_vector() == 1;
-  path.sends_ahead = path.overlaps_sums && !path.uses_plans;
+  const bool may_overlap = !platform.on_device && path.ranks_per_vector() == 1;
+  path.overlaps_sums = may_overlap && is_sketched;
+  path.sends_ahead = may_overlap && !path.uses_plans;
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;
   path.splits_transport = options.planned || is_sketched;
