@@ -162,8 +162,9 @@ void Executor::send_next_header(const Request& request) {
   if (!path().sends_ahead || agreement_.sent_ahead()) return;
   const std::optional<Task> next = peek_next_task();
   if (!next || next->request.get() != &request || next->bucket.previous != nullptr) return;
-  // With this header, a rank that has all its data may leave.
-  if (next->last()) group_.messenger.waits().enter(Stage::kLeaving);
+  // With this header, a rank that has all its data may leave, unless it needs an echo too.
+  const bool has_echoes = request.call.algorithm != Algorithm::kSketched || path().is_checked();
+  if (next->last() && !has_echoes) group_.messenger.waits().enter(Stage::kLeaving);
   agreement_.send_ahead(*next, declare(*next, next->message, 0));
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tests that consecutive buckets of `sketched` overlap on the host, and that nothing else changes.
+// Tests that consecutive buckets overlap on the host, and that nothing else changes.
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
@@ -86,6 +86,25 @@ TEST_CASE("overlap: a header and its summary are sent before the sum of the buck
         "sHsg");
 }
 
+TEST_CASE("overlap: sharded sends the next header before it checks the columns of a bucket") {
+  const test::Simulation simulation(1);
+  std::string sent;
+  const auto record = [&](test::Message& m) {
+    const char letter = m.channel == Channel::kHeaders   ? 'H'
+                        : m.channel == Channel::kDigests ? 'd'
+                                                         : 'c';
+    const bool counts = letter != 'c' || m.holds(Content::kOwn);
+    if (m.from == 0 && counts && !sent.ends_with(letter)) sent += letter;
+  };
+  test::run(test::scripted_group(kRanks, [&](int) { return test::Script{record}; }),
+            {.integrity = Integrity::kChecked}, [&](Communicator& communicator) {
+              std::vector<Bytes> buckets = buckets_of(communicator.rank());
+              reduce(communicator, buckets, "mda(f=1)");
+            });
+  // The columns c and their digests d precede the header H, and their receipts d follow it.
+  CHECK(sent == "HcdHdcdHdcdHd");
+}
+
 TEST_CASE("overlap: results and reports are those of buckets that run one by one") {
   const std::string rule = GENERATE("mean", "clipped_mean(f=1)", "krum(f=1)");
   const char* const ranks_per_node = GENERATE("1", "3");
@@ -128,12 +147,15 @@ TEST_CASE("overlap: a mismatch in any bucket raises on all ranks, and the next c
       {"dtype", [](Exchange& e, Bytes& x) { e.add(x.data(), kColumns / 2, DType::kFloat64); }},
       {"call", [](Exchange&, Bytes&) {}}};
   const int at = GENERATE(0, 1, 2);
+  CommunicatorOptions options = sketched();
+  options.algorithm = GENERATE(Algorithm::kSketched, Algorithm::kSharded);
+  options.integrity = GENERATE(Integrity::kNone, Integrity::kChecked);
   for (const auto& [field, deviation] : deviations) {
-    CAPTURE(field, at);
+    CAPTURE(field, at, to_text(options.algorithm), to_text(options.integrity));
     const test::Simulation simulation(static_cast<std::uint64_t>(at));
     std::vector<std::string> errors(kRanks);
     const Deviation& deviate = deviation;
-    test::run(kRanks, sketched(), [&](Communicator& communicator) {
+    test::run(kRanks, options, [&](Communicator& communicator) {
       const int rank = communicator.rank();
       introduce(communicator);
       std::vector<Bytes> buckets = buckets_of(rank);
