@@ -29,14 +29,24 @@ void Audits::record(const BucketState& add) {
   const std::vector<integrity::Digester> digesters(keys_.begin(), keys_.end());
   std::vector<MessageReader::Message> columns;
   for (int owner = 0; owner < among_.size(); ++owner) {
-    // No auditor asks an owner for the seal of its own columns.
-    const Range theirs = owner == among_.rank() ? Range{} : shard(add.grid, owner);
+    const Range theirs = shard(add.grid, owner);
     columns.push_back({digesters[static_cast<std::size_t>(owner)],
                        static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
                        add.bytes(theirs.size())});
   }
   adds_.push_back({&add, reader_.digests(columns)});
   if (witnesses_) witnesses_->project(add);
+}
+
+void Audits::record_result(const BucketState& add) {
+  if (!witnesses_) return;
+  witnesses_->project_result(add);
+  const auto rank = static_cast<std::size_t>(among_.rank());
+  const integrity::Digester digest(keys_[rank]);
+  const MessageReader::Message copy{digest, static_cast<std::uint64_t>(add.index), add.rows[rank],
+                                    add.bytes(add.held.size())};
+  const Digest& sealed = adds_[static_cast<std::size_t>(add.index)].own[rank];
+  has_damaged_copy_ = reader_.digests({&copy, 1}).front() != sealed || has_damaged_copy_;
 }
 
 void Audits::begin_sums(Squares squares, std::size_t bytes) {
@@ -110,7 +120,7 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
 std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
   bool doubted = false;
   if (witnesses_) {
-    const bool doubts = witnesses_->doubts(work.weights());
+    const bool doubts = witnesses_->doubts(work.weights()) || has_damaged_copy_;
     const Ranks& all = gather(doubts ? among_.peer(-1) : kNobody, work);
     doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
   }

@@ -74,9 +74,7 @@ class Audits {
   /// have a row for the copy, and live until run().
   void record(const BucketState& add);
   /// Call it for each bucket in turn, once its result has arrived.
-  void record_result(const BucketState& add) {
-    if (witnesses_) witnesses_->project_result(add);
-  }
+  void record_result(const BucketState& add);
   /// Starts a round in which the ranks gather sums of the kind `squares`, `bytes` per owner.
   void begin_sums(Squares squares, std::size_t bytes);
   /// Records the digests of one bucket's `sums` [ranks], as the owners sent them.
@@ -129,6 +127,7 @@ class Audits {
   std::vector<std::uint64_t> keys_;  // [ranks] seal key per owner; empty if audits are off
   std::optional<integrity::Digester> digest_;  // for digests that never leave this rank
   std::vector<Sealed> adds_;
+  bool has_damaged_copy_ = false;  // of this rank's own columns, which its witness relies on
   std::vector<HeldSums> sums_;
   // These buffers are members because messages may still arrive in them after a failure.
   Ranks gathered_;

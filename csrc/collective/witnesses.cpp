@@ -11,9 +11,15 @@
 namespace byzccl::collective {
 namespace {
 
-/// How many times larger than the columns of every other rank a result may be without an audit. An
-/// honest owner exceeds that only if its own vector dominates the sum.
-constexpr double kMaxNormRatio = 10;
+/// How many times larger than the other ranks' whole vectors a shard of the result may be without
+/// an audit. An honest owner exceeds that only if its own vector dominates the sum.
+constexpr double kMaxNormRatio = 3;
+
+double squares_of(std::span<const integrity::Projection> projections) {
+  double squares = 0;
+  for (const integrity::Projection& projection : projections) squares += projection.squares;
+  return squares;
+}
 
 }  // namespace
 
@@ -86,12 +92,15 @@ void Witnesses::project_own_columns() {
 }
 
 void Witnesses::exchange_projections() {
-  const std::size_t bytes = adds_.size() * sizeof(Projection);
+  Projection whole;
+  for (const std::vector<Projection>& of_shard : sent_) whole.squares += squares_of(of_shard);
+  for (std::vector<Projection>& of_shard : sent_) of_shard.push_back(whole);
+  const std::size_t bytes = (adds_.size() + 1) * sizeof(Projection);
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (int offset = 1; offset < among_.size(); ++offset) {
     const int from = among_.peer(-offset);
-    received_[static_cast<std::size_t>(from)].resize(adds_.size());
+    received_[static_cast<std::size_t>(from)].resize(adds_.size() + 1);
     in.push_back({from, received_[static_cast<std::size_t>(from)].data(), bytes});
     const int of = among_.peer(offset - 1);
     out.push_back({among_.peer(offset), sent_[static_cast<std::size_t>(of)].data(), bytes});
@@ -133,25 +142,23 @@ bool Witnesses::is_weighted_sum(std::size_t add, std::span<const double> weights
   return std::fabs(y.along - along) <= bound;
 }
 
-/// The norms are over all buckets, so that a layer which only the owner has used is no cause.
+/// Compares the shard with the other ranks' terms of the sum, or with their median if that is
+/// larger. So an outlier that the rule has left out does not raise the limit. Their whole vectors
+/// count, because the owner may be the only rank with data in its shard.
 bool Witnesses::is_too_large(std::span<const double> weights) const {
-  const auto squares_of = [](const std::vector<Projection>& of_buckets) {
-    double sum = 0;
-    for (const Projection& projection : of_buckets) sum += projection.squares;
-    return sum;
-  };
   if (weights[static_cast<std::size_t>(owner())] == 0) return false;
-  double largest = 0;
+  double terms = 0;
+  std::vector<double> norms;
   for (std::size_t rank = 0; rank < weights.size(); ++rank) {
     if (std::cmp_equal(rank, owner())) continue;
-    const double squares = squares_of(received_[rank]);
-    if (std::isfinite(squares)) {
-      largest = std::max(largest, squares);
-    } else if (weights[rank] != 0) {
-      return false;  // That vector explains a result that is not finite.
-    }
+    const double norm = std::sqrt(received_[rank].back().squares);
+    if (weights[rank] != 0) terms += std::fabs(weights[rank]) * norm;
+    if (std::isfinite(norm)) norms.push_back(norm);
   }
-  return !(squares_of(results_) <= kMaxNormRatio * kMaxNormRatio * largest);
+  if (!std::isfinite(terms)) return false;  // That explains a result that is not finite.
+  std::ranges::sort(norms);
+  const double median = norms.empty() ? 0 : norms[(norms.size() - 1) / 2];
+  return !(std::sqrt(squares_of(results_)) <= kMaxNormRatio * std::max(terms, median));
 }
 
 }  // namespace byzccl::collective

@@ -24,7 +24,7 @@ namespace byzccl::collective {
 ///    rounding (integrity::rounding_bound()).
 ///
 /// An owner whose vector has weight can blame any change on its own columns. So the witness also
-/// doubts a result that is far larger than the columns of all other ranks.
+/// doubts a shard that is several times larger than the other ranks' whole vectors.
 ///
 /// A doubt is no proof, because a rank may send the witness a false number. So a witness in doubt
 /// repeats the owner's work: see Audits.
@@ -58,9 +58,10 @@ class Witnesses {
   std::vector<Projection> results_;  // [buckets] of the shard that this rank checks
   Parcels seed_parcels_;
   // These buffers are members because messages may still arrive in them after a failure.
-  std::vector<std::uint64_t> seeds_;           // [ranks] by owner
-  std::vector<std::vector<Projection>> sent_;  // [ranks, buckets] by owner, for its witness
-  // [ranks, buckets] by sender, for the shard that this rank checks.
+  std::vector<std::uint64_t> seeds_;  // [ranks] by owner
+  // [ranks, buckets + 1] by owner, for its witness. The last has the squares of the whole vector.
+  std::vector<std::vector<Projection>> sent_;
+  // The same by sender, for the shard that this rank checks.
   std::vector<std::vector<Projection>> received_;
 };
 

@@ -127,7 +127,7 @@ std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
   bytes += (ring ? 41 * checked + 16 * (2 * n + 5) : 32 * (checked + n + 2)) * peers;
   if (ring || options.integrity == Integrity::kChecked) return bytes;
   bytes += 64 * peers;
-  bytes += (44 + 16 * adds) * peers;
+  bytes += (60 + 16 * adds) * peers;
   if (options.audit_rate == 0) return bytes;
   return bytes + all + 32 * n * adds + (16 * n + 104) * peers + (40 + 16 * adds) * (n - 2);
 }

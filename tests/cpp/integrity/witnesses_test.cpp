@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: MIT
 // Tests integrity="audited": for a weighted sum, a witness checks every shard in every call.
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
 #include <limits>
+#include <memory>
 #include <string>
 #include <utility>
 #include <vector>
@@ -128,6 +130,39 @@ TEST_CASE("an owner can blame a change on its own columns only while the result 
   CHECK(audits == 0);
 }
 
+TEST_CASE("an outlier that the rule leaves out does not let an owner hide a large result") {
+  int audits = 0;
+  run_witnessed(5, audits, scale_and_explain(100), [&](Communicator& communicator) {
+    Bytes x = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
+    if (communicator.rank() == 0) x = test::constant_vector(1e6, 9000, DType::kFloat32);
+    const Rule rule = Rule::parse("arc+nnm+geometric_median(f=1)");
+    const std::string message = test::message_of<TransportError>(
+        [&] { communicator.all_reduce(x.data(), 9000, DType::kFloat32, rule).wait(); });
+    CHECK(message.starts_with("rank 2 broke the protocol: shard 2 of its result"));
+  });
+}
+
+TEST_CASE("an owner whose copy of its own columns changes in memory is named in the same call") {
+  constexpr std::int64_t kShard = 2048;
+  const auto last_row = std::make_shared<float*>();  // The copy follows the next rank's columns.
+  const auto find = [=](int peer, void* data, Channel channel) {
+    if (peer != kOwner + 1 || channel != Channel::kPayload || *last_row != nullptr) return;
+    *last_row = static_cast<float*>(data);
+  };
+  const auto damage = [=](Message& m) {
+    if (m.holds(Content::kSums) && m.goes_to_next_rank()) (*last_row)[kShard] = 3;
+  };
+  int audits = 0;
+  const Script script{.before_send = damage, .before_recv = find};
+  run_witnessed(4, audits, script, [&](Communicator& communicator) {
+    Bytes x = test::random_vector(communicator.rank(), 4 * kShard, DType::kFloat32);
+    const Rule rule = Rule::parse("guarded_mean(f=1)");
+    const std::string message = test::message_of<TransportError>(
+        [&] { communicator.all_reduce(x.data(), 4 * kShard, DType::kFloat32, rule).wait(); });
+    CHECK(message.starts_with("rank 2 broke the protocol: its sums over shard 2"));
+  });
+}
+
 TEST_CASE("an owner without weight cannot blame a change on its own columns") {
   int audits = 0;
   run_witnessed(5, audits, scale_and_explain(2), [&](Communicator& communicator) {
@@ -140,15 +175,17 @@ TEST_CASE("an owner without weight cannot blame a change on its own columns") {
   });
 }
 
-TEST_CASE("a bucket in which only the owner has data causes no audit") {
+TEST_CASE("a shard in which only its owner has data causes no audit") {
+  constexpr std::int64_t kShard = 2048;
   int audits = 0;
   run_witnessed(4, audits, {}, [&](Communicator& communicator) {
-    Bytes common = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
-    Bytes rare = test::random_vector(communicator.rank(), 9000, DType::kFloat64);
-    if (communicator.rank() != kOwner) rare = Bytes(rare.size());
+    std::vector<float> x(4 * kShard);
+    std::vector<double> y(4 * kShard);
+    std::fill_n(x.begin() + communicator.rank() * kShard, kShard, 1);
+    std::fill_n(y.begin() + communicator.rank() * kShard, kShard, 1);
     Exchange exchange = communicator.begin(Rule::parse("mean"));
-    exchange.add(common.data(), 9000, DType::kFloat32);
-    exchange.add(rare.data(), 9000, DType::kFloat64);
+    exchange.add(x.data(), 4 * kShard, DType::kFloat32);
+    exchange.add(y.data(), 4 * kShard, DType::kFloat64);
     exchange.finish().wait();
   });
   CHECK(audits == 0);
@@ -168,7 +205,7 @@ TEST_CASE("a result that the witness gets only when the ranks compare is audited
 TEST_CASE("a rank that tells a witness a false number causes an audit, and harms nobody") {
   const auto lie = [](Message& m) {
     const bool has_projections =
-        m.channel == Channel::kDigests && m.size() == 3 * sizeof(integrity::Projection);
+        m.channel == Channel::kDigests && m.size() == 4 * sizeof(integrity::Projection);
     if (has_projections) m.flip(7, 0x40);  // the exponent
   };
   int audits = 0;
