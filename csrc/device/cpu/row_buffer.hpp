@@ -27,7 +27,10 @@ class RowBuffer {
   }
 
  private:
-  alignas(64) T stack_[(kRows > 0 ? kRows : kMaxVectors) * kPerRow];
+  // The union calls no constructor of T. That of a NEON mask compiles only for its instruction set.
+  union {
+    alignas(64) T stack_[(kRows > 0 ? kRows : kMaxVectors) * kPerRow];
+  };
   hwy::AlignedFreeUniquePtr<T[]> heap_;
 };
 
