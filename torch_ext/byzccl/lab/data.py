@@ -89,7 +89,7 @@ def fashion_mnist(root: Path) -> Dataset:
     parts: list[NDArray[np.float32] | NDArray[np.int64]] = []
     for part in ("train", "t10k"):
         pixels, labels = read_idx(root, part, "FashionMNIST")
-        # Adding slices is several times faster than numpy's mean over two short axes.
+        # Adding slices is faster than numpy's mean over two short axes.
         rows = pixels[:, 0::2].astype(np.float32) + pixels[:, 1::2]
         pooled = (rows[:, :, 0::2] + rows[:, :, 1::2]) / 4
         parts.append(((pooled - 72.9) / 80.0).astype(np.float32)[:, None])
