@@ -97,13 +97,6 @@ void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
   summary_parcels_ = among_.post_early(Channel::kDigests, all.out, all.in);
 }
 
-void HeaderExchange::await_summaries(Deadline deadline) {
-  among_.are_due(summary_parcels_);
-  among_.wait_received(summary_parcels_, deadline);
-  among_.wait_sent(summary_parcels_, deadline);
-  if (!std::all_of(headers_.begin(), headers_.end(), has_summary)) summaries_ = {};
-}
-
 Agreement HeaderExchange::agree(std::exception_ptr refusal) {
   among_.clear();
   const Deadline deadline = among_.deadline();
@@ -131,7 +124,9 @@ Agreement HeaderExchange::agree(std::exception_ptr refusal) {
   if (!summaries_.memory && std::any_of(headers_.begin(), headers_.end(), has_summary)) {
     post_summary(nullptr);
   }
-  await_summaries(among_.deadline());
+  among_.are_due(summary_parcels_);
+  among_.wait_for(summary_parcels_);
+  if (!std::all_of(headers_.begin(), headers_.end(), has_summary)) summaries_ = {};
   return agreement;
 }
 

@@ -53,7 +53,6 @@ class HeaderExchange {
 
  private:
   void post_summary(const rules::SketchedView* summarized);
-  void await_summaries(Deadline deadline);
 
   Subgroup& among_;
   Device& device_;

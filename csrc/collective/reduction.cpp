@@ -147,8 +147,9 @@ void Reduction::await_other_parts() {
   Subgroup& all = tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody;
   done_.resize(static_cast<std::size_t>(all.size()));
   const Gathering barrier = all.gathering(done_.data(), 1);
-  // The other parts may still be auditing.
-  all.wait_long_for(all.post_uncut(Channel::kDigests, barrier.out, barrier.in));
+  const Parcels parcels = all.post_uncut(Channel::kDigests, barrier.out, barrier.in);
+  // The timeout is doubled, because the other parts may still be auditing.
+  all.wait_for(parcels, all.deadline() + all.path().timeout);
   all.clear();
 }
 

@@ -1,18 +1,11 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/collective/subgroup.hpp"
 
+#include <algorithm>
+#include <limits>
+#include <utility>
+
 namespace byzccl::collective {
-
-template <class Parcel>
-std::vector<Parcel> Subgroup::in_communicator(std::span<const Parcel> parcels) const {
-  std::vector<Parcel> there(parcels.begin(), parcels.end());
-  for (Parcel& parcel : there) parcel.peer = rank_of(parcel.peer);
-  return there;
-}
-
-void Subgroup::split() {
-  if (size_ > 1 && !has_sum()) split_ = transport().split(first_, stride_, size_);
-}
 
 Gathering Subgroup::gathering(void* table, std::size_t row_bytes) const {
   const auto row = [&](int rank) {
@@ -26,24 +19,118 @@ Gathering Subgroup::gathering(void* table, std::size_t row_bytes) const {
   return gathering;
 }
 
+std::size_t Subgroup::receive(Transport& over, Channel channel, const Incoming& in) {
+  const int from = rank_of(in.peer);
+  return messenger_.keep(from, over.recv(from, in.data, in.bytes, channel), in.bytes,
+                         messenger_.traffic().received);
+}
+
+std::size_t Subgroup::send(Transport& over, Channel channel, const ContentTag& tag,
+                           const Outgoing& out) {
+  const int to = rank_of(out.peer);
+  auto work = channel == Channel::kPayload ? over.send_tagged(to, out.data, out.bytes, tag)
+                                           : over.send(to, out.data, out.bytes, channel);
+  return messenger_.keep(to, std::move(work), out.bytes, messenger_.traffic().sent);
+}
+
+void Subgroup::post_cut(Transport& over, Channel channel, const ContentTag& tag,
+                        std::span<const Outgoing> out, std::span<const Incoming> in,
+                        std::size_t limit) {
+  const Waits::Scope scope(messenger_.waits());
+  over.start_batch();
+  // Each round posts the next chunk of every parcel. Receives are posted first, so that data
+  // arrives in place without an intermediate copy.
+  bool more = true;
+  for (std::size_t offset = 0; more; offset += limit) {
+    more = false;
+    for (const Incoming& parcel : in) {
+      if (offset >= parcel.bytes) continue;
+      more = true;
+      std::byte* const data = static_cast<std::byte*>(parcel.data) + offset;
+      receive(over, channel, {parcel.peer, data, std::min(limit, parcel.bytes - offset)});
+    }
+    for (const Outgoing& parcel : out) {
+      if (offset >= parcel.bytes) continue;
+      more = true;
+      const std::byte* const data = static_cast<const std::byte*>(parcel.data) + offset;
+      send(over, channel, tag, {parcel.peer, data, std::min(limit, parcel.bytes - offset)});
+    }
+  }
+  over.end_batch();
+}
+
 std::size_t Subgroup::post(const ContentTag& tag, std::span<const Outgoing> out,
                            std::span<const Incoming> in) {
-  return messenger_.post(tag, in_communicator(out), in_communicator(in));
+  Transport& over = is_of_host(tag) ? transport().control() : transport();
+  post_cut(over, Channel::kPayload, tag, out, in, path().chunk_bytes);
+  return messenger_.end();
+}
+
+Subgroup::PostedPair Subgroup::post_pair(const ContentTag& tag, const Outgoing& out,
+                                         const Incoming& in) {
+  const Waits::Scope scope(messenger_.waits());
+  transport().start_batch();
+  const PostedPair posted{receive(transport(), Channel::kPayload, in),
+                          send(transport(), Channel::kPayload, tag, out)};
+  transport().end_batch();
+  return posted;
 }
 
 Parcels Subgroup::post_uncut(Channel channel, std::span<const Outgoing> out,
                              std::span<const Incoming> in) {
-  return messenger_.post_uncut(channel, in_communicator(out), in_communicator(in));
+  const std::size_t first = messenger_.end();
+  post_cut(transport().control(), channel, {}, out, in, std::numeric_limits<std::ptrdiff_t>::max());
+  return {first, first + in.size(), messenger_.end()};
 }
 
 Parcels Subgroup::post_early(Channel channel, std::span<const Outgoing> out,
                              std::span<const Incoming> in) {
-  return messenger_.post_early(channel, in_communicator(out), in_communicator(in));
+  const Parcels parcels = post_uncut(channel, out, in);
+  for (std::size_t i = parcels.first; i < parcels.end; ++i) {
+    messenger_.set_due(i, false);
+    detach(i);
+  }
+  return parcels;
+}
+
+void Subgroup::are_due(Parcels parcels) {
+  for (std::size_t i = parcels.first; i < parcels.end; ++i) messenger_.set_due(i, true);
+}
+
+void Subgroup::wait_received(Parcels parcels, Deadline deadline) {
+  for (std::size_t i = parcels.first; i < parcels.sends; ++i) messenger_.wait(i, deadline);
+}
+
+void Subgroup::wait_sent(Parcels parcels, Deadline deadline) {
+  for (std::size_t i = parcels.sends; i < parcels.end; ++i) messenger_.wait(i, deadline);
 }
 
 void Subgroup::wait_for(Parcels parcels, Deadline deadline) {
-  messenger_.wait_received(parcels, deadline);
-  messenger_.wait_sent(parcels, deadline);
+  wait_received(parcels, deadline);
+  wait_sent(parcels, deadline);
+}
+
+void Subgroup::split() {
+  if (size_ > 1 && !has_sum()) split_ = transport().split(first_, stride_, size_);
+}
+
+void Subgroup::sum(const PlainSum& sum) {
+  const Waits::Scope scope(messenger_.waits());
+  collectives().sum(sum);
+  const std::int64_t to_all =
+      sum.count * static_cast<std::int64_t>(size_of(sum.dtype)) * (size_ - 1);
+  count_both_ways(sum.scatters ? to_all : 2 * to_all / size_);
+}
+
+void Subgroup::all_gather(void* table, std::size_t row_bytes) {
+  const Waits::Scope scope(messenger_.waits());
+  collectives().all_gather(table, row_bytes);
+  count_both_ways(static_cast<std::int64_t>(row_bytes) * (size_ - 1));
+}
+
+void Subgroup::count_both_ways(std::int64_t bytes) {
+  messenger_.traffic().sent += bytes;
+  messenger_.traffic().received += bytes;
 }
 
 }  // namespace byzccl::collective

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Messaging among a subset of a communicator's ranks.
+// Sends and receives messages of bounded size among a subset of a communicator's ranks.
 
 #pragma once
 
@@ -9,8 +9,31 @@
 #include <vector>
 
 #include "csrc/collective/messenger.hpp"
+#include "csrc/device/device.hpp"
 
 namespace byzccl::collective {
+
+/// Whether payload with this tag is always in host memory.
+inline bool is_of_host(const ContentTag& tag) { return tag.content == Content::kHeld; }
+
+/// A parcel: `bytes` bytes at `data` to send to `peer` or to receive from it.
+struct Outgoing {
+  int peer = 0;
+  const void* data = nullptr;
+  std::size_t bytes = 0;
+};
+struct Incoming {
+  int peer = 0;
+  void* data = nullptr;
+  std::size_t bytes = 0;
+};
+
+/// Messages that were posted together: first the receives, then the sends.
+struct Parcels {
+  std::size_t first = 0;
+  std::size_t sends = 0;
+  std::size_t end = 0;
+};
 
 /// The messages of an all-gather, in which every rank sends its row of a table to every other.
 struct Gathering {
@@ -44,47 +67,59 @@ class Subgroup {
   /// @param table  [size()] rows of `row_bytes` each, with this rank's row filled in
   Gathering gathering(void* table, std::size_t row_bytes) const;
 
-  // These are as in Messenger, with subgroup ranks.
-
+  /// The peer at `offset` from this rank. Ranks that iterate over the offsets in the same order
+  /// each address a different peer, so no rank is the target of all others at once.
   int peer(int offset) const { return (rank_ + offset + size_) % size_; }
+
+  /// Starts payload transfers. Parcels larger than chunk_bytes are split, and the chunks are
+  /// interleaved across peers. Pass the result to wait_through(). Payload that is_of_host() uses
+  /// the control transport.
   std::size_t post(const ContentTag& tag, std::span<const Outgoing> out,
                    std::span<const Incoming> in);
+  struct PostedPair {
+    std::size_t in;
+    std::size_t out;
+  };
+  /// Posts one payload send and one receive as a batch. Their bytes are counted by wait().
+  PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in);
+  // These are as in Messenger.
+  void wait(std::size_t posted) { messenger_.wait(posted, deadline()); }
   void wait_through(std::size_t end) { messenger_.wait_through(end); }
-  Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
-  Parcels post_early(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
   void detach(std::size_t posted) { messenger_.detach(posted); }
-  void are_due(Parcels parcels) { messenger_.are_due(parcels); }
-  void wait_received(Parcels parcels, Deadline deadline) {
-    messenger_.wait_received(parcels, deadline);
-  }
-  void wait_sent(Parcels parcels, Deadline deadline) { messenger_.wait_sent(parcels, deadline); }
+  void clear() { messenger_.clear(); }
   Deadline deadline() const { return messenger_.deadline(); }
+
+  /// Posts short control parcels from host to host. They are not split and must not be empty.
+  Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  /// Like post_uncut(), for parcels that a peer need not have posted yet. They are detached, and do
+  /// not make a peer count as missing until are_due() is called.
+  Parcels post_early(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  void are_due(Parcels parcels);
+  /// These wait for `parcels` only, whatever else is in flight. Wait for the receives first, so
+  /// that a peer that sends but does not receive is diagnosed by its messages. @throws PeerError
+  void wait_received(Parcels parcels, Deadline deadline);
+  void wait_sent(Parcels parcels, Deadline deadline);
+  /// Does both in that order.
+  void wait_for(Parcels parcels, Deadline deadline);
+  void wait_for(Parcels parcels) { wait_for(parcels, deadline()); }
+
   /// Gives the subgroup the transport's collectives, as Transport::split(). Repeated calls do
   /// nothing.
   void split();
   /// Whether sum() and all_gather() can be called: the transport has them, and the subgroup has all
   /// ranks or was split.
   bool has_sum() { return split_ || (size_ == messenger_.size() && transport().has_sum()); }
-  void sum(const PlainSum& sum) { messenger_.sum(collectives(), size_, sum); }
-  void all_gather(void* table, std::size_t row_bytes) {
-    messenger_.all_gather(collectives(), size_, table, row_bytes);
-  }
-  /// Waits for what post_uncut() returned: first the receives, then the sends.
-  void wait_for(Parcels parcels) { wait_for(parcels, messenger_.deadline()); }
-  /// Like wait_for(), with Messenger::late_deadline().
-  void wait_long_for(Parcels parcels) { wait_for(parcels, messenger_.late_deadline()); }
-  Messenger::PostedPair post_pair(const ContentTag& tag, const Outgoing& out, const Incoming& in) {
-    return messenger_.post_pair(tag, {rank_of(out.peer), out.data, out.bytes},
-                                {rank_of(in.peer), in.data, in.bytes});
-  }
-  void wait(std::size_t posted) { messenger_.wait(posted); }
-  void clear() { messenger_.clear(); }
+  /// These enqueue a collective. Its traffic is counted as that of a ring. @throws PeerError
+  void sum(const PlainSum& sum);
+  void all_gather(void* table, std::size_t row_bytes);
 
  private:
   Collectives& collectives() { return split_ ? *split_ : transport(); }
-  void wait_for(Parcels parcels, Deadline deadline);
-  template <class Parcel>
-  std::vector<Parcel> in_communicator(std::span<const Parcel> parcels) const;
+  void count_both_ways(std::int64_t bytes);
+  std::size_t receive(Transport& over, Channel channel, const Incoming& in);
+  std::size_t send(Transport& over, Channel channel, const ContentTag& tag, const Outgoing& out);
+  void post_cut(Transport& over, Channel channel, const ContentTag& tag,
+                std::span<const Outgoing> out, std::span<const Incoming> in, std::size_t limit);
 
   Messenger& messenger_;
   const int first_;

@@ -26,7 +26,7 @@ Executor::Executor(std::shared_ptr<Transport> transport, std::shared_ptr<Device>
       in_flights_(group_.path.timeout, group_.messenger.waits()),
       failure_watch_(*group_.transport, group_.messenger.waits(), group_.path),
       failure_(group_.transport, group_.messenger, in_flights_, failure_watch_),
-      fusing_(group_.messenger, agreement_.headers()),
+      fusing_(group_.everybody, agreement_.headers()),
       reductions_(group_, agreement_, fusing_),
       lifetime_(in_flights_.add_captured(nullptr)) {}
 

@@ -9,9 +9,9 @@
 
 namespace byzccl {
 
-Fusing::Fusing(collective::Messenger& messenger, const std::vector<collective::Header>& headers)
-    : messenger_(messenger),
-      path_(messenger.path()),
+Fusing::Fusing(collective::Subgroup& everybody, const std::vector<collective::Header>& headers)
+    : everybody_(everybody),
+      path_(everybody.path()),
       headers_(headers),
       table_(FusedTable::parse(path_.fused_table, "fused_table")) {}
 
@@ -37,7 +37,7 @@ FusedPath Fusing::look_up(const FusedTable& table, const collective::Bucket& buc
                                         << 57;  // keeps the byte count from overflowing
   const std::int64_t bytes =
       std::min(bucket.d, kMaxElements) * static_cast<std::int64_t>(size_of(bucket.dtype));
-  return table.at(messenger_.size(), path_.algorithm, bytes);
+  return table.at(everybody_.size(), path_.algorithm, bytes);
 }
 
 std::unique_ptr<collective::FusedReduction> Fusing::make_reduction(const collective::Tools& tools,
@@ -110,28 +110,15 @@ std::string Fusing::self_test(const collective::Tools& tools) {
 }
 
 void Fusing::log_fallback() const {
-  if (path_.fused != Fused::kAuto || messenger_.rank() != 0) return;
+  if (path_.fused != Fused::kAuto || everybody_.rank() != 0) return;
   path_.warn("using NCCL messages instead of the fused kernels: " + failed_test_);
 }
 
 std::span<const std::byte> Fusing::gather(std::span<const std::byte> own) {
-  const std::size_t bytes = own.size();
-  gathered_.resize(bytes * static_cast<std::size_t>(messenger_.size()));
-  const auto place = [&](int rank) {
-    return gathered_.data() + bytes * static_cast<std::size_t>(rank);
-  };
-  std::byte* const mine = place(messenger_.rank());
-  std::copy(own.begin(), own.end(), mine);
-  std::vector<collective::Outgoing> out;
-  std::vector<collective::Incoming> in;
-  for (int offset = 1; offset < messenger_.size(); ++offset) {
-    in.push_back({messenger_.peer(-offset), place(messenger_.peer(-offset)), bytes});
-    out.push_back({messenger_.peer(offset), mine, bytes});
-  }
-  const Deadline deadline = messenger_.deadline();
-  const collective::Parcels parcels = messenger_.post_uncut(Channel::kHeaders, out, in);
-  messenger_.wait_received(parcels, deadline);
-  messenger_.wait_sent(parcels, deadline);
+  gathered_.resize(own.size() * everybody_.size());
+  std::ranges::copy(own, gathered_.data() + own.size() * everybody_.rank());
+  const collective::Gathering all = everybody_.gathering(gathered_.data(), own.size());
+  everybody_.wait_for(everybody_.post_uncut(Channel::kHeaders, all.out, all.in));
   return gathered_;
 }
 

@@ -21,7 +21,7 @@ namespace byzccl {
 class Fusing {
  public:
   /// @param headers  [ranks] the latest header of each rank
-  Fusing(collective::Messenger& messenger, const std::vector<collective::Header>& headers);
+  Fusing(collective::Subgroup& everybody, const std::vector<collective::Header>& headers);
 
   /// Writes into this rank's header the bucket's fastest path according to the table, whether or
   /// not that path is available, and the location of the vector. The ranks must agree on the path.
@@ -61,7 +61,7 @@ class Fusing {
   void log_fallback() const;
   std::span<const std::byte> gather(std::span<const std::byte> own);
 
-  collective::Messenger& messenger_;
+  collective::Subgroup& everybody_;
   const Path& path_;
   const std::vector<collective::Header>& headers_;
   const FusedTable table_;
