@@ -73,8 +73,8 @@ void HeaderExchange::post(const Header& own, const rules::SketchedView* summariz
   arriving_[among_.rank()].has_summary = summarized != nullptr ? 1 : 0;
   summaries_ = {};
   summary_parcels_ = {};
-  const Gathering all = among_.gathering(arriving_.data(), sizeof(Header));
-  header_parcels_ = among_.post_early(Channel::kHeaders, all.out, all.in);
+  header_parcels_ =
+      among_.post_early(Channel::kHeaders, among_.gathering(arriving_.data(), sizeof(Header)));
   if (summarized != nullptr) post_summary(summarized);
 }
 
@@ -84,7 +84,7 @@ void HeaderExchange::post(const Header& own, const rules::SketchedView* summariz
 void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
   constexpr std::size_t kBytes = rules::kSummaryValues * sizeof(float);
   summaries_ = {allocate_zeros(device_, kBytes * headers_.size()), kBytes, among_.size()};
-  Gathering all = among_.gathering(summaries_.memory.get(), kBytes);
+  Transfers all = among_.gathering(summaries_.memory.get(), kBytes);
   if (summarized != nullptr) {
     device_.summarize(*summarized, summaries_.row_of(among_.rank()));
   } else {
@@ -94,7 +94,7 @@ void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
     std::erase_if(all.out, expects_none);
     std::erase_if(all.in, expects_none);
   }
-  summary_parcels_ = among_.post_early(Channel::kDigests, all.out, all.in);
+  summary_parcels_ = among_.post_early(Channel::kDigests, all);
 }
 
 Agreement HeaderExchange::agree(std::exception_ptr refusal) {

@@ -141,8 +141,7 @@ std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
 const Audits::Ranks& Audits::gather(std::int32_t value, const Work& work) {
   gathered_.assign(static_cast<std::size_t>(among_.size()), kNobody);
   gathered_[among_.rank()] = value;
-  const auto [out, in] = among_.gathering(gathered_.data(), sizeof value);
-  work.exchange({Content::kHeld}, out, in, true);
+  work.exchange({Content::kHeld}, among_.gathering(gathered_.data(), sizeof value), true);
   return gathered_;
 }
 
@@ -164,24 +163,23 @@ void Audits::pull_columns(const Ranks& owners, const Work& work) {
   columns_.clear();
   for (const Sealed& sealed : adds_) {
     const BucketState& add = *sealed.add;
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
+    Transfers transfers;
     if (owner != kNobody) {
       BucketState& theirs = columns_.emplace_back(add.index, add.bucket, among_.size());
       theirs.hold(shard(add.grid, owner), among_, device_, OwnColumns::kHeld);
       for (int of = 0; of < among_.size(); ++of) {
-        in.push_back(
-            {owner, theirs.place(of, theirs.held.begin), theirs.bytes(theirs.held.size())});
+        transfers.receive(owner, theirs.place(of, theirs.held.begin),
+                          theirs.bytes(theirs.held.size()));
       }
     }
     for (int offset = 1; offset < among_.size(); ++offset) {
       const int auditor = among_.peer(offset);
       if (owners[auditor] != rank) continue;
       for (int of = 0; of < among_.size(); ++of) {
-        out.push_back({auditor, add.rows[of], add.bytes(add.held.size())});
+        transfers.send(auditor, add.rows[of], add.bytes(add.held.size()));
       }
     }
-    work.exchange({Content::kRelayed, add.bucket.dtype}, out, in, false);
+    work.exchange({Content::kRelayed, add.bucket.dtype}, transfers, false);
   }
 }
 
@@ -197,19 +195,16 @@ void Audits::pull_seals(const Ranks& owners, const Work& work) {
     }
   }
   seals_in_.assign(static_cast<std::size_t>(n), std::vector<std::uint64_t>(1 + 2 * adds_.size()));
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < n; ++offset) {
-    const int from = among_.peer(-offset);
+  Transfers transfers;
+  for (const auto [to, from] : among_.peers()) {
     if (owners[rank] != kNobody && owners[rank] != from) {
-      in.push_back({from, seals_in_[from].data(), bytes});
+      transfers.receive(from, seals_in_[from].data(), bytes);
     }
-    const int to = among_.peer(offset);
     if (owners[to] != kNobody && owners[to] != rank) {
-      out.push_back({to, seals_out_[owners[to]].data(), bytes});
+      transfers.send(to, seals_out_[owners[to]].data(), bytes);
     }
   }
-  work.exchange({Content::kHeld}, out, in, false);
+  work.exchange({Content::kHeld}, transfers, false);
   if (owners[rank] != kNobody) seals_in_[rank] = seals_out_[owners[rank]];
 }
 

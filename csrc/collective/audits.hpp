@@ -48,9 +48,7 @@ class Audits {
     std::function<void(const BucketState& columns, Squares squares, double* sums)> measure;
     std::function<void(const BucketState& columns, void* out)> combine;
     /// As Reduction::exchange().
-    std::function<void(const ContentTag&, std::span<const Outgoing>, std::span<const Incoming>,
-                       bool shared)>
-        exchange;
+    std::function<void(const ContentTag&, const Transfers&, bool shared)> exchange;
     /// As Comparison::run().
     std::function<void()> compare;
     /// As Comparison::run_and_draw().

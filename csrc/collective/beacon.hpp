@@ -24,7 +24,7 @@ class Beacon {
  public:
   using Numbers = std::array<std::uint64_t, 4>;
   /// Runs an all-gather.
-  using Gather = std::function<void(const Gathering& gathering)>;
+  using Gather = std::function<void(const Transfers& gathering)>;
 
   explicit Beacon(const Subgroup& among) : among_(among) {}
 

@@ -5,7 +5,6 @@
 #include <byzccl/error.hpp>
 #include <cstring>
 #include <exception>
-#include <iterator>
 #include <string>
 #include <utility>
 
@@ -42,23 +41,20 @@ std::vector<Digest> Checks::digests(const Delivery& delivery,
                                   : reader_.digests(messages);
 }
 
-void Checks::post(const ContentTag& tag, std::span<const Outgoing> out,
-                  std::span<const Incoming> in, bool shared) {
+void Checks::post(const ContentTag& tag, const Transfers& transfers, bool shared) {
   if (!digest_) return;
   Delivery& delivery = deliveries_.emplace_back();
   delivery.tag = tag;
   delivery.shared = shared;
   delivery.number = deliveries_before_++;
-  const auto moves = [](const auto& parcel) { return parcel.bytes > 0; };
-  std::copy_if(out.begin(), out.end(), std::back_inserter(delivery.out), moves);
-  std::copy_if(in.begin(), in.end(), std::back_inserter(delivery.in), moves);
+  delivery.open = transfers;
   if (among_.path().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
     delivery.secret.emplace(Scheduler::current().draw_secret());
   }
   take_digests(delivery);
   if (!delivery.secret) post_digests(delivery);
-  if (!shared || delivery.out.empty()) return;
-  const Outgoing& own = delivery.out.front();
+  if (!shared || delivery.open.out.empty()) return;
+  const Outgoing& own = delivery.open.out.front();
   record(among_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
 }
 
@@ -66,7 +62,7 @@ void Checks::take_digests(Delivery& delivery) const {
   const integrity::Digester& digest = delivery.secret ? *delivery.secret : *digest_;
   std::vector<MessageReader::Message> messages;  // without consecutive duplicates
   std::vector<std::size_t> which;                // for each parcel, its index in `messages`
-  for (const Outgoing& parcel : delivery.out) {
+  for (const Outgoing& parcel : delivery.open.out) {
     const bool again = !messages.empty() && parcel.data == messages.back().data &&
                        parcel.bytes == messages.back().bytes;
     if (!again) {
@@ -85,37 +81,33 @@ void Checks::take_digests(Delivery& delivery) const {
 /// messages. From then on no relay can change what they received.
 void Checks::await_arrivals(Delivery& delivery) {
   reader_.await_vectors();
-  delivery.arrivals.resize(delivery.in.size() + delivery.out.size());
+  delivery.arrivals.resize(delivery.open.in.size() + delivery.open.out.size());
   std::byte* next = delivery.arrivals.data();
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  out.reserve(delivery.in.size());
-  in.reserve(delivery.out.size());
-  for (const Incoming& parcel : delivery.in) out.push_back({parcel.peer, next++, 1});
-  for (const Outgoing& parcel : delivery.out) in.push_back({parcel.peer, next++, 1});
-  among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
+  Transfers arrivals;
+  for (const Incoming& parcel : delivery.open.in) arrivals.send(parcel.peer, next++, 1);
+  for (const Outgoing& parcel : delivery.open.out) arrivals.receive(parcel.peer, next++, 1);
+  among_.exchange_uncut(Channel::kDigests, arrivals);
 }
 
 void Checks::post_digests(Delivery& delivery) {
   const std::size_t bytes = delivery.secret ? sizeof(SeededDigest) : sizeof(Digest);
-  delivery.expected.resize(delivery.in.size());
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (std::size_t i = 0; i < delivery.in.size(); ++i) {
-    in.push_back({delivery.in[i].peer, &delivery.expected[i], bytes});
+  delivery.expected.resize(delivery.open.in.size());
+  Transfers transfers;
+  for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
+    transfers.receive(delivery.open.in[i].peer, &delivery.expected[i], bytes);
   }
-  for (std::size_t i = 0; i < delivery.out.size(); ++i) {
-    out.push_back({delivery.out[i].peer, &delivery.sent[i], bytes});
+  for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
+    transfers.send(delivery.open.out[i].peer, &delivery.sent[i], bytes);
   }
-  delivery.digests = among_.post_uncut(Channel::kDigests, out, in);
+  delivery.digests = among_.post_uncut(Channel::kDigests, transfers);
 }
 
 /// Returns, for each incoming message, whether it matches the digest from its sender.
 std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
   std::deque<integrity::Digester> revealed;
   std::vector<MessageReader::Message> messages;
-  for (std::size_t i = 0; i < delivery.in.size(); ++i) {
-    const Incoming& parcel = delivery.in[i];
+  for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
+    const Incoming& parcel = delivery.open.in[i];
     const integrity::Digester& digest =
         delivery.secret ? revealed.emplace_back(delivery.expected[i].seed) : *digest_;
     messages.push_back({digest, number_of(delivery, parcel.peer), parcel.data, parcel.bytes});
@@ -139,15 +131,15 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   for (int tries = 1;; ++tries) {
     among_.wait_for(delivery.digests);
     exchange_receipts(delivery, tries, objects);
-    if (delivery.out.empty() && delivery.in.empty()) break;
+    if (delivery.open.out.empty() && delivery.open.in.empty()) break;
     if (tries == kTries) {
       const std::string what = concat("in ", kTries, " tries no digest fitted");
-      if (delivery.in.empty()) {
-        throw_broken_link(among_.rank(), delivery.out.front().peer, what);
+      if (delivery.open.in.empty()) {
+        throw_broken_link(among_.rank(), delivery.open.out.front().peer, what);
       }
-      throw_broken_link(delivery.in.front().peer, among_.rank(), what);
+      throw_broken_link(delivery.open.in.front().peer, among_.rank(), what);
     }
-    const std::size_t end = among_.post(delivery.tag, delivery.out, delivery.in);
+    const std::size_t end = among_.post(delivery.tag, delivery.open);
     take_digests(delivery);
     post_digests(delivery);
     among_.wait_through(end);
@@ -161,10 +153,11 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
 /// Returns the segment of each rank's vector, including this rank's. `peer` is that rank.
 std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   std::vector<Outgoing> vectors;
-  vectors.reserve(delivery.in.size() + 1);
-  for (const Incoming& in : delivery.in) vectors.push_back({in.peer, in.data, in.bytes});
-  if (delivery.out.empty()) return vectors;
-  vectors.push_back({among_.rank(), delivery.out.front().data, delivery.out.front().bytes});
+  vectors.reserve(delivery.open.in.size() + 1);
+  for (const Incoming& in : delivery.open.in) vectors.push_back({in.peer, in.data, in.bytes});
+  if (delivery.open.out.empty()) return vectors;
+  vectors.push_back(
+      {among_.rank(), delivery.open.out.front().data, delivery.open.out.front().bytes});
   return vectors;
 }
 
@@ -194,37 +187,35 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
     return (*digest_)(number_of(delivery, sender), words, sizeof words);
   };
   const std::vector<bool> fits = which_fit(delivery);
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  delivery.receipts_out.clear();
-  delivery.receipts_out.reserve(delivery.in.size());
-  delivery.receipts_in.resize(delivery.out.size());
+  Transfers receipts;
+  delivery.receipts_out.resize(delivery.open.in.size());
+  delivery.receipts_in.resize(delivery.open.out.size());
   const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
   const bool objection = delivery.secret ? !all_fit : all_fit && objects && objects();
   if (objection && tries == 1) delivery.objectors.push_back(among_.rank());
   const Receipt good = objection ? Receipt::kFitsAndObjects : Receipt::kFits;
-  for (std::size_t i = 0; i < delivery.in.size(); ++i) {
-    const int sender = delivery.in[i].peer;
-    delivery.receipts_out.push_back(receipt(sender, fits[i] ? good : Receipt::kAltered));
-    out.push_back({sender, &delivery.receipts_out.back(), sizeof(Digest)});
+  for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
+    const int sender = delivery.open.in[i].peer;
+    delivery.receipts_out[i] = receipt(sender, fits[i] ? good : Receipt::kAltered);
+    receipts.send(sender, &delivery.receipts_out[i], sizeof(Digest));
   }
-  for (std::size_t i = 0; i < delivery.out.size(); ++i) {
-    in.push_back({delivery.out[i].peer, &delivery.receipts_in[i], sizeof(Digest)});
+  for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
+    receipts.receive(delivery.open.out[i].peer, &delivery.receipts_in[i], sizeof(Digest));
   }
-  among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
+  among_.exchange_uncut(Channel::kDigests, receipts);
 
   std::vector<bool> arrived;
-  for (std::size_t i = 0; i < delivery.out.size(); ++i) {
+  for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
     const Digest& answer = delivery.receipts_in[i];
     const bool objects_to_it = answer == receipt(among_.rank(), Receipt::kFitsAndObjects);
     arrived.push_back(objects_to_it || answer == receipt(among_.rank(), Receipt::kFits));
     if (arrived.back() && !objects_to_it) {
-      delivery.satisfied.push_back(delivery.out[i].peer);
+      delivery.satisfied.push_back(delivery.open.out[i].peer);
     } else if (tries == 1) {
-      delivery.objectors.push_back(delivery.out[i].peer);
+      delivery.objectors.push_back(delivery.open.out[i].peer);
     }
     if (!arrived.back() && answer != receipt(among_.rank(), Receipt::kAltered)) {
-      throw_broken_link(delivery.out[i].peer, among_.rank(), "a receipt came that is none");
+      throw_broken_link(delivery.open.out[i].peer, among_.rank(), "a receipt came that is none");
     }
   }
   warn(delivery, arrived);
@@ -233,20 +224,18 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
 
 void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
                     const std::vector<bool>& fits) {
-  std::vector<Outgoing> out;
+  Transfers altered;
   for (std::size_t i = 0; i < arrived.size(); ++i) {
-    if (!arrived[i]) out.push_back(delivery.out[i]);
+    if (!arrived[i]) altered.out.push_back(delivery.open.out[i]);
   }
-  std::vector<Incoming> in;
   for (std::size_t i = 0; i < fits.size(); ++i) {
-    const Incoming& parcel = delivery.in[i];
-    if (!fits[i]) in.push_back(parcel);
+    const Incoming& parcel = delivery.open.in[i];
+    if (!fits[i]) altered.in.push_back(parcel);
     if (fits[i] && delivery.shared) {
       record(parcel.peer, delivery.tag, delivery.expected[i].digest, parcel.data, parcel.bytes);
     }
   }
-  delivery.out = std::move(out);
-  delivery.in = std::move(in);
+  delivery.open = std::move(altered);
 }
 
 /// Warns about a corrupted message. In a ring, the faulty link is the one that leads to the first
@@ -254,7 +243,7 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
 void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) const {
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
   if (lost == arrived.end()) return;
-  const int to = delivery.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
+  const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   const int from = delivery.secret ? (to + among_.size() - 1) % among_.size() : among_.rank();
   among_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
                             among_.rank_of(among_.rank()), " sends it again"));

@@ -55,8 +55,7 @@ class Checks {
   /// Computes and sends the digests of messages that have just been posted. The digests of a ring's
   /// vectors are held back until verify().
   /// @param shared  whether each sender sends the same bytes to all other ranks
-  void post(const ContentTag& tag, std::span<const Outgoing> out, std::span<const Incoming> in,
-            bool shared);
+  void post(const ContentTag& tag, const Transfers& transfers, bool shared);
   /// Records bytes as broadcast before this rank sends them, so that they can be compared first.
   void record_own(const ContentTag& tag, const void* data, std::size_t bytes) {
     if (on()) record(among_.rank(), tag, {}, data, bytes);
@@ -90,8 +89,7 @@ class Checks {
     std::uint64_t number;                       // number of earlier deliveries
     std::optional<integrity::Digester> secret;  // for this rank's messages, if they are relayed
     // Messages that are not yet confirmed intact, and the digests from their senders.
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
+    Transfers open;
     std::vector<SeededDigest> sent;
     std::vector<SeededDigest> expected;
     std::vector<int> satisfied;  // ranks that got this rank's messages and did not object

@@ -33,8 +33,8 @@ void Comparison::run(bool draws) {
   if (!checks_.on() || among_.size() == 1) return;
   for (int tries = 1;; ++tries) {
     take_digests(draws);
-    const Gathering rows = among_.gathering(table_.data(), row_bytes());
-    const std::vector<int> satisfied = exchange(kDigests, rows, false, [this] { return differ(); });
+    const Transfers rows = among_.gathering(table_.data(), row_bytes());
+    const std::vector<int> satisfied = exchange(kDigests, rows, [this] { return differ(); });
     if (!differ()) break;
     const std::vector<Held> results = this->results();
     std::optional<Split> split = split_before_results();
@@ -56,13 +56,13 @@ void Comparison::run(bool draws) {
 
 Beacon::Numbers Comparison::run_and_draw() {
   run(true);
-  return beacon_.reveal([this](const Gathering& numbers) { exchange(kDigests, numbers, false); });
+  return beacon_.reveal([this](const Transfers& numbers) { exchange(kDigests, numbers); });
 }
 
-std::vector<int> Comparison::exchange(const ContentTag& tag, const Gathering& messages, bool shared,
+std::vector<int> Comparison::exchange(const ContentTag& tag, const Transfers& messages,
                                       const std::function<bool()>& objects) {
-  const std::size_t end = among_.post(tag, messages.out, messages.in);
-  checks_.post(tag, messages.out, messages.in, shared);
+  const std::size_t end = among_.post(tag, messages);
+  checks_.post(tag, messages, false);
   among_.wait_through(end);
   std::vector<int> satisfied = checks_.verify(objects);
   among_.clear();
@@ -86,9 +86,8 @@ void Comparison::take_digests(bool draws) {
   row.insert(row.end(), checks_.hashes().begin(), checks_.hashes().end());
   if (draws || !results_.empty()) {
     reader_.await_vectors();  // A rank may commit only once it has its result.
-    beacon_.commit([this](const Gathering& messages) {
-      among_.wait_for(among_.post_uncut(Channel::kDigests, messages.out, messages.in));
-    });
+    beacon_.commit(
+        [this](const Transfers& messages) { among_.exchange_uncut(Channel::kDigests, messages); });
     const std::span<const integrity::Sha256> commitments = beacon_.commitments();
     for (std::size_t rank = 0; rank < commitments.size(); ++rank) {
       row[rank] = Checks::extend(row[rank], std::as_bytes(commitments.subspan(rank, 1)));
@@ -204,7 +203,7 @@ bool Comparison::tables_agree() {
   tables_.resize(static_cast<std::size_t>(among_.size()));
   integrity::Sha256& own = tables_[static_cast<std::size_t>(among_.rank())];
   own = integrity::sha256(std::as_bytes(std::span(table_)));
-  exchange(kDigests, among_.gathering(tables_.data(), sizeof own), false);
+  exchange(kDigests, among_.gathering(tables_.data(), sizeof own));
   return std::all_of(tables_.begin(), tables_.end(),
                      [&](const auto& table) { return table == own; });
 }
@@ -224,13 +223,13 @@ bool Comparison::repair(const std::vector<Held>& results) {
     const auto is_of = [&](const Repair& repair) { return repair.of == static_cast<int>(of); };
     if (std::none_of(repairs->begin(), repairs->end(), is_of)) continue;
     for (const Part& part : results_[of]) {
-      Gathering messages;
+      Transfers messages;
       for (const Repair& repair : *repairs) {
         if (!is_of(repair)) continue;
-        if (repair.to == me) messages.in.push_back({repair.from, part.data, part.bytes});
-        if (repair.from == me) messages.out.push_back({repair.to, part.data, part.bytes});
+        if (repair.to == me) messages.receive(repair.from, part.data, part.bytes);
+        if (repair.from == me) messages.send(repair.to, part.data, part.bytes);
       }
-      exchange({Content::kCombined, part.dtype}, messages, false);
+      exchange({Content::kCombined, part.dtype}, messages);
     }
   }
   return true;

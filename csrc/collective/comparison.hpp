@@ -67,7 +67,7 @@ class Comparison {
   };
 
   /// @return as Checks::verify()
-  std::vector<int> exchange(const ContentTag& tag, const Gathering& messages, bool shared,
+  std::vector<int> exchange(const ContentTag& tag, const Transfers& messages,
                             const std::function<bool()>& objects = nullptr);
   void run(bool draws);
   void take_digests(bool draws);

@@ -15,10 +15,7 @@ bool same(const Header& a, const Header& b) { return std::memcmp(&a, &b, sizeof(
 
 }  // namespace
 
-Echoes::Echoes(Subgroup& among)
-    : among_(among),
-      own_(static_cast<std::size_t>(among.size())),
-      echoes_(own_.size() * own_.size()) {}
+Echoes::Echoes(Subgroup& among) : among_(among), n_(among.size()), echoes_(n_ * n_) {}
 
 /// Returns `header` as `rank` would send it for the same call.
 Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
@@ -29,43 +26,28 @@ Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& hea
   return header;
 }
 
-std::vector<Incoming> Echoes::incoming() {
-  const std::size_t bytes = own_.size();
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < among_.size(); ++offset) {
-    const int from = among_.peer(-offset);
-    in.push_back({from, &echoes_[static_cast<std::size_t>(from) * bytes], bytes});
-  }
-  return in;
-}
-
 void Echoes::expect() {
-  arriving_ = among_.post_early(Channel::kEchoes, {}, incoming());
+  arriving_ = among_.post_early(Channel::kEchoes, {.in = among_.gathering(echoes_.data(), n_).in});
   expects_ = true;
 }
 
 bool Echoes::compare(const std::vector<Header>& headers) {
-  const int n = among_.size();
-  for (int rank = 0; rank < n; ++rank) {
-    own_[rank] = same(headers[rank], from_rank(headers[among_.rank()], rank, headers)) ? 0 : 1;
+  const int me = among_.rank();
+  for (int rank = 0; rank < among_.size(); ++rank) {
+    echoes_[me * n_ + rank] = same(headers[rank], from_rank(headers[me], rank, headers)) ? 0 : 1;
   }
-  differ_ = std::find(own_.begin(), own_.end(), 1) != own_.end();
-  return differ_;
+  return has_account(me);
 }
 
 void Echoes::post(const std::vector<Header>& headers) {
   headers_ = &headers;
   deadline_ = among_.deadline();
-  const int n = among_.size();
-  std::vector<Outgoing> out;
-  for (int offset = 1; offset < n; ++offset) {
-    out.push_back({among_.peer(offset), own_.data(), own_.size()});
-  }
+  const Transfers all = among_.gathering(echoes_.data(), n_);
   if (expects_) {
-    leaving_ = among_.post_uncut(Channel::kEchoes, out, {});
+    leaving_ = among_.post_uncut(Channel::kEchoes, {.out = all.out});
     among_.are_due(arriving_);
   } else {
-    leaving_ = arriving_ = among_.post_uncut(Channel::kEchoes, out, incoming());
+    leaving_ = arriving_ = among_.post_uncut(Channel::kEchoes, all);
   }
   expects_ = false;
 }
@@ -74,7 +56,7 @@ void Echoes::settle() {
   if (headers_ == nullptr) return;
   among_.wait_received(arriving_, deadline_);
   const bool all_alike = std::all_of(echoes_.begin(), echoes_.end(), [](auto b) { return b == 0; });
-  if (differ_ || !all_alike) {
+  if (!all_alike) {
     const Parcels accounts = post_accounts();
     among_.wait_received(accounts, deadline_);
     check();
@@ -85,27 +67,24 @@ void Echoes::settle() {
 }
 
 bool Echoes::has_account(int rank) const {
-  const std::uint8_t* const echo = &echoes_[static_cast<std::size_t>(rank) * own_.size()];
-  return std::any_of(echo, echo + own_.size(), [](auto b) { return b != 0; });
+  const std::uint8_t* const echo = &echoes_[static_cast<std::size_t>(rank) * n_];
+  return std::any_of(echo, echo + n_, [](auto b) { return b != 0; });
 }
 
 Parcels Echoes::post_accounts() {
-  const std::size_t n = own_.size();
-  accounts_.resize(n * n);
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < among_.size(); ++offset) {
-    const int from = among_.peer(-offset);
-    const std::size_t bytes = n * sizeof(Header);
-    if (has_account(from)) in.push_back({from, &accounts_[from * n], bytes});
-    if (differ_) out.push_back({among_.peer(offset), headers_->data(), bytes});
+  accounts_.resize(n_ * n_);
+  const std::size_t bytes = n_ * sizeof(Header);
+  Transfers accounts;
+  for (const auto [to, from] : among_.peers()) {
+    if (has_account(from)) accounts.receive(from, &accounts_[from * n_], bytes);
+    if (has_account(among_.rank())) accounts.send(to, headers_->data(), bytes);
   }
-  return among_.post_uncut(Channel::kAccounts, out, in);
+  return among_.post_uncut(Channel::kAccounts, accounts);
 }
 
 /// The header that another rank, `by`, claims to have received from rank `about`.
 Header Echoes::claim(int by, int about) const {
-  if (has_account(by)) return accounts_[static_cast<std::size_t>(by) * own_.size() + about];
+  if (has_account(by)) return accounts_[static_cast<std::size_t>(by) * n_ + about];
   return from_rank((*headers_)[by], about, *headers_);
 }
 

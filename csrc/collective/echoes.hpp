@@ -54,7 +54,6 @@ class Echoes {
   void settle();
 
  private:
-  std::vector<Incoming> incoming();
   Parcels post_accounts();
   void check() const;
   void check_account(int rank) const;
@@ -63,13 +62,12 @@ class Echoes {
   Header from_rank(Header header, int rank, const std::vector<Header>& headers) const;
 
   Subgroup& among_;
+  const std::size_t n_;
   const std::vector<Header>* headers_ = nullptr;  // null once settled
-  bool differ_ = false;
   bool expects_ = false;
   Parcels arriving_;
   Parcels leaving_;
   Deadline deadline_;
-  std::vector<std::uint8_t> own_;     // [n]
   std::vector<std::uint8_t> echoes_;  // [n, n] indexed by the echoing rank
   std::vector<Header> accounts_;      // [n, n] likewise, for ranks that sent an account
 };

@@ -63,8 +63,8 @@ bool PlanCheck::run_on_host(unsigned number, const std::optional<rules::Sketched
             everybody_.size()};
   if (summarized) device_.summarize(*summarized, table_.row_of(everybody_.rank()));
   std::memcpy(number_of(everybody_.rank()), &number, sizeof number);
-  const Gathering all = everybody_.gathering(table_.memory.get(), summary_bytes_);
-  everybody_.wait_for(everybody_.post_uncut(Channel::kHeaders, all.out, all.in));
+  everybody_.exchange_uncut(Channel::kHeaders,
+                            everybody_.gathering(table_.memory.get(), summary_bytes_));
   everybody_.clear();
   for (int rank = 0; rank < everybody_.size(); ++rank) {
     if (std::memcmp(number_of(rank), &number, sizeof number) != 0) return false;

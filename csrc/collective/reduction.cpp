@@ -63,9 +63,9 @@ PendingReport Reduction::pending_report() const {
 /// Payload is posted before the echoes arrive, so that both overlap. The echoes are awaited first,
 /// because a rank that received a different header sends no payload.
 void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
-                         std::span<const Outgoing> out, std::span<const Incoming> in, bool shared) {
-  const std::size_t end = among.post(tag, out, in);
-  checks.post(tag, out, in, shared);
+                         const Transfers& transfers, bool shared) {
+  const std::size_t end = among.post(tag, transfers);
+  checks.post(tag, transfers, shared);
   tools_.echoes.settle();
   among.wait_through(end);
   checks.verify();
@@ -77,8 +77,7 @@ void Reduction::gather(Subgroup& among, Checks& checks, const ContentTag& tag, v
                        std::size_t row_bytes) {
   among.transport().await_device();
   if (among.has_sum() && !checks.on()) return among.all_gather(table, row_bytes);
-  const Gathering all = among.gathering(table, row_bytes);
-  exchange(among, checks, tag, all.out, all.in, true);
+  exchange(among, checks, tag, among.gathering(table, row_bytes), true);
 }
 
 Rows Reduction::rows_of(const BucketState& state, Range columns,
@@ -146,8 +145,7 @@ void Reduction::await_other_parts() {
   // Voters then gather their norms, which completes the barrier among all ranks.
   Subgroup& all = tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody;
   done_.resize(static_cast<std::size_t>(all.size()));
-  const Gathering barrier = all.gathering(done_.data(), 1);
-  const Parcels parcels = all.post_uncut(Channel::kDigests, barrier.out, barrier.in);
+  const Parcels parcels = all.post_uncut(Channel::kDigests, all.gathering(done_.data(), 1));
   // The timeout is doubled, because the other parts may still be auditing.
   all.wait_for(parcels, all.deadline() + all.path().timeout);
   all.clear();
@@ -162,10 +160,9 @@ void Reduction::audit(Audits& audits) {
               .combine = [&](const BucketState& columns,
                              void* out) { combine(columns, columns.held, out); },
               .exchange =
-                  [&](const ContentTag& tag, std::span<const Outgoing> out,
-                      std::span<const Incoming> in, bool shared) {
+                  [&](const ContentTag& tag, const Transfers& transfers, bool shared) {
                     const Timed timed(tools_.phases.gather);
-                    exchange(tag, out, in, shared);
+                    exchange(tag, transfers, shared);
                   },
               .compare = [&] { comparison_.run(); },
               .compare_and_draw = [&] { return comparison_.run_and_draw(); },
@@ -188,15 +185,13 @@ void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines
   nan_columns_ = allocate_zeros(tools_.device, n * kBytes);
   std::int64_t* const counts = static_cast<std::int64_t*>(nan_columns_.get());
   tools_.device.copy(counts + rank, &selection_.decision().outcome->nan_columns, kBytes);
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < among.size(); ++offset) {
-    const int from = among.peer(-offset);
-    if (combines(from)) in.push_back({from, counts + from, kBytes});
-    if (combines(rank)) out.push_back({among.peer(offset), counts + rank, kBytes});
+  Transfers transfers;
+  for (const auto [to, from] : among.peers()) {
+    if (combines(from)) transfers.receive(from, counts + from, kBytes);
+    if (combines(rank)) transfers.send(to, counts + rank, kBytes);
   }
   among.transport().await_device();
-  exchange({.content = Content::kCount}, out, in, true);
+  exchange({.content = Content::kCount}, transfers, true);
   if (tools_.device.enqueues()) return;
   try {
     pending_report().count_nan_columns(tools_.device);

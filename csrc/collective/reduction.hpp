@@ -103,13 +103,12 @@ class Reduction {
   /// Posts the messages, settles the echoes, and then waits for the messages and verifies them.
   /// @param shared  as Checks::post()
   /// @throws as Echoes::settle() and Checks::verify()
-  void exchange(const ContentTag& tag, std::span<const Outgoing> out, std::span<const Incoming> in,
-                bool shared) {
-    exchange(tools_.vectors, checks_, tag, out, in, shared);
+  void exchange(const ContentTag& tag, const Transfers& transfers, bool shared) {
+    exchange(tools_.vectors, checks_, tag, transfers, shared);
   }
   /// The same among other ranks, or with other checks.
-  void exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
-                std::span<const Outgoing> out, std::span<const Incoming> in, bool shared);
+  void exchange(Subgroup& among, Checks& checks, const ContentTag& tag, const Transfers& transfers,
+                bool shared);
   /// Completes `table` [among.size() rows], in which the device has written this rank's row.
   void gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
               std::size_t row_bytes);

@@ -134,14 +134,12 @@ class Ring final : public Reduction {
   void post_digests(const Add& add, Range columns) {
     Subgroup& among = tools_.vectors;
     const std::size_t bytes = add.bytes(columns.size());
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
-    for (int offset = 1; offset < among.size(); ++offset) {
-      const int from = among.peer(-offset);
-      in.push_back({from, add.place(from, columns.begin), bytes});
-      out.push_back({among.peer(offset), add.own(columns.begin), bytes});
+    Transfers transfers;
+    for (const auto [to, from] : among.peers()) {
+      transfers.receive(from, add.place(from, columns.begin), bytes);
+      transfers.send(to, add.own(columns.begin), bytes);
     }
-    checks_.post({Content::kOwn, add.bucket.dtype}, out, in, true);
+    checks_.post({Content::kOwn, add.bucket.dtype}, transfers, true);
   }
 
   /// Starts a new total for sums of the kind `squares`.

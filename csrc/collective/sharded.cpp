@@ -107,19 +107,16 @@ class Sharded final : public Reduction {
     Subgroup& among = tools_.vectors;
     add.hold(shard(add.grid, among.rank()), among, tools_.device,
              audits_.on() ? OwnColumns::kHeld : OwnColumns::kStay);
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
-    for (int offset = 1; offset < among.size(); ++offset) {
-      const int from = among.peer(-offset);
-      in.push_back({from, add.place(from, add.held.begin), add.bytes(add.held.size())});
-      const int to = among.peer(offset);
+    Transfers transfers;
+    for (const auto [to, from] : among.peers()) {
+      transfers.receive(from, add.place(from, add.held.begin), add.bytes(add.held.size()));
       const Range theirs = shard(add.grid, to);
-      out.push_back({to, add.own(theirs.begin), add.bytes(theirs.size())});
+      transfers.send(to, add.own(theirs.begin), add.bytes(theirs.size()));
     }
     audits_.announce();
     const ContentTag tag{Content::kOwn, add.bucket.dtype};
-    const std::size_t end = among.post(tag, out, in);
-    checks_.post(tag, out, in, false);
+    const std::size_t end = among.post(tag, transfers);
+    checks_.post(tag, transfers, false);
     tools_.echoes.settle();
     audits_.record(add);
     tools_.send_next_header();
@@ -193,15 +190,13 @@ class Sharded final : public Reduction {
         packed[k] += bytes;
       }
     }
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
-    for (int offset = 1; offset < among.size(); ++offset) {
-      const int from = among.peer(-offset);
-      if (packed[from] > 0) in.push_back({from, packet(from), packed[from]});
-      if (packed[rank] > 0) out.push_back({among.peer(offset), packet(rank), packed[rank]});
+    Transfers transfers;
+    for (const auto [to, from] : among.peers()) {
+      transfers.receive(from, packet(from), packed[from]);
+      transfers.send(to, packet(rank), packed[rank]);
     }
     among.transport().await_device();
-    exchange({.content = Content::kSums}, out, in, true);
+    exchange({.content = Content::kSums}, transfers, true);
     if (adds == 1) return;
     for (int k = 0; k < among.size(); ++k) {
       const std::byte* next = packet(k);
@@ -277,25 +272,24 @@ class Sharded final : public Reduction {
     }
     const ContentTag tag{Content::kCombined, adds_[first].bucket.dtype};
     const std::size_t enough = tools_.device.enqueues() && !checks_.on() ? kResultGroupBytes : 0;
-    std::vector<Outgoing> out;
-    std::vector<Incoming> in;
+    Transfers transfers;
     std::size_t end = first;
     std::size_t bytes = 0;
     do {
       Add& add = adds_[end++];
-      combine_shard(add, out, in);
+      combine_shard(add, transfers);
       bytes += add.bytes(add.bucket.d);
     } while (end < adds_.size() && bytes < enough && adds_[end].bucket.dtype == tag.dtype);
     tools_.vectors.transport().await_device();
-    const std::size_t sent = tools_.vectors.post(tag, out, in);
+    const std::size_t sent = tools_.vectors.post(tag, transfers);
     for (std::size_t i = first; i < end; ++i) adds_[i].sent = sent;
-    if (!all_compare()) checks_.post(tag, out, in, false);
+    if (!all_compare()) checks_.post(tag, transfers, false);
     return end;
   }
 
   /// Combines this rank's shard, directly into the bucket's output if this rank wants all of it,
-  /// and appends the transfers of the result to `out` and `in`.
-  void combine_shard(Add& add, std::vector<Outgoing>& out, std::vector<Incoming>& in) {
+  /// and appends the parcels of the result to `transfers`.
+  void combine_shard(Add& add, Transfers& transfers) {
     Subgroup& among = tools_.vectors;
     const Range owned = add.held;
     const Range mine = wanted(call_, add.grid, among.rank());
@@ -316,13 +310,11 @@ class Sharded final : public Reduction {
       tools_.device.copy(place(kept), at(kept), add.bytes(kept.size()));
     }
 
-    for (int offset = 1; offset < among.size(); ++offset) {
-      const int from = among.peer(-offset);
+    for (const auto [to, from] : among.peers()) {
       const Range theirs = intersect(shard(add.grid, from), mine);
-      if (theirs.size() > 0) in.push_back({from, place(theirs), add.bytes(theirs.size())});
-      const int to = among.peer(offset);
+      if (theirs.size() > 0) transfers.receive(from, place(theirs), add.bytes(theirs.size()));
       const Range part = intersect(owned, wanted(call_, add.grid, to));
-      if (part.size() > 0) out.push_back({to, at(part), add.bytes(part.size())});
+      if (part.size() > 0) transfers.send(to, at(part), add.bytes(part.size()));
     }
   }
 

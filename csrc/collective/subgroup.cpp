@@ -7,16 +7,20 @@
 
 namespace byzccl::collective {
 
-Gathering Subgroup::gathering(void* table, std::size_t row_bytes) const {
-  const auto row = [&](int rank) {
-    return static_cast<std::byte*>(table) + static_cast<std::size_t>(rank) * row_bytes;
-  };
-  Gathering gathering;
-  for (int offset = 1; offset < size_; ++offset) {
-    gathering.in.push_back({peer(-offset), row(peer(-offset)), row_bytes});
-    gathering.out.push_back({peer(offset), row(rank_), row_bytes});
+std::vector<Subgroup::Peers> Subgroup::peers() const {
+  std::vector<Peers> all(size_ - 1);
+  for (int offset = 1; offset < size_; ++offset) all[offset - 1] = {peer(offset), peer(-offset)};
+  return all;
+}
+
+Transfers Subgroup::gathering(void* table, std::size_t row_bytes) const {
+  auto* const rows = static_cast<std::byte*>(table);
+  Transfers all;
+  for (const auto [to, from] : peers()) {
+    all.receive(from, rows + from * row_bytes, row_bytes);
+    all.send(to, rows + rank_ * row_bytes, row_bytes);
   }
-  return gathering;
+  return all;
 }
 
 std::size_t Subgroup::receive(Transport& over, Channel channel, const Incoming& in) {
@@ -34,8 +38,7 @@ std::size_t Subgroup::send(Transport& over, Channel channel, const ContentTag& t
 }
 
 void Subgroup::post_cut(Transport& over, Channel channel, const ContentTag& tag,
-                        std::span<const Outgoing> out, std::span<const Incoming> in,
-                        std::size_t limit) {
+                        const Transfers& transfers, std::size_t limit) {
   const Waits::Scope scope(messenger_.waits());
   over.start_batch();
   // Each round posts the next chunk of every parcel. Receives are posted first, so that data
@@ -43,13 +46,13 @@ void Subgroup::post_cut(Transport& over, Channel channel, const ContentTag& tag,
   bool more = true;
   for (std::size_t offset = 0; more; offset += limit) {
     more = false;
-    for (const Incoming& parcel : in) {
+    for (const Incoming& parcel : transfers.in) {
       if (offset >= parcel.bytes) continue;
       more = true;
       std::byte* const data = static_cast<std::byte*>(parcel.data) + offset;
       receive(over, channel, {parcel.peer, data, std::min(limit, parcel.bytes - offset)});
     }
-    for (const Outgoing& parcel : out) {
+    for (const Outgoing& parcel : transfers.out) {
       if (offset >= parcel.bytes) continue;
       more = true;
       const std::byte* const data = static_cast<const std::byte*>(parcel.data) + offset;
@@ -59,10 +62,9 @@ void Subgroup::post_cut(Transport& over, Channel channel, const ContentTag& tag,
   over.end_batch();
 }
 
-std::size_t Subgroup::post(const ContentTag& tag, std::span<const Outgoing> out,
-                           std::span<const Incoming> in) {
+std::size_t Subgroup::post(const ContentTag& tag, const Transfers& transfers) {
   Transport& over = is_of_host(tag) ? transport().control() : transport();
-  post_cut(over, Channel::kPayload, tag, out, in, path().chunk_bytes);
+  post_cut(over, Channel::kPayload, tag, transfers, path().chunk_bytes);
   return messenger_.end();
 }
 
@@ -76,16 +78,15 @@ Subgroup::PostedPair Subgroup::post_pair(const ContentTag& tag, const Outgoing& 
   return posted;
 }
 
-Parcels Subgroup::post_uncut(Channel channel, std::span<const Outgoing> out,
-                             std::span<const Incoming> in) {
+Parcels Subgroup::post_uncut(Channel channel, const Transfers& transfers) {
   const std::size_t first = messenger_.end();
-  post_cut(transport().control(), channel, {}, out, in, std::numeric_limits<std::ptrdiff_t>::max());
-  return {first, first + in.size(), messenger_.end()};
+  post_cut(transport().control(), channel, {}, transfers,
+           std::numeric_limits<std::ptrdiff_t>::max());
+  return {first, first + transfers.in.size(), messenger_.end()};
 }
 
-Parcels Subgroup::post_early(Channel channel, std::span<const Outgoing> out,
-                             std::span<const Incoming> in) {
-  const Parcels parcels = post_uncut(channel, out, in);
+Parcels Subgroup::post_early(Channel channel, const Transfers& transfers) {
+  const Parcels parcels = post_uncut(channel, transfers);
   for (std::size_t i = parcels.first; i < parcels.end; ++i) {
     messenger_.set_due(i, false);
     detach(i);

@@ -5,7 +5,6 @@
 
 #include <cstddef>
 #include <memory>
-#include <span>
 #include <vector>
 
 #include "csrc/collective/messenger.hpp"
@@ -28,17 +27,24 @@ struct Incoming {
   std::size_t bytes = 0;
 };
 
+/// The parcels that a rank posts together. None of them is empty.
+struct Transfers {
+  std::vector<Outgoing> out = {};
+  std::vector<Incoming> in = {};
+
+  void send(int to, const void* data, std::size_t bytes) {
+    if (bytes > 0) out.push_back({to, data, bytes});
+  }
+  void receive(int from, void* data, std::size_t bytes) {
+    if (bytes > 0) in.push_back({from, data, bytes});
+  }
+};
+
 /// Messages that were posted together: first the receives, then the sends.
 struct Parcels {
   std::size_t first = 0;
   std::size_t sends = 0;
   std::size_t end = 0;
-};
-
-/// The messages of an all-gather, in which every rank sends its row of a table to every other.
-struct Gathering {
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
 };
 
 /// A view of a Messenger for evenly spaced ranks, which are renumbered from 0.
@@ -64,18 +70,24 @@ class Subgroup {
   Subgroup subgroup(int first, int stride, int size) const {
     return {messenger_, rank_of(first), stride_ * stride, size};
   }
-  /// @param table  [size()] rows of `row_bytes` each, with this rank's row filled in
-  Gathering gathering(void* table, std::size_t row_bytes) const;
 
-  /// The peer at `offset` from this rank. Ranks that iterate over the offsets in the same order
-  /// each address a different peer, so no rank is the target of all others at once.
+  /// The peer at `offset` from this rank.
   int peer(int offset) const { return (rank_ + offset + size_) % size_; }
+  struct Peers {
+    int to;
+    int from;
+  };
+  /// peer(offset) and peer(-offset) for all other ranks. Ranks that iterate over them each address
+  /// a different peer, so no rank is the target of all others at once.
+  std::vector<Peers> peers() const;
+  /// The transfers of an all-gather, in which every rank sends its row of a table to every other.
+  /// @param table  [size()] rows of `row_bytes` each, with this rank's row filled in
+  Transfers gathering(void* table, std::size_t row_bytes) const;
 
   /// Starts payload transfers. Parcels larger than chunk_bytes are split, and the chunks are
   /// interleaved across peers. Pass the result to wait_through(). Payload that is_of_host() uses
   /// the control transport.
-  std::size_t post(const ContentTag& tag, std::span<const Outgoing> out,
-                   std::span<const Incoming> in);
+  std::size_t post(const ContentTag& tag, const Transfers& transfers);
   struct PostedPair {
     std::size_t in;
     std::size_t out;
@@ -89,11 +101,11 @@ class Subgroup {
   void clear() { messenger_.clear(); }
   Deadline deadline() const { return messenger_.deadline(); }
 
-  /// Posts short control parcels from host to host. They are not split and must not be empty.
-  Parcels post_uncut(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  /// Posts short control parcels from host to host. They are not split.
+  Parcels post_uncut(Channel channel, const Transfers& transfers);
   /// Like post_uncut(), for parcels that a peer need not have posted yet. They are detached, and do
   /// not make a peer count as missing until are_due() is called.
-  Parcels post_early(Channel channel, std::span<const Outgoing> out, std::span<const Incoming> in);
+  Parcels post_early(Channel channel, const Transfers& transfers);
   void are_due(Parcels parcels);
   /// These wait for `parcels` only, whatever else is in flight. Wait for the receives first, so
   /// that a peer that sends but does not receive is diagnosed by its messages. @throws PeerError
@@ -102,6 +114,9 @@ class Subgroup {
   /// Does both in that order.
   void wait_for(Parcels parcels, Deadline deadline);
   void wait_for(Parcels parcels) { wait_for(parcels, deadline()); }
+  void exchange_uncut(Channel channel, const Transfers& transfers) {
+    wait_for(post_uncut(channel, transfers));
+  }
 
   /// Gives the subgroup the transport's collectives, as Transport::split(). Repeated calls do
   /// nothing.
@@ -118,8 +133,8 @@ class Subgroup {
   void count_both_ways(std::int64_t bytes);
   std::size_t receive(Transport& over, Channel channel, const Incoming& in);
   std::size_t send(Transport& over, Channel channel, const ContentTag& tag, const Outgoing& out);
-  void post_cut(Transport& over, Channel channel, const ContentTag& tag,
-                std::span<const Outgoing> out, std::span<const Incoming> in, std::size_t limit);
+  void post_cut(Transport& over, Channel channel, const ContentTag& tag, const Transfers& transfers,
+                std::size_t limit);
 
   Messenger& messenger_;
   const int first_;

@@ -44,8 +44,7 @@ void VoterClaims::compare(std::span<const integrity::Sha256> claims, std::string
   const std::span own = row_of(me);
   std::ranges::copy(claims, own.begin());
   own.back() = seal_of(me);
-  const Gathering rows = members_.gathering(hashes_.data(), own.size_bytes());
-  members_.wait_for(members_.post_uncut(Channel::kDigests, rows.out, rows.in));
+  members_.exchange_uncut(Channel::kDigests, members_.gathering(hashes_.data(), own.size_bytes()));
 
   for (int member = 0; member < members_.size(); ++member) {
     if (row_of(member).back() == seal_of(member)) continue;

@@ -102,8 +102,10 @@ class Voters final : public Reduction {
   void average(const Bucket& bucket) {
     if (!checks_.on()) return inside_.scatter_in_place(bucket);
     inside_.scatter_in_place(bucket, [&](const Outgoing& out, const Incoming& in) {
-      exchange(members_, checks_of_parts_, {Content::kOwn, bucket.dtype}, {&out, 1}, {&in, 1},
-               false);
+      Transfers step;
+      step.send(out.peer, out.data, out.bytes);
+      step.receive(in.peer, in.data, in.bytes);
+      exchange(members_, checks_of_parts_, {Content::kOwn, bucket.dtype}, step, false);
     });
   }
 
@@ -111,21 +113,17 @@ class Voters final : public Reduction {
     const Timed timed(tools_.phases.gather, add);
     const Bucket& bucket = adds_[static_cast<std::size_t>(add)];
     if (!checks_.on()) return inside_.all_gather(bucket);
-    const auto part_of = [&](int member) -> Incoming {
-      const Range columns = ring_shard(bucket.d, members_.size(), member);
-      const std::size_t size = size_of(bucket.dtype);
-      return {member, static_cast<std::byte*>(bucket.out) + columns.begin * size,
-              columns.size() * size};
-    };
-    const Incoming own = part_of(members_.rank());
-    Gathering parts;
-    for (int offset = 1; offset < members_.size(); ++offset) {
-      parts.in.push_back(part_of(members_.peer(-offset)));
-      parts.out.push_back({members_.peer(offset), own.data, own.bytes});
+    const std::size_t size = size_of(bucket.dtype);
+    auto* const out = static_cast<std::byte*>(bucket.out);
+    const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
+    Transfers parts;
+    for (const auto [to, from] : members_.peers()) {
+      const Range theirs = ring_shard(bucket.d, members_.size(), from);
+      parts.receive(from, out + theirs.begin * size, theirs.size() * size);
+      parts.send(to, out + own.begin * size, own.size() * size);
     }
     members_.transport().await_device();
-    exchange(members_, checks_of_parts_, {Content::kCombined, bucket.dtype}, parts.out, parts.in,
-             false);
+    exchange(members_, checks_of_parts_, {Content::kCombined, bucket.dtype}, parts, false);
   }
 
   void gather_norms() {

@@ -31,18 +31,13 @@ void Witnesses::post_seeds() {
   received_.resize(n);
   std::uint64_t& drawn = seeds_[static_cast<std::size_t>(owner())];
   drawn = Scheduler::current().draw_secret();
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < among_.size(); ++offset) {
-    const int witness = among_.peer(-offset);
-    if (witness != among_.peer(1)) {
-      in.push_back(
-          {witness, &seeds_[static_cast<std::size_t>(among_.peer(-offset - 1))], sizeof drawn});
-    }
-    const int to = among_.peer(offset);
-    if (to != owner()) out.push_back({to, &drawn, sizeof drawn});
+  Transfers transfers;
+  for (const auto [to, from] : among_.peers()) {
+    const int of = owner_for(from);
+    if (of != among_.rank()) transfers.receive(from, &seeds_[of], sizeof drawn);
+    if (to != owner()) transfers.send(to, &drawn, sizeof drawn);
   }
-  seed_parcels_ = among_.post_uncut(Channel::kDigests, out, in);
+  seed_parcels_ = among_.post_uncut(Channel::kDigests, transfers);
 }
 
 /// @param x  the first column of that owner's shard, in a vector or in the result
@@ -75,10 +70,10 @@ void Witnesses::project_result(const BucketState& add) {
 
 void Witnesses::project_own_columns() {
   const int rank = among_.rank();
-  constexpr std::size_t kBytes = sizeof(std::uint64_t);
-  const Outgoing out{owner(), &seeds_[static_cast<std::size_t>(owner())], kBytes};
-  const Incoming in{among_.peer(1), &seeds_[static_cast<std::size_t>(rank)], kBytes};
-  among_.wait_for(among_.post_uncut(Channel::kDigests, {&out, 1}, {&in, 1}));
+  Transfers transfers;
+  transfers.send(owner(), &seeds_[owner()], sizeof(std::uint64_t));
+  transfers.receive(among_.peer(1), &seeds_[rank], sizeof(std::uint64_t));
+  among_.exchange_uncut(Channel::kDigests, transfers);
   // A device is waited for once for each run of buckets with the same dtype.
   std::vector<Projection>& sent = sent_[static_cast<std::size_t>(rank)];
   for (auto add = adds_.begin(); add != adds_.end();) {
@@ -96,16 +91,13 @@ void Witnesses::exchange_projections() {
   for (const std::vector<Projection>& of_shard : sent_) whole.squares += squares_of(of_shard);
   for (std::vector<Projection>& of_shard : sent_) of_shard.push_back(whole);
   const std::size_t bytes = (adds_.size() + 1) * sizeof(Projection);
-  std::vector<Outgoing> out;
-  std::vector<Incoming> in;
-  for (int offset = 1; offset < among_.size(); ++offset) {
-    const int from = among_.peer(-offset);
-    received_[static_cast<std::size_t>(from)].resize(adds_.size() + 1);
-    in.push_back({from, received_[static_cast<std::size_t>(from)].data(), bytes});
-    const int of = among_.peer(offset - 1);
-    out.push_back({among_.peer(offset), sent_[static_cast<std::size_t>(of)].data(), bytes});
+  Transfers transfers;
+  for (const auto [to, from] : among_.peers()) {
+    received_[from].resize(adds_.size() + 1);
+    transfers.receive(from, received_[from].data(), bytes);
+    transfers.send(to, sent_[owner_for(to)].data(), bytes);
   }
-  among_.wait_for(among_.post_uncut(Channel::kDigests, out, in));
+  among_.exchange_uncut(Channel::kDigests, transfers);
   received_[static_cast<std::size_t>(among_.rank())] = sent_[static_cast<std::size_t>(owner())];
 }
 

@@ -45,7 +45,9 @@ class Witnesses {
  private:
   using Projection = integrity::Projection;
 
-  int owner() const { return among_.peer(-1); }
+  /// The owner whose shard `witness` checks.
+  int owner_for(int witness) const { return (witness + among_.size() - 1) % among_.size(); }
+  int owner() const { return owner_for(among_.rank()); }
   MessageReader::Columns columns_of(int shard_owner, const BucketState& add, const void* x) const;
   void project_own_columns();
   void exchange_projections();

@@ -117,8 +117,7 @@ void Fusing::log_fallback() const {
 std::span<const std::byte> Fusing::gather(std::span<const std::byte> own) {
   gathered_.resize(own.size() * everybody_.size());
   std::ranges::copy(own, gathered_.data() + own.size() * everybody_.rank());
-  const collective::Gathering all = everybody_.gathering(gathered_.data(), own.size());
-  everybody_.wait_for(everybody_.post_uncut(Channel::kHeaders, all.out, all.in));
+  everybody_.exchange_uncut(Channel::kHeaders, everybody_.gathering(gathered_.data(), own.size()));
   return gathered_;
 }
 

@@ -16,7 +16,7 @@ namespace byzccl::beacon_test {
 namespace {
 
 using collective::Beacon;
-using collective::Gathering;
+using collective::Transfers;
 
 constexpr int kRanks = 3;
 
@@ -38,7 +38,7 @@ Draws draw(int parrot) {
     collective::Traffic traffic;
     collective::Messenger messenger(*ends[index], path, traffic);
     const collective::Subgroup among(messenger, 0, 1, kRanks);
-    const auto gather = [&](const Gathering& gathering) {
+    const auto gather = [&](const Transfers& gathering) {
       said[index] = gathering.out.front().data;
       together.arrive_and_wait();
       for (const collective::Incoming& in : gathering.in) {
@@ -50,7 +50,7 @@ Draws draw(int parrot) {
     Beacon beacon(among);
     beacon.commit(gather);
     draws.errors[index] = test::message_of<PeerError>([&] {
-      draws.all[index] = beacon.reveal([&](const Gathering& gathering) {
+      draws.all[index] = beacon.reveal([&](const Transfers& gathering) {
         std::memcpy(&draws.secrets[index], gathering.out.front().data, sizeof(Beacon::Numbers));
         gather(gathering);
       });
