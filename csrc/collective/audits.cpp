@@ -6,20 +6,23 @@
 #include <memory>
 #include <utility>
 
-#include "csrc/collective/echoes.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl::collective {
 
-Audits::Audits(Subgroup& among, const Call& call, const Plan& plan, Device& device,
-               const MessageReader& reader)
-    : among_(among), call_(call), device_(device), reader_(reader) {
-  if (among.path().integrity != Integrity::kAudited || among.size() == 1) return;
+Audits::Audits(Reduction& reduction)
+    : reduction_(reduction),
+      among_(reduction.tools_.vectors),
+      device_(reduction.tools_.device),
+      reader_(reduction.reader_) {
+  if (among_.path().integrity != Integrity::kAudited || among_.size() == 1) return;
   Scheduler& scheduler = Scheduler::current();
-  for (int owner = 0; owner < among.size(); ++owner) keys_.push_back(scheduler.draw_secret());
+  for (int owner = 0; owner < among_.size(); ++owner) keys_.push_back(scheduler.draw_secret());
   digest_.emplace(scheduler.draw_secret());
+  const Plan& plan = reduction.plan_;
   const bool adds_up = plan.combiner == Combiner::kWeightedSum && !plan.needs_previous;
-  if (adds_up && call.operation == Operation::kAllReduce) witnesses_.emplace(among, reader);
+  if (adds_up && reduction.call_.operation == Operation::kAllReduce)
+    witnesses_.emplace(among_, reader_);
 }
 
 void Audits::record(const BucketState& add) {
@@ -69,14 +72,15 @@ void Audits::hold_sums(const BucketState& add, const void* sums) {
             held.of.begin() + std::ptrdiff_t{add.index} * among_.size());
 }
 
-void Audits::run(const Work& work) {
-  if (!on()) return work.compare();
-  const std::optional<Ranks> owners = draw_owners(work);
+void Audits::run() {
+  Comparison& comparison = reduction_.comparison_;
+  if (!on()) return comparison.run();
+  const std::optional<Ranks> owners = draw_owners();
   if (!owners) return;
-  const std::optional<Fault> found = audit(*owners, work);
-  const Ranks accused = gather(found ? found->suspects.back() : kNobody, work);
-  work.compare();  // Ranks act alike only if they received the same accusations.
-  std::optional<Fault> fault = judge(*owners, accused, work);
+  const std::optional<Fault> found = audit(*owners);
+  const Ranks accused = gather(found ? found->suspects.back() : kNobody);
+  comparison.run();  // Ranks act alike only if they received the same accusations.
+  std::optional<Fault> fault = judge(*owners, accused);
   if (!fault) return;
   std::vector<int> suspects;
   for (const int rank : fault->suspects) suspects.push_back(number(rank));
@@ -88,8 +92,7 @@ void Audits::run(const Work& work) {
 /// Returns the fault with the fewest suspects. Every accusation is examined, because a false one
 /// could hide a true one.
 /// @param accused  per auditor: the rank that the audited owner contradicts, that owner, or kNobody
-std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& accused,
-                                           const Work& work) {
+std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& accused) {
   std::optional<Fault> worst;
   for (int accuser = 0; accuser < among_.size(); ++accuser) {
     const std::int32_t with = accused[accuser];
@@ -100,7 +103,7 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
     }
     Ranks all(owners.size(), owner);
     all[owner] = kNobody;
-    std::optional<Fault> fault = audit(all, work);
+    std::optional<Fault> fault = audit(all);
     if (!fault) {
       fault = Fault{{owner, accuser},
                     concat("rank ", number(accuser), " finds a fault in what rank ", number(owner),
@@ -112,20 +115,21 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
   }
   // The owner cannot confirm a fault of its own. A rank that did confirm one skips this gather and
   // fails, so its diagnosis prevails.
-  if (worst && !worst->confirmed) gather(kNobody, work);
+  if (worst && !worst->confirmed) gather(kNobody);
   return worst;
 }
 
 /// Returns the owner that each rank audits, or nullopt if this exchange is not audited.
-std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
+std::optional<Audits::Ranks> Audits::draw_owners() {
   bool doubted = false;
   if (witnesses_) {
-    const bool doubts = witnesses_->doubts(work.weights()) || has_damaged_copy_;
-    const Ranks& all = gather(doubts ? among_.peer(-1) : kNobody, work);
+    const bool doubts = witnesses_->doubts(weights()) || has_damaged_copy_;
+    const Ranks& all = gather(doubts ? among_.peer(-1) : kNobody);
     doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
   }
-  const Beacon::Numbers drawn = work.compare_and_draw();
-  doubted = doubted || work.repaired();  // The witnesses have not seen the repaired data.
+  const Beacon::Numbers drawn = reduction_.comparison_.run_and_draw();
+  // The witnesses have not seen repaired data. All ranks know of the same repairs.
+  doubted = doubted || !reduction_.comparison_.healed().empty();
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
   if (!doubted && below_one >= among_.path().audit_rate) return std::nullopt;
   const int n = among_.size();
@@ -137,27 +141,40 @@ std::optional<Audits::Ranks> Audits::draw_owners(const Work& work) {
   return owners;
 }
 
+/// Returns [ranks] the weight of each vector in the result; empty if the rule failed closed.
+std::vector<double> Audits::weights() const {
+  reader_.await_vectors();
+  Report report;
+  reduction_.applied().describe(reduction_.call_.rule, device_, report);
+  return report.failed ? std::vector<double>() : report.weights;
+}
+
+void Audits::exchange(const ContentTag& tag, const Transfers& transfers, bool shared) {
+  const Timed timed(reduction_.tools_.phases.gather);
+  reduction_.exchange(tag, transfers, shared);
+}
+
 /// All-gathers one value from each rank.
-const Audits::Ranks& Audits::gather(std::int32_t value, const Work& work) {
+const Audits::Ranks& Audits::gather(std::int32_t value) {
   gathered_.assign(static_cast<std::size_t>(among_.size()), kNobody);
   gathered_[among_.rank()] = value;
-  work.exchange({Content::kHeld}, among_.gathering(gathered_.data(), sizeof value), true);
+  exchange({Content::kHeld}, among_.gathering(gathered_.data(), sizeof value), true);
   return gathered_;
 }
 
 /// Rank r audits `owners[r]`. All ranks must call this with the same `owners`.
-std::optional<Audits::Fault> Audits::audit(const Ranks& owners, const Work& work) {
-  pull_columns(owners, work);
-  gather(kNobody, work);  // Barrier: keys are sent only after all auditors have their columns.
-  pull_seals(owners, work);
+std::optional<Audits::Fault> Audits::audit(const Ranks& owners) {
+  pull_columns(owners);
+  gather(kNobody);  // Barrier: keys are sent only after all auditors have their columns.
+  pull_seals(owners);
   const int owner = owners[among_.rank()];
   if (owner == kNobody) return std::nullopt;
   if (std::optional<Fault> fault = check_columns(owner)) return fault;
-  if (std::optional<Fault> fault = check_sums(owner, work)) return fault;
-  return check_result(owner, work);
+  if (std::optional<Fault> fault = check_sums(owner)) return fault;
+  return check_result(owner);
 }
 
-void Audits::pull_columns(const Ranks& owners, const Work& work) {
+void Audits::pull_columns(const Ranks& owners) {
   const int rank = among_.rank();
   const int owner = owners[rank];
   columns_.clear();
@@ -179,11 +196,11 @@ void Audits::pull_columns(const Ranks& owners, const Work& work) {
         transfers.send(auditor, add.rows[of], add.bytes(add.held.size()));
       }
     }
-    work.exchange({Content::kRelayed, add.bucket.dtype}, transfers, false);
+    exchange({Content::kRelayed, add.bucket.dtype}, transfers, false);
   }
 }
 
-void Audits::pull_seals(const Ranks& owners, const Work& work) {
+void Audits::pull_seals(const Ranks& owners) {
   const int n = among_.size();
   const int rank = among_.rank();
   const std::size_t bytes = (1 + 2 * adds_.size()) * sizeof(std::uint64_t);
@@ -204,7 +221,7 @@ void Audits::pull_seals(const Ranks& owners, const Work& work) {
       transfers.send(to, seals_out_[owners[to]].data(), bytes);
     }
   }
-  work.exchange({Content::kHeld}, transfers, false);
+  exchange({Content::kHeld}, transfers, false);
   if (owners[rank] != kNobody) seals_in_[rank] = seals_out_[owners[rank]];
 }
 
@@ -232,11 +249,15 @@ std::optional<Audits::Fault> Audits::check_columns(int owner) const {
   return std::nullopt;
 }
 
-std::optional<Audits::Fault> Audits::check_sums(int owner, const Work& work) const {
+std::optional<Audits::Fault> Audits::check_sums(int owner) const {
   for (const HeldSums& held : sums_) {
     const std::shared_ptr<void> sums = device_.allocate(held.bytes);
     for (const BucketState& columns : columns_) {
-      work.measure(columns, held.squares, static_cast<double*>(sums.get()));
+      {
+        const Timed timed(reduction_.tools_.phases.distances, columns.index);
+        reduction_.sum_squares(columns, columns.held, held.squares, reduction_.decision(),
+                               static_cast<double*>(sums.get()));
+      }
       const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * among_.size() + owner];
       const MessageReader::Message right{*digest_, 0, sums.get(), held.bytes};
       if (reader_.digests({&right, 1}).front() == sent) continue;
@@ -248,13 +269,13 @@ std::optional<Audits::Fault> Audits::check_sums(int owner, const Work& work) con
 }
 
 /// Recomputes the owner's shard and compares it with the part that this rank received.
-std::optional<Audits::Fault> Audits::check_result(int owner, const Work& work) const {
+std::optional<Audits::Fault> Audits::check_result(int owner) const {
   for (const BucketState& columns : columns_) {
-    const Range mine = wanted(call_, columns.grid, among_.rank());
+    const Range mine = wanted(reduction_.call_, columns.grid, among_.rank());
     const Range got = intersect(columns.held, mine);
     if (got.size() == 0) continue;
     const std::shared_ptr<void> combined = device_.allocate(columns.bytes(columns.held.size()));
-    work.combine(columns, combined.get());
+    reduction_.combine(columns, columns.held, combined.get());
     const auto* const right = static_cast<const std::byte*>(combined.get()) +
                               columns.bytes(got.begin - columns.held.begin);
     const auto* const sent =

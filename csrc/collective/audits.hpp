@@ -6,21 +6,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <optional>
-#include <span>
 #include <string>
 #include <vector>
 
-#include "csrc/collective/beacon.hpp"
-#include "csrc/collective/bucket_state.hpp"
-#include "csrc/collective/call.hpp"
-#include "csrc/collective/message_reader.hpp"
-#include "csrc/collective/subgroup.hpp"
+#include "csrc/collective/reduction.hpp"
 #include "csrc/collective/witnesses.hpp"
-#include "csrc/device/device.hpp"
 #include "csrc/integrity/digest.hpp"
-#include "csrc/pipeline/decide.hpp"
 
 namespace byzccl::collective {
 
@@ -43,24 +35,7 @@ namespace byzccl::collective {
 ///    owner is blamed alone, and a false accuser is blamed together with the owner.
 class Audits {
  public:
-  /// The operations of the Reduction that an audit needs.
-  struct Work {
-    std::function<void(const BucketState& columns, Squares squares, double* sums)> measure;
-    std::function<void(const BucketState& columns, void* out)> combine;
-    /// As Reduction::exchange().
-    std::function<void(const ContentTag&, const Transfers&, bool shared)> exchange;
-    /// As Comparison::run().
-    std::function<void()> compare;
-    /// As Comparison::run_and_draw().
-    std::function<Beacon::Numbers()> compare_and_draw;
-    /// Whether the comparison repaired the result of any rank. All ranks get the same answer.
-    std::function<bool()> repaired;
-    /// [ranks] the weight of each vector in the result; empty if the rule failed closed.
-    std::function<std::vector<double>()> weights;
-  };
-
-  Audits(Subgroup& among, const Call& call, const Plan& plan, Device& device,
-         const MessageReader& reader);
+  explicit Audits(Reduction& reduction);
 
   /// Whether audits are enabled. If so, the vectors of every bucket must be kept until run().
   bool on() const { return !keys_.empty(); }
@@ -82,7 +57,7 @@ class Audits {
   /// @throws ProtocolError       if the owner is at fault
   /// @throws ContradictionError  if ranks contradict each other
   /// @throws PeerError
-  void run(const Work& work);
+  void run();
 
  private:
   using Digest = integrity::Digest;
@@ -107,18 +82,20 @@ class Audits {
 
   /// Converts a subgroup rank to its rank in the communicator, for error messages.
   int number(int rank) const { return among_.rank_of(rank); }
-  std::optional<Fault> judge(const Ranks& owners, const Ranks& accused, const Work& work);
-  std::optional<Ranks> draw_owners(const Work& work);
-  const Ranks& gather(std::int32_t value, const Work& work);
-  std::optional<Fault> audit(const Ranks& owners, const Work& work);
-  void pull_columns(const Ranks& owners, const Work& work);
-  void pull_seals(const Ranks& owners, const Work& work);
+  std::optional<Fault> judge(const Ranks& owners, const Ranks& accused);
+  std::optional<Ranks> draw_owners();
+  std::vector<double> weights() const;
+  void exchange(const ContentTag& tag, const Transfers& transfers, bool shared);
+  const Ranks& gather(std::int32_t value);
+  std::optional<Fault> audit(const Ranks& owners);
+  void pull_columns(const Ranks& owners);
+  void pull_seals(const Ranks& owners);
   std::optional<Fault> check_columns(int owner) const;
-  std::optional<Fault> check_sums(int owner, const Work& work) const;
-  std::optional<Fault> check_result(int owner, const Work& work) const;
+  std::optional<Fault> check_sums(int owner) const;
+  std::optional<Fault> check_result(int owner) const;
 
+  Reduction& reduction_;
   Subgroup& among_;
-  const Call& call_;
   Device& device_;
   const MessageReader& reader_;
   std::optional<Witnesses> witnesses_;

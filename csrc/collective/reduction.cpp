@@ -4,8 +4,6 @@
 #include <mutex>
 #include <utility>
 
-#include "csrc/collective/audits.hpp"
-
 namespace byzccl::collective {
 
 bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path) {
@@ -149,31 +147,6 @@ void Reduction::await_other_parts() {
   // The timeout is doubled, because the other parts may still be auditing.
   all.wait_for(parcels, all.deadline() + all.path().timeout);
   all.clear();
-}
-
-void Reduction::audit(Audits& audits) {
-  audits.run({.measure =
-                  [&](const BucketState& columns, Squares squares, double* sums) {
-                    const Timed timed(tools_.phases.distances, columns.index);
-                    sum_squares(columns, columns.held, squares, selection_.decision(), sums);
-                  },
-              .combine = [&](const BucketState& columns,
-                             void* out) { combine(columns, columns.held, out); },
-              .exchange =
-                  [&](const ContentTag& tag, const Transfers& transfers, bool shared) {
-                    const Timed timed(tools_.phases.gather);
-                    exchange(tag, transfers, shared);
-                  },
-              .compare = [&] { comparison_.run(); },
-              .compare_and_draw = [&] { return comparison_.run_and_draw(); },
-              .repaired = [&] { return !comparison_.healed().empty(); },
-              .weights =
-                  [&] {
-                    reader_.await_vectors();
-                    Report report;
-                    applied().describe(call_.rule, tools_.device, report);
-                    return report.failed ? std::vector<double>() : report.weights;
-                  }});
 }
 
 void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines) {

@@ -27,8 +27,6 @@
 
 namespace byzccl::collective {
 
-class Audits;
-
 /// The objects that a Reduction works with. All of them outlive it.
 struct Tools {
   Subgroup& vectors;    ///< the ranks that hold the same columns, each of its own vector
@@ -139,8 +137,6 @@ class Reduction {
   /// returns before all ranks have compared and repaired their part, so a fault in one part fails
   /// the call on all ranks.
   void await_other_parts();
-  /// Runs `audits` with the same operations that add() and finish() apply to the vectors.
-  void audit(Audits& audits);
   /// Gathers the report's NaN column counts from the ranks that combined any column.
   void gather_nan_columns(const std::function<bool(int rank)>& combines);
 
@@ -157,6 +153,8 @@ class Reduction {
   std::vector<PendingReport::OfAdd> of_adds_;
 
  private:
+  friend class Audits;  // It repeats the operations that add() and finish() apply to the vectors.
+
   /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
   Rows rows_of(const BucketState& state, Range columns, std::vector<const void*>& x) const;
 

@@ -44,7 +44,7 @@ class Sharded final : public Reduction {
  public:
   Sharded(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
       : Reduction(tools, call, plan, std::move(votes)),
-        audits_(tools.vectors, call, plan, tools.device, reader_),
+        audits_(*this),
         measuring_(!tools.device.enqueues()) {}
 
   void add(const Bucket& bucket) override {
@@ -88,7 +88,7 @@ class Sharded final : public Reduction {
                            [&](const Add& add) { return add.grid.columns(rank) > 0; });
       });
     }
-    audit(audits_);  // 7. and 8.
+    audits_.run();  // 7. and 8.
     await_other_parts();
   }
 
