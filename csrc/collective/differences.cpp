@@ -5,6 +5,7 @@
 #include <bit>
 #include <byzccl/error.hpp>
 #include <cstddef>
+#include <cstdint>
 #include <utility>
 
 namespace byzccl::collective {
@@ -12,22 +13,6 @@ namespace {
 
 /// Headers, each with the rank under which its values are listed.
 using Said = std::vector<std::pair<int, const Header*>>;
-
-/// The distinct values of a field, in order of first occurrence, each with the ranks that have it.
-struct Answers {
-  struct Value {
-    std::string text;
-    std::vector<int> ranks;
-  };
-  std::vector<Value> values;
-
-  void count(const std::string& text, int rank) {
-    for (Value& value : values) {
-      if (value.text == text) return value.ranks.push_back(rank);
-    }
-    values.push_back({text, {rank}});
-  }
-};
 
 std::string describe_call(const Header& header) {
   return header.message == MessageKind::kAdd ? concat("add ", header.index)
@@ -59,81 +44,79 @@ std::string describe_refusal(const Header& header) {
   return header.refused == 0 ? "none" : concat("\"", header.reason, "\"");
 }
 
+/// When the ranks must agree on a field.
+enum class Agree {
+  kAlways,
+  kInAdds,     ///< if all of them add a bucket
+  kOnOneKind,  ///< if the call needs_one_kind()
+  kIfFilled,   ///< A rank that refuses, or makes a different call, need not have filled it in.
+  kNever,      ///< Ranks may differ, although each rank must send the same value to all peers.
+  kIdle,       ///< The call does not use it, but a rank may still send peers different values.
+};
+
 struct Field {
   const char* name;
   std::string (*read)(const Header&);
+  Agree agree = Agree::kAlways;
 
   /// Returns e.g. "krum(f=1) from ranks 0, 1; mean from rank 2", or "" if all values are equal.
   std::string compare(const Said& said, const char* link) const {
-    Answers answers;
-    for (const auto& [rank, header] : said) answers.count(read(*header), rank);
-    if (answers.values.size() < 2) return "";
+    std::vector<std::string> values;  // in order of first occurrence
+    std::map<std::string, std::vector<int>> ranks_with;
+    for (const auto& [rank, header] : said) {
+      const std::string value = read(*header);
+      if (!ranks_with.contains(value)) values.push_back(value);
+      ranks_with[value].push_back(rank);
+    }
+    if (values.size() < 2) return "";
     std::string list;
-    for (const Answers::Value& value : answers.values) {
-      list += concat(list.empty() ? "" : "; ", value.text.empty() ? "(empty)" : value.text, link,
-                     list_ranks(value.ranks));
+    for (const std::string& value : values) {
+      list += concat(list.empty() ? "" : "; ", value.empty() ? "(empty)" : value, link,
+                     list_ranks(ranks_with[value]));
     }
     return list;
   }
 };
 
+std::string true_or_false(bool value) { return value ? "true" : "false"; }
+std::string with_or_apart(std::uint8_t value) { return value != 0 ? "with it" : "apart"; }
+
 const Field kVersionField{"protocol version",
                           [](const Header& h) { return std::to_string(h.version); }};
-const Field kKindField{"device kind", [](const Header& h) { return std::string(h.kind); }};
-const Field kPreviousField{"previous output", describe_previous};
-const Field kPathField{"the fastest path",
-                       [](const Header& h) { return std::string(to_text(h.path)); }};
-/// Fields in which the ballots must agree.
-const Field kBallotFields[] = {
-    {"weight_cap", [](const Header& h) { return concat(weight_cap_of(h)); }},
-    {"lowers_f", [](const Header& h) { return std::string(h.lowers_f != 0 ? "true" : "false"); }},
-    {"ignored ranks", describe_ignored}};
-/// Fields in which the ranks must always agree.
-const Field kCallFields[] = {
+/// The other fields, in the order in which messages list them.
+const Field kFields[] = {
     {"rule", [](const Header& h) { return std::string(h.rule); }},
     {"collective", [](const Header& h) { return to_text(h.operation, h.root); }},
     {"algorithm", [](const Header& h) { return std::string(to_text(h.algorithm)); }},
-    {"enforce", [](const Header& h) { return std::string(h.observes != 0 ? "false" : "true"); }},
+    {"enforce", [](const Header& h) { return true_or_false(h.observes == 0); }},
     {"step", [](const Header& h) { return std::to_string(h.step); }},
-    {"call", describe_call}};
-const Field kAddFields[] = {
-    {"dtype", [](const Header& h) { return std::string(to_text(h.dtype)); }},
-    {"count", [](const Header& h) { return std::to_string(h.count); }}};
-const Field kGroupFields[] = {
+    {"call", describe_call},
+    {"dtype", [](const Header& h) { return std::string(to_text(h.dtype)); }, Agree::kInAdds},
+    {"count", [](const Header& h) { return std::to_string(h.count); }, Agree::kInAdds},
     {"world size", [](const Header& h) { return std::to_string(h.size); }},
     {"chunk_bytes", [](const Header& h) { return std::to_string(h.chunk_bytes); }},
     {"fused", [](const Header& h) { return std::string(to_text(h.fused)); }},
-    {"planned", [](const Header& h) { return std::string(h.planned != 0 ? "true" : "false"); }},
+    {"planned", [](const Header& h) { return true_or_false(h.planned != 0); }},
     {"integrity", [](const Header& h) { return std::string(to_text(h.integrity)); }},
     {"audit_rate", [](const Header& h) { return concat(std::bit_cast<double>(h.audit_rate)); }},
     {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }},
-    {"ranks_per_voter", [](const Header& h) { return std::to_string(h.more_ranks + 1); }}};
-/// Fields in which ranks may differ, although each rank must send the same value to all peers.
-const Field kOwnFields[] = {
-    {"vote", describe_vote},
-    {"refusal", describe_refusal},
-    {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); }},
-    {"summary",
-     [](const Header& h) { return std::string(h.has_summary != 0 ? "with it" : "apart"); }},
-    {"nonce", [](const Header& h) { return std::to_string(h.nonce); }},
-    {"finish", [](const Header& h) { return std::string(h.last != 0 ? "with it" : "apart"); }}};
-/// Fields that the call does not use, but in which a rank may still send peers different values.
-const Field kIdleFields[] = {{"root", [](const Header& h) { return std::to_string(h.root); }},
-                             {"reason", [](const Header& h) { return std::string(h.reason); }}};
-
-/// Calls visit(field) for every field except kIdleFields.
-template <class Visit>
-void for_all_fields(Visit&& visit) {
-  visit(kVersionField);
-  for (const Field& field : kCallFields) visit(field);
-  for (const Field& field : kAddFields) visit(field);
-  for (const Field& field : kGroupFields) visit(field);
-  visit(kKindField);
-  visit(kPreviousField);
-  visit(kPathField);
-  for (const Field& field : kBallotFields) visit(field);
-  for (const Field& field : kOwnFields) visit(field);
-}
+    {"ranks_per_voter", [](const Header& h) { return std::to_string(h.more_ranks + 1); }},
+    {"device kind", [](const Header& h) { return std::string(h.kind); }, Agree::kOnOneKind},
+    {"previous output", describe_previous, Agree::kIfFilled},
+    {"the fastest path", [](const Header& h) { return std::string(to_text(h.path)); },
+     Agree::kIfFilled},
+    {"weight_cap", [](const Header& h) { return concat(weight_cap_of(h)); }, Agree::kIfFilled},
+    {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
+    {"ignored ranks", describe_ignored, Agree::kIfFilled},
+    {"vote", describe_vote, Agree::kNever},
+    {"refusal", describe_refusal, Agree::kNever},
+    {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); },
+     Agree::kNever},
+    {"summary", [](const Header& h) { return with_or_apart(h.has_summary); }, Agree::kNever},
+    {"nonce", [](const Header& h) { return std::to_string(h.nonce); }, Agree::kNever},
+    {"finish", [](const Header& h) { return with_or_apart(h.last); }, Agree::kNever},
+    {"root", [](const Header& h) { return std::to_string(h.root); }, Agree::kIdle},
+    {"reason", [](const Header& h) { return std::string(h.reason); }, Agree::kIdle}};
 
 }  // namespace
 
@@ -157,21 +140,18 @@ std::string find_differences(const std::vector<Header>& headers, int first_rank,
   };
   compare(kVersionField);
   if (!lines.empty()) return lines;
-  for (const Field& field : kCallFields) compare(field);
-  const bool adds = std::all_of(headers.begin(), headers.end(),
-                                [](const Header& h) { return h.message == MessageKind::kAdd; });
-  if (adds) {
-    for (const Field& field : kAddFields) compare(field);
+  const bool adds =
+      std::ranges::all_of(headers, [](const Header& h) { return h.message == MessageKind::kAdd; });
+  const bool refused = std::ranges::any_of(headers, &Header::refused);
+  for (const Field& field : kFields) {
+    if (field.agree == Agree::kAlways || (field.agree == Agree::kInAdds && adds) ||
+        (field.agree == Agree::kOnOneKind && needs_one_kind(headers.front()))) {
+      compare(field);
+    }
   }
-  for (const Field& field : kGroupFields) compare(field);
-  if (needs_one_kind(headers.front())) compare(kKindField);
-  // A rank that refuses, or makes a different call, need not have filled in these fields.
-  const bool refused =
-      std::any_of(headers.begin(), headers.end(), [](const Header& h) { return h.refused != 0; });
-  if (lines.empty() && !refused) {
-    compare(kPreviousField);
-    compare(kPathField);
-    for (const Field& field : kBallotFields) compare(field);
+  if (!lines.empty() || refused) return lines;
+  for (const Field& field : kFields) {
+    if (field.agree == Agree::kIfFilled) compare(field);
   }
   return lines;
 }
@@ -188,9 +168,8 @@ std::string describe_claims(const std::map<int, Header>& claims) {
   // all claims have that version.
   describe(kVersionField);
   if (text.empty() && said.front().second->version == kVersion) {
-    for_all_fields(describe);
-    for (const Field& field : kIdleFields) {
-      if (text.empty()) describe(field);
+    for (const Field& field : kFields) {
+      if (field.agree != Agree::kIdle || text.empty()) describe(field);
     }
   }
   return text.empty() ? "headers that differ where nothing is read" : text;
