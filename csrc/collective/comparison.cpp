@@ -8,9 +8,9 @@
 #include <set>
 #include <string>
 
-#include "csrc/collective/differences.hpp"
 #include "csrc/collective/echoes.hpp"
 #include "csrc/faults/ranks.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::collective {
 

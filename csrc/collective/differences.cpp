@@ -8,6 +8,8 @@
 #include <cstdint>
 #include <utility>
 
+#include "csrc/rank_lists.hpp"
+
 namespace byzccl::collective {
 namespace {
 
@@ -119,14 +121,6 @@ const Field kFields[] = {
     {"reason", [](const Header& h) { return std::string(h.reason); }, Agree::kIdle}};
 
 }  // namespace
-
-std::string list_ranks(const std::vector<int>& ranks) {
-  std::string text = ranks.size() == 1 ? "rank " : "ranks ";
-  for (std::size_t i = 0; i < ranks.size(); ++i) {
-    text += concat(i == 0 ? "" : ", ", ranks[i]);
-  }
-  return text;
-}
 
 std::string find_differences(const std::vector<Header>& headers, int first_rank, int stride) {
   Said said;

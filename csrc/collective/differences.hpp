@@ -20,7 +20,4 @@ std::string find_differences(const std::vector<Header>& headers, int first_rank 
 /// rank: "rule mean to rank 0; krum(f=1) to ranks 1, 3". At least two of the claims must differ.
 std::string describe_claims(const std::map<int, Header>& claims);
 
-/// "rank 2" or "ranks 0, 1".
-std::string list_ranks(const std::vector<int>& ranks);
-
 }  // namespace byzccl::collective

@@ -7,6 +7,7 @@
 #include <map>
 
 #include "csrc/collective/differences.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

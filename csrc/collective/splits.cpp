@@ -8,8 +8,8 @@
 #include <set>
 #include <utility>
 
-#include "csrc/collective/differences.hpp"
 #include "csrc/faults/ranks.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

@@ -5,8 +5,8 @@
 #include <bit>
 #include <byzccl/error.hpp>
 
-#include "csrc/collective/differences.hpp"
 #include "csrc/device/planned.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl {
 namespace {
@@ -67,8 +67,7 @@ std::string CallPlans::describe_mismatch(std::span<const unsigned> numbers) cons
   for (int rank = 0; rank < std::ssize(numbers); ++rank) ranks_of[numbers[rank]].push_back(rank);
   std::string list;
   for (const auto& [number, ranks] : ranks_of) {
-    list +=
-        concat(list.empty() ? "" : "; ", describe(number), " from ", collective::list_ranks(ranks));
+    list += concat(list.empty() ? "" : "; ", describe(number), " from ", list_ranks(ranks));
   }
   return "ranks disagree on a planned call, which ends the communicator: " + list;
 }

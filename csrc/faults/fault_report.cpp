@@ -13,6 +13,7 @@
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -76,9 +77,7 @@ std::string in_words(milliseconds time) {
 
 std::string to_text(const FaultReport& fault_report) {
   std::string text(1, kKindLetters[static_cast<std::size_t>(fault_report.kind)]);
-  for (std::size_t i = 0; i < fault_report.peers.size(); ++i) {
-    text += concat(i == 0 ? "" : ",", fault_report.peers[i]);
-  }
+  text += listed(fault_report.peers, ",");
   for (const auto& [sign, holds] : kSigns) {
     if (fault_report.*holds) text += sign;
   }

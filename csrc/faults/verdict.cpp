@@ -11,6 +11,7 @@
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -80,13 +81,6 @@ bool is_circle(const std::vector<int>& named, const Statements& words) {
   });
 }
 
-std::string list(const std::vector<int>& ranks) {
-  std::string text;
-  for (const int rank : ranks) text += concat(text.empty() ? "" : ", ", rank);
-  if (ranks.empty()) return "nobody";
-  return concat(ranks.size() == 1 ? "rank " : "ranks ", text);
-}
-
 }  // namespace
 
 std::string to_text(const Verdict& verdict) {
@@ -136,7 +130,8 @@ Verdict contested(const Verdict& standing, Verdict own, int me) {
   std::erase(own.suspects, me);
   own.contested = true;
   own.message =
-      concat("contested: the store says ", list(standing.suspects),
+      concat("contested: the store says ",
+             standing.suspects.empty() ? "nobody" : list_ranks(standing.suspects),
              "; this rank saw: ", own.message, "; in the words of the store: ", standing.message);
   return own;
 }

@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "csrc/path/fused_table.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl {
 namespace {
@@ -57,10 +58,7 @@ std::string describe_automatic_fused() {
   const FusedEnvironment found = read_fused_environment();
   if (found.automatic == Fused::kNever) return "not used: BYZCCL_FUSED is 0";
   if (found.table.empty()) return "one kernel on each GPU where it can be";
-  std::string ranks;
-  for (const int count : FusedTable::parse(found.table, value()).ranks()) {
-    ranks += concat(ranks.empty() ? "" : ", ", count);
-  }
+  const std::string ranks = listed(FusedTable::parse(found.table, value()).ranks());
   return concat("as ", value(), " says for ", ranks.empty() ? "no number of" : ranks,
                 " ranks, else one kernel on each GPU where it can be");
 }

@@ -10,12 +10,6 @@
 
 namespace byzccl::recovery {
 
-std::string listed(const std::vector<int>& ranks) {
-  std::string text;
-  for (const int rank : ranks) text += concat(text.empty() ? "" : ", ", rank);
-  return text;
-}
-
 Members Members::all(int size) {
   Members members{size, std::vector<int>(static_cast<std::size_t>(size))};
   std::iota(members.ranks.begin(), members.ranks.end(), 0);

@@ -9,11 +9,11 @@
 #include "byzccl/error.hpp"
 #include "byzccl/report.hpp"
 #include "byzccl/vote.hpp"
+#include "csrc/rank_lists.hpp"
 
 namespace byzccl::recovery {
 
-/// "0, 2, 3"
-std::string listed(const std::vector<int>& ranks);
+using byzccl::listed;
 
 /// The core renumbers the surviving ranks from 0, while callers keep using the original numbers.
 struct Members {

@@ -15,13 +15,9 @@
 namespace byzccl::recovery {
 namespace {
 
-std::string named(const std::vector<int>& ranks) {
-  return concat(ranks.size() == 1 ? "rank " : "ranks ", listed(ranks));
-}
-
 /// "ranks 2, 5 are lost"
 std::string are_lost(const std::vector<int>& ranks) {
-  return concat(named(ranks), ranks.size() == 1 ? " is" : " are", " lost");
+  return concat(list_ranks(ranks), ranks.size() == 1 ? " is" : " are", " lost");
 }
 
 /// The error to throw if the rule needs more ranks than there are; otherwise null.
@@ -251,7 +247,7 @@ void Survival::keep_result() {
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
   const std::vector<int> gone = members_of(left).lost();
-  path_.warn(concat(are_lost(gone), ": ", named(left), " go on without ",
+  path_.warn(concat(are_lost(gone), ": ", list_ranks(left), " go on without ",
                     gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
                     " (", loss.what(), ")"));
 }
