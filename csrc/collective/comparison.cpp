@@ -126,26 +126,6 @@ Held Comparison::held(std::size_t column, int sender, std::string name) const {
   return held;
 }
 
-std::vector<Held> Comparison::broadcasts() const {
-  std::vector<Held> columns;
-  columns.reserve(static_cast<std::size_t>(among_.size()));
-  for (int rank = 0; rank < among_.size(); ++rank) {
-    columns.push_back(held(static_cast<std::size_t>(rank), rank,
-                           concat("what rank ", among_.rank_of(rank), " tells all others")));
-  }
-  return columns;
-}
-
-std::vector<Held> Comparison::vectors() const {
-  std::vector<Held> vectors;
-  vectors.reserve(checks_.hashes().size());
-  for (int rank = 0; rank < std::ssize(checks_.hashes()); ++rank) {
-    vectors.push_back(held(first_hash() + static_cast<std::size_t>(rank), rank,
-                           concat("the vector of rank ", among_.rank_of(rank))));
-  }
-  return vectors;
-}
-
 /// For each part, returns the sum that each rank received from the holder of that part of its
 /// vector. A rank computes the sum of its own part itself; in a ring it uses data that its left
 /// neighbour relayed.
@@ -169,10 +149,17 @@ std::vector<Held> Comparison::totals_received() const {
 /// before their effects: a rule with several rounds computes the sum over a rank's own part from
 /// the sums that the other parts sent in the previous round.
 std::optional<Split> Comparison::split_before_results() const {
+  std::vector<Held> broadcasts;
+  std::vector<Held> vectors;
+  for (int rank = 0; rank < among_.size(); ++rank) {
+    const int number = among_.rank_of(rank);
+    broadcasts.push_back(held(rank, rank, concat("what rank ", number, " tells all others")));
+    if (checks_.hashes().empty()) continue;
+    vectors.push_back(held(first_hash() + rank, rank, concat("the vector of rank ", number)));
+  }
   std::vector<Held> of_other_parts = totals_received();
   if (totals() > 0) of_other_parts.erase(of_other_parts.begin() + parts_.rank());
-  for (const std::vector<Held>& held :
-       {broadcasts(), vectors(), of_other_parts, totals_received()}) {
+  for (const std::vector<Held>& held : {broadcasts, vectors, of_other_parts, totals_received()}) {
     if (std::optional<Split> split = split_of(held)) return split;
   }
   return std::nullopt;

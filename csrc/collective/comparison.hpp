@@ -79,8 +79,6 @@ class Comparison {
   std::size_t row_bytes() const;
   bool differ() const;
   Held held(std::size_t column, int sender, std::string name) const;
-  std::vector<Held> broadcasts() const;
-  std::vector<Held> vectors() const;
   std::vector<Held> totals_received() const;
   std::optional<Split> split_before_results() const;
   std::vector<Held> results() const;
