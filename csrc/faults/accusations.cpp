@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <utility>
 
 #include "csrc/faults/ranks.hpp"
 
@@ -30,8 +31,7 @@ std::vector<Accusation> accusations_in(const Statements& words) {
     if (!lied && fault_report.kind != FaultReport::Kind::kContradicted) continue;
     std::vector<int> peers = fault_report.peers;
     std::sort(peers.begin(), peers.end());
-    const auto same = std::find_if(accusations.begin(), accusations.end(),
-                                   [&](const Accusation& known) { return known.peers == peers; });
+    const auto same = std::ranges::find(accusations, peers, &Accusation::peers);
     if (same != accusations.end()) {
       same->is_confirmed |=
           rank / words.ranks_per_voter != same->by.front() / words.ranks_per_voter;
@@ -44,12 +44,9 @@ std::vector<Accusation> accusations_in(const Statements& words) {
          lied ? concat("rank ", peers.front(), " broke the protocol: ", fault_report.detail)
               : fault_report.detail});
   }
-  std::stable_sort(accusations.begin(), accusations.end(),
-                   [](const Accusation& a, const Accusation& b) {
-                     const std::size_t suspects[] = {a.suspects().size(), b.suspects().size()};
-                     if (suspects[0] != suspects[1]) return suspects[0] < suspects[1];
-                     return a.by.size() > b.by.size();
-                   });
+  std::ranges::stable_sort(accusations, {}, [](const Accusation& accusation) {
+    return std::pair(accusation.suspects().size(), -std::ssize(accusation.by));
+  });
   return accusations;
 }
 

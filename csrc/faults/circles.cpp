@@ -15,10 +15,8 @@ constexpr std::size_t kMostSuspects = 3;
 
 /// The rank that `rank` was stuck on before any verdict, or -1 if there is none.
 int awaited_by(int rank, const Statements& words) {
-  const auto own = words.fault_reports.find(rank);
-  if (own != words.fault_reports.end() && !own->second.after_verdict) {
-    const FaultReport& report = own->second;
-    return report.was_stuck && !report.peers.empty() ? report.peers.front() : -1;
+  if (const FaultReport* const own = words.report_of(rank); own != nullptr && !own->after_verdict) {
+    return own->was_stuck && !own->peers.empty() ? own->peers.front() : -1;
   }
   const auto answered = words.stuck_on.find(rank);
   return answered == words.stuck_on.end() ? -1 : answered->second;
@@ -47,9 +45,7 @@ std::vector<Circle> circles_in(const Statements& words) {
     }
     if (next == lowest && ranks.size() > 1) circles.push_back({ranks});
   }
-  std::stable_sort(circles.begin(), circles.end(), [](const Circle& a, const Circle& b) {
-    return a.ranks.size() < b.ranks.size();
-  });
+  std::ranges::stable_sort(circles, {}, [](const Circle& circle) { return circle.ranks.size(); });
   return circles;
 }
 

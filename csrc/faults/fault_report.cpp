@@ -40,14 +40,12 @@ constexpr std::string_view kBehind = ", behind";
 /// Whether other ranks are still waiting for `rank`, which has written no report. If `rank` has
 /// answered, the claim of a single other rank that it disconnected or was late is not enough.
 bool is_missed(int rank, const Statements& words, int n) {
-  const auto presence = words.present.find(rank);
-  if (presence == words.present.end()) {
-    return std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
-                       [&](const auto& entry) {
-                         return entry.second.everybody || contains(entry.second.peers, rank);
-                       });
+  if (!words.present.contains(rank)) {
+    return words.any_report([&](const FaultReport& report) {
+      return report.everybody || contains(report.peers, rank);
+    });
   }
-  if (presence->second == Presence::kWaits) return false;
+  if (words.answered(rank, Presence::kWaits)) return false;
   return lost_by(rank, words) >= enough_of(n) ||
          std::ssize(kept_waiting_by(rank, words)) >= enough_of(n);
 }
@@ -59,13 +57,35 @@ std::set<int> woken_late(const Statements& words, int n) {
   for (const auto& [rank, fault_report] : words.fault_reports) {
     if (fault_report.kind != Kind::kTimedOut || fault_report.peers.empty()) continue;
     const int first = fault_report.peers.front();
-    const auto its = words.fault_reports.find(first);
-    if (its != words.fault_reports.end() && its->second.kind != Kind::kTimedOut &&
+    const FaultReport* const its = words.report_of(first);
+    if (its != nullptr && its->kind != Kind::kTimedOut &&
         std::ssize(kept_waiting_by(first, words)) >= enough_of(n)) {
       suspects.insert(first);
     }
   }
   return suspects;
+}
+
+/// What the reports say about `suspect`, such as "closed the connection".
+std::string fault_of(int suspect, const Statements& words, milliseconds timeout) {
+  bool is_gone = false;
+  bool is_late = false;
+  bool all_waited = false;
+  for (const auto& [rank, report] : words.fault_reports) {
+    const bool is_listed = contains(report.peers, suspect);
+    if (is_listed && report.kind == Kind::kLied) return "broke the protocol: " + report.detail;
+    is_gone |= is_listed && report.kind == Kind::kGone;
+    is_late |= is_listed && report.kind == Kind::kTimedOut;
+    all_waited |= report.everybody && report.kind == Kind::kTimedOut;
+  }
+  const FaultReport* const own = words.report_of(suspect);
+  if (own != nullptr && own->kind == Kind::kGaveUp) return "gave up: " + own->detail;
+  if (is_late || (all_waited && !is_gone)) {
+    return concat(
+        "did not answer within ", in_words(timeout),
+        is_late_by_admission(suspect, words) ? ", and says that its device is behind" : "");
+  }
+  return is_gone ? "closed the connection" : "fell silent";
 }
 
 }  // namespace
@@ -189,7 +209,6 @@ std::vector<int> suspects_of(const Statements& words, int n) {
 
 std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              milliseconds timeout) {
-  const FaultReports& fault_reports = words.fault_reports;
   const std::vector<Accusation> accusations = accusations_in(words);
   for (const Accusation& accusation : accusations) {
     if (accusation.peers == suspects) return accusation.explanation;
@@ -205,37 +224,13 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
       if (circle.suspects() == suspects) return explain(circle);
     }
   }
-  const bool all_waited =
-      std::any_of(fault_reports.begin(), fault_reports.end(), [](const auto& entry) {
-        return entry.second.kind == Kind::kTimedOut && entry.second.everybody;
-      });
   std::string text;
   for (const int suspect : suspects) {
-    const auto tells = [&](Kind kind) {
-      return std::find_if(fault_reports.begin(), fault_reports.end(), [&](const auto& entry) {
-        const auto& [rank, fault_report] = entry;
-        if (fault_report.kind != kind) return false;
-        if (kind == Kind::kGaveUp) return rank == suspect;
-        return contains(fault_report.peers, suspect);
-      });
-    };
-    text += concat(text.empty() ? "" : "; ", "rank ", suspect);
-    if (const auto lied = tells(Kind::kLied); lied != fault_reports.end()) {
-      text += " broke the protocol: " + lied->second.detail;
-    } else if (const auto gave_up = tells(Kind::kGaveUp); gave_up != fault_reports.end()) {
-      text += " gave up: " + gave_up->second.detail;
-    } else if (const bool gone = tells(Kind::kGone) != fault_reports.end();
-               tells(Kind::kTimedOut) != fault_reports.end() || (all_waited && !gone)) {
-      text += " did not answer within " + in_words(timeout);
-      if (is_late_by_admission(suspect, words)) text += ", and says that its device is behind";
-    } else if (gone) {
-      text += " closed the connection";
-    } else {
-      text += " fell silent";
-    }
+    text +=
+        concat(text.empty() ? "" : "; ", "rank ", suspect, " ", fault_of(suspect, words, timeout));
   }
   if (!text.empty()) return text;
-  for (const auto& [rank, fault_report] : fault_reports) {
+  for (const auto& [rank, fault_report] : words.fault_reports) {
     const bool known = !fault_report.peers.empty();
     text += concat(text.empty() ? "" : "; ", "rank ", rank, " lost ",
                    known ? concat("rank ", fault_report.peers.front()) : "some rank");

@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <map>
 #include <optional>
@@ -87,6 +88,18 @@ struct Statements {
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
+  /// Null if the rank has written no report.
+  const FaultReport* report_of(int rank) const {
+    return fault_reports.contains(rank) ? &fault_reports.at(rank) : nullptr;
+  }
+  bool answered(int rank, Presence presence) const {
+    return present.contains(rank) && present.at(rank) == presence;
+  }
+  /// Whether `holds(report)` is true for the report of some rank.
+  template <class Predicate>
+  bool any_report(const Predicate& holds) const {
+    return std::ranges::any_of(fault_reports, holds, &FaultReports::value_type::second);
+  }
   bool has(int rank) const { return fault_reports.contains(rank) || present.contains(rank); }
   /// The number of ranks among n that have written neither a report nor an answer.
   int silent(int n) const;

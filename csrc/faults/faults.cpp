@@ -34,9 +34,6 @@ milliseconds grace(milliseconds timeout) {
 
 constexpr milliseconds kStorePause{5};
 
-/// Whether `report` says that its author waited for `rank`.
-bool awaited(const FaultReport& report, int rank) { return contains(report.peers, rank); }
-
 /// Whether no report or answer that may still arrive could change who is blamed. While two ranks
 /// are silent, one may be a victim that is about to write. Ranks that time out together write one
 /// after the other, so the same holds for the last silent rank, unless all others saw it close its
@@ -44,8 +41,7 @@ bool awaited(const FaultReport& report, int rank) { return contains(report.peers
 /// waiting is about to report for whom.
 bool all_explained(const Statements& words, int n) {
   const bool gave_up =
-      std::any_of(words.fault_reports.begin(), words.fault_reports.end(),
-                  [](const auto& entry) { return entry.second.kind == Kind::kGaveUp; });
+      words.any_report([](const FaultReport& report) { return report.kind == Kind::kGaveUp; });
   const std::vector<Accusation> accusations = accusations_in(words);
   const bool proven = !accusations.empty() && accusations.front().is_confirmed &&
                       accusations.front().peers.size() < 3;
@@ -57,13 +53,14 @@ bool all_explained(const Statements& words, int n) {
                             : !may_be_decided(suspects, words);
   }
   if (silent > 1 || suspects.size() != 1) return false;
-  const auto is_gone = [&](const auto& entry) {
-    return entry.second.kind == Kind::kGone && awaited(entry.second, suspects.front());
+  const auto misses_it = [&](const FaultReport& report) {
+    return contains(report.peers, suspects.front());
   };
-  const auto is_missed = [&](const auto& entry) { return awaited(entry.second, suspects.front()); };
-  const FaultReports& reports = words.fault_reports;
-  return std::all_of(reports.begin(), reports.end(), is_gone) ||
-         (!words.early && std::any_of(reports.begin(), reports.end(), is_missed));
+  const auto has_lost_it = [&](const auto& entry) {
+    return entry.second.kind == Kind::kGone && misses_it(entry.second);
+  };
+  return std::ranges::all_of(words.fault_reports, has_lost_it) ||
+         (!words.early && words.any_report(misses_it));
 }
 
 void write(Store& store, int rank, const FaultReport& fault_report) {
@@ -84,9 +81,7 @@ void look_again(Store& store, const Witness& witness, bool at_the_end, int me, S
   FaultReport& own = words.fault_reports.at(me);
   const std::string before = to_text(own);
   for (const int peer : missed) {
-    if (std::find(own.peers.begin(), own.peers.end(), peer) == own.peers.end()) {
-      own.peers.push_back(peer);
-    }
+    if (!contains(own.peers, peer)) own.peers.push_back(peer);
   }
   const std::string after = to_text(own);
   if (after != before && store.get(fault_report_key(me)) == before)

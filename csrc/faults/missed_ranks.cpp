@@ -21,22 +21,20 @@ bool calls_late(const FaultReport& report, int rank) {
 /// late because of the first. A failure after a verdict is caused by that verdict, so the rank's
 /// earlier answer counts instead.
 bool contradicts(const FaultReport& timed_out, int rank, const Statements& words) {
-  const auto presence = words.present.find(rank);
-  const bool is_there = presence != words.present.end() && presence->second != Presence::kWaits;
-  const auto own = words.fault_reports.find(rank);
-  if (own == words.fault_reports.end() || own->second.after_verdict) return is_there;
-  return own->second.kind == Kind::kGone && timed_out.peers.front() == rank;
+  const FaultReport* const own = words.report_of(rank);
+  if (own == nullptr || own->after_verdict) return words.answered(rank, Presence::kHere);
+  return own->kind == Kind::kGone && timed_out.peers.front() == rank;
 }
 
 bool is_behind(int rank, const Statements& words) {
-  const auto own = words.fault_reports.find(rank);
-  return words.behind.contains(rank) || (own != words.fault_reports.end() && own->second.is_behind);
+  const FaultReport* const own = words.report_of(rank);
+  return words.behind.contains(rank) || (own != nullptr && own->is_behind);
 }
 
 std::string account_of(int rank, const Statements& words) {
-  const auto own = words.fault_reports.find(rank);
-  if (own != words.fault_reports.end() && !own->second.peers.empty()) {
-    return concat("rank ", own->second.peers.front(), " closed the connection");
+  const FaultReport* const own = words.report_of(rank);
+  if (own != nullptr && !own->peers.empty()) {
+    return concat("rank ", own->peers.front(), " closed the connection");
   }
   return "it is there";
 }
@@ -45,10 +43,9 @@ std::string account_of(int rank, const Statements& words) {
 
 std::vector<int> kept_waiting_by(int rank, const Statements& words) {
   std::vector<int> waiting;
-  const auto presence = words.present.find(rank);
-  const bool waits = presence != words.present.end() && presence->second == Presence::kWaits;
-  const auto own = words.fault_reports.find(rank);
-  const bool has_waited = own != words.fault_reports.end() && own->second.has_waited;
+  const bool waits = words.answered(rank, Presence::kWaits);
+  const FaultReport* const own = words.report_of(rank);
+  const bool has_waited = own != nullptr && own->has_waited;
   if (waits || has_waited || words.awaited.contains(rank)) return waiting;
   for (const auto& [by, report] : words.fault_reports) {
     if (by != rank && calls_late(report, rank)) waiting.push_back(by);
@@ -61,12 +58,10 @@ std::vector<int> kept_waiting_by(int rank, const Statements& words) {
 }
 
 bool anyone_is_called_late(const Statements& words) {
-  return std::any_of(
-      words.fault_reports.begin(), words.fault_reports.end(), [&](const auto& entry) {
-        const FaultReport& report = entry.second;
-        return std::any_of(report.peers.begin(), report.peers.end(),
-                           [&](int peer) { return words.has(peer) && calls_late(report, peer); });
-      });
+  return words.any_report([&](const FaultReport& report) {
+    return std::ranges::any_of(
+        report.peers, [&](int peer) { return words.has(peer) && calls_late(report, peer); });
+  });
 }
 
 bool is_late_by_admission(int rank, const Statements& words) {

@@ -19,14 +19,13 @@ namespace {
 using Kind = FaultReport::Kind;
 
 bool gave_up(int rank, const Statements& words) {
-  const auto found = words.fault_reports.find(rank);
-  return found != words.fault_reports.end() && found->second.kind == Kind::kGaveUp;
+  const FaultReport* const own = words.report_of(rank);
+  return own != nullptr && own->kind == Kind::kGaveUp;
 }
 
 /// Whether a verdict that blames `named` may blame `rank` because of an accusation.
 bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
-  const std::vector<Accusation> accusations = accusations_in(words);
-  return std::any_of(accusations.begin(), accusations.end(), [&](const Accusation& accusation) {
+  return std::ranges::any_of(accusations_in(words), [&](const Accusation& accusation) {
     return accusation.explains(rank, named);
   });
 }
@@ -41,8 +40,7 @@ bool may_be_late(int rank, const std::vector<int>& named, const Statements& word
 /// Whether a verdict that blames `named` may blame `rank` as the only rank to call one of them
 /// late.
 bool may_slander(int rank, const std::vector<int>& named, const Statements& words) {
-  const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
-  return std::any_of(disputes.begin(), disputes.end(), [&](const LatenessDispute& dispute) {
+  return std::ranges::any_of(lateness_disputes_in(words), [&](const LatenessDispute& dispute) {
     return dispute.by == rank && contains(named, dispute.late);
   });
 }
@@ -67,18 +65,14 @@ bool is_accused(int rank, const std::vector<int>& named, const Statements& words
   if (gave_up(rank, words) || may_lie(rank, named, words)) return true;
   if (is_late_by_admission(rank, words)) return true;
   if (!words.has(rank)) return may_be_silent(rank, words, me, n);
-  const auto presence = words.present.find(rank);
-  if (presence != words.present.end() && presence->second == Presence::kWaits) return false;
+  if (words.answered(rank, Presence::kWaits)) return false;
   return lost_by(rank, words) >= enough_of(n) || may_be_late(rank, named, words, n) ||
          contains(kept_waiting_by(rank, words), me) || may_slander(rank, named, words);
 }
 
 /// Whether exactly the ranks in `named` form a wait-for cycle.
 bool is_circle(const std::vector<int>& named, const Statements& words) {
-  const std::vector<Circle> circles = circles_in(words);
-  return !named.empty() && std::any_of(circles.begin(), circles.end(), [&](const Circle& circle) {
-    return circle.suspects() == named;
-  });
+  return !named.empty() && std::ranges::count(circles_in(words), named, &Circle::suspects) > 0;
 }
 
 }  // namespace
