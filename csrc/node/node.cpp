@@ -1,7 +1,10 @@
 // SPDX-License-Identifier: MIT
 // A Node runs one sending and one receiving thread per peer, which share a NodeState.
 
+#include <algorithm>
+#include <atomic>
 #include <byzccl/node.hpp>
+#include <chrono>
 #include <cstring>
 #include <exception>
 #include <limits>
@@ -9,7 +12,7 @@
 #include <optional>
 #include <utility>
 
-#include "csrc/node/lines.hpp"
+#include "csrc/device/cpu/memory_pool.hpp"
 #include "csrc/node/state.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
@@ -43,6 +46,86 @@ std::shared_ptr<Transport> of_host(std::shared_ptr<Transport> transport) {
 }
 
 }  // namespace
+
+namespace node {
+
+/// Sends and receives frames and vectors over a transport, from any number of threads.
+///
+/// Waits have no timeout, because over Gloo a timeout closes the connections to all ranks. They end
+/// on abort() or when the peer is lost.
+class Lines {
+ public:
+  Lines(std::shared_ptr<Transport> transport, std::size_t vector_bytes)
+      : transport_(std::move(transport)), vector_bytes_(vector_bytes) {}
+
+  Transport& transport() { return *transport_; }
+  /// Allocates an uninitialized buffer for one vector. @throws std::bad_alloc
+  std::shared_ptr<void> room() { return pool_->allocate(vector_bytes_); }
+  std::int64_t bytes_sent() const { return sent_; }
+  std::int64_t bytes_received() const { return received_; }
+
+  // At most one thread per peer and direction may call these. @throws PeerError
+
+  void send(int peer, const node::NodeMessage& outgoing) {
+    // The header's Work must not be dropped before it completes, so it is awaited even if sending
+    // the vector fails.
+    const auto header = post_send(peer, &outgoing.frame, sizeof(NodeFrame), Channel::kHeaders);
+    std::exception_ptr failure;
+    try {
+      const auto* const vector = static_cast<const std::byte*>(outgoing.vector.get());
+      const std::size_t bytes = vector == nullptr ? 0 : vector_bytes_;
+      for (std::size_t at = 0; at < bytes; at += kMessage) {
+        const std::size_t part = std::min(kMessage, bytes - at);
+        post_send(peer, vector + at, part, Channel::kPayload)->wait(never());
+        sent_ += static_cast<std::int64_t>(part);
+      }
+    } catch (...) {
+      failure = std::current_exception();
+    }
+    header->wait(never());
+    sent_ += static_cast<std::int64_t>(sizeof(NodeFrame));
+    if (failure) std::rethrow_exception(failure);
+  }
+
+  void receive(int peer, NodeFrame& frame) {
+    receive_bytes(peer, &frame, sizeof(NodeFrame), Channel::kHeaders);
+  }
+
+  void receive(int peer, void* vector) {
+    auto* const to = static_cast<std::byte*>(vector);
+    for (std::size_t at = 0; at < vector_bytes_; at += kMessage) {
+      receive_bytes(peer, to + at, std::min(kMessage, vector_bytes_ - at), Channel::kPayload);
+    }
+  }
+
+ private:
+  /// The maximum size of one message of a vector. Transports may have a limit; Gloo's is 1 GiB.
+  static constexpr std::size_t kMessage = std::size_t{256} << 20;
+
+  static Deadline never() { return Clock::now() + std::chrono::hours(24 * 365); }
+
+  std::unique_ptr<Work> post_send(int peer, const void* data, std::size_t bytes, Channel channel) {
+    const std::lock_guard lock(posting_);
+    return transport_->send(peer, data, bytes, channel);
+  }
+
+  void receive_bytes(int peer, void* data, std::size_t bytes, Channel channel) {
+    std::unique_lock lock(posting_);
+    const std::unique_ptr<Work> work = transport_->recv(peer, data, bytes, channel);
+    lock.unlock();
+    work->wait(never());
+    received_ += static_cast<std::int64_t>(bytes);
+  }
+
+  const std::shared_ptr<Transport> transport_;
+  const std::shared_ptr<cpu::MemoryPool> pool_ = cpu::MemoryPool::make();
+  const std::size_t vector_bytes_;
+  std::mutex posting_;  // a transport takes one call at a time
+  std::atomic<std::int64_t> sent_{0};
+  std::atomic<std::int64_t> received_{0};
+};
+
+}  // namespace node
 
 class Node::Impl {
  public:
