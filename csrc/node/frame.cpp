@@ -28,29 +28,21 @@ NodeFrame honest(const NodeFrame& frame, const Shape& shape) {
 }  // namespace
 
 NodeFrame vector_frame(const Shape& shape, int kind, std::int64_t step) {
-  NodeFrame frame;
-  frame.kind = static_cast<std::uint8_t>(kind);
-  frame.dtype = shape.dtype;
-  frame.step = step;
-  frame.count = shape.count;
-  return frame;
+  return {.kind = static_cast<std::uint8_t>(kind),
+          .dtype = shape.dtype,
+          .step = step,
+          .count = shape.count};
 }
 
 NodeFrame room_frame(const Shape& shape, int kind, std::int64_t number) {
-  NodeFrame frame;
-  frame.what = What::kRoom;
-  frame.kind = static_cast<std::uint8_t>(kind);
-  frame.dtype = shape.dtype;
-  frame.number = number;
-  return frame;
+  return {.what = What::kRoom,
+          .kind = static_cast<std::uint8_t>(kind),
+          .dtype = shape.dtype,
+          .number = number};
 }
 
 NodeFrame ask_frame(const Shape& shape, What what, std::int64_t number) {
-  NodeFrame frame;
-  frame.what = what;
-  frame.dtype = shape.dtype;
-  frame.number = number;
-  return frame;
+  return {.what = what, .dtype = shape.dtype, .number = number};
 }
 
 std::string find_fault(const NodeFrame& frame, const Shape& shape) {

@@ -78,9 +78,7 @@ std::vector<int> Inbox::sources(const Quorum& quorum) const {
 
 const Inbox::Letter* Inbox::find(int from, const Quorum& quorum) const {
   const auto& letters = lane(from, quorum.kind).letters;
-  const auto letter = std::find_if(letters.begin(), letters.end(), [&](const Letter& candidate) {
-    return candidate.step == quorum.step;
-  });
+  const auto letter = std::ranges::find(letters, quorum.step, &Letter::step);
   return letter == letters.end() ? nullptr : &*letter;
 }
 
@@ -127,10 +125,9 @@ std::optional<Collected> Inbox::take(const Quorum& quorum) {
   }
   const auto wanted = static_cast<std::size_t>(needed(quorum));
   if (here.size() < wanted) return std::nullopt;
-  std::sort(here.begin(), here.end(),
-            [](const Here& a, const Here& b) { return a.letter->ticket < b.letter->ticket; });
+  std::ranges::sort(here, {}, [](const Here& one) { return one.letter->ticket; });
   here.resize(wanted);
-  std::sort(here.begin(), here.end(), [](const Here& a, const Here& b) { return a.rank < b.rank; });
+  std::ranges::sort(here, {}, &Here::rank);
 
   Collected collected;
   for (const Here& one : here) {
@@ -185,28 +182,20 @@ std::string Inbox::describe(int from, const Quorum& quorum) const {
 
 QuorumError Inbox::failure(const Quorum& quorum, bool timed_out) const {
   QuorumError::Ranks ranks;
-  std::string lists[3];
   int here = 0;
-  const auto add = [&](std::vector<int>& to, std::string& text, const char* name, int from) {
-    text += concat(to.empty() ? concat("; ", name, ": ") : ", ", describe(from, quorum));
-    to.push_back(from);
-  };
   for (const int from : sources(quorum)) {
-    switch (standing(from, quorum)) {
-      case Standing::kHere:
-        ++here;
-        break;
-      case Standing::kMissing:
-        add(ranks.missing, lists[0], "missing", from);
-        break;
-      case Standing::kPassed:
-        add(ranks.passed, lists[1], "passed", from);
-        break;
-      case Standing::kGone:
-        add(ranks.gone, lists[2], "gone", from);
-        break;
-    }
+    const Standing state = standing(from, quorum);
+    if (state == Standing::kHere) ++here;
+    if (state == Standing::kMissing) ranks.missing.push_back(from);
+    if (state == Standing::kPassed) ranks.passed.push_back(from);
+    if (state == Standing::kGone) ranks.gone.push_back(from);
   }
+  const auto list = [&](const char* name, const std::vector<int>& all) {
+    std::string text;
+    for (const int from : all)
+      text += (text.empty() ? concat("; ", name, ": ") : ", ") + describe(from, quorum);
+    return text;
+  };
   const std::int64_t step = next_step(quorum);
   std::string_view why = "can no longer come";
   if (timed_out) {
@@ -216,7 +205,8 @@ QuorumError Inbox::failure(const Quorum& quorum, bool timed_out) const {
   }
   const std::string text = concat("step ", quorum.step, " of kind ", quorum.kind, ": ",
                                   needed(quorum), " vectors of other ranks ", why, ", ", here,
-                                  " are here", lists[0], lists[1], lists[2]);
+                                  " are here", list("missing", ranks.missing),
+                                  list("passed", ranks.passed), list("gone", ranks.gone));
   return QuorumError(text, std::move(ranks), step, timed_out);
 }
 

@@ -20,17 +20,11 @@ void Outbox::publish(int kind, std::int64_t step, Vector vector) {
   Lane& lane = lanes_[kind];
   lane.last = step;
   unconfirmed_ = true;
-  std::uint64_t ticket = tickets_++;
-  if (static_cast<int>(lane.unsent.size()) == shape_.unsent) {
-    // The kind keeps the dropped vector's place in the queue; otherwise it could starve.
-    ticket = lane.unsent.front().ticket;
-    lane.unsent.pop_front();
-    if (!lane.unsent.empty()) {
-      lane.unsent.front().ticket = ticket;
-      ticket = tickets_ - 1;
-    }
-  }
-  lane.unsent.push_back({step, ticket, std::move(vector)});
+  lane.unsent.push_back({step, tickets_++, std::move(vector)});
+  if (std::ssize(lane.unsent) <= shape_.unsent) return;
+  // The kind keeps the dropped vector's place in the queue; otherwise it could starve.
+  lane.unsent[1].ticket = lane.unsent.front().ticket;
+  lane.unsent.pop_front();
 }
 
 /// Returns the kind whose vector is to be sent next, or -1.

@@ -71,16 +71,9 @@ void NodeState::lose(int peer, const std::string& why) {
 }
 
 void NodeState::flush() {
-  for (int peer = 0; peer < size_; ++peer) {
-    if (peer != rank_) outboxes_[peer].flush();
-  }
+  for (Outbox& outbox : outboxes_) outbox.flush();
 }
 
-bool NodeState::is_flushed() const {
-  for (int peer = 0; peer < size_; ++peer) {
-    if (peer != rank_ && !outboxes_[peer].is_flushed()) return false;
-  }
-  return true;
-}
+bool NodeState::is_flushed() const { return std::ranges::all_of(outboxes_, &Outbox::is_flushed); }
 
 }  // namespace byzccl::node

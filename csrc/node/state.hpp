@@ -58,7 +58,7 @@ class NodeState {
   const int size_;
   const Shape shape_;
   Inbox inbox_;
-  std::vector<Outbox> outboxes_;  // [rank]
+  std::vector<Outbox> outboxes_;  // [rank]; the one of this rank stays empty
 };
 
 }  // namespace byzccl::node
