@@ -4,7 +4,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/options.hpp>
 
-#include "csrc/text_length.hpp"
+#include "csrc/terms.hpp"
 
 namespace byzccl {
 

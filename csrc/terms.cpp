@@ -5,7 +5,6 @@
 #include <array>
 
 #include "csrc/spelling.hpp"
-#include "csrc/text_length.hpp"
 
 namespace byzccl {
 namespace {

@@ -12,6 +12,9 @@ namespace byzccl {
 
 /// Creates the device that holds the transport's messages: the CPU, unless the transport provides
 /// one.
-std::shared_ptr<Device> device_of(Transport& transport);
+inline std::shared_ptr<Device> device_of(Transport& transport) {
+  std::shared_ptr<Device> device = transport.make_device();
+  return device ? device : make_cpu_device();
+}
 
 }  // namespace byzccl

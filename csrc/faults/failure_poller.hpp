@@ -6,16 +6,24 @@
 #include <byzccl/transport.hpp>
 #include <chrono>
 
+#include "csrc/faults/faults.hpp"
+
 namespace byzccl::collective {
 
 class FailurePoller {
  public:
-  explicit FailurePoller(std::chrono::milliseconds timeout);
+  explicit FailurePoller(std::chrono::milliseconds timeout)
+      : pause_(look_pause(timeout)), next_(Clock::now() + pause_) {}
   /// Does nothing if the last poll was less than look_pause() ago.
   /// @throws PeerError if some rank has reported a failure
-  void poll(Transport& transport);
+  void poll(Transport& transport) {
+    if (Clock::now() < next_) return;
+    if (somebody_failed(transport))
+      throw PeerError(PeerError::kAny, true, "another rank has given up");
+    pause();
+  }
   /// Makes poll() do nothing for the next look_pause().
-  void pause();
+  void pause() { next_ = Clock::now() + pause_; }
 
  private:
   const Clock::duration pause_;
