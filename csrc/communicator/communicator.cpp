@@ -10,7 +10,6 @@
 #include <functional>
 #include <optional>
 #include <string>
-#include <type_traits>
 #include <utility>
 
 #include "csrc/communicator/arguments.hpp"
@@ -43,106 +42,102 @@ std::shared_ptr<Executor> make_executor(std::shared_ptr<Transport> transport,
   return make_queued_executor(std::move(transport), std::move(device), std::move(path));
 }
 
+void check_in_flight(const Result& result) {
+  const std::exception_ptr error = result.in_flight ? result.in_flight->error() : nullptr;
+  if (error) std::rethrow_exception(error);
+}
+
+/// Returns the result's device work, or null if there is none. The outcome must be known.
+const InFlight* in_flight_of(const PromisedResult& outcome) {
+  try {
+    return outcome.get().in_flight.get();
+  } catch (const std::exception&) {  // wait() reports this error.
+    return nullptr;
+  }
+}
+
+/// Waits until the device finishes or the executor reports a failure, which it throws.
+void await_end(const Result& result) {
+  std::chrono::microseconds pause{20};
+  while (result.in_flight && !result.in_flight->is_reached()) {
+    check_in_flight(result);
+    pause_for(pause);
+    pause = std::min(2 * pause, kMaxPollInterval);
+  }
+  check_in_flight(result);
+}
+
+/// Waits for the result and passes it to `use`. It rethrows a copy of any error, so that the
+/// catcher shares no exception object with the executor.
+template <class Function>
+auto with_result(const PromisedResult& outcome, const Function& use) {
+  try {
+    return use(outcome.get());
+  } catch (const InvalidArgument& error) {
+    throw InvalidArgument(error.what());
+  } catch (const MismatchError& error) {
+    throw MismatchError(error.what());
+  } catch (const TransportError& error) {
+    throw TransportError(error.what(), error.suspects(), error.contested());
+  }
+}
+
 }  // namespace
 
 class Pending::State {
  public:
-  State(std::shared_ptr<const PromisedResult> outcome, CUstream_st* stream)
-      : outcome_(std::move(outcome)), stream_(stream) {}
-
-  CUstream_st* stream() const { return stream_; }
-
-  void wait(CUstream_st* stream) const {
-    raise([&] {
-      const Result& result = outcome_->get();
-      check(result);
-      // A captured event means nothing once its capture has ended.
-      if (result.capture != 0 && result.device->capture() != result.capture) return;
-      if (result.in_flight) result.device->caller_wait_event(result.in_flight->end(), stream);
-    });
-  }
-
-  Report report() const {
-    return raise([&] {
-      const Result& result = outcome_->get();
-      await_end(result);
-      Report report = result.report;
-      result.pending_report.read(result.device->reader(), report);
-      check(result);
-      return report;
-    });
-  }
-
-  std::vector<Report> take_replay_reports() const {
-    if (!wait_for(std::chrono::milliseconds(0))) return {};
-    return raise([&] {
-      const Result& result = outcome_->get();
-      check(result);
-      return result.pending_report.read_replays(result.report);
-    });
-  }
-
-  bool wait_for(std::chrono::milliseconds time) const {
-    constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 366);
-    return outcome_->wait_for(std::min(time, kYear));  // A longer time could overflow the clock.
-  }
-
-  bool done() const {
-    if (!wait_for(std::chrono::milliseconds(0))) return false;
-    const InFlight* const in_flight = in_flight_now();
-    return in_flight == nullptr || in_flight->failed() || in_flight->is_reached();
-  }
-
-  bool in_use() const {
-    if (!wait_for(std::chrono::milliseconds(0))) return true;
-    const InFlight* const in_flight = in_flight_now();
-    return in_flight != nullptr && in_flight->in_use();
-  }
-
- private:
-  static void check(const Result& result) {
-    const std::exception_ptr error = result.in_flight ? result.in_flight->error() : nullptr;
-    if (error) std::rethrow_exception(error);
-  }
-
-  /// Returns the result's device work, or null if there is none. The outcome must be known.
-  const InFlight* in_flight_now() const {
-    try {
-      return outcome_->get().in_flight.get();
-    } catch (const std::exception&) {  // wait() reports this error.
-      return nullptr;
-    }
-  }
-
-  /// Waits until the device finishes or the executor reports a failure. @throws as check()
-  static void await_end(const Result& result) {
-    std::chrono::microseconds pause{20};
-    while (result.in_flight && !result.in_flight->is_reached()) {
-      check(result);
-      pause_for(pause);
-      pause = std::min(2 * pause, kMaxPollInterval);
-    }
-    check(result);
-  }
-
-  /// Runs `call` and rethrows a copy of its error, so that the catcher shares no exception object
-  /// with the executor.
-  template <class Call>
-  static std::invoke_result_t<Call> raise(const Call& call) {
-    try {
-      return call();
-    } catch (const InvalidArgument& error) {
-      throw InvalidArgument(error.what());
-    } catch (const MismatchError& error) {
-      throw MismatchError(error.what());
-    } catch (const TransportError& error) {
-      throw TransportError(error.what(), error.suspects(), error.contested());
-    }
-  }
-
-  const std::shared_ptr<const PromisedResult> outcome_;
-  CUstream_st* const stream_;
+  std::shared_ptr<const PromisedResult> outcome;
+  CUstream_st* stream;
 };
+
+Pending::Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}
+
+void Pending::wait() { wait(state_->stream); }
+
+void Pending::wait(CUstream_st* stream) {
+  with_result(*state_->outcome, [&](const Result& result) {
+    check_in_flight(result);
+    // A captured event means nothing once its capture has ended.
+    if (result.capture != 0 && result.device->capture() != result.capture) return;
+    if (result.in_flight) result.device->caller_wait_event(result.in_flight->end(), stream);
+  });
+}
+
+Report Pending::report() {
+  return with_result(*state_->outcome, [](const Result& result) {
+    await_end(result);
+    Report report = result.report;
+    result.pending_report.read(result.device->reader(), report);
+    check_in_flight(result);
+    return report;
+  });
+}
+
+std::vector<Report> Pending::take_replay_reports() {
+  if (!wait_for(std::chrono::milliseconds(0))) return {};
+  return with_result(*state_->outcome, [](const Result& result) {
+    check_in_flight(result);
+    return result.pending_report.read_replays(result.report);
+  });
+}
+
+bool Pending::wait_for(std::chrono::milliseconds time) const {
+  // A longer time could overflow the clock.
+  constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 366);
+  return state_->outcome->wait_for(std::min(time, kYear));
+}
+
+bool Pending::done() const {
+  if (!wait_for(std::chrono::milliseconds(0))) return false;
+  const InFlight* const in_flight = in_flight_of(*state_->outcome);
+  return in_flight == nullptr || in_flight->failed() || in_flight->is_reached();
+}
+
+bool Pending::in_use() const {
+  if (!wait_for(std::chrono::milliseconds(0))) return true;
+  const InFlight* const in_flight = in_flight_of(*state_->outcome);
+  return in_flight != nullptr && in_flight->in_use();
+}
 
 class Exchange::State {
  public:
@@ -206,7 +201,8 @@ class Exchange::State {
 
  private:
   Pending pending() {
-    return Pending(std::make_shared<Pending::State>(request_->outcome, executor_->stream()));
+    return Pending(
+        std::make_shared<Pending::State>(Pending::State{request_->outcome, executor_->stream()}));
   }
 
   std::uint64_t capture() const {
@@ -237,15 +233,6 @@ class Exchange::State {
   std::optional<std::uint64_t> capture_;  // that of the latest bucket
   DType dtype_ = DType::kFloat32;         // the dtype of the latest bucket
 };
-
-Pending::Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}
-void Pending::wait() { state_->wait(state_->stream()); }
-void Pending::wait(CUstream_st* stream) { state_->wait(stream); }
-bool Pending::wait_for(std::chrono::milliseconds time) const { return state_->wait_for(time); }
-bool Pending::done() const { return state_->done(); }
-bool Pending::in_use() const { return state_->in_use(); }
-Report Pending::report() { return state_->report(); }
-std::vector<Report> Pending::take_replay_reports() { return state_->take_replay_reports(); }
 
 Exchange::Exchange(std::shared_ptr<State> state) : state_(std::move(state)) {}
 void Exchange::add(void* x, std::int64_t d, DType dtype, const void* previous) {
