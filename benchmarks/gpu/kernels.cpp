@@ -16,8 +16,10 @@ namespace {
 constexpr int kNothingRun = 77;
 
 int run_on_gpu() {
-  // Ranks that share the device run concurrently only if each stream has its own hardware queue.
+  // Ranks that share the device run concurrently only if each stream has its own hardware queue,
+  // and if no launch has to load its kernel.
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
+  setenv("CUDA_MODULE_LOADING", "EAGER", 1);
   if (!has_device()) {
     std::printf("no GPU: nothing run\n");
     return kNothingRun;

@@ -22,22 +22,6 @@ struct LaunchShape {
   bool together = false;   ///< cooperative launch: blocks may wait for each other
 };
 
-/// While an instance exists, launch() on this thread loads kernels without enqueuing them. CUDA
-/// otherwise loads a kernel at its first launch, which may wait for all running kernels. That
-/// deadlocks if a running kernel waits for work that this thread has yet to enqueue.
-class OnlyLoading {
- public:
-  OnlyLoading() { is_on() = true; }
-  ~OnlyLoading() { is_on() = false; }
-  OnlyLoading(const OnlyLoading&) = delete;
-  OnlyLoading& operator=(const OnlyLoading&) = delete;
-
-  static bool& is_on() {
-    thread_local bool on = false;
-    return on;
-  }
-};
-
 /// Enqueues kernel(arguments...).
 /// @throws CudaError with `name` if the launch fails
 template <class... Parameters, class... Arguments>
@@ -53,13 +37,8 @@ void launch(const char* name, void (*kernel)(Parameters...), LaunchShape shape, 
   cooperative.val.cooperative = 1;
   config.attrs = &cooperative;
   config.numAttrs = shape.together ? 1 : 0;
-  cudaError_t error = cudaSuccess;
-  if (OnlyLoading::is_on()) {
-    cudaFuncAttributes attributes{};
-    error = cudaFuncGetAttributes(&attributes, kernel);
-  } else {
-    error = cudaLaunchKernelEx(&config, kernel, std::forward<Arguments>(arguments)...);
-  }
+  const cudaError_t error =
+      cudaLaunchKernelEx(&config, kernel, std::forward<Arguments>(arguments)...);
   if (error != cudaSuccess) {
     cudaGetLastError();  // clear the error, so that a later call does not report it again
     throw CudaError(concat("cannot launch ", name, ": ", cudaGetErrorString(error)));

@@ -3,7 +3,6 @@
 
 #include <byzccl/error.hpp>
 
-#include "kernels/device/launch_kernel.cuh"
 #include "kernels/fused/fused_launch.cuh"
 #include "kernels/launch.hpp"
 
@@ -43,13 +42,6 @@ void combine(const FusedLaunch& launch, cudaStream_t stream) {
   launch_fused_sum(launch, FusedPart::kCombine, stream);
 }
 
-/// Loads the kernels of the second half before the first half waits for peers (see OnlyLoading).
-void load_second_half(const FusedLaunch& launch, cudaStream_t stream) {
-  const OnlyLoading loading;
-  decide_between(launch, stream);
-  combine(launch, stream);
-}
-
 }  // namespace
 
 std::size_t control_bytes() { return sizeof(PeerControl) + kMailBytes; }
@@ -60,24 +52,14 @@ void fused_all_reduce(const FusedCall& call, cudaStream_t stream) {
   const FusedLaunch launch(call);
   if (call.plan.rows == 0) return launch_fused_columns(launch, stream);
   if (decides_in_kernel(call.plan)) return launch_fused_sum(launch, FusedPart::kAll, stream);
-  load_second_half(launch, stream);
   launch_fused_sum(launch, FusedPart::kMeasure, stream);
   decide_between(launch, stream);
   combine(launch, stream);
 }
 
 void fused_measure(const FusedCall& call, double* total, cudaStream_t stream) {
-  const FusedLaunch launch(call);
-  const auto add_up = [&] {
-    add_shards(sums_of(call), call.plan.ranks, rules::pair_count(call.plan.lines), total, stream);
-  };
-  {
-    const OnlyLoading loading;
-    add_up();
-  }
-  load_second_half(launch, stream);
-  launch_fused_sum(launch, FusedPart::kMeasure, stream);
-  add_up();
+  launch_fused_sum(FusedLaunch(call), FusedPart::kMeasure, stream);
+  add_shards(sums_of(call), call.plan.ranks, rules::pair_count(call.plan.lines), total, stream);
 }
 
 void fused_combine(const FusedCall& call, const rules::Decision& decision, cudaStream_t stream) {

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // The entry points of the fused all-reduce. Each rank enqueues one kernel, and the kernels of all
 // ranks synchronise through peer-accessible memory. The functions take raw pointers, sizes and a
-// stream, and do not use NCCL.
+// stream, and do not use NCCL. All kernels must be loaded beforehand (cuda::load_kernels()),
+// because loading one may wait for a running kernel that is waiting for its peers.
 
 #pragma once
 

@@ -43,7 +43,7 @@ int main(int argc, char** argv) {
   // hardware queue (the default is 8), and load kernels eagerly: a running kernel may wait for an
   // unloaded one.
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
-  setenv("CUDA_MODULE_LOADING", "EAGER", 0);
+  setenv("CUDA_MODULE_LOADING", "EAGER", 1);
   if (!has_device()) return std::getenv("BYZCCL_REQUIRE_GPU") ? EXIT_FAILURE : kNothingRun;
   return Catch::Session().run(argc, argv);
 }

@@ -54,14 +54,6 @@ struct cudaLaunchConfig_t {
   unsigned numAttrs;
 };
 
-struct cudaFuncAttributes {};
-
-/// Every kernel is loaded from the start.
-template <class T>
-cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* /*attributes*/, T* /*entry*/) {
-  return cudaSuccess;
-}
-
 /// Arguments are copied at once, as CUDA does.
 template <class... Parameters, class... Arguments>
 cudaError_t cudaLaunchKernelEx(const cudaLaunchConfig_t* config, void (*kernel)(Parameters...),
