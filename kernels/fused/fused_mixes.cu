@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The second half of an all-reduce by a rule that sorts rows y = W x, such as bulyan or
-// nnm+trimmed_mean. The first half and the barriers ("|") are those of kernels/fused/fused_sum.cuh.
+// nnm+trimmed_mean. The first half and the barriers ("|") are those of kernels/fused/fused_sum.cu.
 //
 //   sharded         form the rows of the shard, sort, store its part in every output | done
 //   ring, one-shot  form the rows, sort | count

@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: MIT
- * Models the in-place sharded all-reduce of kernels/fused/fused_sum.cuh and fused_columns.cuh. Each
+ * Models the in-place sharded all-reduce of kernels/fused/fused_sum.cu and fused_columns.cu. Each
  * shard has one column, which block 0 pulls and the last block combines. */
 
 #define MOST 3
