@@ -8,9 +8,9 @@ target_compile_features(byzccl_kernels PUBLIC cuda_std_20)
 target_link_libraries(byzccl_kernels PRIVATE $<BUILD_INTERFACE:byzccl_kernel_flags>)
 # Kernels that touch every coordinate keep their arrays in registers: ptxas says where it does not,
 # and with BYZCCL_WERROR that ends the build.
-file(GLOB streaming CONFIGURE_DEPENDS digest.cu sketch.cu distances/pairwise_*.cu combine/combine_*.cu
-  combine/weighted_sum.cu fused/fused_columns.cu fused/fused_mixes.cu fused/fused_sum.cu
-  integrity/*.cu)
+file(GLOB streaming CONFIGURE_DEPENDS digest.cu sketch.cu distances/pairwise_distances.cu
+  combine/combine_*.cu combine/weighted_sum.cu fused/fused_columns.cu fused/fused_mixes.cu
+  fused/fused_sum.cu integrity/*.cu)
 set_source_files_properties(${streaming} PROPERTIES
   COMPILE_OPTIONS "-Xptxas=-warn-spills,-warn-lmem-usage")
 set_target_properties(byzccl_kernels PROPERTIES
