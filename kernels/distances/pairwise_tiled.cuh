@@ -108,7 +108,7 @@ __global__ void __launch_bounds__(kTiledThreads)
   }
   int stage = 0;
   for (int column = 0; column < filler.width; column += S::kColumns) {
-    await_copies<S::kCount - 2>();
+    __pipeline_wait_prior(S::kCount - 2);
     __syncthreads();  // this stage has arrived, and the next one to fill has been read
     const int next = stage == 0 ? S::kCount - 1 : stage - 1;
     filler.fill(stages, next, column + (S::kCount - 1) * S::kColumns);

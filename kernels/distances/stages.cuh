@@ -4,7 +4,8 @@
 
 #pragma once
 
-#include "kernels/device/copy_async.cuh"
+#include <cuda_pipeline_primitives.h>
+
 #include "kernels/device/elements.cuh"
 #include "kernels/device/rows.hpp"
 #include "kernels/device/warp_sums.cuh"
@@ -21,6 +22,7 @@ struct Stages {
   static constexpr int kTurns = sizeof(C) == 8 ? 1 : 2;  ///< columns per lane
   static constexpr int kColumns = kTurns * kWarp;
   using Wide = Pack<T, kWidest<T>>;
+  static_assert(sizeof(Wide) == 16);
   static constexpr int kWides = kColumns / kWidest<T>;  ///< packs per row
 
   Wide x[kCount][kRows][kWides];
@@ -53,12 +55,14 @@ struct StageFiller {
   }
 
   /// Fills stage `stage` with the strip's columns from `begin` on, padded with zeros past the
-  /// strip's end. The data is visible after await_copies() and a block barrier.
+  /// strip's end. The copies are one batch of the pipeline, which may be empty. The data is visible
+  /// after __pipeline_wait_prior() and a block barrier.
   __device__ void fill(S& stages, int stage, int begin) const {
     if (aligned && begin + S::kColumns <= width) {
 #pragma unroll 4
       for (int staged = first; staged < count; staged += step) {
-        copy_async(stages.x[stage][staged][place], row(staged) + begin);
+        __pipeline_memcpy_async(&stages.x[stage][staged][place], row(staged) + begin,
+                                sizeof(typename S::Wide));
       }
     } else if (begin < width) {
       for (int staged = first; staged < count; staged += step) {
@@ -66,7 +70,7 @@ struct StageFiller {
             load<T, kWidest<T>>(row(staged) + begin, width - begin - place * kWidest<T>);
       }
     }
-    commit_copies();
+    __pipeline_commit();
   }
 
   /// Zeroes a null row in every stage, as it represents the zero vector.

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Tests of the device emulator itself: the errors that it must detect.
 
+#include <cuda_pipeline_primitives.h>
+
 #include <algorithm>
 #include <chrono>
 #include <cstring>
@@ -11,7 +13,7 @@
 #include "cuda_on_cpu/device.hpp"
 #include "cuda_on_cpu/run_kernel.hpp"
 #include "cuda_on_cpu/runtime.hpp"
-#include "kernels/device/copy_async.cuh"
+#include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/shared_memory.cuh"
@@ -34,10 +36,10 @@ struct Copied {
 // A lane's copies complete only when it waits for them. Other lanes see them after a barrier.
 __global__ void copy_and_reverse(const Pack<int, 4>* from, int behind, int* to) {
   auto& shared = shared_memory<Copied>();
-  copy_async(shared.values[threadIdx.x], from + threadIdx.x);
-  commit_copies();
-  if (behind == 0) await_copies<0>();
-  if (behind == 1) await_copies<1>();
+  __pipeline_memcpy_async(&shared.values[threadIdx.x], from + threadIdx.x, 16);
+  __pipeline_commit();
+  if (behind == 0) __pipeline_wait_prior(0);
+  if (behind == 1) __pipeline_wait_prior(1);
   __syncthreads();
   to[threadIdx.x] = shared.values[blockDim.x - 1 - threadIdx.x].value[3];
 }
@@ -56,7 +58,7 @@ TEST_CASE("an asynchronous copy comes where it is awaited") {
 
 __global__ void copy_unaligned(const char* from) {
   auto& shared = shared_memory<Copied>();
-  copy_async(shared.values[0], from);
+  __pipeline_memcpy_async(&shared.values[0], from, 16);
 }
 
 TEST_CASE("an asynchronous copy of what is not aligned is an error") {
