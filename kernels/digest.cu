@@ -8,8 +8,8 @@
 #include <byzccl/rules/exact.hpp>
 
 #include "kernels/device/block.cuh"
-#include "kernels/device/counter.cuh"
 #include "kernels/device/elements.cuh"
+#include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/launch.hpp"
 

@@ -6,8 +6,8 @@
 #include <bit>
 
 #include "kernels/device/block.cuh"
-#include "kernels/device/counter.cuh"
 #include "kernels/device/elements.cuh"
+#include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/warp_sums.cuh"
 #include "kernels/integrity/launch_integrity.hpp"
