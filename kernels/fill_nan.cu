@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: MIT
 #include "kernels/fill_nan.hpp"
 
-#include <algorithm>
 #include <cstdint>
 
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/view_table.hpp"
 #include "kernels/plan_check.cuh"
 
 namespace byzccl::kernels {
@@ -12,13 +12,8 @@ namespace {
 
 /// One block suffices, because the kernel writes only after a failure.
 constexpr unsigned kThreads = 128;
-constexpr std::size_t kMostResults = 128;
 
-struct Results {
-  std::size_t count;
-  std::byte* begin[kMostResults];
-  std::size_t bytes[kMostResults];
-};
+using Results = ViewTable<std::span<std::byte>, 128>;
 
 /// An element whose bits are all 1 is NaN in every floating-point dtype.
 template <class Word>
@@ -53,8 +48,8 @@ __device__ void fill_nan(const Failures& failures, const Results& results) {
   end_completion_check(failures);
   if (read_word(failures.aborted) == 0 && read_word(failures.faulted) == 0) return;
   for (std::size_t i = 0; i < results.count; ++i) {
-    std::byte* const begin = results.begin[i];
-    const std::size_t bytes = results.bytes[i];
+    std::byte* const begin = results.at[i].data();
+    const std::size_t bytes = results.at[i].size();
     const std::size_t wide = reinterpret_cast<std::uintptr_t>(begin) % 8 == 0 ? bytes / 8 * 8 : 0;
     set_bits<std::uint64_t>(begin, wide);
     set_bits<std::uint16_t>(begin + wide, bytes - wide);
@@ -76,18 +71,6 @@ __global__ void __launch_bounds__(kThreads)
   enter_stage(memory, PlanStage::kIdle);
 }
 
-/// Removes as many results from the front as one kernel takes.
-Results take_results(std::span<const std::span<std::byte>>& results) {
-  Results some{};
-  some.count = std::min(kMostResults, results.size());
-  for (std::size_t i = 0; i < some.count; ++i) {
-    some.begin[i] = results[i].data();
-    some.bytes[i] = results[i].size();
-  }
-  results = results.subspan(some.count);
-  return some;
-}
-
 }  // namespace
 
 void begin_completion_check(int ranks, const unsigned* aborted, unsigned* count, CompletionSum* sum,
@@ -100,7 +83,7 @@ void fill_nan_if(const Failures& failures, std::span<const std::span<std::byte>>
   if (results.empty() && failures.sum == nullptr) return;
   do {
     launch("fill_nan", fill_nan_kernel, {.threads = kThreads}, stream, failures,
-           take_results(results));
+           Results::take(results));
   } while (!results.empty());
 }
 
@@ -108,7 +91,7 @@ void end_planned(const PlanMemory& memory, const Failures& failures,
                  std::span<const std::span<std::byte>> results, std::int64_t* step,
                  cudaStream_t stream) {
   launch("end_planned", end_planned_kernel, {.threads = kThreads}, stream, memory, failures,
-         take_results(results), step);
+         Results::take(results), step);
   if (!results.empty()) fill_nan_if(failures, results, stream);
 }
 

@@ -4,14 +4,15 @@
 
 #include <algorithm>
 #include <bit>
+#include <utility>
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/view_table.hpp"
 #include "kernels/device/warp_sums.cuh"
 #include "kernels/integrity/launch_integrity.hpp"
-#include "kernels/integrity/view_table.hpp"
 
 namespace byzccl::kernels {
 namespace {
@@ -32,6 +33,9 @@ constexpr int kThreads = 256;
 constexpr int kWarps = kThreads / kWarp;
 /// The maximum blocks per launch, which its messages share.
 constexpr std::int64_t kBlocks = 512;
+
+/// Each message of a launch gets as many blocks as the longest one needs.
+using Messages = ViewTable<MessageView, 64>;
 
 /// A lane reads two words at a time.
 using Piece = Pack<std::uint32_t, 4>;
@@ -124,7 +128,7 @@ struct Add {
 /// The polynomial of a hash over m chunks is the sum of c_j p^(4 (m - 1 - j)), where c_j has the
 /// sums of chunk j, in halves. The chunks are counted so that the last group is full.
 __global__ void __launch_bounds__(kThreads)
-    message_digest_kernel(const __grid_constant__ ViewTable<MessageView> table, unsigned blocks,
+    message_digest_kernel(const __grid_constant__ Messages table, unsigned blocks,
                           ChunkHashes* hashes) {
   const MessageView message = table.at[blockIdx.x / blocks];
   const int lane = static_cast<int>(threadIdx.x) % kWarp;
@@ -181,20 +185,21 @@ __global__ void __launch_bounds__(kThreads)
 
 void message_digests(std::span<const MessageView> messages, ChunkHashes* hashes,
                      cudaStream_t stream) {
-  for_each_table(
-      messages, [&](const ViewTable<MessageView>& table, std::size_t first, std::size_t count) {
-        std::int64_t longest = 0;
-        for (std::size_t i = 0; i < count; ++i) longest = std::max(longest, table.at[i].bytes);
-        if (longest == 0) return;
-        constexpr std::int64_t kBytes = kWarps * kGroup * kChunkBytes;
-        const std::int64_t blocks = std::clamp<std::int64_t>(
-            (longest + kBytes - 1) / kBytes, 1, std::max<std::int64_t>(1, kBlocks / count));
-        launch("message_digest", message_digest_kernel,
-               {.blocks = blocks * static_cast<std::int64_t>(count),
-                .threads = kThreads,
-                .shared = sizeof(ReduceShared<Hashes, kThreads>)},
-               stream, table, static_cast<unsigned>(blocks), hashes + first);
-      });
+  while (!messages.empty()) {
+    const Messages table = Messages::take(messages);
+    const auto count = static_cast<std::int64_t>(table.count);
+    ChunkHashes* const first = std::exchange(hashes, hashes + count);
+    std::int64_t longest = 0;
+    for (std::int64_t i = 0; i < count; ++i) longest = std::max(longest, table.at[i].bytes);
+    if (longest == 0) continue;
+    constexpr std::int64_t kBytes = kWarps * kGroup * kChunkBytes;
+    const std::int64_t blocks = std::min((longest + kBytes - 1) / kBytes, kBlocks / count);
+    launch("message_digest", message_digest_kernel,
+           {.blocks = blocks * count,
+            .threads = kThreads,
+            .shared = sizeof(ReduceShared<Hashes, kThreads>)},
+           stream, table, static_cast<unsigned>(blocks), first);
+  }
 }
 
 }  // namespace byzccl::kernels

@@ -6,9 +6,9 @@
 
 #include "kernels/device/elements.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/view_table.hpp"
 #include "kernels/device/warp_sums.cuh"
 #include "kernels/integrity/launch_integrity.hpp"
-#include "kernels/integrity/view_table.hpp"
 
 namespace byzccl::kernels {
 namespace {
@@ -23,11 +23,12 @@ constexpr std::int64_t kBlocks = 1024;        ///< maximum per launch
 constexpr std::int64_t kBlockColumns = 4096;  ///< minimum columns per block
 constexpr int kSums = 2;
 
+using Projected = ViewTable<ProjectedView, 64>;
+
 /// Writes partials [vectors, blocks, kSums].
 template <class T>
 __global__ void __launch_bounds__(kThreads)
-    projection_kernel(const __grid_constant__ ViewTable<ProjectedView> table, unsigned blocks,
-                      double* partials) {
+    projection_kernel(const __grid_constant__ Projected table, unsigned blocks, double* partials) {
   constexpr int V = kWidest<T>;
   const ProjectedView vector = table.at[blockIdx.x / blocks];
   const auto* const x = static_cast<const T*>(vector.x);
@@ -59,12 +60,12 @@ __global__ void __launch_bounds__(kSums)
   sums[blockIdx.x * kSums + threadIdx.x] = sum;
 }
 
-std::int64_t blocks_for(std::span<const ProjectedView> vectors) {
+/// Each vector of a launch gets as many blocks as the longest one needs.
+std::int64_t blocks_for(const Projected& table) {
   std::int64_t longest = 0;
-  for (const ProjectedView& vector : vectors) longest = std::max(longest, vector.columns);
-  return std::clamp<std::int64_t>(
-      (longest + kBlockColumns - 1) / kBlockColumns, 1,
-      std::max<std::int64_t>(1, kBlocks / static_cast<std::int64_t>(vectors.size())));
+  for (std::size_t i = 0; i < table.count; ++i) longest = std::max(longest, table.at[i].columns);
+  return std::clamp<std::int64_t>((longest + kBlockColumns - 1) / kBlockColumns, 1,
+                                  kBlocks / static_cast<std::int64_t>(table.count));
 }
 
 }  // namespace
@@ -74,31 +75,32 @@ std::int64_t blocks_for(std::span<const ProjectedView> vectors) {
 
 std::size_t projection_scratch_bytes(std::span<const ProjectedView> vectors) {
   std::size_t most = 0;
-  for_each_table(vectors,
-                 [&](const ViewTable<ProjectedView>& table, std::size_t, std::size_t count) {
-                   const auto blocks = static_cast<std::size_t>(blocks_for({table.at, count}));
-                   most = std::max(most, blocks * count * kSums * sizeof(double));
-                 });
+  while (!vectors.empty()) {
+    const Projected table = Projected::take(vectors);
+    const auto blocks = static_cast<std::size_t>(blocks_for(table));
+    most = std::max(most, blocks * table.count * kSums * sizeof(double));
+  }
   return most;
 }
 
 void projections(std::span<const ProjectedView> vectors, DType dtype, double* sums, void* scratch,
                  cudaStream_t stream) {
   auto* const partials = static_cast<double*>(scratch);
-  for_each_table(
-      vectors, [&](const ViewTable<ProjectedView>& table, std::size_t first, std::size_t count) {
-        const std::int64_t blocks = blocks_for({table.at, count});
-        const auto vectors_here = static_cast<std::int64_t>(count);
-        with_dtype(dtype, [&]<class T>(Type<T>) {
-          launch("projection", projection_kernel<T>,
-                 {.blocks = blocks * vectors_here,
-                  .threads = kThreads,
-                  .shared = sizeof(StripShared<double, kSums>)},
-                 stream, table, static_cast<unsigned>(blocks), partials);
-        });
-        launch("add_blocks", add_blocks_kernel, {.blocks = vectors_here, .threads = kSums}, stream,
-               partials, static_cast<unsigned>(blocks), sums + first * kSums);
-      });
+  while (!vectors.empty()) {
+    const Projected table = Projected::take(vectors);
+    const std::int64_t blocks = blocks_for(table);
+    const auto count = static_cast<std::int64_t>(table.count);
+    with_dtype(dtype, [&]<class T>(Type<T>) {
+      launch("projection", projection_kernel<T>,
+             {.blocks = blocks * count,
+              .threads = kThreads,
+              .shared = sizeof(StripShared<double, kSums>)},
+             stream, table, static_cast<unsigned>(blocks), partials);
+    });
+    launch("add_blocks", add_blocks_kernel, {.blocks = count, .threads = kSums}, stream, partials,
+           static_cast<unsigned>(blocks), sums);
+    sums += count * kSums;
+  }
 }
 
 }  // namespace byzccl::kernels
