@@ -13,7 +13,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/pipeline/cuda/fused_signals.hpp"
+#include "csrc/device/cuda/peer_kernels.hpp"
+#include "csrc/device/cuda/stream_event.hpp"
 #include "kernels/fused/peer_control.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -189,12 +190,12 @@ TEST_CASE("the host learns from a kernel which rank was missing, and in which ph
   const cuda::Stream stream;
   const auto control = std::make_shared<kernels::PeerControl>();
   control->fault = kernels::Fault{phase, 2}.word();
-  const auto signals = std::make_shared<cuda::FusedSignals>(0);
+  const auto signals = std::make_shared<cuda::PeerKernels>();
   signals->set_control(control);
   const auto end = signals->record_end(stream.get());
   cuda::synchronize(stream.get());
   CHECK(!end->reached());
-  const auto [rank, said] = signals->fault().value();
+  const auto [rank, said] = signals->fault(0).value();
   CHECK(rank == 2);
   CHECK(said.starts_with("rank 2 did not come " + words));
 }

@@ -107,15 +107,8 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
            (!captured_ || cudaEventQuery(last_call_.get()) != cudaErrorNotReady);
   }
 
-  /// The kernels on `compute` that wait for other ranks, or null. Thread-safe.
-  std::shared_ptr<PeerKernels> peer_kernels() const {
-    const std::lock_guard lock(mutex_);
-    return peer_kernels_;
-  }
-  void set_peer_kernels(std::shared_ptr<PeerKernels> kernels) {
-    const std::lock_guard lock(mutex_);
-    peer_kernels_ = std::move(kernels);
-  }
+  /// The kernels on `compute` that wait for other ranks; never null.
+  const std::shared_ptr<PeerKernels>& peer_kernels() const { return peer_kernels_; }
 
   /// The transport's FusedReducer, or null. Set it before other threads call this.
   std::shared_ptr<FusedReducer> fused() const { return fused_.lock(); }
@@ -146,8 +139,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   Event passed_;
   Event last_call_;
   ReceiveBuffers receive_buffers_{comm(), compute()};
-  mutable std::mutex mutex_;
-  std::shared_ptr<PeerKernels> peer_kernels_;
+  const std::shared_ptr<PeerKernels> peer_kernels_ = std::make_shared<PeerKernels>();
   std::weak_ptr<FusedReducer> fused_;  // It owns this object.
   PeerVectors peer_vectors_;
 };

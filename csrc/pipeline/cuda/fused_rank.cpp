@@ -68,11 +68,9 @@ class RemoteDomain {
 FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> streams)
     : group_(group),
       streams_(std::move(streams)),
-      signals_(std::make_shared<FusedSignals>(group.rank)),
+      signals_(streams_->peer_kernels()),
       peers_{.rank = group.rank, .stream = streams_->compute(), .rest = 2 * group.limit},
-      vectors_(group.rank, streams_->peer_vectors()) {
-  streams_->set_peer_kernels(signals_);
-}
+      vectors_(group.rank, streams_->peer_vectors()) {}
 
 FusedRank::~FusedRank() {
   if (memory_.of.empty() || ends(*streams_)) return;

@@ -14,7 +14,6 @@
 #include "csrc/device/cuda/peer_memory.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/device/fused.hpp"
-#include "csrc/pipeline/cuda/fused_signals.hpp"
 #include "kernels/fused/launch_fused.hpp"
 
 namespace byzccl::cuda {
@@ -70,7 +69,7 @@ class FusedRank final : public FusedReducer {
 
   FusedGroup group_;
   const std::shared_ptr<StreamPair> streams_;
-  const std::shared_ptr<FusedSignals> signals_;
+  const std::shared_ptr<PeerKernels> signals_;
   PeerGroup peers_;
   OpenVectors vectors_;
   PeerMemory memory_;

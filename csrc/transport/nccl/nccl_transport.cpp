@@ -121,8 +121,7 @@ class NcclTransport final : public Transport {
 
   void poll() override {
     link_->poll();
-    const auto kernels = link_->streams->peer_kernels();
-    const auto fault = kernels ? kernels->fault() : std::nullopt;
+    const auto fault = link_->streams->peer_kernels()->fault(rank());
     if (fault) throw PeerError(fault->rank, true, fault->text);
   }
   void interrupt_by(std::function<void()> check) override {

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/pipeline/cuda/fused_signals.hpp"
+#include "csrc/device/cuda/peer_kernels.hpp"
 
 #include <byzccl/error.hpp>
 #include <utility>
 
 #include "csrc/device/cuda/host_words.hpp"
-#include "csrc/device/cuda/owners.hpp"
+#include "csrc/device/cuda/stream_event.hpp"
 #include "kernels/fused/launch_fused.hpp"
 
 namespace byzccl::cuda {
@@ -28,10 +28,10 @@ const char* what_it_missed(kernels::WaitPoint phase) {
 }  // namespace
 
 /// An event that also checks the fault word written by the kernels before it.
-class FusedSignals::End final : public StreamEvent {
+class PeerKernels::End final : public StreamEvent {
  public:
-  End(std::shared_ptr<FusedSignals> signals, unsigned* found, cudaStream_t stream)
-      : StreamEvent(stream), signals_(std::move(signals)), found_(found) {}
+  End(std::shared_ptr<PeerKernels> owner, unsigned* found, cudaStream_t stream)
+      : StreamEvent(stream), owner_(std::move(owner)), found_(found) {}
   ~End() override {
     if (has_ended()) give_back_host_words(found_);  // else the copy may still write it
   }
@@ -41,7 +41,7 @@ class FusedSignals::End final : public StreamEvent {
   bool reached() const override {
     if (!StreamEvent::reached()) return false;
     if (*found_ == 0) return true;
-    signals_->note_fault(*found_);
+    owner_->note_fault(*found_);
     return false;
   }
 
@@ -54,23 +54,21 @@ class FusedSignals::End final : public StreamEvent {
     }
   }
 
-  const std::shared_ptr<FusedSignals> signals_;
+  const std::shared_ptr<PeerKernels> owner_;
   unsigned* const found_;
 };
 
-FusedSignals::FusedSignals(int rank) : rank_(rank), abort_(take_host_words()) {}
+PeerKernels::PeerKernels() : abort_(take_host_words()) {}
 
-FusedSignals::~FusedSignals() { give_back_host_words(abort_); }
+PeerKernels::~PeerKernels() { give_back_host_words(abort_); }
 
-void FusedSignals::abort() noexcept {
-  std::atomic_ref(*abort_).store(1, std::memory_order_relaxed);
-}
+void PeerKernels::abort() noexcept { std::atomic_ref(*abort_).store(1, std::memory_order_relaxed); }
 
-const unsigned* FusedSignals::fault_word() const {
+const unsigned* PeerKernels::fault_word() const {
   return control_ ? kernels::fault_word(control_.get()) : nullptr;
 }
 
-std::shared_ptr<const StreamEvent> FusedSignals::record_end(cudaStream_t stream) {
+std::shared_ptr<const StreamEvent> PeerKernels::record_end(cudaStream_t stream) {
   if (!control_) return std::make_shared<StreamEvent>(stream);
   unsigned* const fault = take_host_words();
   check(cudaMemcpyAsync(fault, fault_word(), sizeof *fault, cudaMemcpyDeviceToHost, stream),
@@ -78,12 +76,12 @@ std::shared_ptr<const StreamEvent> FusedSignals::record_end(cudaStream_t stream)
   return std::make_shared<End>(shared_from_this(), fault, stream);
 }
 
-std::optional<PeerKernels::MissingRank> FusedSignals::fault() const {
+std::optional<PeerKernels::MissingRank> PeerKernels::fault(int own_rank) const {
   const unsigned word = fault_;
   if (word == 0) return std::nullopt;
   const kernels::Fault fault = kernels::Fault::of(word);
   // A rank that aborted reports its own reason. A late rank cannot know whom the others awaited.
-  if (fault.aborted || fault.rank == rank_) {
+  if (fault.aborted || fault.rank == own_rank) {
     return MissingRank{-1, "another rank has given up a fused all-reduce"};
   }
   return MissingRank{fault.rank,
