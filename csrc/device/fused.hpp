@@ -32,13 +32,6 @@ struct PlanCheck;
 /// before the rank contributes. All ranks make the same calls in the same order.
 using Gather = std::function<std::span<const std::byte>(std::span<const std::byte> own)>;
 
-/// A rank among those that reduce together.
-struct FusedGroup {
-  int rank = 0;
-  int ranks = 1;
-  std::chrono::milliseconds limit{0};  ///< the timeout of one wait for peers
-};
-
 /// One rank's vector x [d], which is overwritten with the result unless it has a `part`. All fields
 /// but the pointers are the same on all ranks.
 struct FusedVector {
@@ -71,7 +64,7 @@ class FusedReducer {
  public:
   virtual ~FusedReducer() = default;
 
-  /// Replaces FusedGroup::limit.
+  /// Replaces the timeout of one wait for peers.
   virtual void set_limit(std::chrono::milliseconds limit) = 0;
 
   /// Reduces a known pattern among all ranks, and compares the bits with those of the unfused

@@ -50,25 +50,15 @@ struct Card {
   cudaIpcMemHandle_t handle{};
 };
 
-/// All-gathers one T from every rank.
-template <class T>
-std::vector<T> gather_all(const T& own, const Gather& gather) {
-  const std::span<const std::byte> bytes = gather(std::as_bytes(std::span(&own, 1)));
-  std::vector<T> all(bytes.size() / sizeof(T));
-  std::memcpy(all.data(), bytes.data(), all.size() * sizeof(T));
-  return all;
-}
-
 /// The error text if `work` fails, else empty.
 template <class Work>
-Text<160> failure_of(const Work& work) {
-  Text<160> failure;
+std::string failure_of(const Work& work) {
   try {
     work();
+    return "";
   } catch (const Error& error) {
-    failure.write(error.what());
+    return error.what();
   }
-  return failure;
 }
 
 std::string machine() {
@@ -91,23 +81,13 @@ Place find_place(const ThreadBarrier::Name& barrier = {}) {
   Place place;
   place.barrier = barrier;
   place.machine.write(machine());
-  place.failure = failure_of([&] {
+  place.failure.write(failure_of([&] {
     check_peer_access_allowed();
     cudaDeviceProp properties{};
     check(cudaGetDeviceProperties(&properties, current_device()), "cudaGetDeviceProperties");
     place.device = properties.uuid;
-  });
+  }));
   return place;
-}
-
-/// All-gathers each rank's failure text. Returns the first failure, or "" if there is none.
-std::string gather_failures(const Text<160>& own, const Gather& gather) {
-  const std::vector<Text<160>> all = gather_all(own, gather);
-  for (std::size_t rank = 0; rank < all.size(); ++rank) {
-    const std::string failure = all[rank].read();
-    if (!failure.empty()) return concat("rank ", rank, ": ", failure);
-  }
-  return "";
 }
 
 /// Why these ranks cannot share memory; empty if they may be able to. IPC handles work only within
@@ -163,89 +143,81 @@ std::shared_ptr<void> open(const Card& card) {
           }};
 }
 
-/// Zeroes the memory and waits, so that this finishes before any peer writes to it.
-void clear(void* memory, std::size_t bytes, cudaStream_t stream) {
-  check(cudaMemsetAsync(memory, 0, bytes, stream), "cudaMemsetAsync");
-  synchronize(stream);
+}  // namespace
+
+std::string first_failure(const std::string& own, const Gather& gather) {
+  Text<160> text;
+  text.write(own);
+  const std::vector<Text<160>> all = gather_all(text, gather);
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    const std::string failure = all[rank].read();
+    if (!failure.empty()) return concat("rank ", rank, ": ", failure);
+  }
+  return "";
 }
 
-/// @param failure  why this rank has no block
-PeerMemory open_by_handles(int rank, const std::shared_ptr<const SharedBlock>& own,
-                           Text<160> failure, const Gather& gather) {
-  PeerMemory shared;
+PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
+                       const std::string& failure, const Gather& gather) {
   Card card;
-  card.failure = failure;
   card.machine.write(machine());
   if (own) {
     card.name = own->name;
-    card.failure = failure_of(
-        [&] { check(cudaIpcGetMemHandle(&card.handle, own->memory), "cudaIpcGetMemHandle"); });
+    card.failure.write(failure_of(
+        [&] { check(cudaIpcGetMemHandle(&card.handle, own->memory), "cudaIpcGetMemHandle"); }));
+  } else {
+    card.failure.write(failure);
   }
   const std::vector<Card> cards = gather_all(card, gather);
-  for (std::size_t peer = 0; peer < cards.size() && shared.obstacle.empty(); ++peer) {
+  for (std::size_t peer = 0; peer < cards.size(); ++peer) {
     const std::string text = cards[peer].failure.read();
-    if (!text.empty()) shared.obstacle = concat("rank ", peer, ": ", text);
+    if (!text.empty()) return {.obstacle = concat("rank ", peer, ": ", text)};
   }
-  if (!shared.obstacle.empty()) return shared;
 
-  const auto unreached = failure_of([&] {
+  PeerMemory shared{.bytes = own->bytes};
+  const std::string unreached = failure_of([&] {
     for (std::size_t peer = 0; peer < cards.size(); ++peer) {
       const bool is_own = peer == static_cast<std::size_t>(rank);
       shared.of.push_back(is_own ? std::shared_ptr<void>(own, own->memory) : open(cards[peer]));
     }
   });
-  shared.obstacle = gather_failures(unreached, gather);
+  shared.obstacle = first_failure(unreached, gather);
   if (!shared.obstacle.empty()) shared.of.clear();
-  shared.bytes = own->bytes;
   return shared;
 }
 
-}  // namespace
-
-PeerMemory share_memory(const PeerGroup& group, std::size_t bytes, const Gather& gather) {
+PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds rest,
+                        cudaStream_t stream, const Gather& gather) {
   ThreadBarrier barrier;
   // This gather goes first, because its wait for the device is the only one with a deadline.
   const std::vector<Place> places = gather_all(find_place(barrier.name()), gather);
   const std::string obstacle = find_obstacle(places);
-  if (!obstacle.empty()) return {.of = {}, .bytes = 0, .obstacle = obstacle};
+  if (!obstacle.empty()) return {.obstacle = obstacle};
   std::shared_ptr<const SharedBlock> own;
-  const auto failure = failure_of([&] {
-    auto taken = take_block(bytes, group.rest);
-    clear(taken->memory, taken->bytes, group.stream);
+  const std::string failure = failure_of([&] {
+    auto taken = take_block(bytes, rest);
+    check(cudaMemsetAsync(taken->memory, 0, taken->bytes, stream), "cudaMemsetAsync");
+    synchronize(stream);  // The zeros must be there before any peer writes.
     own = std::move(taken);
   });
   // A gather may be a kernel of NCCL, and each one below follows an allocation or a mapping.
   std::vector<ThreadBarrier::Name> ranks(places.size());
   std::ranges::transform(places, ranks.begin(), &Place::barrier);
-  return open_by_handles(group.rank, own, failure, [&](std::span<const std::byte> part) {
-    barrier.pass(ranks, group.rest);
+  return open_blocks(rank, own, failure, [&](std::span<const std::byte> part) {
+    barrier.pass(ranks, rest);
     return gather(part);
   });
 }
 
 std::string find_missing_nvlink(int rank, const Gather& gather) {
   const std::vector<Place> places = gather_all(find_place(), gather);
-  const auto failure = failure_of([&] {
+  const std::string failure = failure_of([&] {
     for (int peer = rank + 1; peer < std::ssize(places); ++peer) {
       if (!has_nvlink(places[rank].device, places[peer].device)) {
         throw Error(concat("its GPU has no NVLink to that of rank ", peer));
       }
     }
   });
-  return gather_failures(failure, gather);
-}
-
-std::string first_failure(const std::string& own, const Gather& gather) {
-  Text<160> failure;
-  failure.write(own);
-  return gather_failures(failure, gather);
-}
-
-PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
-                       const Gather& gather) {
-  Text<160> failure;
-  if (!own) failure.write("its memory is gone");
-  return open_by_handles(rank, own, failure, gather);
+  return first_failure(failure, gather);
 }
 
 }  // namespace byzccl::cuda

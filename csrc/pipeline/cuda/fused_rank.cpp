@@ -65,12 +65,14 @@ class RemoteDomain {
 
 }  // namespace
 
-FusedRank::FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> streams)
-    : group_(group),
+FusedRank::FusedRank(int rank, int ranks, std::chrono::milliseconds limit,
+                     std::shared_ptr<StreamPair> streams)
+    : rank_(rank),
+      ranks_(ranks),
+      limit_(limit),
       streams_(std::move(streams)),
       signals_(streams_->peer_kernels()),
-      peers_{.rank = group.rank, .stream = streams_->compute(), .rest = 2 * group.limit},
-      vectors_(group.rank, streams_->peer_vectors()) {}
+      vectors_(rank, streams_->peer_vectors()) {}
 
 FusedRank::~FusedRank() {
   if (memory_.of.empty() || ends(*streams_)) return;
@@ -91,11 +93,6 @@ struct FusedRank::Call {
   /// The output of a reduce-scatter that has no such copy.
   std::shared_ptr<void> result;
 };
-
-void FusedRank::set_limit(std::chrono::milliseconds limit) {
-  group_.limit = limit;
-  peers_.rest = 2 * limit;
-}
 
 std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) {
   // No message may precede the check.
@@ -137,7 +134,9 @@ std::string FusedRank::make_room(const FusedVector& vector, const Gather& gather
 std::string FusedRank::share(std::size_t bytes, std::size_t most, const Gather& gather) {
   if (bytes <= memory_.bytes) return "";
   if (!obstacle_.empty() && bytes >= refused_) return obstacle_;
-  const auto share = [&](std::size_t wanted) { return share_memory(peers_, wanted, gather); };
+  const auto share = [&](std::size_t wanted) {
+    return share_memory(rank_, wanted, 2 * limit_, streams_->compute(), gather);
+  };
   // Blocks are never freed, so each new one has at least twice the size of the last if possible.
   const std::size_t twice = std::min(2 * memory_.bytes, most);
   PeerMemory more = share(std::max(bytes, twice));
@@ -150,7 +149,7 @@ std::string FusedRank::share(std::size_t bytes, std::size_t most, const Gather& 
   // All ranks have finished their work in the old memory.
   if (streams_->was_captured()) outgrown_.push_back(memory_);
   memory_ = std::move(more);
-  signals_->set_control(memory_.of[static_cast<std::size_t>(group_.rank)]);
+  signals_->set_control(memory_.of[static_cast<std::size_t>(rank_)]);
   return "";
 }
 
@@ -173,8 +172,8 @@ void FusedRank::check_plan(const kernels::PlanCheck& check, bool is_deferred) {
 void FusedRank::launch_check() {
   if (deferred_.memory.counters == nullptr) return;
   const RemoteDomain remote(streams_->compute());
-  kernels::fused_plan_check(std::exchange(deferred_, {}), control(), signals_->abort_word(),
-                            group_.limit, streams_->compute());
+  kernels::fused_plan_check(std::exchange(deferred_, {}), control(), signals_->abort_word(), limit_,
+                            streams_->compute());
 }
 
 FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape, std::size_t place,
@@ -190,7 +189,7 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
     made.out.push_back(alone ? nullptr : begin + kernels::control_bytes() + place);
   }
   made.x.assign(made.out.begin(), made.out.end());
-  const auto own = static_cast<std::size_t>(group_.rank);
+  const auto own = static_cast<std::size_t>(rank_);
   made.x[own] = vector.x;
   if (stays) {
     if (vector.part > 0) made.result = streams_->allocate(bytes_of(vector));
@@ -200,7 +199,7 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
   }
   made.call = {.plan = vector.plan,
                .shape = shape,
-               .rank = group_.rank,
+               .rank = rank_,
                .d = vector.d,
                .dtype = vector.dtype,
                .x = made.x,
@@ -209,7 +208,7 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
                .control = made.control,
                .most_blocks = most_blocks_,
                .abort = signals_->abort_word(),
-               .limit = group_.limit,
+               .limit = limit_,
                .part = vector.part,
                .first = vector.first};
   made.memory = memory ? std::move(memory) : streams_->allocate(kernels::fused_bytes(made.call));
@@ -229,7 +228,7 @@ void FusedRank::copy_out(const FusedVector& vector, const Call& call) const {
   if (from == nullptr) return;
   const bool scatters = vector.part > 0;
   auto* const to = static_cast<std::byte*>(scatters ? vector.out : vector.x);
-  const std::int64_t wanted = scatters ? group_.rank * vector.part - vector.first : 0;
+  const std::int64_t wanted = scatters ? rank_ * vector.part - vector.first : 0;
   const std::int64_t begin = std::max<std::int64_t>(wanted, 0);
   const std::int64_t end = scatters ? std::min(wanted + vector.part, vector.d) : vector.d;
   if (begin >= end) return;
@@ -310,7 +309,7 @@ void FusedRank::combine(const FusedVector& vector, std::shared_ptr<void> kept,
 
 std::shared_ptr<FusedReducer> make_fused(int rank, int ranks, std::chrono::milliseconds limit,
                                          std::shared_ptr<StreamPair> streams) {
-  return std::make_shared<FusedRank>(FusedGroup{rank, ranks, limit}, std::move(streams));
+  return std::make_shared<FusedRank>(rank, ranks, limit, std::move(streams));
 }
 
 }  // namespace byzccl::cuda

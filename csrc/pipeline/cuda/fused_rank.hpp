@@ -23,12 +23,13 @@ namespace byzccl::cuda {
 /// after which no rank's FusedRank is usable. Not thread-safe.
 class FusedRank final : public FusedReducer {
  public:
-  FusedRank(const FusedGroup& group, std::shared_ptr<StreamPair> streams);
+  FusedRank(int rank, int ranks, std::chrono::milliseconds limit,
+            std::shared_ptr<StreamPair> streams);
   ~FusedRank() override;
   FusedRank(const FusedRank&) = delete;
   FusedRank& operator=(const FusedRank&) = delete;
 
-  void set_limit(std::chrono::milliseconds limit) override;
+  void set_limit(std::chrono::milliseconds limit) override { limit_ = limit; }
   std::string self_test(const Gather& gather) override;
   std::string missing_nvlink() const override { return missing_nvlink_; }
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
@@ -67,10 +68,11 @@ class FusedRank final : public FusedReducer {
   void enqueue_whole(const FusedVector& vector, Call& call);
   std::shared_ptr<void> copy(const void* from, std::size_t bytes) const;
 
-  FusedGroup group_;
+  const int rank_;
+  const int ranks_;
+  std::chrono::milliseconds limit_;  // the timeout of one wait for peers
   const std::shared_ptr<StreamPair> streams_;
   const std::shared_ptr<PeerKernels> signals_;
-  PeerGroup peers_;
   OpenVectors vectors_;
   PeerMemory memory_;
   std::vector<PeerMemory> outgrown_;   // earlier memory that CUDA graphs may still use

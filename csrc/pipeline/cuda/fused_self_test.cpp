@@ -11,7 +11,6 @@
 #include <byzccl/error.hpp>
 #include <byzccl/pause.hpp>
 #include <cstdint>
-#include <cstring>
 #include <random>
 #include <utility>
 #include <vector>
@@ -57,10 +56,7 @@ int fewest_multiprocessors(const Gather& gather) {
   int own = 0;
   check(cudaDeviceGetAttribute(&own, cudaDevAttrMultiProcessorCount, current_device()),
         "cudaDeviceGetAttribute");
-  const std::span<const std::byte> bytes = gather(std::as_bytes(std::span(&own, 1)));
-  std::vector<int> all(bytes.size() / sizeof own);
-  std::memcpy(all.data(), bytes.data(), bytes.size());
-  return *std::min_element(all.begin(), all.end());
+  return std::ranges::min(gather_all(own, gather));
 }
 
 }  // namespace
@@ -81,11 +77,11 @@ std::string FusedRank::self_test(const Gather& gather) {
 }
 
 std::string FusedRank::run_self_test(const Gather& gather) {
-  if (group_.ranks > kernels::kFusedRanks) {
+  if (ranks_ > kernels::kFusedRanks) {
     return concat("there are more than ", kernels::kFusedRanks, " ranks");
   }
-  const std::size_t bytes = kernels::control_bytes() + static_cast<std::size_t>(group_.ranks) *
-                                                           kColumnsPerRank * sizeof(float);
+  const std::size_t bytes =
+      kernels::control_bytes() + static_cast<std::size_t>(ranks_) * kColumnsPerRank * sizeof(float);
   std::string obstacle = share(bytes, bytes, gather);
   if (!obstacle.empty()) return obstacle;
   const std::string own = reduce_pattern(gather);
@@ -93,13 +89,13 @@ std::string FusedRank::run_self_test(const Gather& gather) {
   if (!own.empty()) signals_->set_control(nullptr);
   obstacle = first_failure(own, gather);
   if (!obstacle.empty()) return "the self-test failed on " + obstacle;
-  missing_nvlink_ = find_missing_nvlink(group_.rank, gather);
+  missing_nvlink_ = find_missing_nvlink(rank_, gather);
   return "";
 }
 
 std::string FusedRank::reduce_pattern(const Gather& gather) {
   const cudaStream_t stream = streams_->compute();
-  const int n = group_.ranks;
+  const int n = ranks_;
   const std::int64_t d = n * kColumnsPerRank;
   const std::size_t bytes = static_cast<std::size_t>(d) * sizeof(float);
   const Rule rule = Rule::parse("mda(f=0)");  // It measures all vectors, and averages them.
@@ -126,16 +122,15 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
       concat("the GPUs did not reach each other within ", self_test_limit().count(), " ms");
   FusedDecision decision;
   std::string failure;
-  const auto limit = std::exchange(group_.limit, self_test_limit());
+  const auto limit = std::exchange(limit_, self_test_limit());
   try {
     decision = all_reduce(
-        {.plan = plan(rule, n), .path = FusedPath::kKernel, .x = row(group_.rank), .d = d},
-        nullptr);
+        {.plan = plan(rule, n), .path = FusedPath::kKernel, .x = row(rank_), .d = d}, nullptr);
     if (!ends_by(stream, deadline)) failure = late;
   } catch (const CudaError& error) {
     failure = error.what();
   }
-  group_.limit = limit;
+  limit_ = limit;
   if (!failure.empty()) {
     signals_->abort();
     return failure;
@@ -145,7 +140,7 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
   if (fault != std::vector<std::byte>(sizeof(unsigned))) return late;
   const std::span<const std::byte> expected_distances = std::as_bytes(std::span(distances));
   const bool same =
-      read_bytes(row(group_.rank), bytes, stream) == expected &&
+      read_bytes(row(rank_), bytes, stream) == expected &&
       std::ranges::equal(read_bytes(decision.distances.get(), expected_distances.size(), stream),
                          expected_distances);
   // `doctor --selftest` recognizes this text.
