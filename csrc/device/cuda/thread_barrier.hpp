@@ -7,9 +7,14 @@
 
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <chrono>
+#include <condition_variable>
 #include <cstdint>
+#include <map>
+#include <mutex>
+#include <random>
 #include <span>
 
 namespace byzccl::cuda {
@@ -20,8 +25,17 @@ class ThreadBarrier {
   /// It is random, so that a name from another process is not found in this one.
   using Name = std::array<std::uint32_t, 4>;
 
-  ThreadBarrier();
-  ~ThreadBarrier();
+  ThreadBarrier() {
+    std::random_device random;
+    for (std::uint32_t& word : name_) word = random();
+    const std::lock_guard lock(arrivals().mutex);
+    arrivals().counts[name_] = 0;
+  }
+  ~ThreadBarrier() {
+    const std::lock_guard lock(arrivals().mutex);
+    arrivals().counts.erase(name_);
+    arrivals().changed.notify_all();
+  }
   ThreadBarrier(const ThreadBarrier&) = delete;
   ThreadBarrier& operator=(const ThreadBarrier&) = delete;
 
@@ -29,9 +43,32 @@ class ThreadBarrier {
 
   /// Waits until those of `ranks` that are in this process have called it equally often. It returns
   /// after `limit` in any case, and leaves it to the caller's next message to find a missing rank.
-  void pass(std::span<const Name> ranks, std::chrono::milliseconds limit);
+  void pass(std::span<const Name> ranks, std::chrono::milliseconds limit) {
+    constexpr std::chrono::milliseconds kLongest = std::chrono::hours(24);  // avoids an overflow
+    Arrivals& all = arrivals();
+    std::unique_lock lock(all.mutex);
+    const int count = ++all.counts.at(name_);
+    all.changed.notify_all();
+    const auto has_come = [&](const Name& rank) {
+      const auto found = all.counts.find(rank);
+      return found == all.counts.end() || found->second >= count;
+    };
+    all.changed.wait_for(lock, std::min(limit, kLongest),
+                         [&] { return std::ranges::all_of(ranks, has_come); });
+  }
 
  private:
+  struct Arrivals {
+    std::mutex mutex;
+    std::condition_variable changed;
+    std::map<Name, int> counts;
+  };
+
+  static Arrivals& arrivals() {
+    static auto& the_arrivals = *new Arrivals;  // never destroyed: threads may outlive main
+    return the_arrivals;
+  }
+
   Name name_{};
 };
 
