@@ -25,7 +25,6 @@ class Multiplier {
   Stream stream_;  // frees the memory after its last use, when the caller's stream may be gone
   Event used_;
   std::shared_ptr<void> share_;
-  std::shared_ptr<void> mix_;
 };
 
 }  // namespace byzccl::cuda
