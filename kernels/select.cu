@@ -46,6 +46,8 @@ __global__ void __launch_bounds__(kSelectThreads, 1)
                                  rules::Decision decision, void* scratch) {
   if (chosen != nullptr) plan = *chosen;
   if (plan.ranks == 0) return;
+  // This is never true, but it lets the compiler omit a second copy of every rule's selector.
+  if (!plan.has_pre_aggregations()) return;
   rules::select(BlockTeam{}, plan, distances, decision, scratch);
 }
 
