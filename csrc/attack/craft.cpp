@@ -3,9 +3,10 @@
 
 #include <algorithm>
 #include <bit>
+#include <byzccl/aggregate.hpp>
 #include <byzccl/attack.hpp>
 #include <byzccl/error.hpp>
-#include <byzccl/rules/all.hpp>
+#include <byzccl/rules/message_digest.hpp>
 #include <cmath>
 #include <cstdint>
 #include <cstring>
@@ -13,13 +14,11 @@
 #include <numbers>
 #include <numeric>
 #include <span>
-#include <utility>
 #include <vector>
 
 #include "csrc/attack/columns.hpp"
-#include "csrc/attack/gamma.hpp"
+#include "csrc/attack/strength.hpp"
 #include "csrc/attack/table.hpp"
-#include "csrc/attack/trial.hpp"
 #include "csrc/device/cpu/float_mode.hpp"
 
 namespace byzccl {
@@ -30,12 +29,7 @@ namespace {
 // depends only on its key and its position.
 
 /// Output number k (from 1) of SplitMix64 started at `state`.
-std::uint64_t split_mix(std::uint64_t state, std::uint64_t k) {
-  std::uint64_t z = state + k * 0x9e3779b97f4a7c15u;
-  z = (z ^ z >> 30) * 0xbf58476d1ce4e5b9u;
-  z = (z ^ z >> 27) * 0x94d049bb133111ebu;
-  return z ^ z >> 31;
-}
+std::uint64_t split_mix(std::uint64_t state, std::uint64_t k) { return rules::draw(state, k - 1); }
 
 /// mix(rank ^ mix(step)).
 std::uint64_t key_of(const AttackContext& context) {
@@ -52,26 +46,18 @@ std::uint64_t key_of(const AttackContext& context, std::int64_t seed) {
 double unit(std::uint64_t bits) { return static_cast<double>(bits >> 11) * 0x1p-53; }
 
 /// In [0, 1).
-double unit_at(std::uint64_t key, std::int64_t column) {
-  return unit(split_mix(key, static_cast<std::uint64_t>(column) + 1));
-}
+double unit_at(std::uint64_t key, std::size_t column) { return unit(split_mix(key, column + 1)); }
 
 /// In [-1, 1).
-double uniform_at(std::uint64_t key, std::int64_t column) { return 2 * unit_at(key, column) - 1; }
+double uniform_at(std::uint64_t key, std::size_t column) { return 2 * unit_at(key, column) - 1; }
 
 /// N(0, 1).
-double normal_at(std::uint64_t key, std::int64_t column) {
-  const std::uint64_t k = 2 * static_cast<std::uint64_t>(column) + 1;
+double normal_at(std::uint64_t key, std::size_t column) {
+  const std::uint64_t k = 2 * column + 1;
   const double u = unit(split_mix(key, k)) + 0x1p-53;  // (0, 1]
   const double v = unit(split_mix(key, k + 1));
   return std::sqrt(-2 * std::log(u)) * std::cos(2 * std::numbers::pi * v);
 }
-
-// Helpers for Fang's attacks: the largest deviation that Krum accepts, and values beyond the honest
-// range of a column. AttackKind::kFangKrum in attack.hpp cites the source.
-
-/// How many values of lambda are tried. Each is half of the previous one.
-constexpr int kFangHalvings = 20;
 
 /// A value beyond the edge of the honest range, against the sign of the mean mu. It lies the
 /// fraction u in [0, 1) of the way from that edge to the limit that `scale` sets.
@@ -81,25 +67,6 @@ double fang_value(double mean, double least, double largest, double scale, doubl
   // Moving against the sign of mu leads away from 0 if the edge has the opposite sign.
   const bool outwards = (mean > 0) != (edge > 0);
   return edge + u * ((outwards ? edge * scale : edge / scale) - edge);
-}
-
-/// The largest lambda for which Krum can select one of f copies of -lambda sign(mu), or 0 if that
-/// is not finite. Needs h >= f + 3.
-/// @param geometry  measured along Perturbation::kSign
-double fang_bound(const Geometry& geometry, int f) {
-  const std::size_t h = geometry.norms.size();
-  double nearest = std::numeric_limits<double>::infinity();
-  for (std::size_t i = 0; i < h; ++i) {
-    const std::span<const double> line(geometry.distances.data() + i * h, h);
-    const double sum = std::accumulate(line.begin(), line.end(), 0.0);
-    // The h - 2 nearest of the h - 1 others.
-    nearest = std::min(nearest, sum - *std::max_element(line.begin(), line.end()));
-  }
-  const double farthest = *std::max_element(geometry.norms.begin(), geometry.norms.end());
-  const double rest = static_cast<double>(h) - f - 1;
-  const double bound = std::sqrt(std::max(nearest, 0.0) / (rest * geometry.length)) +
-                       std::sqrt(farthest / geometry.length);
-  return std::isfinite(bound) ? bound : 0;
 }
 
 // The argument checks that craft() runs before it reads a vector.
@@ -118,8 +85,7 @@ void check_weights(const AttackContext& context, std::int64_t h) {
     BYZCCL_CHECK(std::isfinite(weight) && weight >= 0,
                  "dissensus needs finite weights that are not negative, got ", weight);
   }
-  double sum = 0;
-  for (const double weight : context.weights.subspan(static_cast<std::size_t>(h))) sum += weight;
+  const double sum = std::accumulate(context.weights.begin() + h, context.weights.end(), 0.0);
   BYZCCL_CHECK(sum > 0, "dissensus needs Byzantine neighbours whose weights add up to more than 0");
 }
 
@@ -134,7 +100,7 @@ void check_trial(const Row& row, const AttackContext& context, std::int64_t h) {
 
 /// @param attack  an attack whose defaults complete() has filled in
 /// @throws InvalidArgument if the context, the vectors or a parameter are out of range
-void check(const Attack& attack, std::span<const void* const> honest, std::int64_t d, DType dtype,
+void check(const Attack& attack, Vectors honest, std::int64_t d, DType dtype,
            const AttackContext& context, const void* out) {
   const std::int64_t h = static_cast<std::int64_t>(honest.size());
   BYZCCL_CHECK(h >= 1, "an attack needs at least one honest vector");
@@ -180,107 +146,60 @@ void check(const Attack& attack, std::span<const void* const> honest, std::int64
   }
 }
 
-}  // namespace
-}  // namespace attacks
-
-namespace {
-
-// One attack on one set of honest vectors, in the element type T.
-template <class T>
+/// One attack on one set of honest vectors. Each method reads a block before it writes that block
+/// of `out`, which may therefore be an honest vector.
 class Crafter {
  public:
-  Crafter(const Attack& attack, std::span<const void* const> honest, std::int64_t d, DType dtype,
-          const AttackContext& context, void* out)
+  Crafter(const Attack& attack, Vectors honest, std::int64_t d, DType dtype,
+          const AttackContext& context)
       : attack_(attack),
         honest_(honest),
         own_(honest[static_cast<std::size_t>(context.rank) % honest.size()]),
         d_(d),
         dtype_(dtype),
         context_(context),
-        out_(out),
-        statistics_(honest) {}
+        blocks_(blocks_of(d, dtype)) {}
 
-  void run() {
-    const double* const mean = statistics_.mean;
-    const double* const deviation = statistics_.deviation;
+  void run(void* out) const {
     switch (attack_.kind) {
       case AttackKind::kNone:
-        return copy(own_);
+        return copy(own_, out);
       case AttackKind::kMimic:
-        return copy(honest_[static_cast<std::size_t>(*attack_.target)]);
+        return copy(honest_[static_cast<std::size_t>(*attack_.target)], out);
       case AttackKind::kNan:
-        return fill(std::numeric_limits<double>::quiet_NaN());
+        return fill(std::numeric_limits<double>::quiet_NaN(), out);
       case AttackKind::kInf:
-        return fill(std::numeric_limits<double>::infinity());
+        return fill(std::numeric_limits<double>::infinity(), out);
       case AttackKind::kConstant:
-        return fill(*attack_.value);
+        return fill(*attack_.value, out);
       case AttackKind::kSignFlip:
       case AttackKind::kInnerProduct:
-        return from_means([&](std::int64_t, std::int64_t i) { return -*attack_.scale * mean[i]; });
+        return flip_mean(*attack_.scale, out);
       case AttackKind::kSpike:
-        return from_means([&](std::int64_t c, std::int64_t i) {
-          return c == *attack_.target ? *attack_.value : mean[i];
-        });
-      case AttackKind::kAlie: {
-        const double z = attack_.z ? *attack_.z : alie_z(context_.n, context_.f);
-        return from_both([=](std::int64_t, std::int64_t i) { return mean[i] - z * deviation[i]; });
-      }
-      case AttackKind::kDrift: {
-        const double z = *attack_.rate * static_cast<double>(context_.step);
-        return from_both([=, this](std::int64_t c, std::int64_t i) {
-          const double own = attacks::load<T>(own_, c);
-          return z == 0 ? own : own - z * deviation[i];  // no NaN from 0 times infinity
-        });
-      }
+        return spike(out);
+      case AttackKind::kAlie:
+        return alie(attack_.z ? *attack_.z : alie_z(context_.n, context_.f), out);
+      case AttackKind::kDrift:
+        return drift(out);
       case AttackKind::kMinMax:
-      case AttackKind::kMinSum: {
-        const Perturbation p = *attack_.perturbation;
-        const double gamma = attacks::largest_gamma(attacks::measure<T>(honest_, d_, p),
-                                                    attack_.kind == AttackKind::kMinSum);
-        return from_both([=](std::int64_t, std::int64_t i) -> double {
-          if (gamma == 0) return mean[i];
-          return mean[i] + gamma * attacks::perturbation_at(p, mean[i], deviation[i]);
-        });
-      }
+      case AttackKind::kMinSum:
+        return perturb_mean(out);
       case AttackKind::kOptimalAlie:
-        return search([&](double z) {
-          from_both([=](std::int64_t, std::int64_t i) { return mean[i] - z * deviation[i]; });
-        });
+        return search(&Crafter::alie, out);
       case AttackKind::kOptimalInnerProduct:
-        return search([&](double scale) {
-          from_means([=](std::int64_t, std::int64_t i) { return -scale * mean[i]; });
-        });
+        return search(&Crafter::flip_mean, out);
       case AttackKind::kFangKrum:
-        return deviate_from_krum();
-      case AttackKind::kFangTrim: {
-        const std::uint64_t key = attacks::key_of(context_, *attack_.seed);
-        return attacks::write<T>(
-            d_, out_,
-            [&](std::int64_t c, std::int64_t count) {
-              statistics_.read(c, count, false);
-              statistics_.read_range(c, count);
-            },
-            [&](std::int64_t c, std::int64_t i) {
-              return attacks::fang_value(mean[i], statistics_.least[i], statistics_.largest[i],
-                                         *attack_.scale, attacks::unit_at(key, c));
-            });
-      }
+        return deviate_from_krum(out);
+      case AttackKind::kFangTrim:
+        return leave_range(out);
       case AttackKind::kDissensus:
-        return turn_back();
-      case AttackKind::kGaussian: {
-        const std::uint64_t key = attacks::key_of(context_);
-        return from_nothing([=, this](std::int64_t c, std::int64_t) {
-          return *attack_.sigma * attacks::normal_at(key, c);
-        });
-      }
-      case AttackKind::kUniform: {
-        const std::uint64_t key = attacks::key_of(context_, *attack_.seed);
-        return from_nothing([=, this](std::int64_t c, std::int64_t) {
-          return *attack_.scale * attacks::uniform_at(key, c);
-        });
-      }
+        return turn_back(out);
+      case AttackKind::kGaussian:
+        return draw(*attack_.sigma, normal_at, key_of(context_), out);
+      case AttackKind::kUniform:
+        return draw(*attack_.scale, uniform_at, key_of(context_, *attack_.seed), out);
       case AttackKind::kBitFlip:
-        return flip_bits();
+        return flip_bits(out);
       case AttackKind::kStale:
       case AttackKind::kEquivocate:
       case AttackKind::kTamper:
@@ -289,133 +208,179 @@ class Crafter {
   }
 
  private:
-  void copy(const void* from) {
-    if (d_ > 0) std::memmove(out_, from, static_cast<std::size_t>(d_) * sizeof(T));
-  }
-  template <class Value>
-  void from_nothing(Value&& value) {
-    attacks::write<T>(d_, out_, [](std::int64_t, std::int64_t) {}, value);
-  }
-  template <class Value>
-  void from_means(Value&& value) {
-    attacks::write<T>(
-        d_, out_, [&](std::int64_t c, std::int64_t count) { statistics_.read(c, count, false); },
-        value);
-  }
-  template <class Value>
-  void from_both(Value&& value) {
-    attacks::write<T>(
-        d_, out_, [&](std::int64_t c, std::int64_t count) { statistics_.read(c, count, true); },
-        value);
-  }
-  void fill(double value) {
-    from_nothing([=](std::int64_t, std::int64_t) { return value; });
+  std::size_t bytes() const { return static_cast<std::size_t>(d_) * size_of(dtype_); }
+
+  void copy(const void* from, void* out) const {
+    if (d_ > 0) std::memmove(out, from, bytes());
   }
 
-  /// Writes the vector that send(factor) produces in out_, for the factor that harms the rule most.
-  template <class Send>
-  void search(Send&& send) {
-    const Rule fallback{.kind = kind_of<rules::GuardedMean>, .f = context_.f};
-    attacks::Trial trial(honest_, d_, dtype_, context_, context_.rule.value_or(fallback));
-    void* const out = std::exchange(out_, trial.crafted());
-    const double factor = attacks::most_harmful([&](double tried) {
-      send(tried);
-      return attacks::distance_from_mean<T>(honest_, d_, trial.output());
-    });
-    out_ = out;
-    send(factor);
+  void fill(double value, void* out) const {
+    for (const Block& block : blocks_) block.store(Values(value, block.count), out);
   }
 
-  void deviate_from_krum() {
-    attacks::Trial trial(honest_, d_, dtype_, context_,
-                         {.kind = kind_of<rules::Krum>, .f = context_.f});
-    const attacks::Geometry geometry = attacks::measure<T>(honest_, d_, Perturbation::kSign);
-    double lambda = attacks::fang_bound(geometry, context_.f);
-    const auto send = [&] {
-      from_means([&](std::int64_t, std::int64_t i) {
-        const double sign = attacks::perturbation_at(Perturbation::kSign, statistics_.mean[i], 0);
-        return sign == 0 ? 0 : lambda * sign;
-      });
-    };
-    void* const out = std::exchange(out_, trial.crafted());
-    send();
-    for (int k = 1; k < attacks::kFangHalvings && !trial.is_selected(); ++k) {
-      lambda /= 2;
-      send();
+  void draw(double scale, double (*at)(std::uint64_t, std::size_t), std::uint64_t key,
+            void* out) const {
+    for (const Block& block : blocks_) {
+      Values values(block.count);
+      for (std::size_t i = 0; i < block.count; ++i) values[i] = scale * at(key, block.begin + i);
+      block.store(values, out);
     }
-    out_ = out;
-    send();
   }
 
-  void turn_back() {
+  void flip_mean(double scale, void* out) const {
+    for (const Block& block : blocks_) block.store(-scale * block.mean(honest_), out);
+  }
+
+  void spike(void* out) const {
+    const auto target = static_cast<std::size_t>(*attack_.target);
+    for (const Block& block : blocks_) block.store(block.mean(honest_), out);
+    if (d_ > 0) Block{dtype_, target, 1}.store({*attack_.value}, out);
+  }
+
+  void alie(double z, void* out) const {
+    for (const Block& block : blocks_) {
+      const Values mean = block.mean(honest_);
+      block.store(mean - z * block.deviation(honest_, mean), out);
+    }
+  }
+
+  void drift(void* out) const {
+    const double z = *attack_.rate * static_cast<double>(context_.step);
+    for (const Block& block : blocks_) {
+      Values own = block.load(own_);
+      // With z = 0, an infinite deviation must not give NaN.
+      if (z != 0) own -= z * block.deviation(honest_, block.mean(honest_));
+      block.store(own, out);
+    }
+  }
+
+  void perturb_mean(void* out) const {
+    const Perturbation p = *attack_.perturbation;
+    const double gamma =
+        largest_gamma(measure(honest_, blocks_, p), attack_.kind == AttackKind::kMinSum);
+    for (const Block& block : blocks_) {
+      Values mean = block.mean(honest_);
+      if (gamma != 0) mean += gamma * perturbation_of(p, honest_, block, mean);
+      block.store(mean, out);
+    }
+  }
+
+  /// The input of a trial run of a rule: the honest vectors, and then f copies of a candidate.
+  std::vector<const void*> with_copies(const void* candidate) const {
+    std::vector<const void*> x(honest_.begin(), honest_.end());
+    x.resize(x.size() + static_cast<std::size_t>(context_.f), candidate);
+    return x;
+  }
+
+  /// Writes the vector that `send` produces for the factor that harms the rule most.
+  void search(void (Crafter::*send)(double factor, void* out) const, void* out) const {
+    const Rule rule = context_.rule.value_or(Rule{.kind = RuleKind::kGuardedMean, .f = context_.f});
+    std::vector<std::byte> candidate(bytes());
+    std::vector<std::byte> result(bytes());
+    const auto distance_from_mean = [&](double factor) {
+      (this->*send)(factor, candidate.data());
+      aggregate(with_copies(candidate.data()), d_, dtype_, rule, result.data(),
+                {.own = context_.receiver, .step = context_.step});
+      double distance = 0;
+      for (const Block& block : blocks_) {
+        distance = add_squares(distance, block.load(result.data()), block.mean(honest_));
+      }
+      return distance;
+    };
+    (this->*send)(most_harmful(distance_from_mean), out);
+  }
+
+  void deviate_from_krum(void* out) const {
+    constexpr int kTries = 20;  // Each lambda is half of the previous one.
+    const Perturbation p = Perturbation::kSign;
+    double lambda = fang_bound(measure(honest_, blocks_, p), context_.f);
+    const auto send = [&](void* to) {
+      for (const Block& block : blocks_) {
+        block.store(lambda * perturbation_of(p, honest_, block, block.mean(honest_)), to);
+      }
+    };
+    std::vector<std::byte> candidate(bytes());
+    for (int k = 1; k < kTries; ++k, lambda /= 2) {
+      send(candidate.data());
+      const Report report =
+          explain(with_copies(candidate.data()), d_, dtype_,
+                  {.kind = RuleKind::kKrum, .f = context_.f}, nullptr, {.step = context_.step});
+      const auto of_copies = std::span(report.weights).subspan(honest_.size());
+      if (std::ranges::any_of(of_copies, [](double weight) { return weight > 0; })) break;
+    }
+    send(out);
+  }
+
+  void leave_range(void* out) const {
+    const std::uint64_t key = key_of(context_, *attack_.seed);
+    for (const Block& block : blocks_) {
+      Values least = block.load(honest_[0]);
+      Values largest = least;
+      for (const void* vector : honest_.subspan(1)) {
+        const Values x = block.load(vector);
+        for (std::size_t i = 0; i < block.count; ++i) {
+          least[i] = std::min(least[i], x[i]);
+          largest[i] = std::max(largest[i], x[i]);
+        }
+      }
+      Values values = block.mean(honest_);
+      for (std::size_t i = 0; i < block.count; ++i) {
+        values[i] = fang_value(values[i], least[i], largest[i], *attack_.scale,
+                               unit_at(key, block.begin + i));
+      }
+      block.store(values, out);
+    }
+  }
+
+  void turn_back(void* out) const {
     const std::size_t h = honest_.size();
-    const std::size_t f = static_cast<std::size_t>(context_.f);
-    const std::vector<double> equal(context_.weights.empty() ? h + f : 0, 1.0);
-    const std::span<const double> weights = equal.empty() ? context_.weights : equal;
-    double byzantine = 0;
-    for (const double weight : weights.subspan(h)) byzantine += weight;
+    std::vector<double> weights(context_.weights.begin(), context_.weights.end());
+    if (weights.empty()) weights.assign(h + static_cast<std::size_t>(context_.f), 1.0);
+    const double byzantine = std::accumulate(weights.begin() + h, weights.end(), 0.0);
     const void* const receiver = honest_[static_cast<std::size_t>(context_.receiver)];
-    const double scale = *attack_.scale;
-    std::vector<double> pull(attacks::kBlock);
-    attacks::write<T>(
-        d_, out_,
-        [&](std::int64_t begin, std::int64_t count) {
-          std::fill(pull.begin(), pull.end(), 0.0);
-          for (std::size_t j = 0; j < h; ++j) {
-            if (weights[j] == 0 || honest_[j] == receiver) continue;  // no neighbour
-            for (std::int64_t i = 0; i < count; ++i) {
-              pull[static_cast<std::size_t>(i)] +=
-                  weights[j] *
-                  (attacks::load<T>(honest_[j], begin + i) - attacks::load<T>(receiver, begin + i));
-            }
-          }
-        },
-        [&](std::int64_t c, std::int64_t i) {
-          return attacks::load<T>(receiver, c) -
-                 scale * (pull[static_cast<std::size_t>(i)] / byzantine);
-        });
+    for (const Block& block : blocks_) {
+      const Values own = block.load(receiver);
+      Values pull(block.count);
+      for (std::size_t j = 0; j < h; ++j) {
+        if (weights[j] == 0 || honest_[j] == receiver) continue;  // no neighbour
+        pull += weights[j] * (block.load(honest_[j]) - own);
+      }
+      block.store(own - *attack_.scale * (pull / byzantine), out);
+    }
   }
 
-  void flip_bits() {
-    copy(own_);
-    constexpr std::uint64_t kBits = 8 * sizeof(T);
-    const std::uint64_t key = attacks::key_of(context_, *attack_.seed);
-    const std::int64_t count = std::min(*attack_.count, d_);
-    const auto first = static_cast<std::int64_t>(attacks::split_mix(key, 1) %
-                                                 static_cast<std::uint64_t>(d_ - count + 1));
-    const std::uint64_t bit =
-        attack_.bit ? static_cast<std::uint64_t>(*attack_.bit) : attacks::split_mix(key, 2) % kBits;
-    for (std::int64_t c = first; c < first + count; ++c) {
-      std::uint64_t word = 0;
-      T* const element = static_cast<T*>(out_) + c;
-      std::memcpy(&word, element, sizeof(T));
-      word ^= std::uint64_t{1} << bit;
-      std::memcpy(element, &word, sizeof(T));
+  void flip_bits(void* out) const {
+    static_assert(std::endian::native == std::endian::little, "bits count from the low end");
+    copy(own_, out);
+    const std::size_t size = size_of(dtype_);
+    const std::uint64_t key = key_of(context_, *attack_.seed);
+    const auto count = static_cast<std::size_t>(std::min(*attack_.count, d_));
+    const std::size_t first = split_mix(key, 1) % (static_cast<std::size_t>(d_) - count + 1);
+    const std::size_t bit =
+        attack_.bit ? static_cast<std::size_t>(*attack_.bit) : split_mix(key, 2) % (8 * size);
+    for (std::size_t c = first; c < first + count; ++c) {
+      static_cast<std::byte*>(out)[c * size + bit / 8] ^= std::byte{1} << bit % 8;
     }
   }
 
   const Attack& attack_;
-  const std::span<const void* const> honest_;
+  const Vectors honest_;
   const void* const own_;
   const std::int64_t d_;
   const DType dtype_;
   const AttackContext& context_;
-  void* out_;
-  attacks::Statistics<T> statistics_;
+  const std::vector<Block> blocks_;
 };
 
-static_assert(std::endian::native == std::endian::little, "flip_bits counts from the low end");
-
 }  // namespace
+}  // namespace attacks
 
 void craft(const Attack& attack, std::span<const void* const> honest, std::int64_t d, DType dtype,
            const AttackContext& context, void* out) {
   const Attack full = attacks::complete(attack);
   attacks::check(full, honest, d, dtype, context, out);
   const cpu::FloatMode mode;
-  with_dtype(dtype, [&](auto type) {
-    Crafter<typename decltype(type)::type>(full, honest, d, dtype, context, out).run();
-  });
+  attacks::Crafter(full, honest, d, dtype, context).run(out);
 }
 
 }  // namespace byzccl

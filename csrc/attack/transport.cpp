@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include <byzccl/attack_transport.hpp>
 #include <byzccl/error.hpp>
-#include <cstring>
 #include <utility>
 #include <vector>
 
@@ -35,14 +34,10 @@ void multiply(double factor, DType dtype, Bytes& message) {
                        ": chunk_bytes must be a multiple of the element's size"));
   }
   const cpu::FloatMode mode;
-  with_dtype(dtype, [&](auto type) {
-    using T = typename decltype(type)::type;
-    const auto count = static_cast<std::int64_t>(message.size() / sizeof(T));
-    for (std::int64_t c = 0; c < count; ++c) {
-      const T value = attacks::round_once<T>(factor * attacks::load<T>(message.data(), c));
-      std::memcpy(message.data() + static_cast<std::size_t>(c) * sizeof(T), &value, sizeof(T));
-    }
-  });
+  const auto d = static_cast<std::int64_t>(message.size() / size_of(dtype));
+  for (const attacks::Block& block : attacks::blocks_of(d, dtype)) {
+    block.store(factor * block.load(message.data()), message.data());
+  }
 }
 
 class DeceivingTransport final : public Transport {
