@@ -5,11 +5,11 @@
 
 #include <array>
 #include <byzccl/attack.hpp>
-#include <cstddef>
 #include <optional>
 #include <span>
 #include <string_view>
 #include <variant>
+#include <vector>
 
 namespace byzccl::attacks {
 
@@ -29,12 +29,9 @@ struct Row {
   AttackKind kind;
   std::string_view name;
   std::string_view description;
-  std::array<Parameter, 3> storage{};
-  std::size_t count = 0;
+  std::vector<Parameter> parameters = {};
   bool on_messages = false;
   bool asks_rule = false;
-
-  std::span<const Parameter> parameters() const { return std::span(storage).first(count); }
 };
 
 /// The names of the perturbations, in the order of the enum.

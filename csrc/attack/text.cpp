@@ -60,7 +60,7 @@ Attack Attack::parse(std::string_view text) {
   BYZCCL_CHECK(row != table.end(), "unknown attack \"", term.name, "\"; known are ",
                names_of(table));
   Attack attack{.kind = row->kind};
-  const auto parameters = row->parameters();
+  const auto& parameters = row->parameters;
   for (const Argument& argument : term.arguments) {
     const Parameter& parameter =
         parameter_named(spelled_as_in(parameters, argument.name), row->name, parameters);
@@ -77,7 +77,7 @@ Attack Attack::parse(std::string_view text) {
 std::string to_text(const Attack& attack) {
   const Row& row = attacks::row_of(attack.kind);
   TermWriter term(row.name);
-  for (const Parameter& parameter : row.parameters()) {
+  for (const Parameter& parameter : row.parameters) {
     std::visit(
         [&](auto member) {
           if (attack.*member) term.add(parameter.name, value_text(*(attack.*member)));
@@ -91,7 +91,8 @@ std::vector<AttackInfo> attack_table() {
   std::vector<AttackInfo> infos;
   for (const Row& row : attacks::table()) {
     std::vector<AttackParameter> parameters;
-    for (const Parameter& parameter : row.parameters()) {
+    parameters.reserve(row.parameters.size());
+    for (const Parameter& parameter : row.parameters) {
       parameters.push_back({parameter.name, fallback_text(parameter)});
     }
     infos.push_back({row.kind, row.name, row.description, row.on_messages, row.asks_rule,
