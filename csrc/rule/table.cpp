@@ -146,20 +146,6 @@ const PreAggregationInfo& row_of(PreAggregationKind kind) {
   return kPreAggregations[place];
 }
 
-const RuleInfo* row_named(std::string_view name) {
-  for (const RuleInfo& row : kRules) {
-    if (row.name == name || (!row.alias.empty() && row.alias == name)) return &row;
-  }
-  return nullptr;
-}
-
-const PreAggregationInfo* pre_aggregation_named(std::string_view name) {
-  for (const PreAggregationInfo& row : kPreAggregations) {
-    if (row.name == name) return &row;
-  }
-  return nullptr;
-}
-
 void check_parameters(const Rule& rule) {
   for (const auto place :
        {&PreAggregations::bucketing, &PreAggregations::scaling, &PreAggregations::nnm}) {

@@ -17,16 +17,19 @@ constexpr TextKind kRuleText{.whole = "a rule", .term = "a rule", .value = "a nu
 constexpr TextKind kBeforeText{
     .whole = "pre-aggregations", .term = "a pre-aggregation", .value = "a number"};
 
-/// The terms of `text`, with each known name spelled as in the tables.
-std::vector<Term> read_spelled(std::string_view text, const TextKind& kind) {
-  std::vector<Term> terms = read_terms(text, kind);
-  for (Term& term : terms) {
-    term.name = spelled_as_in(pre_aggregation_table(), term.name);
-    for (const RuleInfo& row : rule_table()) {
-      if (same_name(term.name, row.name) || same_name(term.name, row.alias)) term.name = row.name;
-    }
+/// The rule of that name or alias, in any spelling; null if there is none.
+const RuleInfo* rule_named(std::string_view name) {
+  for (const RuleInfo& row : rule_table()) {
+    if (same_name(name, row.name) || same_name(name, row.alias)) return &row;
   }
-  return terms;
+  return nullptr;
+}
+
+const PreAggregationInfo* pre_aggregation_named(std::string_view name) {
+  for (const PreAggregationInfo& row : pre_aggregation_table()) {
+    if (same_name(name, row.name)) return &row;
+  }
+  return nullptr;
 }
 
 /// The number of insertions, deletions, substitutions and adjacent swaps that turn a into b.
@@ -80,23 +83,22 @@ void read_arguments(const Info& row, const Term& term, Owner& owner) {
   }
 }
 
-/// `next` is the row of the first pre-aggregation that may still come.
-void read_pre_aggregation(const Term& term, std::string_view text, const PreAggregationInfo*& next,
+/// @param no_rule  the reason why the term must not be a rule
+void read_pre_aggregation(const Term& term, std::string_view text, std::string_view no_rule,
                           PreAggregations& before) {
-  BYZCCL_CHECK(!row_named(term.name), term.name, " is a rule, and a rule comes last: \"", text,
-               "\"");
+  const RuleInfo* rule = rule_named(term.name);
+  BYZCCL_CHECK(!rule, rule->name, " is a rule, and ", no_rule, ": \"", text, "\"");
   const PreAggregationInfo* row = pre_aggregation_named(term.name);
   BYZCCL_CHECK(row, "unknown pre-aggregation \"", term.name,
                "\"; known: ", names_of(pre_aggregation_table()));
-  BYZCCL_CHECK(row >= next,
-               "pre-aggregations come in the order bucketing, clip or arc, nnm, each at most ",
-               "once: \"", text, "\"");
+  for (const PreAggregationInfo& other : pre_aggregation_table()) {
+    BYZCCL_CHECK(other.kind < row->kind || !(before.*other.place),
+                 "pre-aggregations come in the order bucketing, clip or arc, nnm, each at most ",
+                 "once: \"", text, "\"");
+  }
   PreAggregation& given = (before.*row->place).emplace();
   given.kind = row->kind;
   read_arguments(*row, term, given);
-  next = row + 1;
-  const PreAggregationInfo* end = pre_aggregation_table().data() + pre_aggregation_table().size();
-  while (next < end && next->place == row->place) ++next;
 }
 
 template <class Info, class Owner>
@@ -113,16 +115,15 @@ std::string write_term(const Info& row, const Owner& owner) {
 }  // namespace
 
 Rule Rule::parse(std::string_view text) {
-  const std::vector<Term> terms = read_spelled(text, kRuleText);
+  const std::vector<Term> terms = read_terms(text, kRuleText);
   Rule rule;
-  const PreAggregationInfo* next = pre_aggregation_table().data();
   for (std::size_t i = 0; i + 1 < terms.size(); ++i) {
-    read_pre_aggregation(terms[i], text, next, rule.before);
+    read_pre_aggregation(terms[i], text, "a rule comes last", rule.before);
   }
   const Term& term = terms.back();
-  BYZCCL_CHECK(!pre_aggregation_named(term.name), term.name,
-               " is a pre-aggregation, and a rule must follow: \"", text, "\"");
-  const RuleInfo* row = row_named(term.name);
+  const PreAggregationInfo* last = pre_aggregation_named(term.name);
+  BYZCCL_CHECK(!last, last->name, " is a pre-aggregation, and a rule must follow: \"", text, "\"");
+  const RuleInfo* row = rule_named(term.name);
   if (!row) throw_unknown_rule(term.name);
   rule.kind = row->kind;
   read_arguments(*row, term, rule);
@@ -132,11 +133,8 @@ Rule Rule::parse(std::string_view text) {
 
 PreAggregations PreAggregations::parse(std::string_view text) {
   Rule read;  // mean
-  const PreAggregationInfo* next = pre_aggregation_table().data();
-  for (const Term& term : read_spelled(text, kBeforeText)) {
-    BYZCCL_CHECK(!row_named(term.name), term.name, " is a rule, and pre_aggregate takes none: \"",
-                 text, "\"");
-    read_pre_aggregation(term, text, next, read.before);
+  for (const Term& term : read_terms(text, kBeforeText)) {
+    read_pre_aggregation(term, text, "pre_aggregate takes none", read.before);
   }
   check_parameters(read);
   return read.before;
