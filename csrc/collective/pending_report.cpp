@@ -10,8 +10,6 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/pipeline/report.hpp"
-
 namespace byzccl::collective {
 namespace {
 

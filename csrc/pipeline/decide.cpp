@@ -3,9 +3,6 @@
 
 #include <byzccl/rules/grid.hpp>
 #include <optional>
-#include <vector>
-
-#include "csrc/pipeline/report.hpp"
 
 namespace byzccl {
 
@@ -81,44 +78,6 @@ Selection decide_mean(Votes votes, Device& device) {
   if (votes.on_device) votes.on_device->of_rule = votes.on_device->of_mean;
   Phases unreported;
   return decide(plan(Rule(), votes), votes, DType::kFloat32, device, nullptr, unreported);
-}
-
-void Selection::for_each_block(const BlockVisitor& visit) {
-  visit(memory, rules::decision_bytes(plan));
-  visit(distances, sizeof(double) * plan.lines * plan.n);
-  visit(norms, sizeof(double) * plan.ranks);
-  visit(budget_record, sizeof(double) * rules::budget_record_size(votes.ranks));
-  if (votes.on_device) visit(votes.on_device->weights, sizeof(double) * plan.ranks);
-}
-
-void Selection::describe(const Rule& rule, Device& device, Report& report) const {
-  std::vector<double> on_host(rules::decision_bytes(plan) / sizeof(double) + 1);
-  device.read(on_host.data(), memory.get(), rules::decision_bytes(plan));
-  std::vector<double> D;
-  if (distances) {
-    D.resize(static_cast<std::size_t>(plan.lines) * static_cast<std::size_t>(plan.n));
-    device.read(D.data(), distances.get(), D.size() * sizeof(double));
-  }
-  byzccl::describe(rule, plan, votes, distances ? D.data() : nullptr,
-                   rules::decision_at(plan, on_host.data()), report);
-  const auto n = static_cast<std::size_t>(plan.ranks);
-  if (norms) {
-    std::vector<double> squares(n);
-    device.read(squares.data(), norms.get(), n * sizeof(double));
-    describe_norms(votes, squares.data(), report);
-  } else if (distances && plan.has_norm_line() && !plan.has_pre_aggregations()) {
-    describe_norms(votes, D.data() + n * n, report);
-  }
-  if (votes.on_device) {
-    std::vector<double> weights(n);
-    device.read(weights.data(), votes.on_device->weights.get(), n * sizeof(double));
-    describe_participation(rule, votes, weights.data(), report);
-  }
-  describe_before_mixing(plan, report);
-  if (!budget_record) return;
-  std::vector<double> record(rules::budget_record_size(votes.ranks));
-  device.read(record.data(), budget_record.get(), record.size() * sizeof(double));
-  describe_budget(record.data(), report);
 }
 
 }  // namespace byzccl

@@ -61,11 +61,17 @@ struct Selection {
   Selection without_distances() const {
     return {plan, votes, memory, nullptr, nullptr, budget_record};
   }
-  /// Fills the fields that the functions of report.hpp fill. Waits for the device.
+  /// Fills the fields that follow from the decision, reads d, and leaves the others unchanged.
+  /// Waits for the device. A voter's values are stored at its index among all vectors; non-voters
+  /// get NaN and share 0. After `bucketing`, the values of the buckets are stored consecutively
+  /// instead.
   void describe(const Rule& rule, Device& device, Report& report) const;
   /// Visits the memory that describe() reads.
   void for_each_block(const BlockVisitor& visit);
 };
+
+/// Fills norms and zeros from the voters' squared norms [voters].
+void describe_norms(const Votes& votes, const double* squares, Report& report);
 
 /// Computes W from x. Never waits for the device.
 /// @param votes  the voters that the plan was made for; x holds their vectors

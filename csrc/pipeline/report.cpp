@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/pipeline/report.hpp"
+// Fills the fields of a report that follow from a decision, for local aggregates and collectives.
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -9,20 +9,24 @@
 #include <limits>
 #include <numeric>
 #include <utility>
+#include <vector>
+
+#include "csrc/pipeline/decide.hpp"
 
 namespace byzccl {
 namespace {
 
-std::string_view to_text(rules::Failure failure) {
-  switch (failure) {
-    case rules::Failure::kNone:
-      break;
-    case rules::Failure::kTooManyBroken:
-      return "fewer than n - f vectors lie within finite reach of each other";
-  }
-  return "";
+/// Copies `count` float64 values from the device; none if `memory` is null.
+std::vector<double> read_doubles(Device& device, const std::shared_ptr<void>& memory,
+                                 std::size_t count) {
+  std::vector<double> values(memory ? count : 0);
+  if (memory) device.read(values.data(), memory.get(), count * sizeof(double));
+  return values;
 }
 
+/// The net share of a vector is its weight w, divided by the number of ones in its row if the
+/// divisor is above 0. If W has several rows, it is the mean over the rows. A decision that failed
+/// closed gives every vector share 0.
 std::vector<double> net_shares(const Plan& plan, const rules::Decision& decision) {
   const std::size_t n = static_cast<std::size_t>(plan.ranks);
   std::vector<double> shares(n, 0.0);
@@ -77,16 +81,16 @@ double nth_smallest(std::vector<double> values, int place) {
   return values[place];
 }
 
-}  // namespace
-
-void describe(const Rule& rule, const Plan& plan, const Votes& votes, const double* distances,
-              const rules::Decision& decision, Report& report) {
+/// @param D         empty if the distances are not reported
+/// @param decision  on the host; only its outcome is read if the plan has no selector
+void describe_decision(const Plan& plan, const Votes& votes, const std::vector<double>& D,
+                       const rules::Decision& decision, Report& report) {
   const rules::Outcome& outcome = *decision.outcome;
-  report.rule = to_text(rule);
   report.n = votes.ranks;
   report.participating = votes.voters;
   report.failed = outcome.failure != rules::Failure::kNone;
-  report.failure = to_text(outcome.failure);
+  report.failure =
+      report.failed ? "fewer than n - f vectors lie within finite reach of each other" : "";
   report.nan_columns = outcome.nan_columns;
   if (plan.combiner == Combiner::kWeightedSum && outcome.rows == 0 && !report.failed) {
     report.nan_columns = report.d;  // there is no vector to sum
@@ -98,21 +102,12 @@ void describe(const Rule& rule, const Plan& plan, const Votes& votes, const doub
   const Votes rows = plan.bucket == 0 ? votes : plain_votes(plan.n);
   report.scores = spread(rows, decision.scores, kNotMeasured);
   report.reach = spread(rows, decision.reach, kNotMeasured);
-  if (distances != nullptr) report.distances = spread_distances(rows, distances);
+  if (!D.empty()) report.distances = spread_distances(rows, D.data());
   report.broken = marked(rows, decision.broken);
   report.flagged = marked(rows, decision.flagged);
 }
 
-void describe_norms(const Votes& votes, const double* squares, Report& report) {
-  report.norms = spread(votes, squares, kNotMeasured);
-  report.zeros.clear();
-  for (const int voter : votes.voters) {
-    double& norm = report.norms[static_cast<std::size_t>(voter)];
-    norm = std::sqrt(rules::finite_sum_or_infinity(norm));
-    if (norm == 0) report.zeros.push_back(voter);
-  }
-}
-
+/// Fills buckets, step_reach and typical_step_reach from a rules::BudgetCall::record. Call it last.
 void describe_budget(const double* record, Report& report) {
   const auto n = static_cast<std::size_t>(report.n);
   report.typical_step_reach = record[0];
@@ -128,6 +123,9 @@ void describe_budget(const double* record, Report& report) {
   report.buckets = {{report.d, report.typical_reach, report.reach, norms, report.flagged}};
 }
 
+/// After `nnm`, replaces reach and typical_reach by those of its input, because mixed rows often
+/// coincide: any other row would look like an outlier. `flagged` then lists only broken rows,
+/// unless the rule flags mixed rows itself. Call it after describe_participation().
 void describe_before_mixing(const Plan& plan, Report& report) {
   if (plan.nnm_f < 0 || report.distances.empty() || report.failed) return;
   std::vector<std::size_t> rows;
@@ -154,6 +152,8 @@ void describe_before_mixing(const Plan& plan, Report& report) {
   }
 }
 
+/// Removes the voters whose entry in weights [voters] is 0 from a report of Votes::on_device. If
+/// too few remain for the rule, `failure` says so.
 void describe_participation(const Rule& rule, const Votes& votes, const double* weights,
                             Report& report) {
   const int n = votes.ranks;
@@ -175,6 +175,47 @@ void describe_participation(const Rule& rule, const Votes& votes, const double* 
   } catch (const InvalidArgument& error) {
     report.failure = error.what();
   }
+}
+
+}  // namespace
+
+void describe_norms(const Votes& votes, const double* squares, Report& report) {
+  report.norms = spread(votes, squares, kNotMeasured);
+  report.zeros.clear();
+  for (const int voter : votes.voters) {
+    double& norm = report.norms[static_cast<std::size_t>(voter)];
+    norm = std::sqrt(rules::finite_sum_or_infinity(norm));
+    if (norm == 0) report.zeros.push_back(voter);
+  }
+}
+
+void Selection::for_each_block(const BlockVisitor& visit) {
+  visit(memory, rules::decision_bytes(plan));
+  visit(distances, sizeof(double) * plan.lines * plan.n);
+  visit(norms, sizeof(double) * plan.ranks);
+  visit(budget_record, sizeof(double) * rules::budget_record_size(votes.ranks));
+  if (votes.on_device) visit(votes.on_device->weights, sizeof(double) * plan.ranks);
+}
+
+void Selection::describe(const Rule& rule, Device& device, Report& report) const {
+  report.rule = to_text(rule);
+  std::vector<double> on_host =
+      read_doubles(device, memory, rules::decision_bytes(plan) / sizeof(double));
+  const auto D = read_doubles(device, distances, static_cast<std::size_t>(plan.lines) * plan.n);
+  describe_decision(plan, votes, D, rules::decision_at(plan, on_host.data()), report);
+  const auto n = static_cast<std::size_t>(plan.ranks);
+  if (norms) {
+    describe_norms(votes, read_doubles(device, norms, n).data(), report);
+  } else if (distances && plan.has_norm_line() && !plan.has_pre_aggregations()) {
+    describe_norms(votes, D.data() + n * n, report);
+  }
+  if (votes.on_device) {
+    describe_participation(rule, votes, read_doubles(device, votes.on_device->weights, n).data(),
+                           report);
+  }
+  describe_before_mixing(plan, report);
+  const auto record = read_doubles(device, budget_record, rules::budget_record_size(votes.ranks));
+  if (budget_record) describe_budget(record.data(), report);
 }
 
 }  // namespace byzccl
