@@ -57,6 +57,16 @@ BYZCCL_HD inline void turn_away(double* A, double* V, int m, int p, int q) {
   }
 }
 
+/// The row of the largest entry on the diagonal of A [m, m], the first one on a tie.
+BYZCCL_HD inline int largest_diagonal(const double* A, int m) {
+  const std::size_t stride = static_cast<std::size_t>(m) + 1;
+  int row = 0;
+  for (int k = 1; k < m; ++k) {
+    if (A[k * stride] > A[row * stride]) row = k;
+  }
+  return row;
+}
+
 /// Cyclic Jacobi by rows: A [m, m], symmetric, becomes diagonal. V [m, m], if not null, gets the
 /// eigenvectors as columns. Returns the column of the largest eigenvalue, the first one on a tie.
 BYZCCL_HD inline int diagonalise(double* A, double* V, int m) {
@@ -77,22 +87,7 @@ BYZCCL_HD inline int diagonalise(double* A, double* V, int m) {
       }
     }
   }
-  int top = 0;
-  for (int k = 1; k < m; ++k) {
-    const std::size_t stride = static_cast<std::size_t>(m) + 1;
-    if (A[k * stride] > A[top * stride]) top = k;
-  }
-  return top;
-}
-
-/// The row of the largest entry on the diagonal of A [m, m], the first one on a tie.
-BYZCCL_HD inline int largest_diagonal(const double* A, int m) {
-  const std::size_t stride = static_cast<std::size_t>(m) + 1;
-  int row = 0;
-  for (int k = 1; k < m; ++k) {
-    if (A[k * stride] > A[row * stride]) row = k;
-  }
-  return row;
+  return largest_diagonal(A, m);
 }
 
 /// A lower bound, up to rounding, on the largest eigenvalue of A [m, m]: the Rayleigh quotient
