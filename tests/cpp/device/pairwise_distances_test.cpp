@@ -10,7 +10,7 @@
 #include <limits>
 #include <vector>
 #if defined(__x86_64__)
-#include <immintrin.h>
+#include <xmmintrin.h>
 #endif
 
 #include "support/catch.hpp"

@@ -7,7 +7,7 @@
 #include <cstdint>
 #include <vector>
 #if defined(__x86_64__)
-#include <immintrin.h>
+#include <xmmintrin.h>
 #endif
 
 #include "support/catch.hpp"
