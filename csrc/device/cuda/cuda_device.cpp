@@ -54,10 +54,9 @@ class CudaDevice final : public Device {
   }
 
   std::shared_ptr<const DeviceEvent> record_event() override {
-    const auto kernels = streams_ ? streams_->peer_kernels() : nullptr;
-    if (!kernels) return record_on(stream_);
+    if (!streams_) return record_on(stream_);
     const DeviceScope scope(device_);
-    return kernels->record_end(stream_);
+    return streams_->peer_kernels()->record_end(stream_);
   }
   std::shared_ptr<const DeviceEvent> record_caller_event(CUstream_st* caller) override {
     return record_on(caller);
@@ -133,9 +132,8 @@ class CudaDevice final : public Device {
   void fill_nan_if_aborted(std::span<const std::span<std::byte>> results,
                            const void* completion) override {
     if (!streams_) return;
-    const auto fused = streams_->peer_kernels();
     kernels::fill_nan_if(
-        {streams_->aborted_word(), fused ? fused->fault_word() : nullptr,
+        {streams_->aborted_word(), streams_->peer_kernels()->fault_word(),
          static_cast<const kernels::CompletionSum*>(completion), streams_->incomplete_word()},
         results, stream_);
   }

@@ -27,14 +27,6 @@ class SpinBackoff {
   int rounds_ = 0;
 };
 
-/// The peer of all messages; PeerError::kAny if there are several.
-int only_peer(std::span<const Transfer> messages) {
-  const int first = messages.front().peer;
-  const bool alike = std::all_of(messages.begin(), messages.end(),
-                                 [&](const Transfer& message) { return message.peer == first; });
-  return alike ? first : PeerError::kAny;
-}
-
 ncclResult_t post(const Transfer& message, ncclComm_t comm, cudaStream_t stream) {
   return message.sends
              ? ncclSend(message.data, message.bytes, ncclInt8, message.peer, comm, stream)
@@ -87,6 +79,13 @@ ncclComm_t& lasting_place() {
 }
 
 }  // namespace
+
+int only_peer(std::span<const Transfer> messages) {
+  const int first = messages.front().peer;
+  const bool alike = std::all_of(messages.begin(), messages.end(),
+                                 [&](const Transfer& message) { return message.peer == first; });
+  return alike ? first : PeerError::kAny;
+}
 
 void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   SpinBackoff backoff;

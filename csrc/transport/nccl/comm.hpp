@@ -26,6 +26,9 @@ struct Transfer {
   std::size_t bytes = 0;
 };
 
+/// The peer of all messages; PeerError::kAny if there are several.
+int only_peer(std::span<const Transfer> messages);
+
 /// Only one thread may use it at a time, except that any thread may call poll() and abort(). NCCL
 /// frees the communicator in an abort, so a mutex keeps other calls out of it.
 class Comm {

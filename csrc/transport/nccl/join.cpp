@@ -10,6 +10,7 @@
 
 #include "csrc/device/cuda/load_kernels.hpp"
 #include "csrc/faults/failure_poller.hpp"
+#include "csrc/transport/nccl/all_to_all.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
 #include "csrc/transport/nccl/staged_control.hpp"
 #include "csrc/transport/nccl/warm_up.hpp"
@@ -32,24 +33,9 @@ ncclUniqueId to_nccl(const UniqueId& id) {
 /// Sends `own` to every peer that can be reached, and returns the id of the lowest rank among them
 /// and this one. @throws PeerError that names a rank that is missing
 UniqueId exchange_ids(Transport& control, const UniqueId& own, Deadline deadline) {
-  const int size = control.size();
-  int lowest = control.rank();
-  std::vector<UniqueId> ids(static_cast<std::size_t>(size), own);
-  std::vector<std::unique_ptr<Work>> works;
-  control.start_batch();
-  for (int peer = 0; peer < size; ++peer) {
-    if (peer == control.rank() || !control.reaches(peer)) continue;
-    lowest = std::min(lowest, peer);
-    works.push_back(control.recv(peer, ids[peer].data(), sizeof(UniqueId)));
-    works.push_back(control.send(peer, own.data(), sizeof(UniqueId)));
-  }
-  control.end_batch();
-  try {
-    for (const auto& work : works) work->wait(deadline);
-  } catch (...) {
-    control.abort();  // before the buffers are freed
-    throw;
-  }
+  const std::vector<UniqueId> ids = nccl::all_gather(control, std::span(&own, 1), deadline);
+  int lowest = 0;
+  while (lowest != control.rank() && !control.reaches(lowest)) ++lowest;
   return ids[lowest];
 }
 

@@ -129,7 +129,7 @@ class NcclTransport final : public Transport {
   }
   void abort() noexcept override {
     // The other two wait for the streams, which a fused kernel may be holding.
-    if (const auto kernels = link_->streams->peer_kernels()) kernels->abort();
+    link_->streams->peer_kernels()->abort();
     control_->abort();  // This wakes any thread that waits for a header.
     link_->comm->abort();
   }

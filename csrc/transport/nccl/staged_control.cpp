@@ -2,15 +2,18 @@
 #include "csrc/transport/nccl/staged_control.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <cstring>
 #include <functional>
+#include <map>
 #include <string>
 #include <utility>
+#include <vector>
 
+#include "csrc/device/cuda/host_words.hpp"
 #include "csrc/faults/faults.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/endpoint.hpp"
-#include "csrc/transport/nccl/staging.hpp"
 #include "csrc/transport/nccl/store_setup.hpp"
 
 namespace byzccl::nccl {
@@ -18,6 +21,41 @@ namespace {
 
 constexpr std::chrono::microseconds kPoll{20};
 constexpr std::chrono::milliseconds kStorePoll{1};  // Reading the store sends no message.
+
+/// A pool of staging buffers for short host messages. Each has pinned memory and device memory.
+class Staging {
+ public:
+  struct Place {
+    std::shared_ptr<void> host;
+    std::shared_ptr<void> device;
+  };
+
+  explicit Staging(std::shared_ptr<cuda::StreamPair> streams) : streams_(std::move(streams)) {}
+
+  /// Returns a buffer for `bytes`. It reuses a returned one if possible, because pinning memory is
+  /// slow and synchronizes with the device.
+  Place take(std::size_t bytes) {
+    const std::size_t capacity = capacity_for(bytes);
+    if (const auto unused = free_.extract(capacity)) return std::move(unused.mapped());
+    const cuda::DeviceScope scope(streams_->device());
+    const std::size_t words = capacity / sizeof(unsigned);
+    const auto unpin = [words](unsigned* host) { cuda::give_back_host_words(host, words); };
+    std::shared_ptr<void> host(cuda::take_host_words(words), unpin);
+    return {std::move(host), cuda::allocate(capacity, streams_->comm())};
+  }
+  /// Returns a buffer from take(bytes) to the pool. No copy may still be using it.
+  void give_back(std::size_t bytes, Place place) {
+    free_.emplace(capacity_for(bytes), std::move(place));
+  }
+
+ private:
+  static std::size_t capacity_for(std::size_t bytes) {
+    return std::bit_ceil(std::max<std::size_t>(bytes, 1024));
+  }
+
+  const std::shared_ptr<cuda::StreamPair> streams_;
+  std::multimap<std::size_t, Place> free_;  // by capacity
+};
 
 class StagedWork final : public Work {
  public:
@@ -68,11 +106,9 @@ class StagedWork final : public Work {
 
  private:
   PeerError late() const {
-    const std::vector<Transfer>& all = batch_->messages;
-    const bool single = std::all_of(all.begin(), all.end(),
-                                    [&](const Transfer& m) { return m.peer == message_.peer; });
-    const std::string who = single ? concat("rank ", message_.peer) : "some rank";
-    return {single ? message_.peer : PeerError::kAny, true, who + " did not answer in time"};
+    const int peer = only_peer(batch_->messages);
+    const std::string who = peer == PeerError::kAny ? "some rank" : concat("rank ", peer);
+    return {peer, true, who + " did not answer in time"};
   }
 
   const std::shared_ptr<Link> link_;

@@ -33,11 +33,7 @@ class NoStore final : public Store {
 
 template <class T>
 std::vector<T> gather_values(Transport& control, const T& own, milliseconds timeout) {
-  std::vector<T> values(static_cast<std::size_t>(control.size()), own);
-  const auto bytes = std::as_writable_bytes(std::span(values));
-  std::ranges::copy(all_to_all(control, {bytes.begin(), bytes.end()}, Clock::now() + timeout),
-                    bytes.begin());
-  return values;
+  return all_gather(control, std::span(&own, 1), Clock::now() + timeout);
 }
 
 }  // namespace

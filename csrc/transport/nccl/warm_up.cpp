@@ -48,9 +48,7 @@ bool wants_self_test(const Transport& control, const Path& path) {
 void run_self_test(Transport& control, Link& link, const Path& path) {
   std::vector<std::byte> gathered;
   cuda::self_test(*link.fused, path.timeout, [&](std::span<const std::byte> own) {
-    std::vector<std::byte> out;
-    for (int rank = 0; rank < control.size(); ++rank) out.insert(out.end(), own.begin(), own.end());
-    gathered = all_to_all(control, out, Clock::now() + link.timeout + cuda::self_test_limit());
+    gathered = all_gather(control, own, Clock::now() + link.timeout + cuda::self_test_limit());
     return std::span<const std::byte>(gathered);
   });
 }
