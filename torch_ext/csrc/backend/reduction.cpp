@@ -6,13 +6,9 @@
 
 #include <algorithm>
 #include <cstddef>
-#include <utility>
 
 namespace byzccl::torch {
 namespace {
-
-/// Returns this rank's input of a reduce-scatter: [n, ...], row k for rank k.
-using Input = std::function<at::Tensor(const Communicator&)>;
 
 /// Returns the tensor that this rank sends: `tensor` itself if possible.
 at::Tensor contribution(const Sum& sum, const at::Tensor& tensor) {
@@ -29,91 +25,30 @@ void copy_part(const at::Tensor& from, std::int64_t at, const at::Tensor& target
   target.copy_(from.view(-1).narrow(0, at, target.numel()).view(target.sizes()));
 }
 
-class AllReduction final : public Reduction {
- public:
-  AllReduction(Sum sum, std::vector<at::Tensor> tensors)
-      : sum_(std::move(sum)), tensors_(std::move(tensors)) {}
-
-  Pending begin(Communicator& communicator) override {
-    for (const at::Tensor& tensor : tensors_) sent_.push_back(contribution(sum_, tensor));
-    if (sent_.size() == 1) return communicator.all_reduce(sent_.front(), sum_.rule);
-    Exchange exchange = communicator.begin(sum_.rule);
-    for (const at::Tensor& tensor : sent_) exchange.add(tensor);
-    return exchange.finish();
-  }
-
-  void finish() override {
-    for (std::size_t i = 0; i < tensors_.size(); ++i) {
-      multiply(sum_, sent_[i]);
-      copy_part(sent_[i], 0, tensors_[i]);
-    }
-  }
-
- private:
-  const Sum sum_;
-  const std::vector<at::Tensor> tensors_;
-  std::vector<at::Tensor> sent_;
-};
-
-class RootReduction final : public Reduction {
- public:
-  RootReduction(Sum sum, at::Tensor tensor, int root)
-      : sum_(std::move(sum)), tensor_(std::move(tensor)), root_(root) {}
-
-  Pending begin(Communicator& communicator) override {
-    sent_ = contribution(sum_, tensor_);
-    is_root_ = communicator.rank() == root_;
-    return communicator.reduce(sent_, sum_.rule, root_);
-  }
-
-  void finish() override {
-    if (!is_root_) return;
-    multiply(sum_, sent_);
-    copy_part(sent_, 0, tensor_);
-  }
-
- private:
-  const Sum sum_;
-  const at::Tensor tensor_;
-  const int root_;
-  at::Tensor sent_;
-  bool is_root_ = false;
-};
-
-class ScatterReduction final : public Reduction {
- public:
-  ScatterReduction(Sum sum, std::vector<at::Tensor> outputs, Input input)
-      : sum_(std::move(sum)), outputs_(std::move(outputs)), input_(std::move(input)) {}
-
-  Pending begin(Communicator& communicator) override {
-    const at::Tensor sent = contribution(sum_, input_(communicator));
-    const std::int64_t own = sent.numel() / communicator.size();
-    const at::Tensor& output = outputs_.front();
-    // The only part of its input that a communicator may write to is this rank's own.
-    const at::Tensor own_part = sent.view(-1).narrow(0, communicator.rank() * own, own);
-    const bool fits = output.is_contiguous() && output.numel() == own &&
-                      output.scalar_type() == sent.scalar_type() &&
-                      (at::get_overlap_status(output, sent) == at::MemOverlapStatus::No ||
-                       output.const_data_ptr() == own_part.const_data_ptr());
-    row_ = fits ? output : at::empty({own}, sent.options());
-    return communicator.reduce_scatter(row_, sent, sum_.rule);
-  }
-
-  void finish() override {
-    multiply(sum_, row_);
+/// Begins a reduce-scatter of `rows` [n, ...], in which row k is for rank k. This rank's row of the
+/// sum is split over `outputs`.
+BegunReduction begin_scatter(Communicator& communicator, const Sum& sum, const at::Tensor& rows,
+                             const std::vector<at::Tensor>& outputs) {
+  const at::Tensor sent = contribution(sum, rows);
+  const std::int64_t own = sent.numel() / communicator.size();
+  const at::Tensor& first = outputs.front();
+  // The only part of its input that a communicator may write to is this rank's own.
+  const at::Tensor own_part = sent.view(-1).narrow(0, communicator.rank() * own, own);
+  const bool fits = first.is_contiguous() && first.numel() == own &&
+                    first.scalar_type() == sent.scalar_type() &&
+                    (at::get_overlap_status(first, sent) == at::MemOverlapStatus::No ||
+                     first.const_data_ptr() == own_part.const_data_ptr());
+  const at::Tensor row = fits ? first : at::empty({own}, sent.options());
+  const auto finish = [=] {
+    multiply(sum, row);
     std::int64_t at = 0;
-    for (const at::Tensor& output : outputs_) {
-      copy_part(row_, at, output);
+    for (const at::Tensor& output : outputs) {
+      copy_part(row, at, output);
       at += output.numel();
     }
-  }
-
- private:
-  const Sum sum_;
-  const std::vector<at::Tensor> outputs_;
-  const Input input_;
-  at::Tensor row_;
-};
+  };
+  return {communicator.reduce_scatter(row, sent, sum.rule), finish};
+}
 
 }  // namespace
 
@@ -135,17 +70,39 @@ std::optional<Sum> sum_of(const c10d::ReduceOp& operation, const Rule& rule, int
   }
 }
 
-std::unique_ptr<Reduction> all_reduction(Sum sum, std::vector<at::Tensor> tensors) {
-  return std::make_unique<AllReduction>(std::move(sum), std::move(tensors));
+Reduction all_reduction(const Sum& sum, const std::vector<at::Tensor>& tensors) {
+  return [=](Communicator& communicator) -> BegunReduction {
+    std::vector<at::Tensor> sent;
+    for (const at::Tensor& tensor : tensors) sent.push_back(contribution(sum, tensor));
+    const auto finish = [=] {
+      for (std::size_t i = 0; i < tensors.size(); ++i) {
+        multiply(sum, sent[i]);
+        copy_part(sent[i], 0, tensors[i]);
+      }
+    };
+    if (sent.size() == 1) return {communicator.all_reduce(sent.front(), sum.rule), finish};
+    Exchange exchange = communicator.begin(sum.rule);
+    for (const at::Tensor& tensor : sent) exchange.add(tensor);
+    return {exchange.finish(), finish};
+  };
 }
 
-std::unique_ptr<Reduction> root_reduction(Sum sum, at::Tensor tensor, int root) {
-  return std::make_unique<RootReduction>(std::move(sum), std::move(tensor), root);
+Reduction root_reduction(const Sum& sum, const at::Tensor& tensor, int root) {
+  return [=](Communicator& communicator) -> BegunReduction {
+    const at::Tensor sent = contribution(sum, tensor);
+    const bool is_root = communicator.rank() == root;
+    const auto finish = [=] {
+      if (!is_root) return;
+      multiply(sum, sent);
+      copy_part(sent, 0, tensor);
+    };
+    return {communicator.reduce(sent, sum.rule, root), finish};
+  };
 }
 
-std::unique_ptr<Reduction> scatter_reduction(Sum sum, std::vector<at::Tensor> outputs,
-                                             std::vector<at::Tensor> inputs) {
-  const auto input = [outputs, inputs = std::move(inputs)](const Communicator& communicator) {
+Reduction scatter_reduction(const Sum& sum, const std::vector<at::Tensor>& outputs,
+                            const std::vector<at::Tensor>& inputs) {
+  return [=](Communicator& communicator) {
     const int n = communicator.size();
     std::vector<at::Tensor> rows;
     for (std::size_t i = 0; i < inputs.size(); ++i) {
@@ -154,14 +111,14 @@ std::unique_ptr<Reduction> scatter_reduction(Sum sum, std::vector<at::Tensor> ou
                         outputs[i].numel());
       rows.push_back(inputs[i].reshape({n, -1}));
     }
-    return rows.size() == 1 ? rows.front() : at::cat(rows, 1);
+    return begin_scatter(communicator, sum, rows.size() == 1 ? rows.front() : at::cat(rows, 1),
+                         outputs);
   };
-  return std::make_unique<ScatterReduction>(std::move(sum), outputs, input);
 }
 
-std::unique_ptr<Reduction> parts_reduction(Sum sum, at::Tensor output,
-                                           std::vector<at::Tensor> parts) {
-  const auto input = [output, parts = std::move(parts)](const Communicator& communicator) {
+Reduction parts_reduction(const Sum& sum, const at::Tensor& output,
+                          const std::vector<at::Tensor>& parts) {
+  return [=](Communicator& communicator) {
     const auto n = static_cast<std::size_t>(communicator.size());
     TORCH_CHECK_VALUE(parts.size() == n, "there must be a tensor for each of ", n, " ranks, got ",
                       parts.size());
@@ -175,9 +132,8 @@ std::unique_ptr<Reduction> parts_reduction(Sum sum, at::Tensor output,
     for (std::size_t k = 0; k < n; ++k) {
       rows[static_cast<std::int64_t>(k)].narrow(0, 0, parts[k].numel()).copy_(parts[k].reshape(-1));
     }
-    return rows;
+    return begin_scatter(communicator, sum, rows, {output});
   };
-  return std::make_unique<ScatterReduction>(std::move(sum), std::vector{output}, input);
 }
 
 }  // namespace byzccl::torch

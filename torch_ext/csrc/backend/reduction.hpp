@@ -5,7 +5,7 @@
 
 #include <ATen/core/Tensor.h>
 
-#include <memory>
+#include <functional>
 #include <optional>
 #include <torch/csrc/distributed/c10d/Types.hpp>
 #include <vector>
@@ -24,30 +24,31 @@ struct Sum {
 /// Returns the robust form of `operation` over n ranks, or nullopt if it is not a sum.
 std::optional<Sum> sum_of(const c10d::ReduceOp& operation, const Rule& rule, int n);
 
-/// One reduction, from the call of a communicator to the result in the caller's tensors.
-class Reduction {
- public:
-  virtual ~Reduction() = default;
-  /// If this throws, the caller must tell the other ranks, which wait for this one.
-  virtual Pending begin(Communicator& communicator) = 0;
+/// A reduction that is in flight.
+struct BegunReduction {
+  Pending pending;
   /// Writes the sum to the caller's tensors. Call it once the aggregate is ready.
-  virtual void finish() = 0;
+  std::function<void()> finish;
 };
 
+/// Begins one reduction. If it throws, the caller must tell the other ranks, which wait for this
+/// one.
+using Reduction = std::function<BegunReduction(Communicator&)>;
+
 /// Each tensor becomes its sum. The rule selects once, over all of them.
-std::unique_ptr<Reduction> all_reduction(Sum sum, std::vector<at::Tensor> tensors);
+Reduction all_reduction(const Sum& sum, const std::vector<at::Tensor>& tensors);
 
 /// `tensor` becomes the sum on rank `root`.
-std::unique_ptr<Reduction> root_reduction(Sum sum, at::Tensor tensor, int root);
+Reduction root_reduction(const Sum& sum, const at::Tensor& tensor, int root);
 
 /// Each output becomes this rank's part of the sum of its input, which has n times its elements.
 /// The rule selects once, over all of them.
-std::unique_ptr<Reduction> scatter_reduction(Sum sum, std::vector<at::Tensor> outputs,
-                                             std::vector<at::Tensor> inputs);
+Reduction scatter_reduction(const Sum& sum, const std::vector<at::Tensor>& outputs,
+                            const std::vector<at::Tensor>& inputs);
 
 /// `parts` [n] holds one tensor for every rank, and their sizes may differ. `output` becomes the
 /// sum of all ranks' parts for this rank.
-std::unique_ptr<Reduction> parts_reduction(Sum sum, at::Tensor output,
-                                           std::vector<at::Tensor> parts);
+Reduction parts_reduction(const Sum& sum, const at::Tensor& output,
+                          const std::vector<at::Tensor>& parts);
 
 }  // namespace byzccl::torch

@@ -131,8 +131,7 @@ ReductionQueue::~ReductionQueue() {
   // NOLINTEND(bugprone-unused-return-value,bugprone-unhandled-exception-at-new)
 }
 
-void ReductionQueue::push(std::unique_ptr<Reduction> reduction,
-                          c10::intrusive_ptr<ReductionWork> work,
+void ReductionQueue::push(Reduction reduction, c10::intrusive_ptr<ReductionWork> work,
                           std::chrono::milliseconds timeout) {
   if (getpid() != maker_) {
     throw Error(concat("the process group was made in process ", maker_, " and is used in ",
@@ -211,10 +210,10 @@ void ReductionQueue::run(const Task& task) {
     task.ready->block(of_device.getStream(device_));
   }
   Communicator& communicator = this->communicator(task.timeout);
-  Pending pending =
-      refuse_on_error(communicator, [&] { return task.reduction->begin(communicator); });
-  pending.wait_without_recording();  // The Work protects the caller's tensors.
-  task.reduction->finish();
+  BegunReduction begun =
+      refuse_on_error(communicator, [&] { return task.reduction(communicator); });
+  begun.pending.wait_without_recording();  // The Work protects the caller's tensors.
+  begun.finish();
 }
 
 Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {

@@ -95,7 +95,7 @@ class ReductionQueue {
   /// order of torch's current stream.
   /// @param timeout  as in CommunicatorOptions, for this reduction
   /// @throws Error in a forked process, InvalidArgument if a CUDA graph cannot capture the call
-  void push(std::unique_ptr<Reduction> reduction, c10::intrusive_ptr<ReductionWork> work,
+  void push(Reduction reduction, c10::intrusive_ptr<ReductionWork> work,
             std::chrono::milliseconds timeout);
 
   /// Returns the Works that have not completed. In a callback of one of their futures the result is
@@ -107,7 +107,7 @@ class ReductionQueue {
 
  private:
   struct Task {
-    std::unique_ptr<Reduction> reduction;
+    Reduction reduction;
     c10::intrusive_ptr<ReductionWork> work;
     std::chrono::milliseconds timeout;
     std::optional<c10::Event> ready;  ///< on a CUDA device: marks when the inputs are ready

@@ -97,7 +97,7 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
   return takes_rule && obstacle.empty() ? sum : std::nullopt;
 }
 
-WorkPtr RobustBackend::submit(std::unique_ptr<Reduction> reduction, OpType type, const char* title,
+WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* title,
                               const Tensors& inputs, const Tensors& results, milliseconds timeout) {
   const at::Device device = inputs.front().device();
   std::unique_lock lock(mutex_);
@@ -174,8 +174,8 @@ void RobustBackend::waitForPendingWorks() {
 WorkPtr RobustBackend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) {
   auto sum = tensors.size() == 1 ? sum_for(kAllReduce, tensors, options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::allreduce(tensors, options);
-  return submit(all_reduction(std::move(*sum), tensors), OpType::ALLREDUCE, "byzccl:all_reduce",
-                tensors, tensors, options.timeout);
+  return submit(all_reduction(*sum, tensors), OpType::ALLREDUCE, "byzccl:all_reduce", tensors,
+                tensors, options.timeout);
 }
 
 WorkPtr RobustBackend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
@@ -187,16 +187,16 @@ WorkPtr RobustBackend::allreduce_coalesced(Tensors& tensors,
                                            const c10d::AllreduceCoalescedOptions& options) {
   auto sum = sum_for(kAllReduce, tensors, options.reduceOp);
   if (!sum) return ForwardingBackend::allreduce_coalesced(tensors, options);
-  return submit(all_reduction(std::move(*sum), tensors), OpType::ALLREDUCE_COALESCED,
-                "byzccl:all_reduce", tensors, tensors, options.timeout);
+  return submit(all_reduction(*sum, tensors), OpType::ALLREDUCE_COALESCED, "byzccl:all_reduce",
+                tensors, tensors, options.timeout);
 }
 
 WorkPtr RobustBackend::reduce(Tensors& tensors, const c10d::ReduceOptions& options) {
   auto sum = tensors.size() == 1 ? sum_for(kReduce, tensors, options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::reduce(tensors, options);
   const int root = static_cast<int>(options.rootRank);
-  return submit(root_reduction(std::move(*sum), tensors.front(), root), OpType::REDUCE,
-                "byzccl:reduce", tensors, tensors, options.timeout);
+  return submit(root_reduction(*sum, tensors.front(), root), OpType::REDUCE, "byzccl:reduce",
+                tensors, tensors, options.timeout);
 }
 
 WorkPtr RobustBackend::reduce_scatter(Tensors& out, TensorLists& in,
@@ -204,7 +204,7 @@ WorkPtr RobustBackend::reduce_scatter(Tensors& out, TensorLists& in,
   const bool one = out.size() == 1 && in.size() == 1;
   auto sum = one ? sum_for(kReduceScatter, in.front(), options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::reduce_scatter(out, in, options);
-  return submit(parts_reduction(std::move(*sum), out.front(), in.front()), OpType::REDUCE_SCATTER,
+  return submit(parts_reduction(*sum, out.front(), in.front()), OpType::REDUCE_SCATTER,
                 "byzccl:reduce_scatter", in.front(), out, options.timeout);
 }
 
@@ -212,7 +212,7 @@ WorkPtr RobustBackend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in,
                                             const c10d::ReduceScatterOptions& options) {
   auto sum = sum_for(kReduceScatter, {in}, options.reduceOp);
   if (!sum) return ForwardingBackend::_reduce_scatter_base(out, in, options);
-  return submit(scatter_reduction(std::move(*sum), {out}, {in}), OpType::_REDUCE_SCATTER_BASE,
+  return submit(scatter_reduction(*sum, {out}, {in}), OpType::_REDUCE_SCATTER_BASE,
                 "byzccl:reduce_scatter", {in}, {out}, options.timeout);
 }
 
@@ -221,8 +221,8 @@ WorkPtr RobustBackend::reduce_scatter_tensor_coalesced(Tensors& out, Tensors& in
   const bool paired = out.size() == in.size();
   auto sum = paired ? sum_for(kReduceScatter, in, options.reduceOp) : std::nullopt;
   if (!sum) return ForwardingBackend::reduce_scatter_tensor_coalesced(out, in, options);
-  return submit(scatter_reduction(std::move(*sum), out, in), OpType::COALESCED,
-                "byzccl:reduce_scatter", in, out, options.timeout);
+  return submit(scatter_reduction(*sum, out, in), OpType::COALESCED, "byzccl:reduce_scatter", in,
+                out, options.timeout);
 }
 
 c10::intrusive_ptr<c10d::Backend> RobustBackend::around(

@@ -127,8 +127,8 @@ class RobustBackend final : public ForwardingBackend {
   std::optional<Sum> sum_for(std::string_view collective, const Tensors& tensors,
                              const c10d::ReduceOp& operation) const;
   /// @param timeout  the call's timeout; c10d::kUnsetTimeout selects the group's
-  WorkPtr submit(std::unique_ptr<Reduction> reduction, c10d::OpType type, const char* title,
-                 const Tensors& inputs, const Tensors& results, std::chrono::milliseconds timeout);
+  WorkPtr submit(Reduction reduction, c10d::OpType type, const char* title, const Tensors& inputs,
+                 const Tensors& results, std::chrono::milliseconds timeout);
   std::vector<c10::intrusive_ptr<ReductionWork>> pending_sums();
   void wait_until_sums_are_enqueued();
   void before_forwarding(const Tensors& tensors, bool is_collective) override;
