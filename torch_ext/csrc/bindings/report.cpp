@@ -30,7 +30,10 @@ UnreadReport explain(const at::Tensor& stack, const Rule& rule, std::int64_t own
                      std::optional<std::vector<std::int64_t>> participating, double weight_cap) {
   const CallerArguments arguments{
       own, step, previous, std::move(weights), std::move(participating), weight_cap};
-  if (stack.is_cuda()) return {explain_on_cuda(stack, rule, arguments)};
+  if (stack.is_cuda()) {
+    check_devices(stack, arguments);
+    return {cuda_part(stack.device()).explain(stack, rule, arguments)};
+  }
   check_device(stack, "stack", at::kCPU);
   const LocalCall call(stack, rule, arguments);
   follow_torch_threads();

@@ -42,13 +42,14 @@ struct Pending::InFlight {
   /// Orders the next call of the core on torch's current stream.
   void follow_stream() const {
     if (device.is_cpu()) return;
-    CUstream_st* const stream = current_stream(device);
+    CUstream_st* const stream = cuda_part(device).current_stream(device);
     if (const auto communicator = core.lock()) communicator->use_stream(stream);
   }
 
   /// Waits, and returns the tensors that were kept for the reduction.
   std::vector<at::Tensor> wait_for_tensors() {
-    CUstream_st* const stream = device.is_cpu() ? nullptr : current_stream(device);
+    CUstream_st* const stream =
+        device.is_cpu() ? nullptr : cuda_part(device).current_stream(device);
     end([&] { pending->wait(stream); });
     return take_tensors();
   }
@@ -58,7 +59,7 @@ struct Pending::InFlight {
   void wait() {
     const std::vector<at::Tensor> done = wait_for_tensors();
     if (device.is_cpu()) return;
-    for (const at::Tensor& tensor : done) record_current_stream(tensor);
+    for (const at::Tensor& tensor : done) cuda_part(device).record_current_stream(tensor);
   }
 
   Report await_result() {

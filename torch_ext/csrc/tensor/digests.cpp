@@ -35,8 +35,9 @@ at::Tensor digests(const std::vector<at::Tensor>& tensors) {
   auto* const out = values.mutable_data_ptr<std::int64_t>();
   follow_torch_threads();
   for (const auto& [device, those] : devices) {
-    const std::vector<std::uint64_t> found =
-        device.is_cpu() ? byzccl::digests(those.vectors) : digests_on_cuda(those.vectors, device);
+    const std::vector<std::uint64_t> found = device.is_cpu()
+                                                 ? byzccl::digests(those.vectors)
+                                                 : cuda_part(device).digests(those.vectors, device);
     for (std::size_t i = 0; i < found.size(); ++i) {
       out[those.places[i]] = static_cast<std::int64_t>(found[i]);
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// The extension's functions for CUDA devices. cuda_part.cpp loads the library that implements them,
-// on_cuda.cpp, which is the only file that uses CUDA. Without that library they throw a CudaError
-// that gives the reason.
+// The interface of libbyzccl_torch_cuda, the part of the extension that links to CUDA. on_cuda.cpp
+// implements it, and is the only file that uses CUDA. cuda_part.cpp loads it on first use, so the
+// rest can be imported without CUDA, for example with a CPU-only torch.
 
 #pragma once
 
@@ -15,38 +15,12 @@
 #include <string>
 #include <vector>
 
+#include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/tensor/local_call.hpp"
 
 struct CUstream_st;
 
 namespace byzccl::torch {
-
-/// The aggregate of a stack [n, ...] on a CUDA device, on its current stream; nothing synchronises.
-/// @throws InvalidArgument, CudaError
-at::Tensor aggregate_on_cuda(const at::Tensor& stack, const Rule& rule,
-                             const CallerArguments& arguments);
-
-/// Like aggregate_on_cuda(), but returns a function that reads the report. Any thread may call that
-/// function, and only it blocks.
-std::function<Report()> explain_on_cuda(const at::Tensor& stack, const Rule& rule,
-                                        const CallerArguments& arguments);
-
-/// byzccl::digests of vectors on a CUDA device, in the order of its current stream. Waits for it.
-std::vector<std::uint64_t> digests_on_cuda(std::span<const VectorView> vectors, at::Device device);
-
-/// Returns torch's current stream on a CUDA device.
-CUstream_st* current_stream(at::Device device);
-
-/// Whether a CUDA graph is capturing torch's current stream; false for the CPU.
-bool is_capturing(at::Device device);
-
-/// Ensures that, once the CUDA tensor is freed, its memory is not reused until the work queued on
-/// the device's current stream by then has finished.
-void record_current_stream(const at::Tensor& tensor);
-
-/// Returns a CPU copy of a contiguous tensor that the device has finished writing. It waits for no
-/// other work and does not disturb a capture. A CPU tensor is returned as it is.
-at::Tensor read_finished(const at::Tensor& tensor);
 
 /// This build's versions of CUDA and NCCL, as in byzccl::cuda::Build. A version is 0 if the build
 /// lacks that library or the CUDA part cannot be loaded.
@@ -61,4 +35,52 @@ struct CudaBuild {
 };
 CudaBuild cuda_build();
 
+class CudaPart {
+ public:
+  virtual ~CudaPart() = default;
+
+  /// The aggregate of a stack [n, ...], on its device's current stream; nothing synchronises.
+  /// @throws InvalidArgument, CudaError
+  virtual at::Tensor aggregate(const at::Tensor& stack, const Rule& rule,
+                               const CallerArguments& arguments) const = 0;
+  /// Like aggregate(), but returns a function that reads the report. Any thread may call that
+  /// function, and only it blocks.
+  virtual std::function<Report()> explain(const at::Tensor& stack, const Rule& rule,
+                                          const CallerArguments& arguments) const = 0;
+  /// byzccl::digests of vectors on a device, in the order of its current stream. Waits for it.
+  virtual std::vector<std::uint64_t> digests(std::span<const VectorView> vectors,
+                                             at::Device device) const = 0;
+  /// As cuda_transport().
+  virtual std::shared_ptr<Transport> transport(std::shared_ptr<Transport> control,
+                                               at::Device device, std::chrono::milliseconds timeout,
+                                               const CommunicatorOptions& options) const = 0;
+  /// Returns torch's current stream.
+  virtual CUstream_st* current_stream(at::Device device) const = 0;
+  virtual bool is_capturing(at::Device device) const = 0;
+  /// Ensures that, once the tensor is freed, its memory is not reused until the work queued on the
+  /// device's current stream by then has finished.
+  virtual void record_current_stream(const at::Tensor& tensor) const = 0;
+  virtual at::Tensor read_finished(const at::Tensor& tensor) const = 0;
+  virtual CudaBuild build() const = 0;
+};
+
+/// @param device  is named in the error
+/// @throws CudaError with the reason if the CUDA library is unavailable
+const CudaPart& cuda_part(at::Device device);
+
+/// Whether a CUDA graph is capturing torch's current stream; false for the CPU.
+inline bool is_capturing(at::Device device) {
+  return !device.is_cpu() && cuda_part(device).is_capturing(device);
+}
+
+/// Returns a CPU copy of a contiguous tensor that the device has finished writing. It waits for no
+/// other work and does not disturb a capture. A CPU tensor is returned as it is.
+inline at::Tensor read_finished(const at::Tensor& tensor) {
+  return tensor.is_cpu() ? tensor : cuda_part(tensor.device()).read_finished(tensor);
+}
+
 }  // namespace byzccl::torch
+
+/// The only export of the library. The result is never destroyed, because threads may use it at
+/// exit.
+extern "C" const byzccl::torch::CudaPart* byzccl_torch_cuda_part();

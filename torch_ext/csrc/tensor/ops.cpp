@@ -50,18 +50,36 @@ at::Tensor empty_vector(const at::Tensor& stack) {
   return at::empty_symint(stack.sym_sizes().slice(1), stack.options());
 }
 
-at::Tensor aggregate_cpu(const at::Tensor& stack, std::string_view rule_text, std::int64_t own,
-                         std::int64_t step, const std::optional<at::Tensor>& previous,
-                         const Numbers& weights, const Indices& participating, double weight_cap) {
+at::Tensor aggregate_cpu(const at::Tensor& stack, const Rule& rule,
+                         const CallerArguments& arguments) {
+  check_device(stack, "stack", at::kCPU);
+  const LocalCall call(stack, rule, arguments);
+  at::Tensor out = empty_vector(stack);
+  follow_torch_threads();
+  aggregate(call.rows.x, call.rows.d, call.rows.dtype, rule, out.mutable_data_ptr(), call.caller);
+  return out;
+}
+
+at::Tensor aggregate_cuda(const at::Tensor& stack, const Rule& rule,
+                          const CallerArguments& arguments) {
+  check_devices(stack, arguments);
+  return cuda_part(stack.device()).aggregate(stack, rule, arguments);
+}
+
+at::Tensor aggregate_meta(const at::Tensor& stack, const Rule& rule,
+                          const CallerArguments& arguments) {
+  check_call(stack, rule, arguments);
+  return empty_vector(stack);
+}
+
+/// Gives one of those three the signature of the operator.
+template <auto kKernel>
+at::Tensor aggregate_with(const at::Tensor& stack, std::string_view rule_text, std::int64_t own,
+                          std::int64_t step, const std::optional<at::Tensor>& previous,
+                          const Numbers& weights, const Indices& participating, double weight_cap) {
   return as_value_error([&] {
-    const Rule rule = Rule::parse(rule_text);
-    check_device(stack, "stack", at::kCPU);
-    const LocalCall call(stack, rule,
-                         arguments_of(own, step, previous, weights, participating, weight_cap));
-    at::Tensor out = empty_vector(stack);
-    follow_torch_threads();
-    aggregate(call.rows.x, call.rows.d, call.rows.dtype, rule, out.mutable_data_ptr(), call.caller);
-    return out;
+    return kKernel(stack, Rule::parse(rule_text),
+                   arguments_of(own, step, previous, weights, participating, weight_cap));
   });
 }
 
@@ -76,25 +94,6 @@ std::vector<at::Tensor> aggregate_entries_cpu(at::TensorList rows, std::int64_t 
                       arguments_of(own, step, {}, weights, participating, weight_cap), &out,
                       nullptr);
     return out;
-  });
-}
-
-at::Tensor aggregate_cuda(const at::Tensor& stack, std::string_view rule_text, std::int64_t own,
-                          std::int64_t step, const std::optional<at::Tensor>& previous,
-                          const Numbers& weights, const Indices& participating, double weight_cap) {
-  return as_value_error([&] {
-    return aggregate_on_cuda(stack, Rule::parse(rule_text),
-                             arguments_of(own, step, previous, weights, participating, weight_cap));
-  });
-}
-
-at::Tensor aggregate_meta(const at::Tensor& stack, std::string_view rule_text, std::int64_t own,
-                          std::int64_t step, const std::optional<at::Tensor>& previous,
-                          const Numbers& weights, const Indices& participating, double weight_cap) {
-  return as_value_error([&] {
-    check_call(stack, Rule::parse(rule_text),
-               arguments_of(own, step, previous, weights, participating, weight_cap));
-    return empty_vector(stack);
   });
 }
 
@@ -232,19 +231,19 @@ TORCH_LIBRARY(byzccl, m) {
 }
 
 TORCH_LIBRARY_IMPL(byzccl, CPU, m) {
-  m.impl("aggregate", &ops::aggregate_cpu);
+  m.impl("aggregate", &ops::aggregate_with<ops::aggregate_cpu>);
   m.impl("_aggregate_entries", &ops::aggregate_entries_cpu);
   m.impl("pre_aggregate", &ops::pre_aggregate_cpu);
   m.impl("craft", &ops::craft_cpu);
 }
 
 TORCH_LIBRARY_IMPL(byzccl, CUDA, m) {
-  m.impl("aggregate", &ops::aggregate_cuda);
+  m.impl("aggregate", &ops::aggregate_with<ops::aggregate_cuda>);
   m.impl("pre_aggregate", &ops::pre_aggregate_cuda);
 }
 
 TORCH_LIBRARY_IMPL(byzccl, Meta, m) {
-  m.impl("aggregate", &ops::aggregate_meta);
+  m.impl("aggregate", &ops::aggregate_with<ops::aggregate_meta>);
   m.impl("all_reduce", &ops::all_reduce_meta);
   m.impl("pre_aggregate", &ops::pre_aggregate_meta);
   m.impl("craft", &ops::craft_meta);
