@@ -49,26 +49,6 @@ struct PieceQueue {
   bool aborted = false;
 };
 
-/// One piece of a message in flight.
-class Piece {
- public:
-  Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted);
-  ~Piece() { forget(); }
-  Piece(const Piece&) = delete;
-  Piece& operator=(const Piece&) = delete;
-
-  /// These behave like the methods of byzccl::Work.
-  void wait(Deadline deadline);
-  bool is_lost();
-  bool is_done();
-
- private:
-  void forget();
-
-  const std::shared_ptr<PieceQueue> traffic_;
-  PostedPiece posted_;
-};
-
 using std::chrono::milliseconds;
 
 /// Returns the error message, or an empty string on success.
@@ -83,197 +63,171 @@ std::string wait_for(c10d::Work& work, Deadline deadline) {
   }
 }
 
-Piece::Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted)
-    : traffic_(std::move(traffic)), posted_(std::move(posted)) {
-  const std::lock_guard lock(traffic_->mutex);
-  if (posted_.work) traffic_->pending.insert(&posted_);
-}
-
-void Piece::wait(Deadline deadline) {
-  c10::intrusive_ptr<c10d::Work> work;
-  {
+/// One piece of a message in flight. Its methods behave like those of byzccl::Work.
+class Piece {
+ public:
+  Piece(std::shared_ptr<PieceQueue> traffic, PostedPiece posted)
+      : traffic_(std::move(traffic)), posted_(std::move(posted)) {
     const std::lock_guard lock(traffic_->mutex);
-    if (traffic_->aborted) throw PeerError(posted_.peer, false, "the transport was aborted");
-    if (!posted_.failure.empty()) throw PeerError(posted_.peer, false, posted_.failure);
-    if (!posted_.work) return;
-    work = posted_.work;
-    ++traffic_->waiting;
+    if (posted_.work) traffic_->pending.insert(&posted_);
   }
-  const std::string failure = wait_for(*work, deadline);
-  const bool late = Clock::now() >= deadline;
-  work.reset();
-  forget();
-  bool aborted = false;
-  {
-    const std::lock_guard lock(traffic_->mutex);
-    --traffic_->waiting;
-    traffic_->quiet.notify_all();
-    aborted = traffic_->aborted;
-    posted_.failure = failure;
-  }
-  if (failure.empty()) return;
-  throw PeerError(posted_.peer, late && !aborted, aborted ? "the transport was aborted" : failure);
-}
+  ~Piece() { forget(); }
+  Piece(const Piece&) = delete;
+  Piece& operator=(const Piece&) = delete;
 
-/// Probes with an aborted wait, which returns immediately and throws if the connection is closed.
-bool Piece::is_lost() {
-  const std::lock_guard lock(traffic_->mutex);
-  if (!posted_.failure.empty()) return true;
-  if (!posted_.work || traffic_->aborted) return false;
-  try {
-    posted_.work->abort();
-    posted_.work->wait(milliseconds(1));
-    return false;
-  } catch (const std::exception& error) {
-    posted_.failure = message_of(error);
+  void wait(Deadline deadline) {
+    c10::intrusive_ptr<c10d::Work> work;
+    {
+      const std::lock_guard lock(traffic_->mutex);
+      if (traffic_->aborted) throw PeerError(posted_.peer, false, "the transport was aborted");
+      if (!posted_.failure.empty()) throw PeerError(posted_.peer, false, posted_.failure);
+      if (!posted_.work) return;
+      work = posted_.work;
+      ++traffic_->waiting;
+    }
+    const std::string failure = wait_for(*work, deadline);
+    const bool late = Clock::now() >= deadline;
+    work.reset();
+    forget();
+    bool aborted = false;
+    {
+      const std::lock_guard lock(traffic_->mutex);
+      --traffic_->waiting;
+      traffic_->quiet.notify_all();
+      aborted = traffic_->aborted;
+      posted_.failure = failure;
+    }
+    if (failure.empty()) return;
+    throw PeerError(posted_.peer, late && !aborted,
+                    aborted ? "the transport was aborted" : failure);
+  }
+
+  /// Probes with an aborted wait, which returns immediately and throws if the connection is closed.
+  bool is_lost() {
+    const std::lock_guard lock(traffic_->mutex);
+    if (!posted_.failure.empty()) return true;
+    if (!posted_.work || traffic_->aborted) return false;
+    try {
+      posted_.work->abort();
+      posted_.work->wait(milliseconds(1));
+      return false;
+    } catch (const std::exception& error) {
+      posted_.failure = message_of(error);
+      return true;
+    }
+  }
+
+  /// Gloo reports completion only through a wait, and a wait that fails closes all connections.
+  bool is_done() {
+    const std::lock_guard lock(traffic_->mutex);
+    if (!posted_.failure.empty() || traffic_->aborted) return false;
+    if (!posted_.work) return true;
+    posted_.failure = wait_for(*posted_.work, Clock::now());
+    if (!posted_.failure.empty()) return false;
+    traffic_->pending.erase(&posted_);
+    posted_.work.reset();
     return true;
   }
-}
 
-/// Gloo reports completion only through a wait, and a wait that fails closes all connections.
-bool Piece::is_done() {
-  const std::lock_guard lock(traffic_->mutex);
-  if (!posted_.failure.empty() || traffic_->aborted) return false;
-  if (!posted_.work) return true;
-  posted_.failure = wait_for(*posted_.work, Clock::now());
-  if (!posted_.failure.empty()) return false;
-  traffic_->pending.erase(&posted_);
-  posted_.work.reset();
-  return true;
-}
+ private:
+  /// Drops the backend's Work, whose destructor waits until the buffer is no longer accessed.
+  void forget() {
+    c10::intrusive_ptr<c10d::Work> work;
+    const std::lock_guard lock(traffic_->mutex);
+    traffic_->pending.erase(&posted_);
+    work = std::move(posted_.work);
+  }
 
-/// Drops the backend's Work, whose destructor waits until the buffer is no longer accessed.
-void Piece::forget() {
-  c10::intrusive_ptr<c10d::Work> work;
-  const std::lock_guard lock(traffic_->mutex);
-  traffic_->pending.erase(&posted_);
-  work = std::move(posted_.work);
-}
+  const std::shared_ptr<PieceQueue> traffic_;
+  PostedPiece posted_;
+};
 
 /// A thread-safe pool of buffers. Each slot fits the longest possible closing piece, whatever size
 /// is expected, so that a peer's data cannot overflow it. Untouched pages cost nothing, so
 /// thousands of slots may be in use at a time. Only a few returned slots are kept for reuse.
 class Slots : public std::enable_shared_from_this<Slots> {
  public:
-  class GiveBack {
-   public:
-    explicit GiveBack(std::shared_ptr<Slots> owner = nullptr) : owner_(std::move(owner)) {}
-    void operator()(std::byte* memory) const noexcept { owner_->give_back(memory); }
-
-   private:
-    std::shared_ptr<Slots> owner_;
+  struct GiveBack {
+    std::shared_ptr<Slots> owner;
+    void operator()(std::byte* memory) const noexcept { owner->give_back(memory); }
   };
   using Slot = std::unique_ptr<std::byte, GiveBack>;
 
-  explicit Slots(std::size_t bytes) : bytes_(bytes) {}
-  ~Slots();
+  Slots() = default;
+  ~Slots() {
+    for (std::byte* const memory : free_) munmap(memory, wire::kSlotBytes);
+  }
   Slots(const Slots&) = delete;
   Slots& operator=(const Slots&) = delete;
 
   /// @throws std::bad_alloc
-  Slot take();
+  Slot take() {
+    {
+      const std::lock_guard lock(mutex_);
+      if (!free_.empty()) {
+        std::byte* const memory = free_.back();
+        free_.pop_back();
+        return Slot(memory, GiveBack{shared_from_this()});
+      }
+      free_.reserve(kMostFree);  // so that give_back() cannot fail
+    }
+    void* const memory = mmap(nullptr, wire::kSlotBytes, PROT_READ | PROT_WRITE,
+                              MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (memory == MAP_FAILED) throw std::bad_alloc();
+    // A short message should cost a normal page, not a huge page.
+    madvise(memory, wire::kSlotBytes, MADV_NOHUGEPAGE);
+    return Slot(static_cast<std::byte*>(memory), GiveBack{shared_from_this()});
+  }
 
  private:
-  void give_back(std::byte* memory) noexcept;
+  /// The number of free slots that are kept. Further ones are unmapped.
+  static constexpr std::size_t kMostFree = 64;
 
-  const std::size_t bytes_;
+  void give_back(std::byte* memory) noexcept {
+    {
+      const std::lock_guard lock(mutex_);
+      if (free_.size() < kMostFree) {
+        free_.push_back(memory);
+        return;
+      }
+    }
+    munmap(memory, wire::kSlotBytes);
+  }
+
   std::mutex mutex_;
   std::vector<std::byte*> free_;
 };
 
-/// The number of free slots that are kept. Further ones are unmapped.
-constexpr std::size_t kMostFree = 64;
-
-Slots::~Slots() {
-  for (std::byte* const memory : free_) munmap(memory, bytes_);
-}
-
-Slots::Slot Slots::take() {
-  {
-    const std::lock_guard lock(mutex_);
-    if (!free_.empty()) {
-      std::byte* const memory = free_.back();
-      free_.pop_back();
-      return Slot(memory, GiveBack(shared_from_this()));
-    }
-    free_.reserve(kMostFree);  // so that give_back() cannot fail
-  }
-  void* const memory = mmap(nullptr, bytes_, PROT_READ | PROT_WRITE,
-                            MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (memory == MAP_FAILED) throw std::bad_alloc();
-  // A short message should cost a normal page, not a huge page.
-  madvise(memory, bytes_, MADV_NOHUGEPAGE);
-  return Slot(static_cast<std::byte*>(memory), GiveBack(shared_from_this()));
-}
-
-void Slots::give_back(std::byte* memory) noexcept {
-  {
-    const std::lock_guard lock(mutex_);
-    if (free_.size() < kMostFree) {
-      free_.push_back(memory);
-      return;
-    }
-  }
-  munmap(memory, bytes_);
-}
-
-using std::chrono::milliseconds;
-
 constexpr milliseconds kStoreLimit{5'000};
 
-bool any_is_lost(std::list<Piece>& pieces) {
-  return std::any_of(pieces.begin(), pieces.end(), [](Piece& piece) { return piece.is_lost(); });
-}
-bool all_are_done(std::list<Piece>& pieces) {
-  return std::all_of(pieces.begin(), pieces.end(), [](Piece& piece) { return piece.is_done(); });
-}
-
-/// Waits for the last piece first. Pieces complete in order, so the caller wakes up only once.
-void wait_for(std::list<Piece>& pieces, Deadline deadline) {
-  for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
-}
-
-class C10dSend : public Work {
- public:
-  explicit C10dSend(Slots::Slot closing) : closing_(std::move(closing)) {}
-  void wait(Deadline deadline) override { wait_for(pieces, deadline); }
-  bool is_lost() override { return any_is_lost(pieces); }
-  bool is_done() override { return all_are_done(pieces); }
-
- private:
-  const Slots::Slot closing_;
-
- public:
-  std::list<Piece> pieces;  // last, so that they are destroyed before their buffer
-};
-
-class C10dRecv : public Work {
- public:
-  C10dRecv(const wire::Frame& frame, void* data, Slots::Slot closing)
-      : frame_(frame), data_(static_cast<std::byte*>(data)), closing_(std::move(closing)) {}
+/// A message in flight, as its pieces. An empty message has none.
+struct C10dMessage : Work {
+  /// Waits for the last piece first. Pieces complete in order, so the caller wakes up only once.
   void wait(Deadline deadline) override {
-    wait_for(pieces, deadline);
-    if (!closing_) return;  // an earlier wait() has completed the receive
-    const std::string fault = wire::open(frame_, data_, closing_.get());
-    if (!fault.empty()) throw ProtocolError(frame_.from, fault);
-    closing_.reset();
+    for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
   }
-  bool is_lost() override { return any_is_lost(pieces); }
-  bool is_done() override { return all_are_done(pieces); }
+  bool is_lost() override { return std::ranges::any_of(pieces, &Piece::is_lost); }
+  bool is_done() override { return std::ranges::all_of(pieces, &Piece::is_done); }
 
- private:
-  wire::Frame frame_;
-  std::byte* data_;
-  Slots::Slot closing_;
-
- public:
+  Slots::Slot closing;
   std::list<Piece> pieces;  // last, so that they are destroyed before their buffer
 };
 
-class NothingToMove : public Work {
+class C10dRecv final : public C10dMessage {
  public:
-  void wait(Deadline) override {}
-  bool is_done() override { return true; }
+  C10dRecv(const wire::Frame& frame, void* data)
+      : frame_(frame), data_(static_cast<std::byte*>(data)) {}
+  void wait(Deadline deadline) override {
+    C10dMessage::wait(deadline);
+    if (!closing) return;  // an earlier wait() has completed the receive
+    const std::string fault = wire::open(frame_, data_, closing.get());
+    if (!fault.empty()) throw ProtocolError(frame_.from, fault);
+    closing.reset();
+  }
+
+ private:
+  const wire::Frame frame_;
+  std::byte* const data_;
 };
 
 class C10dTransport : public Transport {
@@ -293,28 +247,23 @@ class C10dTransport : public Transport {
 
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
-    if (bytes == 0) return std::make_unique<NothingToMove>();
+    if (bytes == 0) return std::make_unique<C10dMessage>();
     const Way way{peer, channel, number_of(sent_, peer, channel), &c10d::Backend::send};
     const wire::Frame frame = frame_of(rank(), peer, way, bytes);
-    Slots::Slot closing = slot_for(bytes);
-    wire::close(frame, static_cast<const std::byte*>(data), closing.get());
-    std::byte* const place = closing.get();
-    auto work = std::make_unique<C10dSend>(std::move(closing));
-    post(way, static_cast<std::byte*>(const_cast<void*>(data)), place, wire::Layout(bytes),
-         wire::Layout(bytes).closing_bytes(), work->pieces);
+    auto work = std::make_unique<C10dMessage>();
+    work->closing = slot_for(bytes);
+    wire::close(frame, static_cast<const std::byte*>(data), work->closing.get());
+    post(way, const_cast<void*>(data), bytes, wire::Layout(bytes).closing_bytes(), *work);
     return work;
   }
 
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
-    if (bytes == 0) return std::make_unique<NothingToMove>();
+    if (bytes == 0) return std::make_unique<C10dMessage>();
     const Way way{peer, channel, number_of(received_, peer, channel), &c10d::Backend::recv};
-    const wire::Frame frame = frame_of(peer, rank(), way, bytes);
-    Slots::Slot closing = slot_for(bytes);
-    std::byte* const place = closing.get();
-    wire::prepare(bytes, static_cast<std::byte*>(data), place, random_);
-    auto work = std::make_unique<C10dRecv>(frame, data, std::move(closing));
-    post(way, static_cast<std::byte*>(data), place, wire::Layout(bytes), wire::kSlotBytes,
-         work->pieces);
+    auto work = std::make_unique<C10dRecv>(frame_of(peer, rank(), way, bytes), data);
+    work->closing = slot_for(bytes);
+    wire::prepare(bytes, static_cast<std::byte*>(data), work->closing.get(), random_);
+    post(way, data, bytes, wire::kSlotBytes, *work);
     return work;
   }
 
@@ -386,12 +335,13 @@ class C10dTransport : public Transport {
             .bytes = bytes};
   }
 
-  void post(const Way& way, std::byte* data, std::byte* closing, const wire::Layout& layout,
-            std::size_t closing_bytes, std::list<Piece>& pieces) {
-    for (std::size_t piece = 0; piece < layout.pieces; ++piece) {
-      pieces.emplace_back(traffic_, start(way, data + piece * wire::kPiece, wire::kPiece));
+  void post(const Way& way, void* data, std::size_t bytes, std::size_t closing_bytes,
+            C10dMessage& message) {
+    for (std::size_t piece = 0; piece < wire::Layout(bytes).pieces; ++piece) {
+      std::byte* const first = static_cast<std::byte*>(data) + piece * wire::kPiece;
+      message.pieces.emplace_back(traffic_, start(way, first, wire::kPiece));
     }
-    pieces.emplace_back(traffic_, start(way, closing, closing_bytes));
+    message.pieces.emplace_back(traffic_, start(way, message.closing.get(), closing_bytes));
   }
 
   /// Posts one piece. Each has its own tag, so pieces between two ranks cannot be confused.
@@ -438,8 +388,8 @@ class C10dTransport : public Transport {
   c10::intrusive_ptr<c10d::Store> store_;
   TimedStore timed_;
   std::shared_ptr<PieceQueue> traffic_ = std::make_shared<PieceQueue>();
-  const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
-  const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>(wire::kSlotBytes);
+  const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>();
+  const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>();
   Numbers sent_;
   Numbers received_;
   std::random_device random_;
