@@ -5,20 +5,28 @@
 #include <netinet/in.h>
 #include <sys/socket.h>
 
+#include <byzccl/error.hpp>
 #include <charconv>
 #include <filesystem>
 #include <string>
 #include <system_error>
+#include <torch/csrc/distributed/c10d/FileStore.hpp>
+#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 
 #include "torch_ext/csrc/common/backoff.hpp"
-#include "torch_ext/csrc/store/store_address.hpp"
 
 namespace byzccl::torch {
 namespace {
 
 /// The longest time that the store's host waits for readers.
 constexpr std::chrono::milliseconds kLongestStay{5000};
+
+/// Returns the store underneath any PrefixStore wrappers.
+c10d::Store& bare_store(c10d::Store& store) {
+  auto* const prefixed = dynamic_cast<c10d::PrefixStore*>(&store);
+  return prefixed != nullptr ? *prefixed->getUnderlyingNonPrefixStore() : store;
+}
 
 /// Returns the port on which a socket listens, or 0 if it is not a listening socket.
 int listening_port(int descriptor) {
@@ -40,6 +48,17 @@ int listening_port(int descriptor) {
 }
 
 }  // namespace
+
+std::string name_of(c10d::Store& store) {
+  c10d::Store& bare = bare_store(store);
+  if (const auto* const tcp = dynamic_cast<const c10d::TCPStore*>(&bare)) {
+    return concat("the store at ", tcp->getHost(), ":", tcp->getPort());
+  }
+  if (const auto* const file = dynamic_cast<const c10d::FileStore*>(&bare)) {
+    return concat("the store at ", file->getPath());
+  }
+  return "the store";
+}
 
 // A TCPStore does not say whether it is the server, so look for a socket that listens on its port.
 bool hosts(c10d::Store& store) {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Detects whether this process hosts a store, and keeps it alive for other ranks after a failure.
+// Finds out where a store is hosted, and keeps it alive for other ranks after a failure.
 
 #pragma once
 
@@ -10,6 +10,9 @@
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
+
+/// Returns "the store at 10.0.0.7:29500", "the store at /tmp/file", or just "the store".
+std::string name_of(c10d::Store& store);
 
 /// Whether `store` is a TCPStore that this process hosts, and that therefore ends with it.
 bool hosts(c10d::Store& store);

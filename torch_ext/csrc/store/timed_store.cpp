@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "torch_ext/csrc/common/message_of.hpp"
-#include "torch_ext/csrc/store/store_address.hpp"
+#include "torch_ext/csrc/store/store_host.hpp"
 
 namespace byzccl::torch {
 namespace {
