@@ -244,9 +244,7 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
 void ReductionQueue::connect() {
   MeetingResult met = meet(meeting_options_);
   options_.ranks_per_voter = met.ranks_per_voter;
-  transport_ = c10d_transport(std::move(met.backend), meeting_options_.store, met.store_host);
-  if (device_.is_cpu()) return;
-  transport_ = cuda_transport(transport_, device_, meeting_options_.timeout, options_);
+  transport_ = transport_of(std::move(met), meeting_options_.store, device_, options_);
 }
 
 /// A communicator's timeout is fixed, so a different timeout needs a new communicator over the same

@@ -55,7 +55,7 @@ class MetSurvivors final : public recovery::Survivors {
                            c10::DeviceTypeName(device_.type(), true),
                            place.interrupt};
     meeting.ranks_per_voter = options_.ranks_per_voter;
-    return torch::connect(meeting, device_, options_);
+    return transport_of(meet(meeting), store, device_, options_);
   }
 
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport,

@@ -8,23 +8,14 @@
 
 namespace byzccl::torch {
 
-namespace {
-
 std::shared_ptr<Transport> transport_of(MeetingResult met,
                                         const c10::intrusive_ptr<c10d::Store>& store,
                                         at::Device device, const CommunicatorOptions& options,
-                                        const TransportWrapper& wrap = nullptr) {
+                                        const TransportWrapper& wrap) {
   auto transport = c10d_transport(std::move(met.backend), store, met.store_host);
   if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
   return cuda_transport(std::move(transport), device, options.timeout, options);
-}
-
-}  // namespace
-
-std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device,
-                                   const CommunicatorOptions& options) {
-  return transport_of(meet(meeting), meeting.store, device, options);
 }
 
 std::unique_ptr<Communicator> make_communicator(MeetingResult met,

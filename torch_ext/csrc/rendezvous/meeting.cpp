@@ -41,11 +41,6 @@ struct Arrival {
   std::string voter = {};
 };
 
-std::string to_text(const Arrival& arrival);
-/// Parses an arrival, or returns nullopt if it names no device. The text is untrusted, so the
-/// machine and the voter are truncated and made printable.
-std::optional<Arrival> read_arrival(const std::string& text);
-
 constexpr std::size_t kLongestMachine = 200;
 
 bool is_device_name(const std::string& text) {
@@ -58,6 +53,8 @@ std::string to_text(const Arrival& arrival) {
          arrival.machine;
 }
 
+/// Parses an arrival, or returns nullopt if it names no device. The text is untrusted, so the
+/// machine and the voter are truncated and made printable.
 std::optional<Arrival> read_arrival(const std::string& text) {
   const std::size_t space = std::min(text.find(' '), text.size());
   const std::size_t slash = std::min(text.find('/'), space);
@@ -74,32 +71,15 @@ std::optional<Arrival> read_arrival(const std::string& text) {
 /// The key that signals a failure. All other ranks then report their status and read the verdict.
 inline const std::string kFailing = "failing";
 
-/// A store that also sets kFailing when a rank reports its failure, for ranks that poll only that
-/// key. It sets the key after the report, or they would reach a verdict without the report.
-class Alarm : public Store {
- public:
-  explicit Alarm(std::shared_ptr<TimedStore> timed) : timed_(std::move(timed)) {}
-  void put(const std::string& key, const std::string& value) override { timed_->put(key, value); }
-  std::optional<std::string> get(const std::string& key) override { return timed_->get(key); }
-  std::string put_first(const std::string& key, const std::string& value) override {
-    std::string stands = timed_->put_first(key, value);
-    timed_->put(kFailing, "");
-    return stands;
-  }
-
- private:
-  std::shared_ptr<TimedStore> timed_;
-};
-
 /// The transport of a rank that is not connected yet. It has only the store, which is all that
 /// agree_on_failure() needs.
-class StoreOnlyTransport : public Transport {
+class StoreOnlyTransport : public Transport, private Store {
  public:
   StoreOnlyTransport(std::shared_ptr<TimedStore> timed, int rank, int size)
-      : alarm_(std::move(timed)), rank_(rank), size_(size) {}
+      : timed_(std::move(timed)), rank_(rank), size_(size) {}
   int rank() const override { return rank_; }
   int size() const override { return size_; }
-  Store& store() override { return alarm_; }
+  Store& store() override { return *this; }
   std::unique_ptr<Work> send(int peer, const void* /*data*/, std::size_t /*bytes*/,
                              Channel /*channel*/) override {
     throw PeerError(peer, false, "not connected yet");
@@ -111,7 +91,17 @@ class StoreOnlyTransport : public Transport {
   void abort() noexcept override {}
 
  private:
-  Alarm alarm_;
+  void put(const std::string& key, const std::string& value) override { timed_->put(key, value); }
+  std::optional<std::string> get(const std::string& key) override { return timed_->get(key); }
+  /// Also sets kFailing when a rank reports its failure, for ranks that poll only that key. It sets
+  /// the key after the report, or they would reach a verdict without the report.
+  std::string put_first(const std::string& key, const std::string& value) override {
+    std::string stands = timed_->put_first(key, value);
+    timed_->put(kFailing, "");
+    return stands;
+  }
+
+  std::shared_ptr<TimedStore> timed_;
   int rank_;
   int size_;
 };

@@ -53,16 +53,16 @@ struct MeetingResult {
 ///         InvalidArgument if the ranks cannot form such voters
 MeetingResult meet(const MeetingOptions& meeting);
 
-/// Runs the rendezvous and returns a transport for tensors on `device`.
-/// @throws as meet()
-std::shared_ptr<Transport> connect(const MeetingOptions& meeting, at::Device device,
-                                   const CommunicatorOptions& options);
-
 /// Wraps the transport for messages in host memory, for example to inject faults.
 using TransportWrapper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport>)>;
 
-/// Returns a communicator for tensors on `device`, for the ranks that have met in `store`. The
-/// rendezvous has decided its `ranks_per_voter`.
+/// Returns a transport for tensors on `device`, for the ranks that have met in `store`.
+std::shared_ptr<Transport> transport_of(MeetingResult met,
+                                        const c10::intrusive_ptr<c10d::Store>& store,
+                                        at::Device device, const CommunicatorOptions& options,
+                                        const TransportWrapper& wrap = nullptr);
+
+/// Returns a communicator over transport_of(). The rendezvous has decided its `ranks_per_voter`.
 std::unique_ptr<Communicator> make_communicator(MeetingResult met,
                                                 const c10::intrusive_ptr<c10d::Store>& store,
                                                 CommunicatorOptions options, at::Device device,
