@@ -1,20 +1,150 @@
 // SPDX-License-Identifier: MIT
-// The Rendezvous of C++ programs. Python's uses the same Membership and catch_up().
+// The Rendezvous of C++ programs, and the state of a model that it hands over. Python's uses the
+// same Membership and catch_up().
+
+#include <c10/util/Type.h>
+#include <torch/optim/adagrad.h>
+#include <torch/optim/adam.h>
+#include <torch/optim/adamw.h>
+#include <torch/optim/rmsprop.h>
+#include <torch/optim/sgd.h>
 
 #include <byzccl/error.hpp>
+#include <cstddef>
+#include <cstdint>
 #include <memory>
 #include <set>
+#include <string>
+#include <typeinfo>
+#include <unordered_map>
 #include <utility>
 
 #include "csrc/recovery/survival.hpp"
 #include "torch_ext/csrc/byzccl_rendezvous.hpp"
 #include "torch_ext/csrc/elastic/drift.hpp"
 #include "torch_ext/csrc/elastic/membership.hpp"
-#include "torch_ext/csrc/elastic/replica_parts.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 
 namespace byzccl::torch {
 namespace {
+
+namespace optim = ::torch::optim;
+
+ReplicaPart tensor_part(const std::string& name, const at::Tensor& given, bool is_buffer = false) {
+  BYZCCL_CHECK(given.layout() == at::kStrided && !given.is_quantized() && !given.is_nested(), name,
+               " must be dense");
+  const at::Tensor tensor = given.detach();
+  const auto take = [tensor](const at::Tensor& flat) {
+    if (flat.data_ptr() != tensor.data_ptr()) tensor.copy_(flat);
+  };
+  return {name, tensor, take, is_buffer};
+}
+
+/// Adds an optimizer's state for one parameter. C++ cannot enumerate the members of a state.
+void add_state(optim::OptimizerParamState& state, const std::string& whose,
+               std::vector<ReplicaPart>& parts) {
+  const auto add = [&](const char* name, const at::Tensor& tensor) {
+    if (tensor.defined()) parts.push_back(tensor_part(concat(name, " of ", whose), tensor));
+  };
+  const auto add_step = [&](std::int64_t& step) {
+    parts.push_back({"step of " + whose, at::scalar_tensor(step, at::kLong),
+                     [&step](const at::Tensor& flat) { step = flat.item<std::int64_t>(); }});
+  };
+  const auto add_moments = [&](auto& adam) {
+    add_step(adam.step());
+    add("exp_avg", adam.exp_avg());
+    add("exp_avg_sq", adam.exp_avg_sq());
+    add("max_exp_avg_sq", adam.max_exp_avg_sq());
+  };
+  if (auto* const adam = dynamic_cast<optim::AdamParamState*>(&state)) {
+    add_moments(*adam);
+  } else if (auto* const adamw = dynamic_cast<optim::AdamWParamState*>(&state)) {
+    add_moments(*adamw);
+  } else if (auto* const adagrad = dynamic_cast<optim::AdagradParamState*>(&state)) {
+    add_step(adagrad->step());
+    add("sum", adagrad->sum());
+  } else if (auto* const rmsprop = dynamic_cast<optim::RMSpropParamState*>(&state)) {
+    add_step(rmsprop->step());
+    add("square_avg", rmsprop->square_avg());
+    add("momentum_buffer", rmsprop->momentum_buffer());
+    add("grad_avg", rmsprop->grad_avg());
+  } else {
+    add("momentum_buffer", dynamic_cast<optim::SGDParamState&>(state).momentum_buffer());
+  }
+}
+
+/// Checks the optimizer's type rather than its state, so that the error appears at the start and
+/// not only after a rank is lost.
+void check_known(const optim::Optimizer& optimizer) {
+  const std::type_info& type = typeid(optimizer);
+  BYZCCL_CHECK(type == typeid(optim::SGD) || type == typeid(optim::Adam) ||
+                   type == typeid(optim::AdamW) || type == typeid(optim::Adagrad) ||
+                   type == typeid(optim::RMSprop),
+               "optimizer must be torch's SGD, Adam, AdamW, Adagrad or RMSprop, got ",
+               c10::demangle(type.name()), ": give join() its state as named tensors");
+}
+
+/// Returns the parameters, the buffers, and the state and learning rates of `optimizer`, which may
+/// be null. The order is the same on all ranks.
+/// @throws InvalidArgument for a tensor that is not dense, or an unsupported optimizer
+std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTensors& buffers,
+                                  optim::Optimizer* optimizer) {
+  std::vector<ReplicaPart> parts;
+  std::unordered_map<const void*, std::string> names;
+  for (const auto& [name, parameter] : parameters) {
+    if (!parameter.defined()) continue;  // such as the bias of a layer without one
+    parts.push_back(tensor_part(name, parameter));
+    names.try_emplace(parameter.unsafeGetTensorImpl(), name);
+  }
+  for (const auto& [name, buffer] : buffers) {
+    if (buffer.defined()) parts.push_back(tensor_part(name, buffer, /*is_buffer=*/true));
+  }
+  if (optimizer == nullptr) return parts;
+  check_known(*optimizer);
+  for (std::size_t number = 0; number < optimizer->param_groups().size(); ++number) {
+    optim::OptimizerParamGroup& group = optimizer->param_groups()[number];
+    parts.push_back(
+        {concat("lr of parameter group ", number),
+         at::scalar_tensor(group.options().get_lr(), at::kDouble),
+         [&group](const at::Tensor& flat) { group.options().set_lr(flat.item<double>()); }});
+    for (std::size_t place = 0; place < group.params().size(); ++place) {
+      void* const parameter = group.params()[place].unsafeGetTensorImpl();
+      const auto state = optimizer->state().find(parameter);
+      if (state == optimizer->state().end()) continue;
+      names.try_emplace(parameter, concat("parameter ", place, " of group ", number));
+      add_state(*state->second, names.at(parameter), parts);
+    }
+  }
+  return parts;
+}
+
+/// For each parameter, in the order of the groups: whether the optimizer has a state for it.
+std::vector<bool> has_state(const optim::Optimizer& optimizer) {
+  std::vector<bool> found;
+  for (const optim::OptimizerParamGroup& group : optimizer.param_groups()) {
+    for (const at::Tensor& parameter : group.params()) {
+      found.push_back(optimizer.state().count(parameter.unsafeGetTensorImpl()) > 0);
+    }
+  }
+  return found;
+}
+
+/// Creates and removes states until has_state() equals `wanted`. A state is created by a step, so
+/// the caller must overwrite it and its parameter afterwards.
+void match_state(optim::Optimizer& optimizer, const std::vector<bool>& wanted) {
+  const std::vector<bool> present = has_state(optimizer);
+  if (present == wanted) return;
+  std::size_t place = 0;
+  for (optim::OptimizerParamGroup& group : optimizer.param_groups()) {
+    for (at::Tensor& parameter : group.params()) {
+      const bool is_missing = wanted.at(place) && !present[place];
+      parameter.mutable_grad() = is_missing ? at::zeros_like(parameter) : at::Tensor();
+      if (!wanted[place++]) optimizer.state().erase(parameter.unsafeGetTensorImpl());
+    }
+  }
+  optimizer.step();
+  optimizer.zero_grad();
+}
 
 /// Returns the sorted union of the ranks that `ask` gives for each communicator of the group. The
 /// group may be null.
