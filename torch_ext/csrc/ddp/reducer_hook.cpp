@@ -99,41 +99,30 @@ class StepChoices {
   std::atomic<bool> is_captured_ = false;
 };
 
-/// Keeps the momentum of each parameter's gradient; advance_momentum() has the formula.
-class WorkerMomentum {
- public:
-  /// @throws InvalidArgument unless 0 <= beta < 1; with 0 a gradient stays as it is
-  WorkerMomentum(double beta, const NamedTensors& parameters);
+namespace {
 
-  /// Replaces the bucket's gradients with the momentum.
-  void add(const c10d::GradBucket& bucket);
-
-  NamedTensors state() const { return last_.state(); }
-  /// `state` must have passed PreviousOutputs::check(). Does nothing if momentum is off.
-  void load(const NamedTensors& state) {
-    if (beta_ > 0) last_.load(state);
+/// Counts the parameters whose gradients the Reducer passes to the hook.
+std::int64_t count_managed(const c10d::Reducer& reducer) {
+  std::int64_t count = 0;
+  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets()) {
+    count += static_cast<std::int64_t>(bucket.getParameters().size());
   }
-
- private:
-  const double beta_;
-  PreviousOutputs last_;  // at least float32, so that small updates are not rounded away
-};
-
-WorkerMomentum::WorkerMomentum(double beta, const NamedTensors& parameters)
-    : beta_(beta), last_(parameters) {
-  BYZCCL_CHECK(beta >= 0 && beta < 1, "momentum must be in [0, 1), got ", beta);
+  return count;
 }
 
-void WorkerMomentum::add(const c10d::GradBucket& bucket) {
-  if (beta_ == 0) return;
+/// Replaces the bucket's gradients with their momentum; advance_momentum() has the formula.
+/// `momentum` keeps it in at least float32, so that small updates are not rounded away.
+void apply_momentum(const c10d::GradBucket& bucket, double beta, PreviousOutputs& momentum) {
   const at::NoGradGuard no_grad;
   const at::Tensor& gradient = bucket.getBuffer();
   const at::ScalarType type = at::toOpMathType(gradient.scalar_type());
-  const PreviousOutputs::Room last = last_.recall(bucket, type);
+  const PreviousOutputs::Room last = momentum.recall(bucket, type);
   const at::Tensor sent = gradient.to(type);
-  last_.keep(advance_momentum(last.flat, sent, beta_, !last.known), last);
+  momentum.keep(advance_momentum(last.flat, sent, beta, !last.known), last);
   if (!sent.is_same(gradient)) gradient.copy_(sent);
 }
+
+}  // namespace
 
 using c10::ivalue::Future;
 
@@ -147,9 +136,10 @@ class ReducerHook::Impl {
         may_skip_(options.buckets_may_be_skipped),
         keeps_launch_order_(options.keeps_launch_order),
         tamper_(std::move(options.tamper)),
-        compression_(options.compress),
+        compress_(options.compress),
+        beta_(options.momentum),
         outputs_(options.parameters),
-        momentum_(options.momentum, options.parameters),
+        momentum_(options.parameters),
         choices_(options, *open()),
         survival_(open()->survival()),
         device_(open()->device()),
@@ -162,7 +152,12 @@ class ReducerHook::Impl {
         statistics_(open()->size() / open()->options().ranks_per_voter / parts_,
                     StepStatistics::Selections::kOnePerStep),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
-                [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); }) {}
+                [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); }) {
+    BYZCCL_CHECK(!compress_ || compress_ == at::kHalf || compress_ == at::kBFloat16,
+                 "gradients can be compressed to float16 or bfloat16, not to ",
+                 c10::toString(*compress_));
+    BYZCCL_CHECK(beta_ >= 0 && beta_ < 1, "momentum must be in [0, 1), got ", beta_);
+  }
 
   c10::intrusive_ptr<Future> run(c10d::GradBucket& bucket) {
     auto done = c10::make_intrusive<Future>(c10::TensorType::get(), device_.is_cpu()
@@ -182,13 +177,6 @@ class ReducerHook::Impl {
     return done;
   }
 
-  std::int64_t begun() const { return begun_; }
-
-  std::exception_ptr error() const {
-    const std::lock_guard lock(mutex_);
-    return error_ ? error_ : statistics_.late_error();
-  }
-
   /// Returns ask(statistics). If a step's report cannot be read, that step has failed after the
   /// backward pass: the error is recorded and `ask` is retried.
   template <class Ask>
@@ -203,14 +191,9 @@ class ReducerHook::Impl {
     }
   }
 
-  StepChoices& choices() { return choices_; }
-  PreviousOutputs& outputs() { return outputs_; }
-  WorkerMomentum& momentum() { return momentum_; }
-  StepStatistics& statistics() { return statistics_; }
-  Watching& watching() { return watching_; }
-  void read_reports_late(bool late) { reads_late_ = late; }
-
  private:
+  friend class ReducerHook;
+
   std::shared_ptr<Communicator> open() const {
     auto communicator = communicator_.lock();
     if (!communicator) throw Error("the communicator is closed");
@@ -261,11 +244,9 @@ class ReducerHook::Impl {
   }
 
   void add(const c10d::GradBucket& bucket, ReducerStep::PendingBucket& entry) {
-    try {
-      if (step_.participates) momentum_.add(bucket);
-    } catch (const std::exception&) {
-      if (!step_.failure) step_.failure = std::current_exception();
-    }
+    step_.attempt([&] {
+      if (step_.participates && beta_ > 0) apply_momentum(bucket, beta_, momentum_);
+    });
     if (tamper_) {
       try {
         tamper_(entry.buffer);
@@ -276,15 +257,13 @@ class ReducerHook::Impl {
     // Add the bucket even after a failure, because the other ranks wait for it.
     if (!step_.exchange) return;
     const InCallOrder order(keeps_launch_order_);
-    try {
+    step_.attempt([&] {
       step_.watched.add(bucket);
-      entry.sent = compression_.compress(entry.buffer);
+      entry.compress(compress_);
       if (step_.keeps_output) entry.room = outputs_.recall(bucket, entry.sent.scalar_type());
       if (survival_) step_.retain(entry);  // last, so that a retry is ordered after all work so far
       step_.exchange->add(entry.sent, entry.room ? entry.room->previous() : std::nullopt);
-    } catch (const std::exception&) {
-      if (!step_.failure) step_.failure = std::current_exception();
-    }
+    });
   }
 
   /// Ends the current step's exchange. Does nothing if no bucket is pending.
@@ -292,16 +271,10 @@ class ReducerHook::Impl {
     if (step_.buckets.empty()) return;
     ReducerStep step = std::exchange(step_, {});
     const InCallOrder order(keeps_launch_order_);
-    try {
+    step.attempt([&] {
       if (step.exchange) step.pending = step.exchange->finish();
-    } catch (const std::exception&) {
-      if (!step.failure) step.failure = std::current_exception();
-    }
-    try {
-      step.watched.finish(*open());
-    } catch (const std::exception&) {
-      if (!step.failure) step.failure = std::current_exception();
-    }
+    });
+    step.attempt([&] { step.watched.finish(*open()); });
     if (step.tampered && !throw_after_backward(step.tampered)) step.failure = step.tampered;
     if (!is_planned_) return thread_.push(std::move(step));
     // A failed future joins no stream, and a capture cannot end before all are joined.
@@ -311,11 +284,9 @@ class ReducerHook::Impl {
 
   /// The error and the report are recorded before any bucket completes.
   void complete(ReducerStep step) {
-    try {
+    step.attempt([&] {
       if (step.pending) settle(step);
-    } catch (const std::exception&) {
-      if (!step.failure) step.failure = std::current_exception();
-    }
+    });
     // The error of `tamper` takes precedence, because it happened first.
     if (step.failure && step.tampered) step.failure = step.tampered;
     {
@@ -366,9 +337,10 @@ class ReducerHook::Impl {
   const bool may_skip_;
   const bool keeps_launch_order_;
   const std::function<void(const at::Tensor&)> tamper_;
-  const Compression compression_;
+  const std::optional<at::ScalarType> compress_;
+  const double beta_;  // of the momentum; with 0 a gradient stays as it is
   PreviousOutputs outputs_;
-  WorkerMomentum momentum_;
+  PreviousOutputs momentum_;
   StepChoices choices_;
   const std::shared_ptr<recovery::Survival> survival_;  // null: a lost rank fails the step
   const at::Device device_;
@@ -393,11 +365,15 @@ ReducerHook::ReducerHook(const c10d::Reducer& reducer, std::weak_ptr<Communicato
 
 ReducerHook::~ReducerHook() = default;
 
-void ReducerHook::use_rule(Rule rule) { impl_->choices().use_rule(std::move(rule)); }
-void ReducerHook::use_vote(Vote vote) { impl_->choices().use_vote(vote); }
-void ReducerHook::ignore(std::vector<int> ranks) { impl_->choices().ignore(std::move(ranks)); }
-std::int64_t ReducerHook::begun() const { return impl_->begun(); }
-std::exception_ptr ReducerHook::error() const { return impl_->error(); }
+void ReducerHook::use_rule(Rule rule) { impl_->choices_.use_rule(std::move(rule)); }
+void ReducerHook::use_vote(Vote vote) { impl_->choices_.use_vote(vote); }
+void ReducerHook::ignore(std::vector<int> ranks) { impl_->choices_.ignore(std::move(ranks)); }
+std::int64_t ReducerHook::begun() const { return impl_->begun_; }
+
+std::exception_ptr ReducerHook::error() const {
+  const std::lock_guard lock(impl_->mutex_);
+  return impl_->error_ ? impl_->error_ : impl_->statistics_.late_error();
+}
 
 std::optional<Report> ReducerHook::report() {
   const auto last = impl_->read([](StepStatistics& statistics) { return statistics.last(); });
@@ -408,11 +384,11 @@ StepCounts ReducerHook::counts() {
   return impl_->read([](StepStatistics& statistics) { return statistics.counts(); });
 }
 
-StepCounts ReducerHook::counts_so_far() const { return impl_->statistics().counts_so_far(); }
+StepCounts ReducerHook::counts_so_far() const { return impl_->statistics_.counts_so_far(); }
 
 void ReducerHook::watch(bool on) {
-  impl_->watching().watch(on);
-  impl_->statistics().watch(on);
+  impl_->watching_.watch(on);
+  impl_->statistics_.watch(on);
 }
 
 std::vector<std::shared_ptr<StepReport>> ReducerHook::steps(std::int64_t first, bool all) {
@@ -421,27 +397,27 @@ std::vector<std::shared_ptr<StepReport>> ReducerHook::steps(std::int64_t first, 
 
 void ReducerHook::measure(std::int64_t every, Rule rule) {
   BYZCCL_CHECK(every >= 0, "every must not be negative, got ", every);
-  if (every > 0) impl_->choices().check_changeable("measure_every");
-  impl_->watching().measure(every, std::move(rule), impl_->begun());
+  if (every > 0) impl_->choices_.check_changeable("measure_every");
+  impl_->watching_.measure(every, std::move(rule), impl_->begun_);
 }
 
-NamedTensors ReducerHook::previous_outputs() const { return impl_->outputs().state(); }
+NamedTensors ReducerHook::previous_outputs() const { return impl_->outputs_.state(); }
 
-NamedTensors ReducerHook::momentum() const { return impl_->momentum().state(); }
+NamedTensors ReducerHook::momentum() const { return impl_->momentum_.state(); }
 
-StepBudget& ReducerHook::budget() { return impl_->choices().budget(); }
+StepBudget& ReducerHook::budget() { return impl_->choices_.budget(); }
 
 void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
                        const NamedTensors& momentum) {
-  impl_->outputs().check(previous_outputs);
-  impl_->outputs().check(momentum);
-  impl_->statistics().load(std::move(counts));  // first, because it waits for replays
-  impl_->outputs().load(previous_outputs);
-  impl_->momentum().load(momentum);
+  impl_->outputs_.check(previous_outputs);
+  impl_->outputs_.check(momentum);
+  impl_->statistics_.load(std::move(counts));  // first, because it waits for replays
+  impl_->outputs_.load(previous_outputs);
+  if (impl_->beta_ > 0) impl_->momentum_.load(momentum);
 }
 
-void ReducerHook::read_reports_late(bool late) { impl_->read_reports_late(late); }
-std::size_t ReducerHook::unread() const { return impl_->statistics().unread(); }
+void ReducerHook::read_reports_late(bool late) { impl_->reads_late_ = late; }
+std::size_t ReducerHook::unread() const { return impl_->statistics_.unread(); }
 
 void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer) {
   using Impl = ReducerHook::Impl;

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/ddp/reducer_step.hpp"
 
+#include <ATen/core/grad_mode.h>
 #include <ATen/ops/where.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
@@ -8,12 +9,9 @@
 
 namespace byzccl::torch {
 
-std::int64_t count_managed(const c10d::Reducer& reducer) {
-  std::int64_t count = 0;
-  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets()) {
-    count += static_cast<std::int64_t>(bucket.getParameters().size());
-  }
-  return count;
+void ReducerStep::PendingBucket::compress(std::optional<at::ScalarType> type) {
+  const at::NoGradGuard no_grad;
+  sent = type && buffer.itemsize() > c10::elementSize(*type) ? buffer.to(*type) : buffer;
 }
 
 void ReducerStep::retain(PendingBucket& bucket) {
@@ -51,7 +49,10 @@ void ReducerStep::wait() {
 }
 
 void ReducerStep::decompress() const {
-  for (const PendingBucket& bucket : buckets) torch::decompress(bucket.sent, bucket.buffer);
+  const at::NoGradGuard no_grad;
+  for (const PendingBucket& bucket : buckets) {
+    if (!bucket.sent.is_same(bucket.buffer)) bucket.buffer.copy_(bucket.sent);
+  }
 }
 
 void ReducerStep::keep_outputs(PreviousOutputs& outputs) const {

@@ -4,10 +4,8 @@
 #pragma once
 
 #include <ATen/core/Tensor.h>
-#include <ATen/core/grad_mode.h>
 #include <c10/core/Event.h>
 
-#include <byzccl/error.hpp>
 #include <cstdint>
 #include <exception>
 #include <memory>
@@ -20,37 +18,6 @@
 
 namespace byzccl::torch {
 
-class Compression {
- public:
-  /// With nullopt, gradients are sent unchanged.
-  /// @throws InvalidArgument for types other than float16 and bfloat16
-  explicit Compression(std::optional<at::ScalarType> type) : type_(type) {
-    BYZCCL_CHECK(!type || type == at::kHalf || type == at::kBFloat16,
-                 "gradients can be compressed to float16 or bfloat16, not to ",
-                 c10::toString(*type));
-  }
-
-  /// Returns the tensor to send: a narrower copy of `gradient`, or itself if it is narrow enough.
-  at::Tensor compress(const at::Tensor& gradient) const {
-    if (!type_ || gradient.itemsize() <= c10::elementSize(*type_)) return gradient;
-    const at::NoGradGuard no_grad;
-    return gradient.to(*type_);
-  }
-
- private:
-  const std::optional<at::ScalarType> type_;
-};
-
-/// Copies the aggregate from `sent`, which compress() returned, back to `gradient`.
-inline void decompress(const at::Tensor& sent, const at::Tensor& gradient) {
-  if (sent.is_same(gradient)) return;
-  const at::NoGradGuard no_grad;
-  gradient.copy_(sent);
-}
-
-/// Counts the parameters whose gradients the Reducer passes to the hook.
-std::int64_t count_managed(const c10d::Reducer& reducer);
-
 struct ReducerStep {
   struct PendingBucket {
     c10::intrusive_ptr<c10::ivalue::Future> done;
@@ -58,6 +25,9 @@ struct ReducerStep {
     std::optional<PreviousOutputs::Room> room;  ///< set if the rule needs its previous output
     at::Tensor sent;   ///< the exchanged tensor: the buffer or its compressed copy
     at::Tensor given;  ///< a copy of `sent`, kept to retry after a rank is lost
+
+    /// Sets `sent`: a copy of the buffer in `type` if that is narrower, or else the buffer itself.
+    void compress(std::optional<at::ScalarType> type);
   };
 
   Rule rule;
@@ -76,6 +46,15 @@ struct ReducerStep {
   std::exception_ptr failure;   ///< the reduction's error, which fails all buckets
   std::exception_ptr tampered;  ///< the exception of `tamper`; the reduction continues
 
+  /// Runs `part` of the step. Its error becomes the failure, unless there is one already.
+  template <class Part>
+  void attempt(const Part& part) {
+    try {
+      part();
+    } catch (const std::exception&) {
+      if (!failure) failure = std::current_exception();
+    }
+  }
   /// Copies the bucket's input for reduce_again(), on the stream of the backward pass.
   void retain(PendingBucket& bucket);
   /// The number of communicator calls in each attempt at the step.
