@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <torch/csrc/utils/pybind.h>
+#include <algorithm>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <cstdint>
@@ -15,6 +16,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <tuple>
 #include <utility>
@@ -56,6 +58,9 @@ inline std::shared_ptr<py::object> share(py::object object) {
 using MeetingTuple =
     std::tuple<c10::intrusive_ptr<c10d::Backend>, int, std::vector<std::string>, int>;
 
+/// Decodes UTF-8 leniently, because a message may quote system text in any encoding.
+py::str decoded(std::string_view text);
+
 /// Sets Python's error indicator from an exception of the library. Rethrows any other exception.
 void translate(std::exception_ptr error);
 
@@ -65,10 +70,20 @@ py::list to_python(const std::vector<Drift>& drifts);
 /// The interval between two checks for signals.
 inline constexpr std::chrono::milliseconds kSlice{50};
 
-/// Returns once Pending::wait would no longer wait for other ranks. The caller must hold the GIL.
-/// Other threads run meanwhile, and signal handlers run within kSlice.
-/// @throws what a handler raised, such as KeyboardInterrupt; the reduction continues
-void await(const Pending& pending);
+/// Calls wait(end of a slice) until it returns true or `deadline` has passed. The caller must hold
+/// the GIL. Other threads run meanwhile, and signal handlers run within kSlice.
+/// @throws what a handler raised, such as KeyboardInterrupt
+template <class Wait>
+void wait_in_slices(Deadline deadline, const Wait& wait) {
+  while (true) {
+    {
+      const py::gil_scoped_release release;
+      if (wait(std::min(deadline, Clock::now() + kSlice))) return;
+    }
+    if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+    if (Clock::now() >= deadline) return;
+  }
+}
 
 /// Runs pending signal handlers and throws what they raise. The GIL may or may not be held.
 void see_signals();

@@ -13,31 +13,19 @@
 namespace byzccl::torch {
 namespace {
 
-/// Decodes the message leniently, because it may quote system text in any encoding.
-py::str decoded_message(const Error& error) {
-  const std::string_view what = error.what();
-  return py::reinterpret_steal<py::str>(
-      PyUnicode_DecodeUTF8(what.data(), static_cast<Py_ssize_t>(what.size()), "replace"));
-}
-
-void raise(const char* name, const Error& error) {
+/// Raises the class `name` of byzccl.errors, which takes `details` after the message.
+template <class... Details>
+void raise(const char* name, const Error& error, const Details&... details) {
   const py::object type = py::module_::import("byzccl.errors").attr(name);
-  py::set_error(type, decoded_message(error));
-}
-
-void raise_with_suspects(const char* name, const TransportError& error) {
-  const py::object type = py::module_::import("byzccl.errors").attr(name);
-  py::set_error(type, type(decoded_message(error), error.suspects(), error.contested()));
-}
-
-void raise_with_drifts(const DriftError& error) {
-  py::list camps;
-  for (const std::vector<int>& camp : error.camps()) camps.append(py::tuple(py::cast(camp)));
-  const py::object type = py::module_::import("byzccl.errors").attr("DriftError");
-  py::set_error(type, type(decoded_message(error), to_python(error.drifts()), camps));
+  py::set_error(type, type(decoded(error.what()), details...));
 }
 
 }  // namespace
+
+py::str decoded(std::string_view text) {
+  return py::reinterpret_steal<py::str>(
+      PyUnicode_DecodeUTF8(text.data(), static_cast<Py_ssize_t>(text.size()), "replace"));
+}
 
 py::list to_python(const std::vector<Drift>& drifts) {
   const py::object type = py::module_::import("byzccl.errors").attr("Drift");
@@ -54,36 +42,22 @@ void translate(std::exception_ptr error) {
   } catch (const MismatchError& thrown) {
     raise("MismatchError", thrown);
   } catch (const DriftError& thrown) {
-    raise_with_drifts(thrown);
+    py::list camps;
+    for (const std::vector<int>& camp : thrown.camps()) camps.append(py::tuple(py::cast(camp)));
+    raise("DriftError", thrown, to_python(thrown.drifts()), camps);
   } catch (const QuorumLostError& thrown) {
-    raise_with_suspects("QuorumLostError", thrown);
+    raise("QuorumLostError", thrown, thrown.suspects(), thrown.contested());
   } catch (const TransportError& thrown) {
-    raise_with_suspects("TransportError", thrown);
+    raise("TransportError", thrown, thrown.suspects(), thrown.contested());
   } catch (const QuorumError& thrown) {
-    const py::object type = py::module_::import("byzccl.errors").attr("QuorumError");
-    py::set_error(type, type(decoded_message(thrown), thrown.missing(), thrown.passed(),
-                             thrown.gone(), thrown.next_step(), thrown.timed_out()));
+    raise("QuorumError", thrown, thrown.missing(), thrown.passed(), thrown.gone(),
+          thrown.next_step(), thrown.timed_out());
   } catch (const CudaError& thrown) {
     raise("CudaError", thrown);
   } catch (const NcclError& thrown) {
     raise("NcclError", thrown);
   } catch (const Error& thrown) {
     raise("Error", thrown);
-  }
-}
-
-namespace {
-
-bool wait_a_slice(const Pending& pending) {
-  const py::gil_scoped_release release;
-  return pending.wait_for(kSlice);
-}
-
-}  // namespace
-
-void await(const Pending& pending) {
-  while (!wait_a_slice(pending)) {
-    if (PyErr_CheckSignals() != 0) throw py::error_already_set();
   }
 }
 
@@ -95,9 +69,7 @@ void see_signals() {
 void log_warning(const std::string& text) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;
-  // The text may quote system messages in any encoding.
-  const py::object words = py::bytes(text).attr("decode")("utf-8", "replace");
-  py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", words);
+  py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", decoded(text));
 }
 
 }  // namespace byzccl::torch

@@ -132,19 +132,27 @@ py::dict build_info() {
   return info;
 }
 
+/// Returns once Pending::wait would no longer wait for other ranks. If a signal handler raises, the
+/// reduction continues.
+void await(const Pending& pending) {
+  byzccl::torch::wait_in_slices(byzccl::Deadline::max(), [&](byzccl::Deadline) {
+    return pending.wait_for(byzccl::torch::kSlice);
+  });
+}
+
 void bind_communicator(py::module_& m) {
   py::class_<Pending, Holder<Pending>>(m, "Pending")
       .def(
           "wait",
           [](Pending& pending, bool records_stream) {
-            byzccl::torch::await(pending);
+            await(pending);
             const py::gil_scoped_release release;
             records_stream ? pending.wait() : pending.wait_without_recording();
           },
           py::arg("records_stream") = true)
       .def("done", &Pending::done, NoGil())
       .def("report", [](Pending& pending) {
-        byzccl::torch::await(pending);
+        await(pending);
         const py::gil_scoped_release release;
         return pending.report();
       });

@@ -5,7 +5,6 @@
 
 #include <ATen/ops/from_blob.h>
 
-#include <algorithm>
 #include <byzccl/node.hpp>
 #include <chrono>
 #include <optional>
@@ -57,19 +56,6 @@ const void* vector_of(const Node& node, const at::Tensor& tensor, std::string_vi
 
 /// The deadline `ms` from now. torch's longest wait is less than a month.
 Deadline after(std::int64_t ms) { return Clock::now() + milliseconds(ms); }
-
-/// Waits in slices and runs signal handlers between them. Throws what a handler raises.
-template <class Wait>
-void wait_in_slices(Deadline deadline, const Wait& wait) {
-  while (true) {
-    {
-      const py::gil_scoped_release release;
-      if (wait(std::min(deadline, Clock::now() + kSlice))) return;
-    }
-    if (PyErr_CheckSignals() != 0) throw py::error_already_set();
-    if (Clock::now() >= deadline) return;
-  }
-}
 
 /// Wraps a received vector in a tensor that keeps its memory alive.
 at::Tensor tensor_of(const Node& node, std::shared_ptr<const void> owner) {
@@ -123,9 +109,7 @@ py::list accounts(const Node& node) {
   }
   py::list list;
   for (const PeerAccount& account : accounts) {
-    const py::str why = py::reinterpret_steal<py::str>(PyUnicode_DecodeUTF8(
-        account.why.data(), static_cast<Py_ssize_t>(account.why.size()), "replace"));
-    list.append(py::make_tuple(account.gone, why, account.late, account.replayed));
+    list.append(py::make_tuple(account.gone, decoded(account.why), account.late, account.replayed));
   }
   return list;
 }
