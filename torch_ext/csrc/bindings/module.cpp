@@ -31,51 +31,38 @@
 #include "torch_ext/csrc/tensor/rows.hpp"
 #include "torch_ext/csrc/transport/gloo_backend.hpp"
 
+namespace byzccl::torch {
 namespace {
 
-using byzccl::torch::BlockingReduction;
-using byzccl::torch::Communicator;
-using byzccl::torch::Exchange;
-using byzccl::torch::Holder;
-using byzccl::torch::Job;
-using byzccl::torch::JobGroup;
-using byzccl::torch::MeetingTuple;
-using byzccl::torch::NoGil;
-using byzccl::torch::Pending;
-using byzccl::torch::refuse_on_error;
-using byzccl::torch::see_signals;
-using byzccl::torch::TimedStore;
-using byzccl::torch::Wire;
-
 /// An option that is not given keeps the default of the core.
-byzccl::CommunicatorOptions options_of(const std::string& algorithm,
-                                       std::optional<std::int64_t> timeout_ms,
-                                       const std::string& integrity,
-                                       std::optional<double> audit_rate,
-                                       std::optional<std::uint64_t> sketch_seed,
-                                       int ranks_per_voter, std::int64_t chunk_bytes,
-                                       const std::string& fused, int parts, bool planned) {
+CommunicatorOptions communicator_options_of(const std::string& algorithm,
+                                            std::optional<std::int64_t> timeout_ms,
+                                            const std::string& integrity,
+                                            std::optional<double> audit_rate,
+                                            std::optional<std::uint64_t> sketch_seed,
+                                            int ranks_per_voter, std::int64_t chunk_bytes,
+                                            const std::string& fused, int parts, bool planned) {
   BYZCCL_CHECK(chunk_bytes >= 0, "chunk_bytes must not be negative, got ", chunk_bytes);
-  byzccl::CommunicatorOptions options;
-  options.algorithm = byzccl::parse_algorithm(algorithm);
+  CommunicatorOptions options;
+  options.algorithm = parse_algorithm(algorithm);
   if (timeout_ms) options.timeout = std::chrono::milliseconds(*timeout_ms);
-  options.integrity = byzccl::parse_integrity(integrity);
+  options.integrity = parse_integrity(integrity);
   if (audit_rate) options.audit_rate = *audit_rate;
   options.sketch_seed = sketch_seed;
   options.ranks_per_voter = ranks_per_voter;
   options.chunk_bytes = static_cast<std::size_t>(chunk_bytes);
-  options.fused = byzccl::parse_fused(fused);
+  options.fused = parse_fused(fused);
   options.parts = parts;
   options.planned = planned;
-  options.warn = byzccl::torch::log_warning;
+  options.warn = log_warning;
   return options;
 }
 
-std::unique_ptr<Communicator> make(const MeetingTuple& met,
-                                   const c10::intrusive_ptr<c10d::Store>& store,
-                                   const byzccl::CommunicatorOptions& options, const Wire& wire,
-                                   const at::Device& device) {
-  const auto with_faults = [&](std::shared_ptr<byzccl::Transport> transport) {
+std::unique_ptr<Communicator> communicator_of(const MeetingTuple& met,
+                                              const c10::intrusive_ptr<c10d::Store>& store,
+                                              const CommunicatorOptions& options, const Wire& wire,
+                                              const at::Device& device) {
+  const auto with_faults = [&](std::shared_ptr<Transport> transport) {
     if (device.is_cpu()) return over(wire, std::move(transport));
     BYZCCL_CHECK(wire.delay_ms == 0 && wire.deceit == "none" && !wire.before_message,
                  "delay_ms, deceit and before_message are for tensors on the CPU, the device is ",
@@ -83,30 +70,29 @@ std::unique_ptr<Communicator> make(const MeetingTuple& met,
     return transport;
   };
   const auto& [backend, store_host, machines, ranks_per_voter] = met;
-  return byzccl::torch::make_communicator(
-      byzccl::torch::MeetingResult{backend, store_host, machines, ranks_per_voter}, store, options,
-      device, with_faults);
+  return make_communicator(MeetingResult{backend, store_host, machines, ranks_per_voter}, store,
+                           options, device, with_faults);
 }
 
 /// Returns the number of file descriptors that a communicator of `size` ranks needs, the number
 /// that this process may still open, and its limit; nullopt if there is no known limit.
 std::optional<std::array<std::size_t, 3>> descriptors(int size) {
-  const auto room = byzccl::torch::descriptor_room();
+  const auto room = descriptor_room();
   if (!room) return std::nullopt;
-  const std::size_t devices = byzccl::torch::gloo_interfaces().size();
-  return std::array{byzccl::torch::descriptors_needed(size, std::max<std::size_t>(1, devices)),
-                    room->free, room->limit};
+  const std::size_t devices = gloo_interfaces().size();
+  return std::array{descriptors_needed(size, std::max<std::size_t>(1, devices)), room->free,
+                    room->limit};
 }
 
-MeetingTuple meet(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                  std::int64_t timeout_ms, const at::Device& device, const std::string& what,
-                  int store_host, const std::string& machine, int ranks_per_voter,
-                  int global_rank) {
+MeetingTuple meet_for_python(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                             std::int64_t timeout_ms, const at::Device& device,
+                             const std::string& what, int store_host, const std::string& machine,
+                             int ranks_per_voter, int global_rank) {
   BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
   const py::gil_scoped_release release;
-  auto met = byzccl::torch::meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
-                                  c10::DeviceTypeName(device.type(), true), see_signals, what,
-                                  store_host, machine, ranks_per_voter, global_rank});
+  auto met = meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
+                   c10::DeviceTypeName(device.type(), true), see_signals, what, store_host, machine,
+                   ranks_per_voter, global_rank});
   return {std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter};
 }
 
@@ -120,8 +106,8 @@ py::dict build_info() {
   info["compiler"] = "g++ " __VERSION__;
 #endif
   info["torch"] = TORCH_VERSION;
-  info["kind"] = byzccl::kind();
-  const byzccl::torch::CudaBuild cuda = byzccl::torch::cuda_build();
+  info["kind"] = kind();
+  const CudaBuild cuda = cuda_build();
   info["cuda"] = cuda.compiled_runtime;
   info["cuda_runtime"] = cuda.runtime;
   info["cuda_driver"] = cuda.driver;
@@ -135,9 +121,7 @@ py::dict build_info() {
 /// Returns once Pending::wait would no longer wait for other ranks. If a signal handler raises, the
 /// reduction continues.
 void await(const Pending& pending) {
-  byzccl::torch::wait_in_slices(byzccl::Deadline::max(), [&](byzccl::Deadline) {
-    return pending.wait_for(byzccl::torch::kSlice);
-  });
+  wait_in_slices(Deadline::max(), [&](Deadline) { return pending.wait_for(kSlice); });
 }
 
 void bind_communicator(py::module_& m) {
@@ -162,16 +146,15 @@ void bind_communicator(py::module_& m) {
       .def(
           "add_in_call_order",
           [](Exchange& exchange, const at::Tensor& tensor) {
-            const byzccl::InCallOrder order;
+            const InCallOrder order;
             exchange.add(tensor);
           },
           py::arg("tensor"), NoGil())
       .def("refuse", &Exchange::refuse, py::arg("mistake"), NoGil())
       .def("finish", &Exchange::finish, NoGil());
 
-  byzccl::torch::bind_wire(m);
+  bind_wire(m);
 
-  using byzccl::StepBudget;
   py::class_<StepBudget, std::shared_ptr<StepBudget>>(m, "StepBudget")
       .def(py::init<>())
       .def("begin_step", &StepBudget::begin_step)
@@ -191,11 +174,11 @@ void bind_communicator(py::module_& m) {
           },
           py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"));
 
-  py::class_<byzccl::Ballot>(m, "Ballot")
+  py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
                        bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored,
                        bool lowers_f, std::shared_ptr<StepBudget> budget) {
-             byzccl::Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
+             Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
              ballot.enforce = enforce;
              ballot.exact = exact;
              ballot.finds_zeros = finds_zeros;
@@ -204,87 +187,80 @@ void bind_communicator(py::module_& m) {
              return ballot;
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
-           py::arg("weight_cap") = byzccl::kWeightCap, py::arg("enforce") = true,
-           py::arg("exact") = false, py::arg("finds_zeros") = false,
-           py::arg("ignored") = std::vector<int>(), py::arg("lowers_f") = false,
-           py::arg("budget") = py::none());
+           py::arg("weight_cap") = kWeightCap, py::arg("enforce") = true, py::arg("exact") = false,
+           py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
+           py::arg("lowers_f") = false, py::arg("budget") = py::none());
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")
       .def(py::init<Job>(), py::arg("job"))
       .def_readonly("job", &JobGroup::job);
   // The group's Python object owns the link.
-  m.def("set_job", &byzccl::torch::set_job, py::arg("group"), py::arg("link"),
-        py::keep_alive<1, 2>());
-  m.def("job_of", &byzccl::torch::job_of, py::arg("group"));
+  m.def("set_job", &set_job, py::arg("group"), py::arg("link"), py::keep_alive<1, 2>());
+  m.def("job_of", &job_of, py::arg("group"));
 
   // The holder is a shared_ptr because a Reducer's hook refers to the communicator weakly.
   py::class_<Communicator, std::shared_ptr<Communicator>>(m, "Communicator")
       .def(py::init([](const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
-                       const byzccl::CommunicatorOptions& options, const Wire& wire,
+                       const CommunicatorOptions& options, const Wire& wire,
                        const at::Device& device) {
              const py::gil_scoped_release release;
-             return std::shared_ptr<Communicator>(make(met, store, options, wire, device).release(),
-                                                  byzccl::torch::WithoutGil<Communicator>());
+             return std::shared_ptr<Communicator>(
+                 communicator_of(met, store, options, wire, device).release(),
+                 WithoutGil<Communicator>());
            }),
            py::arg("met"), py::arg("store"), py::arg("options"), py::arg("wire") = Wire(),
            py::arg("device") = at::Device(at::kCPU))
       .def_property_readonly("rank", &Communicator::rank)
       .def_property_readonly("size", &Communicator::size)
-      .def_property_readonly("algorithm",
-                             [](const Communicator& c) { return byzccl::to_text(c.algorithm()); })
       // These release the GIL, which another thread may need meanwhile to free tensors.
       .def_property_readonly("bytes_sent", py::cpp_function(&Communicator::bytes_sent, NoGil()))
       .def_property_readonly("bytes_received",
                              py::cpp_function(&Communicator::bytes_received, NoGil()))
       .def(
           "all_reduce",
-          [](Communicator& c, at::Tensor tensor, const byzccl::Rule& rule,
-             std::optional<at::Tensor> previous, const byzccl::Ballot& ballot) {
+          [](Communicator& c, at::Tensor tensor, const Rule& rule,
+             std::optional<at::Tensor> previous, const Ballot& ballot) {
             return refuse_on_error(c, [&] {
               return c.all_reduce_once(std::move(tensor), rule, std::move(previous), ballot);
             });
           },
           py::arg("tensor"), py::arg("rule"), py::arg("previous") = std::nullopt,
-          py::arg("ballot") = byzccl::Ballot(), NoGil())
+          py::arg("ballot") = Ballot(), NoGil())
       .def(
           "reduce",
-          [](Communicator& c, at::Tensor tensor, const byzccl::Rule& rule, int root) {
+          [](Communicator& c, at::Tensor tensor, const Rule& rule, int root) {
             return refuse_on_error(c, [&] { return c.reduce(std::move(tensor), rule, root); });
           },
           py::arg("tensor"), py::arg("rule"), py::arg("root"), NoGil())
       .def(
           "reduce_scatter",
-          [](Communicator& c, at::Tensor out, at::Tensor in, const byzccl::Rule& rule,
-             const byzccl::Ballot& ballot) {
+          [](Communicator& c, at::Tensor out, at::Tensor in, const Rule& rule,
+             const Ballot& ballot) {
             return refuse_on_error(
                 c, [&] { return c.reduce_scatter(std::move(out), std::move(in), rule, ballot); });
           },
-          py::arg("output"), py::arg("input"), py::arg("rule"),
-          py::arg("ballot") = byzccl::Ballot(), NoGil())
+          py::arg("output"), py::arg("input"), py::arg("rule"), py::arg("ballot") = Ballot(),
+          NoGil())
       .def(
           "begin",
-          [](Communicator& c, const byzccl::Rule& rule, const byzccl::Ballot& ballot) {
+          [](Communicator& c, const Rule& rule, const Ballot& ballot) {
             return refuse_on_error(c, [&] { return c.begin(rule, ballot); });
           },
-          py::arg("rule"), py::arg("ballot") = byzccl::Ballot(), NoGil())
+          py::arg("rule"), py::arg("ballot") = Ballot(), NoGil())
       .def("check_capture",
            [](const Communicator& c) {
-             const std::string refusal = byzccl::torch::find_capture_refusal(c.options(), c.size());
+             const std::string refusal = find_capture_refusal(c.options(), c.size());
              BYZCCL_CHECK(refusal.empty(), refusal);
            })
       .def("poll", &Communicator::poll, NoGil())
       .def("empty_like", &Communicator::empty_like, py::arg("tensor"), NoGil())
-      .def(
-          "refuse", [](Communicator& c, const std::string& mistake) { c.refuse(mistake); },
-          py::arg("mistake"), NoGil())
-      .def(
-          "abort", [](Communicator& c, const std::string& reason) { c.abort(reason); },
-          py::arg("reason"), NoGil())
+      .def("refuse", &Communicator::refuse, py::arg("mistake"), NoGil())
+      .def("abort", &Communicator::abort, py::arg("reason"), NoGil())
       .def(
           "survive",
           [](const std::shared_ptr<Communicator>& c, const c10::intrusive_ptr<c10d::Store>& store,
-             std::optional<Job> of_job) { byzccl::torch::survive(c, store, std::move(of_job)); },
+             std::optional<Job> of_job) { survive(c, store, std::move(of_job)); },
           py::arg("store"), py::arg("job") = std::nullopt, NoGil())
       .def_property_readonly(
           "waiting",
@@ -292,37 +268,36 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly("left", py::cpp_function(&Communicator::left, NoGil()));
 
   py::class_<BlockingReduction, Holder<BlockingReduction>>(m, "BlockingReduction")
-      .def(py::init([](std::shared_ptr<Communicator> communicator, const byzccl::Rule& rule,
-                       std::vector<at::Tensor> tensors, const byzccl::Ballot& ballot) {
+      .def(py::init([](std::shared_ptr<Communicator> communicator, const Rule& rule,
+                       std::vector<at::Tensor> tensors, const Ballot& ballot) {
              return Holder<BlockingReduction>(
                  new BlockingReduction(std::move(communicator), rule, std::move(tensors), ballot));
            }),
            py::arg("communicator"), py::arg("rule"), py::arg("tensors"),
-           py::arg("ballot") = byzccl::Ballot())
+           py::arg("ballot") = Ballot())
       .def("run", &BlockingReduction::run, NoGil())
       .def("is_done", &BlockingReduction::is_done);
 }
 
-}  // namespace
-
-PYBIND11_MODULE(_C, m) {
-  py::register_exception_translator(&byzccl::torch::translate);
-  py::class_<byzccl::CommunicatorOptions>(m, "CommunicatorOptions")
-      .def(py::init(&options_of), py::arg("algorithm"), py::arg("timeout_ms"), py::arg("integrity"),
-           py::arg("audit_rate"), py::arg("sketch_seed"), py::arg("ranks_per_voter"),
-           py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"), py::arg("planned"))
-      .def_readonly("planned", &byzccl::CommunicatorOptions::planned);
-  m.attr("ranks_of_node") = byzccl::kRanksOfNode;
-  m.attr("most_vectors") = byzccl::kMaxVectors;
-  byzccl::torch::bind_rule(m);
-  byzccl::torch::bind_report(m);
-  byzccl::torch::bind_serialized(m);
+void bind_module(py::module_& m) {
+  py::register_exception_translator(&translate);
+  py::class_<CommunicatorOptions>(m, "CommunicatorOptions")
+      .def(py::init(&communicator_options_of), py::arg("algorithm"), py::arg("timeout_ms"),
+           py::arg("integrity"), py::arg("audit_rate"), py::arg("sketch_seed"),
+           py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
+           py::arg("planned"))
+      .def_readonly("planned", &CommunicatorOptions::planned);
+  m.attr("ranks_of_node") = kRanksOfNode;
+  m.attr("most_vectors") = kMaxVectors;
+  bind_rule(m);
+  bind_report(m);
+  bind_serialized(m);
   bind_communicator(m);
-  m.def("next_store", &byzccl::torch::next_store, py::arg("group"), py::arg("store"),
-        py::arg("prefix"), NoGil());
-  m.def("meet", &meet, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("timeout_ms"),
-        py::arg("device"), py::arg("what") = "communicator", py::arg("store_host") = -1,
-        py::arg("machine") = "", py::arg("ranks_per_voter") = 1, py::arg("global_rank") = -1);
+  m.def("next_store", &next_store, py::arg("group"), py::arg("store"), py::arg("prefix"), NoGil());
+  m.def("meet", &meet_for_python, py::arg("store"), py::arg("rank"), py::arg("size"),
+        py::arg("timeout_ms"), py::arg("device"), py::arg("what") = "communicator",
+        py::arg("store_host") = -1, py::arg("machine") = "", py::arg("ranks_per_voter") = 1,
+        py::arg("global_rank") = -1);
   // For short messages between ranks outside their collectives. Every call has a timeout.
   py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
       .def(py::init([](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms) {
@@ -331,7 +306,6 @@ PYBIND11_MODULE(_C, m) {
            }),
            py::arg("store"), py::arg("limit_ms"))
       .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
-      .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
       .def("remove", &TimedStore::remove, py::arg("keys"), NoGil())
       .def(
           "get",
@@ -344,14 +318,19 @@ PYBIND11_MODULE(_C, m) {
             return value ? std::optional(py::bytes(*value)) : std::nullopt;
           },
           py::arg("key"));
-  byzccl::torch::bind_replicas(m);
-  byzccl::torch::bind_node(m);
-  byzccl::torch::bind_reducer(m);
-  byzccl::torch::bind_backend(m);
+  bind_replicas(m);
+  bind_node(m);
+  bind_reducer(m);
+  bind_backend(m);
   m.def("descriptors", &descriptors, py::arg("size"));
-  m.def("digests", &byzccl::torch::digests, py::arg("tensors"), NoGil());
+  m.def("digests", &torch::digests, py::arg("tensors"), NoGil());
   m.def("build_info", &build_info);
-  m.def("automatic_fused", &byzccl::describe_automatic_fused);
-  byzccl::torch::bind_attack(m);
+  m.def("automatic_fused", &describe_automatic_fused);
+  bind_attack(m);
   m.attr("version") = BYZCCL_VERSION;
 }
+
+}  // namespace
+}  // namespace byzccl::torch
+
+PYBIND11_MODULE(_C, m) { byzccl::torch::bind_module(m); }

@@ -118,14 +118,9 @@ void bind_reducer(py::module_& m) {
 
   using Each = std::vector<std::int64_t>;
   py::class_<StepCounts>(m, "StepCounts")
-      .def(py::init([](std::int64_t steps, Each excluded, Each broken, Each altered,
-                       std::int64_t unguarded, std::int64_t passes) {
-             return StepCounts{
-                 steps, std::move(excluded), std::move(broken), std::move(altered), unguarded,
-                 passes};
-           }),
-           py::arg("steps"), py::arg("excluded"), py::arg("broken"), py::arg("altered"),
-           py::arg("unguarded"), py::arg("passes"))
+      .def(py::init<std::int64_t, Each, Each, Each, std::int64_t, std::int64_t>(), py::arg("steps"),
+           py::arg("excluded"), py::arg("broken"), py::arg("altered"), py::arg("unguarded"),
+           py::arg("passes"))
       .def_readonly("steps", &StepCounts::steps)
       .def_readonly("excluded", &StepCounts::excluded)
       .def_readonly("broken", &StepCounts::broken)
@@ -154,9 +149,7 @@ void bind_reducer(py::module_& m) {
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
            py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false)
-      .def(
-          "use_rule", [](ReducerHook& hook, const Rule& rule) { hook.use_rule(rule); },
-          py::arg("rule"))
+      .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",
           [](ReducerHook& hook, bool participates, std::optional<double> weight) {
