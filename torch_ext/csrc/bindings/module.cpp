@@ -7,6 +7,7 @@
 #include <torch/headeronly/version.h>
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <byzccl/in_call_order.hpp>
 #include <cstddef>
@@ -123,6 +124,23 @@ py::dict build_info() {
 void await(const Pending& pending) {
   wait_in_slices(Deadline::max(), [&](Deadline) { return pending.wait_for(kSlice); });
 }
+
+/// One reduce_whole() for Python. A signal handler raises only between Python instructions: either
+/// before run(), when nothing has been sent, or after it, when the result is complete. `is_done`
+/// tells which.
+struct BlockingReduction {
+  const std::shared_ptr<Communicator> communicator;
+  const Rule rule;
+  const std::vector<at::Tensor> tensors;
+  const Ballot ballot;
+  std::atomic<bool> is_done = false;
+
+  void run() {
+    if (is_done) return;
+    reduce_whole(*communicator, rule, tensors, ballot);
+    is_done = true;
+  }
+};
 
 void bind_communicator(py::module_& m) {
   py::class_<Pending, Holder<Pending>>(m, "Pending")
@@ -268,15 +286,11 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly("left", py::cpp_function(&Communicator::left, NoGil()));
 
   py::class_<BlockingReduction, Holder<BlockingReduction>>(m, "BlockingReduction")
-      .def(py::init([](std::shared_ptr<Communicator> communicator, const Rule& rule,
-                       std::vector<at::Tensor> tensors, const Ballot& ballot) {
-             return Holder<BlockingReduction>(
-                 new BlockingReduction(std::move(communicator), rule, std::move(tensors), ballot));
-           }),
+      .def(py::init<std::shared_ptr<Communicator>, Rule, std::vector<at::Tensor>, Ballot>(),
            py::arg("communicator"), py::arg("rule"), py::arg("tensors"),
            py::arg("ballot") = Ballot())
       .def("run", &BlockingReduction::run, NoGil())
-      .def("is_done", &BlockingReduction::is_done);
+      .def("is_done", [](const BlockingReduction& reduction) { return reduction.is_done.load(); });
 }
 
 void bind_module(py::module_& m) {

@@ -4,21 +4,15 @@
 #include <optional>
 
 #include "csrc/recovery/survival.hpp"
-#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/tensor/refusal.hpp"
 
 namespace byzccl::torch {
 namespace {
 
-std::vector<at::Tensor> copies_of(const std::vector<at::Tensor>& tensors,
-                                  Communicator& communicator) {
-  try {
-    std::vector<at::Tensor> all;
-    for (const at::Tensor& tensor : tensors) all.push_back(tensor.detach().clone());
-    return all;
-  } catch (const std::exception& error) {  // such as out of memory, on this rank only
-    communicator.refuse(message_of(error));
-    throw;
-  }
+std::vector<at::Tensor> copies_of(const std::vector<at::Tensor>& tensors) {
+  std::vector<at::Tensor> all;
+  for (const at::Tensor& tensor : tensors) all.push_back(tensor.detach().clone());
+  return all;
 }
 
 void restore(const std::vector<at::Tensor>& tensors, const std::vector<at::Tensor>& given) {
@@ -37,7 +31,8 @@ Pending reduce_whole(Communicator& communicator, const Rule& rule,
     return pending.emplace(exchange.finish());
   };
   if (const std::shared_ptr<recovery::Survival> survival = communicator.survival()) {
-    const std::vector<at::Tensor> given = copies_of(tensors, communicator);
+    const std::vector<at::Tensor> given =
+        refuse_on_error(communicator, [&] { return copies_of(tensors); });
     begin();  // outside settle(), because only this rank may have invalid tensors
     survival->settle(rule, 1, [&](bool again) {
       if (again) restore(tensors, given);
@@ -47,12 +42,6 @@ Pending reduce_whole(Communicator& communicator, const Rule& rule,
     begin().wait();
   }
   return *pending;
-}
-
-void BlockingReduction::run() {
-  if (done_) return;
-  reduce_whole(*communicator_, rule_, tensors_, ballot_);
-  done_ = true;
 }
 
 }  // namespace byzccl::torch
