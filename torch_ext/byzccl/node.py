@@ -87,11 +87,9 @@ class Node:
         count = integer_of(count, "count")
         if not isinstance(dtype, torch.dtype):
             raise InvalidArgument(f"dtype must be a torch.dtype, got {type_name(dtype)}")
-        options = _C.NodeOptions(
-            integer_of(kinds, "kinds", 32),
-            integer_of(kept, "kept", 32),
-            integer_of(unsent, "unsent", 32),
-        )
+        kinds = integer_of(kinds, "kinds", 32)
+        kept = integer_of(kept, "kept", 32)
+        unsent = integer_of(unsent, "unsent", 32)
         self._timeout = resolve(timeout, group)
         timeout_ms = self._timeout // timedelta(milliseconds=1)
         prefix = f"byzccl/node/{group.group_name}"
@@ -109,8 +107,7 @@ class Node:
             "node",
             store_host_of(group),
         )
-        like = torch.empty(0, dtype=dtype)
-        self._core: _C.Node | None = _C.Node(met, store, count, like, options)
+        self._core: _C.Node | None = _C.Node(met, store, count, dtype, kinds, kept, unsent)
         self._maker = os.getpid()
         close_at_exit(self)
 
@@ -173,10 +170,12 @@ class Node:
         ranks = [] if sources is None else _ranks_of(sources, "sources")
         if sources is not None and not ranks:
             raise InvalidArgument("sources must be at least one rank, got none")
-        quorum = _C.Quorum(
-            integer_of(kind, "kind", 32), integer_of(step, "step"), integer_of(q, "q", 32), ranks
+        kind, step, q = (
+            integer_of(kind, "kind", 32),
+            integer_of(step, "step"),
+            integer_of(q, "q", 32),
         )
-        found, vectors = core.collect(quorum, self._milliseconds(timeout), mine)
+        found, vectors = core.collect(kind, step, q, ranks, self._milliseconds(timeout), mine)
         return Collected(tuple(found), tuple(vectors))
 
     def flush(self, timeout: Timeout = None) -> bool:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for Node, NodeOptions and Quorum.
+// Python bindings for Node.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -34,12 +34,12 @@ at::ScalarType type_of(DType dtype) {
   return at::kFloat;
 }
 
-std::unique_ptr<Node> make(const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
-                           std::int64_t count, at::ScalarType type, const NodeOptions& options) {
+Holder<Node> node_over(const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
+                       std::int64_t count, at::ScalarType type, int kinds, int kept, int unsent) {
   const DType dtype = dtype_of(type);
   const py::gil_scoped_release release;
-  return std::make_unique<Node>(c10d_transport(std::get<0>(met), store, std::get<1>(met)), count,
-                                dtype, options);
+  return Holder<Node>(new Node(c10d_transport(std::get<0>(met), store, std::get<1>(met)), count,
+                               dtype, {.kinds = kinds, .kept = kept, .unsent = unsent}));
 }
 
 /// Returns the data of `tensor`.
@@ -65,9 +65,12 @@ at::Tensor tensor_of(const Node& node, std::shared_ptr<const void> owner) {
       at::TensorOptions(type_of(node.dtype())));
 }
 
-std::pair<std::vector<int>, std::vector<at::Tensor>> collect(Node& node, Quorum quorum,
+std::pair<std::vector<int>, std::vector<at::Tensor>> collect(Node& node, int kind,
+                                                             std::int64_t step, int q,
+                                                             std::vector<int> sources,
                                                              std::int64_t timeout_ms,
                                                              const std::optional<at::Tensor>& own) {
+  Quorum quorum{kind, step, q, std::move(sources), {}};
   if (own) quorum.own = vector_of(node, *own, "own");
   const Deadline deadline = after(timeout_ms);
   wait_in_slices(deadline, [&](Deadline end) { return node.wait(quorum, end); });
@@ -117,28 +120,13 @@ py::list accounts(const Node& node) {
 }  // namespace
 
 void bind_node(py::module_& m) {
-  py::class_<NodeOptions>(m, "NodeOptions")
-      .def(py::init([](int kinds, int kept, int unsent) {
-             return NodeOptions{.kinds = kinds, .kept = kept, .unsent = unsent};
-           }),
-           py::arg("kinds"), py::arg("kept"), py::arg("unsent"));
-
-  py::class_<Quorum>(m, "Quorum")
-      .def(py::init([](int kind, std::int64_t step, int q, std::vector<int> sources) {
-             return Quorum{kind, step, q, std::move(sources), {}};
-           }),
-           py::arg("kind"), py::arg("step"), py::arg("q"), py::arg("sources"));
-
   py::class_<Node, Holder<Node>>(m, "Node")
-      .def(py::init([](const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
-                       std::int64_t count, const at::Tensor& like, const NodeOptions& options) {
-             return Holder<Node>(make(met, store, count, like.scalar_type(), options).release());
-           }),
-           py::arg("met"), py::arg("store"), py::arg("count"), py::arg("like"), py::arg("options"))
+      .def(py::init(&node_over), py::arg("met"), py::arg("store"), py::arg("count"),
+           py::arg("dtype"), py::arg("kinds"), py::arg("kept"), py::arg("unsent"))
       .def("publish", &publish, py::arg("kind"), py::arg("step"), py::arg("tensor"), py::arg("to"),
            py::arg("copy"), NoGil())
-      .def("collect", &collect, py::arg("quorum"), py::arg("timeout_ms"),
-           py::arg("own") = std::nullopt)
+      .def("collect", &collect, py::arg("kind"), py::arg("step"), py::arg("q"), py::arg("sources"),
+           py::arg("timeout_ms"), py::arg("own"))
       .def("flush", &flush, py::arg("timeout_ms"))
       .def("accounts", &accounts)
       .def_property_readonly("bytes_sent", &Node::bytes_sent)
