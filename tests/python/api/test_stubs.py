@@ -51,12 +51,9 @@ def test_classes_have_the_members_that_the_stub_states():
     for stub in classes:
         compiled = getattr(_C, stub.name)
         methods = {node.name: node for node in stub.body if isinstance(node, ast.FunctionDef)}
-        assert set(methods) - {"__init__"} == members(compiled), stub.name
+        attributes = {node.target.id for node in stub.body if isinstance(node, ast.AnnAssign)}
+        assert attributes | set(methods) - {"__init__"} == members(compiled), stub.name
+        for name in attributes:
+            assert isinstance(inspect.getattr_static(compiled, name), property), name
         for name, method in methods.items():
-            member = inspect.getattr_static(compiled, name)
-            if isinstance(member, property):
-                assert [d.id for d in method.decorator_list if isinstance(d, ast.Name)] == [
-                    "property"
-                ]
-            else:
-                check_function(method, getattr(compiled, name))
+            check_function(method, getattr(compiled, name))
