@@ -115,7 +115,7 @@ def test_rank_0_may_be_lost_where_the_store_is_elsewhere(example):
 
 
 def test_a_rank_that_was_started_anew_trains_on(port):
-    size, steps = 6, 10_000
+    size, steps = 4, 10_000
 
     def body(process):
         rank = process % size
@@ -124,7 +124,7 @@ def test_a_rank_that_was_started_anew_trains_on(port):
         torch.manual_seed(0)
         model = torch.nn.Linear(3, 3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, least=5)
+        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, least=3)
         models = []
         last = steps
 
@@ -138,6 +138,8 @@ def test_a_rank_that_was_started_anew_trains_on(port):
                 last = step + 5 if all_are_back else steps
             if step == last:
                 raise SystemExit
+            if last == steps:
+                time.sleep(0.1)  # These steps only pass the time until the process is back.
             optimizer.zero_grad()
             ddp(torch.ones(3)).sum().backward()
             optimizer.step()

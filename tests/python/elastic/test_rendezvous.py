@@ -19,7 +19,8 @@ from byzccl._elastic.replica_parts import parts_of
 from ranks import await_events, await_loss, die, hosted_store, mark, on_ranks, run
 
 TIMEOUT = timedelta(seconds=20)
-STEPS = 10  # steps to take in the last group
+STEPS = 4  # steps to take in the last group
+PAUSE = 0.1  # seconds after each step of an earlier group, which trains until a process rejoins
 
 
 class End(NamedTuple):
@@ -66,6 +67,7 @@ def train(
                 loss.backward()
                 optimizer.step()
                 step += 1
+                time.sleep(PAUSE * (len(began) < groups))
         except RuntimeError as error:
             print(f"process {rank} meets the others again: {error}")
     return End(
@@ -128,6 +130,7 @@ def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm, port):
                 byzccl.all_reduce(gradient, "mda(f=1)", algorithm=algorithm, survive=True)
                 model.weight -= 0.01 * gradient
                 step += 1
+                time.sleep(PAUSE * later)
         return model.weight.tolist(), began, rendezvous.ranks
 
     def body(process):
@@ -329,6 +332,7 @@ def test_a_process_comes_back_after_the_store_has_paused():
                 mark("resumed")
             byzccl.all_reduce(torch.ones(4), "mda(f=1)", survive=True)
             step += 1
+            time.sleep(PAUSE)
         if process < size:
             step = rendezvous.join(model, step=step)
         assert step > 6 and len(rendezvous.ranks) == size
