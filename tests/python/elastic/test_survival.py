@@ -8,6 +8,7 @@ import random
 import re
 import signal
 import threading
+import time
 from datetime import timedelta
 
 import pytest
@@ -46,7 +47,7 @@ def train(rank: int, lost: tuple[int, ...], at: int, end, **options) -> dict:
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda s: s.name)
 @pytest.mark.parametrize("lost", [(3,), (2, 5)], ids=str)
 def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
-    n, at = 8, 4
+    n, at = 5 + len(lost), 4
 
     def body(rank):
         return train(rank, lost, at, lambda: os.kill(os.getpid(), number))
@@ -131,11 +132,13 @@ def test_whenever_a_rank_dies_the_others_stay_replicas(rank, rule, scores, optio
         ddp, rule, timeout=TIMEOUT, survive=True, robust_buffers=True, **options
     )
     optimizer = torch.optim.Adam(net.parameters())
-    for step in range(60):
-        if rank == 1 and step == 2:  # DDP itself needs all ranks before this step.
-            moment = random.random() / 5
+    starts = []
+    for step in range(14):
+        starts.append(time.monotonic())
+        if rank == 1 and step == 3:  # DDP itself needs all ranks in the first two steps.
+            moment = random.uniform(0, 3 * (starts[3] - starts[2]))
             threading.Timer(moment, os.kill, (os.getpid(), signal.SIGKILL)).start()
-        if rank == 1 and step == 50:  # a fast machine gets here before the timer fires
+        if rank == 1 and step == 10:  # The timer is late if the measured step was slow.
             signal.pause()
         loss_of(ddp, rank, step).backward()
         optimizer.step()
