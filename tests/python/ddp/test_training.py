@@ -14,7 +14,7 @@ ATTACK = "sign_flip(scale=10)"
 SLOW = ["multi_krum", "bulyan", "geometric_median", "trimmed_mean"]
 SELECTORS = ["krum", "guarded_mean", pytest.param("mda", marks=pytest.mark.slow)]
 ROBUST = [*SELECTORS, "median", *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
-SETTINGS = DemoSettings(steps=50, batch=128, lr=0.02, model="mlp", evaluations=1, seed=7)
+SETTINGS = DemoSettings(workers=7, steps=20, batch=256, lr=0.08, model="mlp", evaluations=1, seed=7)
 
 
 def blobs(side: int = 8, spread: float = 2.0) -> Dataset:

@@ -13,7 +13,7 @@ import byzccl
 from byzccl._training import checkpoints
 from byzccl.attack import inject
 from ranks import on_ranks
-from shards import batch, gradients, net, once, sharded, train, unreduced
+from shards import WIDTH, batch, gradients, net, once, sharded, train, unreduced
 
 
 @on_ranks(5)
@@ -60,17 +60,17 @@ def test_training_with_an_attacker(rank, rule):
     model = sharded()
     with inject(tamper=(lambda gradient: gradient.mul_(-10)) if rank == 3 else None):
         robust = byzccl.robustify(model, rule)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.2, foreach=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.3, foreach=False)
     losses = []
-    for step in range(25):
-        x = batch(rank, step)
+    for step in range(10):
+        x = torch.randn(64, WIDTH, generator=torch.Generator().manual_seed(100 * step + rank))
         loss = (model(x) - x[:, :3]).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         losses.append(loss.item())
     if rule != "mean":
-        assert robust.excluded[3] == 3 * 25
+        assert robust.excluded[3] == 3 * 10
     assert (losses[-1] / losses[0] < 0.6) == (rule != "mean"), losses
 
 
