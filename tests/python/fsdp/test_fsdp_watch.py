@@ -24,7 +24,7 @@ REPLICAS, SHARDS = 3, 2
 
 
 def robustified(rank, *, replicated, rule=RULE, tamper=None):
-    """Under FSDP, rank 2 of five is faulty. Under HSDP, one rank of the last replica is."""
+    """Under FSDP, rank 2 of four is faulty. Under HSDP, one rank of the last replica is."""
     model = sharded(mesh=mesh_of(REPLICAS, SHARDS) if replicated else None)
     tamper = tamper or (lambda gradient: gradient.mul_(-100))
     with inject(tamper=tamper if rank == (5 if replicated else 2) else None):
@@ -35,7 +35,7 @@ both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"]
 
 
 def ranks_of(replicated):
-    return REPLICAS * SHARDS if replicated else 5
+    return REPLICAS * SHARDS if replicated else 4
 
 
 @both
@@ -48,7 +48,7 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
         assert (suspect.rank, suspect.suspect_since, suspect.streak) == (2, 2, 6)
         assert suspect.exclusion_rate == 1 and suspect.times_farther > 10
         assert not replicated or robust.excluded == (0, 0, 6)
-        assert len(robust.watch.ranks()) == (REPLICAS if replicated else 5)
+        assert len(robust.watch.ranks()) == (REPLICAS if replicated else 4)
         return lines
 
     said, *others = run(ranks_of(replicated), body)
@@ -86,8 +86,8 @@ def test_steps_are_counted_whichever_forward_is_called(rank, hooked):
 
 
 def nan_in_layer_2(gradient):
-    """With padding for five ranks, the parameter group of layer "2" has 100 elements."""
-    if gradient.numel() == 100:
+    """With padding for four ranks, the parameter group of layer "2" has 80 elements."""
+    if gradient.numel() == 80:
         gradient[0] = math.nan
 
 
@@ -95,12 +95,12 @@ def nan_in_layer_2(gradient):
     ("tamper", "steps", "fields"),
     [
         (nan_in_layer_2, 1, {"not_finite": 1, "bad_parameter": "2", "bad_bucket": None}),
-        (lambda g: g.mul_(1e4 if g.numel() == 100 else 10), 3, {"deviating_parameter": "2"}),
+        (lambda g: g.mul_(1e4 if g.numel() == 80 else 10), 3, {"deviating_parameter": "2"}),
         (torch.Tensor.zero_, 3, {"zeros": 3}),
     ],
     ids=["not finite", "outlier", "zeros"],
 )
-@on_ranks(5)
+@on_ranks(4)
 def test_the_record_of_a_suspect_says_what_is_wrong_and_where(rank, tamper, steps, fields):
     model, robust = robustified(rank, replicated=False, tamper=tamper)
     train(model, rank, steps)

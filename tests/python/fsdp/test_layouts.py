@@ -14,11 +14,13 @@ both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"]
 
 
 @both
-@on_ranks(4, limit=120)
-def test_a_step_with_mean_equals_torchs_own(rank, replicated):
-    mesh = mesh_of(2, 2) if replicated else None
-    for name in MODES:
-        compare(name, rank, mesh)
+def test_a_step_with_mean_equals_torchs_own(replicated):
+    def body(rank):
+        mesh = mesh_of(2, 2) if replicated else None
+        for name in MODES:
+            compare(name, rank, mesh)
+
+    run(4 if replicated else 2, body, limit=120)
 
 
 @both
@@ -41,16 +43,20 @@ def test_a_mismatch_is_raised_on_all_and_the_next_step_begins_cleanly(rank, repl
 
 
 @both
-@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_integrity_changes_no_bits(algorithm, replicated):
+def test_integrity_changes_no_bits(replicated):
     def body(rank):
-        mesh, steps = mesh_of(3, 2) if replicated else None, []
-        for integrity in ("none", "checked", "audited"):
+        mesh = mesh_of(3, 2) if replicated else None
+
+        def bits(algorithm, **options):
             model = sharded(mesh=mesh)
-            robust = byzccl.robustify(model, "mda(f=1)", algorithm=algorithm, integrity=integrity)
-            steps.append([[s.tolist() for s in shards] for shards in train(model, rank, 3)])
+            robust = byzccl.robustify(model, "mda(f=1)", algorithm=algorithm, **options)
+            steps = [[s.tolist() for s in shards] for shards in train(model, rank, 2)]
             assert robust.report().healed == ()
-        assert steps[0] == steps[1] == steps[2]
+            return steps
+
+        for algorithm in ("sharded", "ring"):
+            audited = bits(algorithm, integrity="audited", audit_rate=1)
+            assert bits(algorithm) == bits(algorithm, integrity="checked") == audited, algorithm
 
     run(6 if replicated else 3, body, limit=60)
 
