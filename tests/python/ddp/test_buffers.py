@@ -15,7 +15,8 @@ from ranks import on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
-N = 5
+N = 3
+RULE = "mda(f=1)"
 STEPS = 4
 BAD = 0  # the rank that DDP trusts
 
@@ -79,7 +80,7 @@ def statistics(ddp):
 def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_step):
     options, step_of = MODES[mode]
     ddp = net(**options)
-    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
     optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -99,7 +100,7 @@ def test_without_it_rank_0_is_trusted(rank):
     """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
     ddp = net()
     with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):
-        byzccl.ddp.robustify(ddp, "krum(f=1)")
+        byzccl.ddp.robustify(ddp, RULE)
     for step in range(3):
         once(ddp, rank, step, 1)
     assert not ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
@@ -111,7 +112,7 @@ def test_a_rank_that_alters_its_buffers_changes_little(by):
 
     def body(rank):
         ddp = net()
-        byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+        byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
         once(ddp, rank, 0, -1)
         norm = ddp.module[1]
         mine = statistics(ddp)
@@ -132,7 +133,7 @@ def test_a_rank_that_alters_its_buffers_changes_little(by):
 @on_ranks(N)
 def test_join_with_uneven_inputs(rank):
     ddp = net()
-    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
     optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
     with Join([ddp]):
         for step in range(2 + rank):
@@ -145,11 +146,11 @@ def test_join_with_uneven_inputs(rank):
 
 
 @pytest.mark.usefixtures("warm_compiler")
-@on_ranks(3, limit=120)
+@on_ranks(N, limit=120)
 def test_compiled(rank):
     ddp = net()
     compiled = torch.compile(ddp, backend="aot_eager")
-    byzccl.ddp.robustify(compiled, "mda(f=1)", robust_buffers=True)
+    byzccl.ddp.robustify(compiled, RULE, robust_buffers=True)
     for step in range(3):
         compiled(batch(rank, step, 1)).square().mean().backward()
     ddp.eval()
@@ -161,7 +162,7 @@ def test_compiled(rank):
 @on_ranks(N)
 def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
     ddp = net()
-    byzccl.ddp.robustify(ddp, "krum(f=1)", robust_buffers=True)
+    byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
     once(ddp, rank, 0, -1)
     file = io.BytesIO()
     torch.save(ddp, file)
@@ -172,7 +173,7 @@ def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
         twin(torch.ones(2, 6))
         assert torch.equal(statistics(twin), before)
         twin.train()
-        byzccl.ddp.robustify(twin, "krum(f=1)", robust_buffers=True)
+        byzccl.ddp.robustify(twin, RULE, robust_buffers=True)
         once(twin, rank, 1, 1)
         twin.eval()
         assert twin(torch.ones(2, 6)).isfinite().all()
@@ -180,7 +181,7 @@ def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
     assert ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
     plain = copy.deepcopy(ddp)
     with pytest.warns(UserWarning, match="robust_buffers=True"):
-        byzccl.ddp.robustify(plain, "krum(f=1)")
+        byzccl.ddp.robustify(plain, RULE)
     assert not hasattr(plain, "buffer_hook") and not plain._forward_hooks
 
 

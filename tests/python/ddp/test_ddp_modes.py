@@ -11,7 +11,6 @@ from replicas import accumulating, batch, model, once, skipping_on_one_rank, tra
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 N = 3
-STEPS = 4
 
 
 def skipping(ddp, rank, step):
@@ -85,21 +84,23 @@ CASES = [(mode, "sharded") for mode in MODES] + [(mode, "ring") for mode in RING
 @on_ranks(N)
 def test_mean_is_plain_ddp_and_krum_selects_once(rank, mode, algorithm):
     options, backward, reductions = MODES[mode]
+    # DDP rebuilds its buckets after one step, or after two with a static graph. Two more follow.
+    steps = 4 if "static_graph" in options else 3
     rough = mode in ("two_dtypes,bfloat16", "autocast")
     bounds = {"rtol": 2e-2, "atol": 2e-3} if rough else {"rtol": 1e-5, "atol": 1e-6}
-    plain = train(model(**options), rank, STEPS, backward)
+    plain = train(model(**options), rank, steps, backward)
     ddp = model(**options)
     robust = byzccl.ddp.robustify(ddp, "mean", algorithm=algorithm)
-    for ours, theirs in zip(train(ddp, rank, STEPS, backward), plain, strict=True):
+    for ours, theirs in zip(train(ddp, rank, steps, backward), plain, strict=True):
         torch.testing.assert_close(ours, theirs, **bounds)
-    assert robust.report().step + 1 == STEPS * reductions
+    assert robust.report().step + 1 == steps * reductions
 
     ddp = model(**options)
     robust = byzccl.ddp.robustify(ddp, "krum(f=0)", algorithm=algorithm)
-    last = train(ddp, rank, STEPS, backward)[-1]
+    last = train(ddp, rank, steps, backward)[-1]
     report = robust.report()
     assert sorted(report.weights.tolist()) == [0, 0, 1] and report.algorithm == algorithm
-    assert report.step + 1 == STEPS * reductions
+    assert report.step + 1 == steps * reductions
     managed = sum(p.numel() for p in ddp.parameters())
     assert report.d < managed if mode == "unused_buckets_skipped" else report.d == managed
     return last

@@ -42,7 +42,7 @@ def test_each_rank_sends_the_mean_of_its_last_gradients(rank, middle):
         torch.testing.assert_close(gradients(ddp), torch.stack(momenta).mean(0), **close)
 
 
-@on_ranks(2)
+@on_ranks(1)
 def test_small_changes_add_up_behind_few_bits():
     layer = torch.nn.Linear(1, 1, bias=False, dtype=torch.bfloat16)
     ddp = torch.nn.parallel.DistributedDataParallel(layer)

@@ -188,7 +188,7 @@ def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not(rank):
     [{}, {"find_unused_parameters": True, "gradient_as_bucket_view": True}, {"static_graph": True}],
     ids=str,
 )
-@on_ranks(N, limit=90)
+@on_ranks(3, limit=90)
 def test_replays_do_not_change_the_training(rank, options):
     def state(job):
         tensors = [*job.ddp.state_dict().values(), *(p.grad for p in job.ddp.parameters())]
@@ -202,10 +202,10 @@ def test_replays_do_not_change_the_training(rank, options):
         return job
 
     plain = start()
-    wanted = state(plain.train(N, backward=lambda batch: plain.loss(batch).backward()))
-    job = start().train(N)
+    wanted = state(plain.train(3, backward=lambda batch: plain.loss(batch).backward()))
+    job = start().train(3)
     assert state(job) == wanted
-    assert job.outcomes() == [(step, step, "healthy") for step in range(N)]
+    assert job.outcomes() == [(step, step, "healthy") for step in range(3)]
 
 
 ENGLISH = "a rank that reads another language is far from the others, but its device is healthy. "

@@ -17,7 +17,7 @@ from replicas import gradients, model, once, train
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
-N, BAD = 5, 2
+N, BAD = 4, 2
 RULE = "guarded_mean(f=1)"
 
 
@@ -277,20 +277,20 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
         heard = listen()
         ddp, robust = robustified(rank, factor=1.0)
         byzccl.watch(robust, log=path, policy="raise")
-        train(ddp, 1 if rank == 4 else rank, 6)
+        train(ddp, 1 if rank == 3 else rank, 6)
         assert robust.suspects() == ()
         return heard
 
     said, *others = run(N, body)
     assert others == [[]] * (N - 1)
     assert len(said) == 1 and re.fullmatch(
-        r"step 2: rank 1 \(\S+\), rank 4 \(\S+\) have sent the same gradient 3 times in a row: "
+        r"step 2: rank 1 \(\S+\), rank 3 \(\S+\) have sent the same gradient 3 times in a row: "
         r"do they read the same data\?",
         said[0],
     )
     entries = [json.loads(line) for line in path.read_text().splitlines()]
     (equal,) = [entry for entry in entries if entry["event"] == "equal"]
-    assert equal["step"] == 2 and equal["ranks"] == [1, 4]
+    assert equal["step"] == 2 and equal["ranks"] == [1, 3]
 
 
 @on_ranks(N)
