@@ -80,14 +80,18 @@ def test_the_page_of_the_command_line_has_every_flag_and_no_other():
         assert named - shared == known - shared, heading
 
 
+@cache
+def known_options() -> set[str]:
+    text = sources("include", "csrc", "torch_ext", "cmake", "tests")
+    text += (ROOT / "CMakeLists.txt").read_text() + (ROOT / "Makefile").read_text()
+    return set(re.findall(r"\bBYZCCL_\w+", text))
+
+
 @each_page
 def test_options_and_symbols_exist(page):
     text = page.read_text()
     code = "\n".join([*spans(text), *blocks(text, "", "bash", "cpp", "cmake", "python")])
-    everywhere = sources("include", "csrc", "torch_ext", "cmake", "tests")
-    everywhere += (ROOT / "CMakeLists.txt").read_text() + (ROOT / "Makefile").read_text()
-    for option in set(re.findall(r"\bBYZCCL_[A-Z_]+\b", code)):
-        assert re.search(rf"\b{option}\b", everywhere), option
+    assert not set(re.findall(r"\bBYZCCL_[A-Z_]+\b", code)) - known_options()
     for symbol in set(re.findall(r"\bbyzccl((?:::\w+)+)", code)):
         last = symbol.rpartition("::")[2]
         assert re.search(rf"\b{last}\b", sources("include", "torch_ext/csrc", "cmake")), symbol

@@ -128,7 +128,7 @@ def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
 
 def test_top_and_report_count_damaged_lines(tmp_path, cli):
     path = tmp_path / "run.jsonl"
-    write(path, 5, bad=4)
+    write(path, 5, bad=4, rule="median")  # Its report has no picture, which is slow to draw.
     lines = path.read_bytes().splitlines()
     lines[-1] = lines[-1][:-9]  # This line is still being written.
     for place, line, count, said in (
@@ -208,13 +208,13 @@ def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, cli, glued):
     path, second = tmp_path / "run.jsonl", tmp_path / "second.jsonl"
     write(path, 10, bad=1)
     path.write_bytes(path.read_bytes()[:-30])
-    write(second if glued else path, 3, bad=4, rule="mda(f=2)")
+    write(second if glued else path, 3, bad=4, rule="median")
     if glued:  # as earlier versions appended
         path.write_bytes(path.read_bytes() + second.read_bytes())
     else:
         assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
     found = json.loads(cli("top", path, "--json")[1])
-    assert (found["rule"], found["step"]) == ("mda(f=2)", 2)
+    assert (found["rule"], found["step"]) == ("median", 2)
     assert json.loads(cli("report", path, "--json")[1])["steps"] == 3
 
 
