@@ -3,6 +3,7 @@
 
 import contextlib
 import gc
+import importlib
 import os
 import sys
 from functools import partial
@@ -43,6 +44,7 @@ def pytest_collection_finish():
 def warm_compiler():
     """Loads torch's compiler once, which each rank would otherwise spend seconds on."""
     if torch.cuda.device_count() == 0:  # It would start CUDA, which forked ranks then cannot use.
+        importlib.import_module("torch.distributed.tensor.experimental")  # Dynamo does so lazily.
         x = torch.ones(2, requires_grad=True)
         torch.compile(lambda x: x.sin(), backend="aot_eager")(x).sum().backward()
         torch._dynamo.utils.counters.clear()  # Probes read from these whether a rank has compiled.
