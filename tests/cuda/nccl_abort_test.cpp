@@ -94,7 +94,8 @@ TEST_CASE("abort returns in time, and what a message may still write stays until
     rank.transport->abort();
     expect(Clock::now() - start < kStopTimeout + kBusy, "abort took too long");
     expect(!rank.transport->let_go(), "the device has not let go");
-    expect(test::peer_error([&] { rank.transport->poll(); }).has_value(), "it was aborted");
+    expect(test::thrown_by<PeerError>([&] { rank.transport->poll(); }).has_value(),
+           "it was aborted");
     received.reset();
     target.reset();
     rank.device.reset();

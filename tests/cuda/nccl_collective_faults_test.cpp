@@ -37,17 +37,14 @@ using test::run_nccl;
 std::optional<TransportError> failure_of(Communicator& communicator, Bytes& x,
                                          const std::string& rule) {
   const auto start = Clock::now();
-  try {
+  return test::thrown_by<TransportError>([&] {
     while (Clock::now() - start < kStopPatience) {
       Pending pending =
           communicator.all_reduce(x.data(), std::ssize(x) / 4, DType::kFloat32, Rule::parse(rule));
       pending.wait();
       while (!pending.done()) std::this_thread::sleep_for(milliseconds(2));
     }
-  } catch (const TransportError& error) {
-    return error;
-  }
-  return std::nullopt;
+  });
 }
 
 /// Runs the rank that stops before batch number `batch`, until the others have finished.

@@ -25,20 +25,16 @@ using test::Bytes;
 using test::expect;
 using test::in;
 using test::NcclRank;
-using test::peer_error;
 using test::run_nccl;
+using test::thrown_by;
 using test::Way;
 
 constexpr milliseconds kShort{400};
 
 /// The suspects of the TransportError that fn throws, or {-2}.
 std::vector<int> suspects_of(const std::function<void()>& fn) {
-  try {
-    fn();
-  } catch (const TransportError& error) {
-    return error.suspects();
-  }
-  return {-2};
+  const auto error = thrown_by<TransportError>(fn);
+  return error ? error->suspects() : std::vector{-2};
 }
 
 TEST_CASE("a rank that never comes is named by all others") {
@@ -125,7 +121,7 @@ TEST_CASE("the first message to a silent rank ends at the timeout and names it")
           return rank.transport->abort();
         }
         const auto start = Clock::now();
-        const auto error = peer_error([&] { rank.transport->send(2, &value, 1); });
+        const auto error = thrown_by<PeerError>([&] { rank.transport->send(2, &value, 1); });
         expect(error && error->peer() == 2 && error->timed_out(), "another error");
         expect(Clock::now() - start >= kTimeout, "too early");
         rank.transport->abort();
@@ -158,7 +154,7 @@ TEST_CASE("abort from another thread releases the streams and who waits for them
                  [&] { rank.transport->poll(); },
                  [&] { rank.transport->send(peer, got.data(), 1); },
              }) {
-          const auto error = peer_error(call);
+          const auto error = thrown_by<PeerError>(call);
           expect(error && error->peer() == PeerError::kAny && !error->timed_out(), "another error");
         }
       },
@@ -177,7 +173,7 @@ TEST_CASE("abort ends a group that waits for its peer to connect") {
       rank.transport->abort();
     });
     std::byte value{1};
-    const auto error = peer_error([&] { rank.transport->send(2, &value, 1); });
+    const auto error = thrown_by<PeerError>([&] { rank.transport->send(2, &value, 1); });
     other.join();
     done = true;
     expect(error && !error->timed_out(), "another error");
@@ -202,11 +198,12 @@ TEST_CASE("what NCCL says of a peer that gave up is a PeerError") {
     const auto work = rank.transport->recv(0, &value, 1);
     waits = true;
     while (!gone) std::this_thread::sleep_for(milliseconds(5));
-    const auto error = peer_error([&] { rank.transport->poll(); });
+    const auto error = thrown_by<PeerError>([&] { rank.transport->poll(); });
     expect(error && error->peer() == PeerError::kAny && !error->timed_out(), "another error");
     expect(std::strstr(error->what(), "remote process exited") != nullptr, error->what());
-    expect(peer_error([&] { work->wait(in(0)); }).has_value(), "waited for the dead");
-    expect(peer_error([&] { rank.transport->send(0, &value, 1); }).has_value(), "sent to the dead");
+    expect(thrown_by<PeerError>([&] { work->wait(in(0)); }).has_value(), "waited for the dead");
+    expect(thrown_by<PeerError>([&] { rank.transport->send(0, &value, 1); }).has_value(),
+           "sent to the dead");
     rank.transport->abort();
   });
 }
@@ -219,7 +216,7 @@ TEST_CASE("a group that fails to launch is an error, not a hang") {
     rank.connect();  // two groups
     std::byte value{1};
     const int peer = 1 - rank.transport->rank();
-    const auto error = peer_error([&] {
+    const auto error = thrown_by<PeerError>([&] {
       if (rank.transport->rank() == 0) rank.transport->send(peer, &value, 1);
       if (rank.transport->rank() == 1) rank.transport->recv(peer, &value, 1);
     });
@@ -258,10 +255,10 @@ TEST_CASE("headers over NCCL itself: host memory, deadlines and a store") {
         if (self == 2) return;
         std::byte value{0};
         const auto work = control.recv(1 - self, &value, 1);  // connected, and silent
-        const auto error = peer_error([&] { work->wait(in(50)); });
+        const auto error = thrown_by<PeerError>([&] { work->wait(in(50)); });
         expect(error && error->timed_out() && error->peer() == 1 - self, "another error");
         rank.transport->abort();
-        expect(peer_error([&] { work->wait(in(50)); }).has_value(), "aborted");
+        expect(thrown_by<PeerError>([&] { work->wait(in(50)); }).has_value(), "aborted");
       },
       Way::kId);
 }

@@ -628,14 +628,11 @@ TEST_CASE("a rank that does not replay its graph is named on every rank") {
     pending.report();
     const Graph graph(rank.stream, [&] { pending = rank.reduce(x, "median"); });
     if (rank.number == 1) failed.wait();
-    std::optional<TransportError> error;
-    try {
+    const auto error = test::thrown_by<TransportError>([&] {
       graph.launch(rank.stream);
       cuda::synchronize(rank.stream);
       pending.report();
-    } catch (const TransportError& thrown) {
-      error = thrown;
-    }
+    });
     if (rank.number != 1) failed.count_down();
     expect(error && error->suspects() == std::vector{1}, error ? error->what() : "no error");
     expect(is_nan(x), "the output is not NaN");

@@ -7,6 +7,7 @@
 #include <string>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 
 namespace attack_text_test {
 namespace {
@@ -14,12 +15,7 @@ namespace {
 using byzccl::Attack;
 
 std::string message_of(const std::string& text) {
-  try {
-    Attack::parse(text);
-  } catch (const byzccl::InvalidArgument& error) {
-    return error.what();
-  }
-  return "";
+  return byzccl::test::message_of<byzccl::InvalidArgument>([&] { Attack::parse(text); });
 }
 
 bool has(const std::string& text, const std::string& part) {

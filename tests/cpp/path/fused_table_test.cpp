@@ -7,6 +7,7 @@
 #include <string>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 
 namespace byzccl::fused_table_test {
 namespace {
@@ -53,12 +54,7 @@ TEST_CASE("new lines replace those for the same ranks and algorithm, and the tex
 }
 
 std::string mistake(const std::string& text) {
-  try {
-    FusedTable::parse(text, "t");
-  } catch (const InvalidArgument& error) {
-    return error.what();
-  }
-  return "";
+  return test::message_of<InvalidArgument>([&] { FusedTable::parse(text, "t"); });
 }
 
 TEST_CASE("a mistake is reported with its line") {

@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 
 namespace byzccl::resolve_test {
 namespace {
@@ -27,12 +28,7 @@ constexpr Platform kDevice{.ranks = 8, .on_device = true};
 
 std::string refusal(const CommunicatorOptions& options, const Platform& platform,
                     const Use& use = {}) {
-  try {
-    resolve(options, platform, use);
-    return "";
-  } catch (const InvalidArgument& error) {
-    return error.what();
-  }
+  return test::message_of<InvalidArgument>([&] { resolve(options, platform, use); });
 }
 
 bool accepts(const CommunicatorOptions& options, int ranks = 6) {

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 #include "support/every_rule.hpp"
 #include "support/reference.hpp"
 #include "support/sanitizers.hpp"
@@ -23,6 +24,7 @@
 namespace byzccl::aggregate_test {
 namespace {
 
+using test::message_of;
 using test::Row;
 
 const char* const kRules[] = {"mean",   "krum(f=2)",        "multi_krum(f=2)", "guarded_mean(f=2)",
@@ -119,29 +121,21 @@ TEST_CASE("no columns are an aggregate like any other") {
   }
 }
 
-template <class F>
-std::string message_of(F&& f) {
-  try {
-    f();
-  } catch (const InvalidArgument& error) {
-    return error.what();
-  }
-  return "nothing was thrown";
-}
-
 TEST_CASE("mistakes of the caller are reported with their numbers") {
   const auto rows = test::random_stack(3, 4, DType::kFloat32);
   std::vector<const void*> x = test::pointers(rows);
   float out[4];
   const Rule mean = Rule::parse("mean");
-  CHECK(message_of([&] { aggregate(x, -1, DType::kFloat32, mean, out); }).find("d = -1") !=
-        std::string::npos);
-  CHECK(message_of([&] {
+  CHECK(message_of<InvalidArgument>([&] {
+          aggregate(x, -1, DType::kFloat32, mean, out);
+        }).find("d = -1") != std::string::npos);
+  CHECK(message_of<InvalidArgument>([&] {
           aggregate(x, 4, DType::kFloat32, mean, nullptr);
         }).find("null pointer for the output") != std::string::npos);
   x[1] = nullptr;
-  CHECK(message_of([&] { aggregate(x, 4, DType::kFloat32, mean, out); }).find("vector 1") !=
-        std::string::npos);
+  CHECK(message_of<InvalidArgument>([&] {
+          aggregate(x, 4, DType::kFloat32, mean, out);
+        }).find("vector 1") != std::string::npos);
   CHECK_THROWS_AS(aggregate(x, 0, DType::kFloat32, Rule::parse("krum(f=2)"), out), InvalidArgument);
   CHECK_THROWS_AS(aggregate({}, 4, DType::kFloat32, mean, out), InvalidArgument);
   CHECK_THROWS_AS(set_threads(0), InvalidArgument);
@@ -235,9 +229,9 @@ TEST_CASE("segments share their NaN columns and their previous output, and must 
   aggregate_segments(segments, Rule::parse("centered_clipping(tau=1)"));
   for (const float value : out) CHECK(std::fabs(value - std::sqrt(0.5f)) < 1e-6f);
   segments[1].x = {};
-  CHECK(message_of([&] { aggregate_segments(segments, Rule()); }) ==
+  CHECK(message_of<InvalidArgument>([&] { aggregate_segments(segments, Rule()); }) ==
         "every segment must have n = 2 vectors, got 0");
-  CHECK(message_of([] { aggregate_segments({}, Rule()); }) ==
+  CHECK(message_of<InvalidArgument>([] { aggregate_segments({}, Rule()); }) ==
         "aggregate needs at least one segment");
 }
 
@@ -285,12 +279,12 @@ TEST_CASE("each rule states its limit, against which only participants count") {
     std::vector<Vote> votes(n + 1);
     votes[0].participates = false;
     const std::vector<const void*> x(n + 1);
-    return message_of(
+    return message_of<InvalidArgument>(
         [&] { aggregate(x, 0, DType::kFloat32, Rule::parse(rule), nullptr, {.votes = votes}); });
   };
-  CHECK(refusal("median", 4096) == "nothing was thrown");
+  CHECK(refusal("median", 4096).empty());
   CHECK(refusal("median", 4097).starts_with("median needs 1 <= n <= 4096, got n = 4097"));
-  CHECK(refusal("medoid", 256) == "nothing was thrown");
+  CHECK(refusal("medoid", 256).empty());
   CHECK(refusal("medoid", 257).starts_with("medoid needs 1 <= n <= 256, got n = 257"));
   CHECK(refusal("arc+mean", 257).starts_with("mean after a pre-aggregation needs 1 <= n <= 256"));
 }

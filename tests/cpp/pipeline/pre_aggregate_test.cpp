@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 #include "support/reference_pre_aggregations.hpp"
 #include "support/sanitizers.hpp"
 #include "support/vectors.hpp"
@@ -80,12 +81,7 @@ bool has_zeros(const byzccl::test::Matrix& x) {
 }
 
 std::string message_of(const std::string& text) {
-  try {
-    PreAggregations::parse(text);
-  } catch (const byzccl::InvalidArgument& error) {
-    return error.what();
-  }
-  return "";
+  return byzccl::test::message_of<byzccl::InvalidArgument>([&] { PreAggregations::parse(text); });
 }
 
 }  // namespace
@@ -258,12 +254,8 @@ TEST_CASE("What cannot be made is refused, with the numbers") {
   std::vector<void*> out{made_of.data(), made_of.data() + 4};
   const auto message = [&](const PreAggregations& before, std::span<const void* const> vectors,
                            std::int64_t d, std::span<void* const> to, std::int64_t step = 0) {
-    try {
-      byzccl::pre_aggregate(vectors, d, DType::kFloat32, before, to, {.step = step});
-    } catch (const byzccl::InvalidArgument& error) {
-      return std::string(error.what());
-    }
-    return std::string();
+    return byzccl::test::message_of<byzccl::InvalidArgument>(
+        [&] { byzccl::pre_aggregate(vectors, d, DType::kFloat32, before, to, {.step = step}); });
   };
   const auto pairs = PreAggregations::parse("bucketing(s=2)");
   CHECK(message(pairs, x, 4, out).empty());

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 
 namespace byzccl::plan_test {
 namespace {
@@ -18,12 +19,7 @@ namespace {
 Plan plan_of(const std::string& text, int n) { return plan(Rule::parse(text), n); }
 
 std::string error_of(const std::string& text, int n) {
-  try {
-    plan_of(text, n);
-    return "no error";
-  } catch (const InvalidArgument& error) {
-    return error.what();
-  }
+  return test::message_of<InvalidArgument>([&] { plan_of(text, n); });
 }
 
 TEST_CASE("a broken bound is named with the numbers") {

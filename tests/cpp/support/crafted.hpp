@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "support/errors.hpp"
 #include "support/vectors.hpp"
 
 namespace byzccl::test {
@@ -30,12 +31,7 @@ inline std::vector<double> sent(const std::string& attack, const Matrix& honest,
 /// The message with which craft() refuses float32 vectors, or those of `dtype`; "" if it does not.
 inline std::string refusal(const std::string& attack, const Matrix& honest,
                            const AttackContext& context = kContext, DType dtype = DType::kFloat32) {
-  try {
-    sent(attack, honest, dtype, context);
-  } catch (const InvalidArgument& error) {
-    return error.what();
-  }
-  return "";
+  return message_of<InvalidArgument>([&] { sent(attack, honest, dtype, context); });
 }
 
 /// Honest vectors of 5 ranks; 2500 columns are more than one block.

@@ -12,6 +12,8 @@
 #include <string>
 #include <vector>
 
+#include "support/errors.hpp"
+
 namespace byzccl::test {
 
 /// Calls fn(rank) on one thread for each of n ranks, joins them, and rethrows the first error.
@@ -58,18 +60,5 @@ Expected expected_of(const std::vector<Bytes>& x, std::int64_t d, DType dtype, c
 
 /// @throws std::runtime_error with `name` unless both reports describe a bitwise identical decision
 void expect_same_report(const Report& got, const Report& local, const std::string& name);
-
-/// The message of the Error that fn throws; "" if none.
-template <class Kind>
-std::string message_of(const std::function<void()>& fn) {
-  try {
-    fn();
-  } catch (const Kind& error) {
-    return error.what();
-  } catch (const std::exception& error) {
-    return std::string("another kind of error: ") + error.what();
-  }
-  return "";
-}
 
 }  // namespace byzccl::test

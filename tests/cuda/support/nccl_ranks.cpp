@@ -97,13 +97,4 @@ bool communicators_end() {
   return cuda_on_cpu::nccl_communicators() == 0;
 }
 
-std::optional<PeerError> peer_error(const std::function<void()>& fn) {
-  try {
-    fn();
-  } catch (const PeerError& error) {
-    return error;
-  }
-  return std::nullopt;
-}
-
 }  // namespace byzccl::test

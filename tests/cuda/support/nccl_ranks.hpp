@@ -9,7 +9,6 @@
 #include <chrono>
 #include <functional>
 #include <memory>
-#include <optional>
 #include <vector>
 
 #include "csrc/communicator/device_of.hpp"
@@ -57,8 +56,5 @@ Expected expected_on_device(const std::vector<Bytes>& x, std::int64_t d, DType d
 bool communicators_end();
 
 inline Deadline in(int ms) { return Clock::now() + std::chrono::milliseconds(ms); }
-
-/// The PeerError that fn throws, if it does.
-std::optional<PeerError> peer_error(const std::function<void()>& fn);
 
 }  // namespace byzccl::test
