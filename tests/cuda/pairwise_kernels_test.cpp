@@ -19,28 +19,6 @@ namespace {
 using test::PairSums;
 using test::Row;
 
-double relative_error(const std::vector<Row>& rows, std::int64_t d,
-                      const std::vector<double>& sums) {
-  const int n = static_cast<int>(rows.size());
-  std::vector<std::vector<double>> x(rows.size());
-  for (std::size_t i = 0; i < rows.size(); ++i) {
-    for (std::int64_t column = 0; column < d; ++column) x[i].push_back(rows[i].at(column));
-  }
-  double worst = 0;
-  for (int i = 0; i < n; ++i) {
-    for (int j = i + 1; j < n; ++j) {
-      double want = 0;
-      for (std::size_t column = 0; column < x[i].size(); ++column) {
-        want += (x[i][column] - x[j][column]) * (x[i][column] - x[j][column]);
-      }
-      const double got = sums[static_cast<std::size_t>(rules::pair_index(i, j, n))];
-      const double error = want == 0 ? got : std::fabs(got - want) / want;
-      worst = std::isnan(error) ? error : std::max(worst, error);
-    }
-  }
-  return worst;
-}
-
 constexpr std::int64_t kTile = 1024;  // the smallest tile size
 
 /// @param offset  vector i starts (i + 1) * offset elements after an aligned address
@@ -49,7 +27,7 @@ void check(int n, std::int64_t d, DType dtype, std::size_t offset = 0) {
   const double bound = dtype == DType::kFloat64 ? 1e-13 : 2e-6;
   const auto rows = test::random_stack(n, d, dtype, 3, offset * size_of(dtype));
   const PairSums device(rows, d, dtype);
-  CHECK(relative_error(rows, d, device.of(device.x(), d, kTile)) < bound);
+  CHECK(test::distance_error(rows, d, device.of(device.x(), d, kTile)) < bound);
 }
 
 #if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
@@ -101,7 +79,7 @@ TEST_CASE("large tiles, of several strips, agree with float64") {
     const auto rows = test::random_stack(n, d, DType::kFloat32);
     CAPTURE(n);
     const PairSums device(rows, d, DType::kFloat32);
-    CHECK(relative_error(rows, d, device.of(device.x(), d, tile)) < 2e-6);
+    CHECK(test::distance_error(rows, d, device.of(device.x(), d, tile)) < 2e-6);
     for (const double sum : device.of(device.x(), 0, tile)) CHECK(sum == 0);
   }
 }

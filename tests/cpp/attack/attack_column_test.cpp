@@ -20,7 +20,7 @@ using byzccl::DType;
 using byzccl::test::Family;
 using byzccl::test::half_ulp;
 using byzccl::test::honest_vectors;
-using byzccl::test::kTypes;
+using byzccl::test::kEveryDType;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::refusal;
@@ -95,7 +95,7 @@ TEST_CASE("fang_trim draws by rank, step and seed, and stays where there is no s
 
 TEST_CASE("dissensus is its formula, and undoes the receiver's step of gossip") {
   const Vector weights{0.2, 0.1, 0.3, 0, 0.15, 0.05, 0.2};  // for 5 honest and 2 Byzantine vectors
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     for (const double scale : {1.0, 1.5}) {
       CAPTURE(to_text(dtype), scale);
       const Matrix x = honest_vectors(dtype, 1500, Family::kGaussian);

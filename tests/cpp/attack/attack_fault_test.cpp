@@ -22,7 +22,7 @@ using byzccl::AttackContext;
 using byzccl::DType;
 using byzccl::test::honest_vectors;
 using byzccl::test::kContext;
-using byzccl::test::kTypes;
+using byzccl::test::kEveryDType;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::Packed;
@@ -99,7 +99,7 @@ TEST_CASE("Uniform vectors depend on rank, step, seed and column alone") {
 }
 
 TEST_CASE("A flipped bit is one bit of one element, drawn from rank, step and seed") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     CAPTURE(to_text(dtype));
     std::set<std::int64_t> elements;
     std::set<int> bits;
@@ -132,7 +132,7 @@ TEST_CASE("The top bit is the sign, and bit 30 of a float32 is in the exponent")
 }
 
 TEST_CASE("The same bit flips in neighbours") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     for (const int d : {1, 31, 32, 33, 2500}) {
       CAPTURE(to_text(dtype), d);
       const auto found = flips("bit_flip(bit=3,count=32)", d, dtype);
@@ -146,7 +146,7 @@ TEST_CASE("The same bit flips in neighbours") {
 }
 
 TEST_CASE("A drift begins as an honest rank and leaves it by rate sigma a step") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     CAPTURE(to_text(dtype));
     const Matrix x = honest_vectors(dtype);
     const auto m = moments(x);
@@ -161,7 +161,7 @@ TEST_CASE("A drift begins as an honest rank and leaves it by rate sigma a step")
 }
 
 TEST_CASE("A stale rank sends what it had some steps ago") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     for (const int age : {0, 1, 3}) {
       CAPTURE(to_text(dtype), age);
       Adversary adversary(Attack::parse("stale(age=" + std::to_string(age) + ")"));

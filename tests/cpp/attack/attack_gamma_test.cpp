@@ -19,7 +19,7 @@ using byzccl::DType;
 using byzccl::test::Family;
 using byzccl::test::half_ulp;
 using byzccl::test::honest_vectors;
-using byzccl::test::kTypes;
+using byzccl::test::kEveryDType;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::sent;
@@ -92,7 +92,7 @@ TEST_CASE("min_max and min_sum go exactly as far as they may") {
   for (const bool sum : {false, true}) {
     for (const std::string kind : {"unit", "std", "sign"}) {
       for (const Family family : {Family::kOffset, Family::kGaussian, Family::kGraded}) {
-        for (const DType dtype : kTypes) {
+        for (const DType dtype : kEveryDType) {
           for (const int d : {1, 3, 1025}) {
             CAPTURE(sum, kind, static_cast<int>(family), to_text(dtype), d);
             const Matrix x = honest_vectors(dtype, d, family);

@@ -22,7 +22,7 @@ using byzccl::DType;
 using byzccl::Rule;
 using byzccl::test::Family;
 using byzccl::test::honest_vectors;
-using byzccl::test::kTypes;
+using byzccl::test::kEveryDType;
 using byzccl::test::Matrix;
 using byzccl::test::moments;
 using byzccl::test::Packed;
@@ -116,7 +116,7 @@ TEST_CASE("The search ends close below the factor at which the rule takes notice
 }
 
 TEST_CASE("A rule without protection gets the largest factor of the search") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     CAPTURE(to_text(dtype));
     const Matrix x = honest_vectors(dtype, 1500, Family::kGaussian);
     // The search starts at 256 and then halves the gap to 512 six times.
@@ -144,7 +144,7 @@ TEST_CASE("An output that is not finite is no harm, and a search over values tha
 }
 
 TEST_CASE("Same arguments, same bits, and the output may be one of the honest vectors") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     for (const char* attack : {"optimal_alie", "optimal_ipm", "fang_krum"}) {
       CAPTURE(to_text(dtype), attack);
       const Matrix x = honest_vectors(dtype, 1500, Family::kGaussian);
@@ -177,7 +177,7 @@ TEST_CASE("The rule is asked as its receiver and at its step") {
 
 TEST_CASE("fang_krum goes as far against the mean's signs as Krum takes it") {
   int compared = 0;
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     for (const Family family : {Family::kGaussian, Family::kOffset}) {
       for (const int d : {1, 40, 1100}) {
         CAPTURE(to_text(dtype), static_cast<int>(family), d);

@@ -19,7 +19,7 @@ using byzccl::AttackContext;
 using byzccl::DType;
 using byzccl::test::honest_vectors;
 using byzccl::test::kContext;
-using byzccl::test::kTypes;
+using byzccl::test::kEveryDType;
 using byzccl::test::Matrix;
 using byzccl::test::Moments;
 using byzccl::test::moments;
@@ -31,7 +31,7 @@ using byzccl::test::sent;
 }  // namespace
 
 TEST_CASE("Statistics attacks are their formula, rounded once") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     const Matrix x = honest_vectors(dtype);
     const Moments m = moments(x);
     const auto flipped = sent("sign_flip(scale=10)", x, dtype);
@@ -60,7 +60,7 @@ TEST_CASE("A 16-bit result is not rounded twice") {
 }
 
 TEST_CASE("Constant, NaN and infinite vectors") {
-  for (const DType dtype : kTypes) {
+  for (const DType dtype : kEveryDType) {
     const Matrix x = honest_vectors(dtype);
     for (const double v : sent("nan", x, dtype)) REQUIRE(std::isnan(v));
     for (const double v : sent("inf", x, dtype)) REQUIRE(v == byzccl::test::kInfinity);

@@ -33,25 +33,7 @@ std::vector<double> distances(const std::vector<Row>& rows, std::int64_t d, DTyp
 }
 
 double relative_error(const std::vector<Row>& rows, std::int64_t d, DType dtype) {
-  const std::vector<double> sums = distances(rows, d, dtype);
-  const int n = static_cast<int>(rows.size());
-  std::vector<std::vector<double>> x(rows.size());
-  for (std::size_t i = 0; i < rows.size(); ++i) {
-    for (std::int64_t column = 0; column < d; ++column) x[i].push_back(rows[i].at(column));
-  }
-  double worst = 0;
-  for (int i = 0; i < n; ++i) {
-    for (int j = i + 1; j < n; ++j) {
-      double want = 0;
-      for (std::size_t column = 0; column < x[i].size(); ++column) {
-        want += (x[i][column] - x[j][column]) * (x[i][column] - x[j][column]);
-      }
-      const double got = sums[static_cast<std::size_t>(rules::pair_index(i, j, n))];
-      if (std::isnan(got)) return INFINITY;  // std::max would ignore a NaN
-      worst = std::max(worst, want == 0 ? got : std::fabs(got - want) / want);
-    }
-  }
-  return worst;
+  return test::distance_error(rows, d, distances(rows, d, dtype));
 }
 
 TEST_CASE("distances agree with float64 for every n") {

@@ -13,6 +13,7 @@
 #include "support/errors.hpp"
 #include "support/reference_pre_aggregations.hpp"
 #include "support/sanitizers.hpp"
+#include "support/stack.hpp"
 #include "support/vectors.hpp"
 
 namespace pre_aggregate_test {
@@ -28,9 +29,6 @@ using byzccl::test::Packed;
 using byzccl::test::Random;
 
 using Bytes = std::vector<std::byte>;
-
-const std::vector<DType> kTypes{DType::kFloat32, DType::kFloat16, DType::kBFloat16,
-                                DType::kFloat64};
 
 struct Made {
   std::vector<Bytes> rows;
@@ -93,7 +91,7 @@ TEST_CASE("The rows that pre-aggregations make are those of the reference") {
   for (int round = 0; round < 6; ++round) {
     for (int family = 0; family < kFamilies; ++family) {
       for (const std::string& before : kBefore) {
-        for (const DType dtype : kTypes) {
+        for (const DType dtype : byzccl::test::kEveryDType) {
           const int n = 6 + static_cast<int>(random() % 7);
           const std::size_t d = 1 + random() % 40;
           const auto drawn =

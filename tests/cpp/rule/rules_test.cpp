@@ -12,6 +12,7 @@
 
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
+#include "support/stack.hpp"
 #include "support/vectors_run.hpp"
 
 namespace rules_test {
@@ -31,7 +32,6 @@ using byzccl::test::Random;
 namespace rules = byzccl::rules;
 
 constexpr double kLeastMargin = 1e-4;
-constexpr std::array kTypes{DType::kFloat32, DType::kFloat16, DType::kBFloat16, DType::kFloat64};
 constexpr std::array kColumns{0, 1, 2, 7, 31, 33, 255, 1023, 1025};
 
 // An independent copy of the bounds in docs/rules.md.
@@ -211,7 +211,7 @@ TEST_CASE("Every rule agrees with the reference") {
     std::size_t k = 0;
     std::set<std::pair<int, int>> met;  // family and d
     for (const int n : counts) {
-      for (const DType dtype : kTypes) {
+      for (const DType dtype : byzccl::test::kEveryDType) {
         for (int repeat = 0; repeat < (n <= 20 ? 8 : 2); ++repeat, ++k) {
           if (byzccl::test::kSampled && k % 5 != 0) continue;
           int largest = 0;

@@ -9,14 +9,12 @@
 #include <vector>
 
 #include "support/errors.hpp"
+#include "support/stack.hpp"
 #include "support/vectors.hpp"
 
 namespace byzccl::test {
 
 inline constexpr AttackContext kContext{.n = 7, .f = 2, .step = 5, .rank = 6};
-
-inline const std::vector<DType> kTypes{DType::kFloat32, DType::kFloat16, DType::kBFloat16,
-                                       DType::kFloat64};
 
 /// The vector that craft() makes from `honest`, whose values must be exact in the dtype.
 inline std::vector<double> sent(const std::string& attack, const Matrix& honest, DType dtype,

@@ -12,6 +12,7 @@
 #include <thread>
 
 #include "csrc/scheduler/scheduler.hpp"
+#include "support/stack.hpp"
 
 namespace byzccl::test {
 namespace {
@@ -44,13 +45,6 @@ class Watchdog {
   bool done_ = false;
   std::thread thread_;
 };
-
-std::uint64_t next(std::uint64_t& state) {  // SplitMix64
-  std::uint64_t z = state += 0x9e3779b97f4a7c15u;
-  z = (z ^ (z >> 30)) * 0xbf58476d1ce4e5b9u;
-  z = (z ^ (z >> 27)) * 0x94d049bb133111ebu;
-  return z ^ (z >> 31);
-}
 
 bool same_bits(const std::vector<double>& a, const std::vector<double>& b) {
   return a.size() == b.size() &&
@@ -108,9 +102,9 @@ Bytes encode(const std::vector<double>& values, DType dtype) {
 }
 
 Bytes random_vector(int rank, std::int64_t d, DType dtype, int seed) {
-  std::uint64_t state = static_cast<std::uint64_t>(rank) * 1000003u + static_cast<unsigned>(seed);
+  SplitMix random(static_cast<std::uint64_t>(rank) * 1000003u + static_cast<unsigned>(seed));
   std::vector<double> values(static_cast<std::size_t>(d));
-  for (double& value : values) value = 0.5 + static_cast<double>(next(state) >> 11) * 0x1p-53;
+  for (double& value : values) value = 0.5 + static_cast<double>(random.next() >> 11) * 0x1p-53;
   return encode(values, dtype);
 }
 

@@ -27,22 +27,10 @@ class Row {
   std::size_t bytes() const { return bytes_; }
   std::size_t offset() const { return offset_; }
 
-  double at(std::int64_t i) const {
-    return with_dtype(dtype_, [&]<class T>(Type<T>) {
-      T x;
-      std::memcpy(&x, memory_.get() + offset_ + static_cast<std::size_t>(i) * sizeof(T), sizeof(T));
-      return static_cast<double>(widen(x));
-    });
-  }
+  double at(std::int64_t i) const;
 
   /// Rounds x to the dtype.
-  void set(std::int64_t i, double x) {
-    with_dtype(dtype_, [&]<class T>(Type<T>) {
-      const T value = narrow<T>(static_cast<Compute<T>>(x));
-      std::memcpy(memory_.get() + offset_ + static_cast<std::size_t>(i) * sizeof(T), &value,
-                  sizeof(T));
-    });
-  }
+  void set(std::int64_t i, double x);
 
   bool same_bits(const Row& other) const {
     return bytes_ == other.bytes_ &&
@@ -75,28 +63,18 @@ class SplitMix {
 };
 
 /// @param offset  vector i starts (i + 1) * offset bytes after an aligned address, modulo 64
-inline std::vector<Row> make_stack(int n, std::int64_t d, DType dtype,
-                                   const std::function<double(int, std::int64_t)>& value,
-                                   std::size_t offset = 0) {
-  std::vector<Row> rows;
-  for (int i = 0; i < n; ++i) {
-    rows.emplace_back(d, dtype, (static_cast<std::size_t>(i) + 1) * offset % 64);
-    for (std::int64_t column = 0; column < d; ++column) rows.back().set(column, value(i, column));
-  }
-  return rows;
-}
+std::vector<Row> make_stack(int n, std::int64_t d, DType dtype,
+                            const std::function<double(int, std::int64_t)>& value,
+                            std::size_t offset = 0);
 
-inline std::vector<Row> random_stack(int n, std::int64_t d, DType dtype, std::uint64_t seed = 1,
-                                     std::size_t offset = 0) {
-  SplitMix random(seed);
-  return make_stack(n, d, dtype, [&](int, std::int64_t) { return random.uniform(); }, offset);
-}
+std::vector<Row> random_stack(int n, std::int64_t d, DType dtype, std::uint64_t seed = 1,
+                              std::size_t offset = 0);
 
-inline std::vector<const void*> pointers(const std::vector<Row>& rows) {
-  std::vector<const void*> x;
-  for (const Row& row : rows) x.push_back(row.data());
-  return x;
-}
+std::vector<const void*> pointers(const std::vector<Row>& rows);
+
+/// The largest relative error of the squared distances [pairs] of the rows; infinite if one is NaN.
+double distance_error(const std::vector<Row>& rows, std::int64_t d,
+                      const std::vector<double>& sums);
 
 inline constexpr DType kEveryDType[] = {DType::kFloat32, DType::kFloat16, DType::kBFloat16,
                                         DType::kFloat64};
