@@ -62,7 +62,7 @@ class Block {
   std::vector<LaneCopies> copies_;
 };
 
-inline std::string to_text(const std::source_location& place) {
+inline std::string to_text(std::source_location place) {
   return std::string(place.file_name()) + ":" + std::to_string(place.line());
 }
 

@@ -2,8 +2,8 @@
 // Runs the lanes of a grid as fibers of one thread. The next lane is drawn at random from the
 // runnable lanes of the resident blocks, so the same seed gives the same run.
 
+#include <algorithm>
 #include <chrono>
-#include <deque>
 #include <memory>
 #include <mutex>
 #include <random>
@@ -20,8 +20,11 @@ class FiberBlock;
 struct FiberLane {
   FiberBlock* block = nullptr;
   unsigned index = 0;
-  unsigned shuffles = 0;
-  Fiber* fiber = nullptr;
+  Fiber* fiber = nullptr;  ///< null until the lane first runs
+  // The shuffle at which the lane waits.
+  unsigned partner = 0;
+  const void* value = nullptr;
+  void* result = nullptr;
 };
 
 /// The runnable lanes.
@@ -31,19 +34,49 @@ class Ready {
   void add(const std::vector<FiberLane*>& lanes) {
     lanes_.insert(lanes_.end(), lanes.begin(), lanes.end());
   }
-  bool empty() const { return lanes_.empty(); }
+  /// Shuffles come in long series, so the warp usually runs next, while its stacks are in the
+  /// cache.
+  void add_warp(const std::vector<FiberLane*>& lanes) {
+    std::vector<FiberLane*>& to = below(8) == 0 ? lanes_ : first_;
+    to.insert(to.end(), lanes.begin(), lanes.end());
+  }
+  bool empty() const { return lanes_.empty() && first_.empty(); }
   FiberLane* draw() {
-    // A 32-bit division is several times faster on some processors.
-    const unsigned k = static_cast<unsigned>(random_()) % static_cast<unsigned>(lanes_.size());
-    std::swap(lanes_[k], lanes_.back());
-    FiberLane* lane = lanes_.back();
-    lanes_.pop_back();
+    std::vector<FiberLane*>& from = first_.empty() ? lanes_ : first_;
+    FiberLane* const lane = std::exchange(from[below(from.size())], from.back());
+    from.pop_back();
     return lane;
   }
 
  private:
+  /// The generator has 31 bits. A division would take as long as the switch to a lane.
+  std::uint64_t below(std::uint64_t limit) { return random_() * limit >> 31; }
+
   std::vector<FiberLane*> lanes_;
+  std::vector<FiberLane*> first_;
   std::minstd_rand random_{static_cast<unsigned>(device().seed)};
+};
+
+/// Lends fibers to the lanes of a grid. Lanes that never wait all get the same one, whose stack
+/// stays in the cache.
+class Fibers {
+ public:
+  Fibers(FiberPool& pool, const std::function<void()>& body) : pool_(pool), body_(body) {}
+
+  Fiber* start() {
+    if (idle_.empty()) idle_.push_back(&pool_.at(taken_++));
+    Fiber* const fiber = idle_.back();
+    idle_.pop_back();
+    fiber->start(&body_);
+    return fiber;
+  }
+  void give_back(Fiber* fiber) { idle_.push_back(fiber); }
+
+ private:
+  FiberPool& pool_;
+  const std::function<void()>& body_;
+  std::vector<Fiber*> idle_;
+  std::size_t taken_ = 0;
 };
 
 /// The lanes that are waiting at a barrier or a shuffle.
@@ -53,45 +86,53 @@ struct Meeting {
   std::source_location place = {};
 };
 
+/// A lane suspends in a tail call, because the processor mispredicts every return after a switch.
 class FiberBlock final : public Block {
  public:
-  /// @param first  the fiber of lane 0; the others follow it in the pool
-  FiberBlock(const GridShape& shape, uint3 index, Ready& ready, FiberPool& pool, std::size_t first,
-             const std::function<void()>& body)
+  FiberBlock(const GridShape& shape, uint3 index, Ready& ready)
       : Block(shape, index), ready_(ready), all_{size()}, warps_(warps()), lanes_(size()) {
-    for (unsigned w = 0; w < warps(); ++w) warps_[w].meeting.size = warp_size(w);
+    for (unsigned w = 0; w < warps(); ++w) warps_[w].size = warp_size(w);
     for (unsigned i = 0; i < size(); ++i) {
-      lanes_[i].block = this;
-      lanes_[i].index = i;
-      lanes_[i].fiber = &pool.at(first + i);
-      lanes_[i].fiber->start(&body);
+      lanes_[i] = {this, i};
       ready_.add(&lanes_[i]);
     }
   }
 
   /// Runs a lane until it waits or finishes. Returns true when the whole block has finished.
-  bool go_on(FiberLane* lane) {
+  bool go_on(FiberLane* lane, Fibers& fibers) {
     enter(lane->index);
     running_ = lane;
+    if (lane->fiber == nullptr) lane->fiber = fibers.start();
     lane->fiber->resume();
-    if (lane->fiber->done()) ++done_;
-    return done_ == size();
+    if (!lane->fiber->done()) return false;
+    fibers.give_back(lane->fiber);
+    return ++done_ == size();
   }
 
   void barrier(std::source_location here) override {
     if (device().barriers != nullptr) device().barriers->insert({here.file_name(), here.line()});
-    if (!is_dropped(here)) meet(all_, here);
+    if (is_dropped(here)) return;
+    if (arrives_last(all_, here)) {
+      ready_.add(all_.waiting);
+      all_.waiting.clear();
+    }
+    running_->fiber->suspend();
   }
 
   void shuffle(int lane_mask, const void* value, void* result, std::size_t bytes,
                std::source_location here) override {
-    FiberLane* const lane = running_;
-    Warp& warp = warps_[lane->index / kWarp];
-    // Two sets of slots suffice, because no lane gets two shuffles ahead of another.
-    auto& slots = warp.slots[lane->shuffles++ % 2];
-    std::memcpy(&slots[lane->index % kWarp], value, bytes);
-    meet(warp.meeting, here);
-    std::memcpy(result, &slots[(lane->index ^ static_cast<unsigned>(lane_mask)) % kWarp], bytes);
+    FiberLane& own = *running_;
+    own.partner = own.index ^ static_cast<unsigned>(lane_mask) % kWarp;
+    own.value = value;
+    own.result = result;
+    if (Meeting& warp = warps_[own.index / kWarp]; arrives_last(warp, here)) {
+      for (const FiberLane* lane : warp.waiting) {
+        std::memcpy(lane->result, lanes_[lane->partner].value, bytes);
+      }
+      ready_.add_warp(warp.waiting);
+      warp.waiting.clear();
+    }
+    own.fiber->suspend();
   }
 
   void back_off() override {
@@ -112,35 +153,26 @@ class FiberBlock final : public Block {
               std::to_string(meeting.size) + " wait at " + to_text(meeting.place);
     };
     add(all_);
-    for (const Warp& warp : warps_) add(warp.meeting);
+    for (const Meeting& warp : warps_) add(warp);
     return text;
   }
 
  private:
-  struct Warp {
-    std::uint64_t slots[2][kWarp] = {};
-    Meeting meeting;
-  };
-
-  void meet(Meeting& meeting, std::source_location here) {
-    if (!meeting.waiting.empty() && !is_same(meeting.place, here)) {
-      throw DeviceError(name() + ": lanes meet at " + to_text(here) + " and at " +
-                        to_text(meeting.place));
-    }
+  bool arrives_last(Meeting& meeting, std::source_location here) {
+    if (!meeting.waiting.empty() && !is_same(meeting.place, here)) diverge(here, meeting.place);
     meeting.place = here;
-    FiberLane* const lane = running_;
-    meeting.waiting.push_back(lane);
-    if (meeting.waiting.size() == meeting.size) {
-      ready_.add(meeting.waiting);
-      meeting.waiting.clear();
-    }
-    lane->fiber->suspend();
+    meeting.waiting.push_back(running_);
+    return meeting.waiting.size() == meeting.size;
+  }
+
+  [[noreturn]] void diverge(std::source_location one, std::source_location other) const {
+    throw DeviceError(name() + ": lanes meet at " + to_text(one) + " and at " + to_text(other));
   }
 
   Ready& ready_;
   Meeting all_;
-  std::vector<Warp> warps_;
-  std::deque<FiberLane> lanes_;
+  std::vector<Meeting> warps_;
+  std::vector<FiberLane> lanes_;
   FiberLane* running_ = nullptr;
   unsigned done_ = 0;
   bool backed_off_ = false;
@@ -155,9 +187,12 @@ class Patience {
       return false;
     }
     if (spins_++ == 0) since_ = Clock::now();
-    // The lanes are waiting for another grid, which may need this CPU.
-    if (spins_ % 64 == 0) std::this_thread::sleep_for(std::chrono::microseconds(50));
-    return spins_ % 4096 == 0 && Clock::now() - since_ > device().patience;
+    if (spins_ % 64 != 0) return false;
+    // The lanes are waiting for another grid, which may need this CPU, or for a timeout.
+    using namespace std::chrono_literals;
+    const Clock::duration waited = Clock::now() - since_;
+    std::this_thread::sleep_for(std::clamp<Clock::duration>(waited / 8, 50us, 1ms));
+    return waited > device().patience;
   }
 
  private:
@@ -170,13 +205,13 @@ void run_lanes(const GridShape& shape, const std::function<void()>& lane, FiberP
   const std::vector<unsigned> order = shuffled(shape.blocks.x, device().seed);
   const unsigned resident = shape.resident();
   Ready ready;
+  Fibers fibers(pool, lane);
   std::vector<std::unique_ptr<FiberBlock>> blocks(resident);
   unsigned next = 0;
   const auto begin_block = [&](unsigned slot) {
     blocks[slot] = next == shape.blocks.x
                        ? nullptr
-                       : std::make_unique<FiberBlock>(shape, uint3{order[next], 0, 0}, ready, pool,
-                                                      std::size_t{slot} * shape.threads.x, lane);
+                       : std::make_unique<FiberBlock>(shape, uint3{order[next], 0, 0}, ready);
     if (blocks[slot]) ++next;
   };
   for (unsigned slot = 0; slot < resident; ++slot) begin_block(slot);
@@ -184,7 +219,7 @@ void run_lanes(const GridShape& shape, const std::function<void()>& lane, FiberP
   while (!ready.empty()) {
     FiberLane* const drawn = ready.draw();
     FiberBlock* const block = drawn->block;
-    if (block->go_on(drawn)) {
+    if (block->go_on(drawn, fibers)) {
       for (unsigned slot = 0; slot < resident; ++slot) {
         if (blocks[slot].get() == block) {
           begin_block(slot);

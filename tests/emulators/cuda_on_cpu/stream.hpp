@@ -43,7 +43,7 @@ struct CUstream_st {
 
   cudaError_t synchronize() {
     std::unique_lock lock(mutex_);
-    changed_.wait(lock, [&] { return pending_ == 0; });
+    idle_.wait(lock, [&] { return pending_ == 0; });
     return error_;
   }
 
@@ -79,13 +79,13 @@ struct CUstream_st {
       }
       lock.lock();
       if (error != cudaSuccess) error_ = error;
-      --pending_;
-      changed_.notify_all();
+      if (--pending_ == 0) idle_.notify_all();
     }
   }
 
   std::mutex mutex_;
   std::condition_variable changed_;
+  std::condition_variable idle_;
   std::deque<Task> queue_;
   std::size_t pending_ = 0;  // queued or running
   bool ending_ = false;
