@@ -12,11 +12,15 @@
 
 namespace byzccl::test {
 
-/// Sets the number of devices until the end of a test.
+/// Sets the number of devices until the end of a test. Each rank of a new group takes 10 MiB to
+/// share, and uses little more than the control block at their beginning.
 class Devices {
  public:
   explicit Devices(int count, bool peers_reach = true) {
-    cuda_on_cpu::machine() = {.devices = count, .peers_reach = peers_reach, .multiprocessors = 64};
+    cuda_on_cpu::machine() = {.devices = count,
+                              .peers_reach = peers_reach,
+                              .multiprocessors = 64,
+                              .shared_garbage = 64 << 10};
   }
   ~Devices() { cuda_on_cpu::machine() = {}; }
   Devices(const Devices&) = delete;

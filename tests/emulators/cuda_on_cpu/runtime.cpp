@@ -179,7 +179,7 @@ cudaError_t cudaMemsetAsync(void* memory, int value, std::size_t bytes, cudaStre
   if (bytes == 0) return answer(cudaErrorInvalidValue);
   ++counts_of_thread().copies;
   note("cudaMemsetAsync");
-  return enqueue(stream, [=] { std::memset(memory, value, bytes); });
+  return enqueue(stream, [=] { cuda_on_cpu::fill(memory, value, bytes); });
 }
 
 // -------------------------------------------------------------------------------------------------

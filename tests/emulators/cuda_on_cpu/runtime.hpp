@@ -25,6 +25,9 @@ struct Machine {
   int nvlink_island = 0;  ///< NVLink joins so many consecutive devices; 1: only PCIe; 0: all
   /// cudaMalloc() is slow and waits for the work of all devices, as it may under peer access.
   bool malloc_waits = false;
+  /// Of a block that other processes may map, only so many bytes start as garbage. The other pages
+  /// are zero, and cost nothing until they are used.
+  std::size_t shared_garbage = ~std::size_t{0};
 };
 Machine& machine();
 
@@ -76,6 +79,8 @@ int current_device();
 /// @param is_shared  other processes may map it
 cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared = false);
 void release(void* memory);
+/// Like memset(), but it frees the pages that it clears if other processes may map them.
+void fill(void* memory, int value, std::size_t bytes);
 /// Whether it lies in a block from cudaHostAlloc().
 bool is_pinned(const void* memory);
 /// Whether a kernel on `device` may touch it.

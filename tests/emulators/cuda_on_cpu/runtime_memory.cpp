@@ -5,6 +5,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstdint>
 #include <cstdio>
 #include <cstdlib>
@@ -128,7 +129,7 @@ cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared) {
       is_shared ? map_file(bytes + kGuard, file)
                 : static_cast<std::byte*>(::operator new(bytes + kGuard, kAlignment, std::nothrow));
   if (block == nullptr) return answer(cudaErrorMemoryAllocation);
-  std::memset(block, 0xcd, bytes);
+  std::memset(block, 0xcd, is_shared ? std::min(bytes, machine().shared_garbage) : bytes);
   for (std::byte* at = block + bytes; at < block + bytes + kGuard; ++at) *at = guard_at(at);
   const std::lock_guard lock(ledger().mutex);
   ledger().blocks[block] = {bytes, nullptr, file};
@@ -149,6 +150,12 @@ void release(void* memory) {
   if (released.file < 0) return ::operator delete(memory, kAlignment);
   munmap(memory, released.bytes + kGuard);
   close(released.file);
+}
+
+void fill(void* memory, int value, std::size_t bytes) {
+  // madvise() refuses all memory but whole pages of a file.
+  const bool may_free = value == 0 && bytes > 0 && bytes % kLeastShared == 0;
+  if (!may_free || madvise(memory, bytes, MADV_REMOVE) != 0) std::memset(memory, value, bytes);
 }
 
 bool is_pinned(const void* memory) {
