@@ -56,7 +56,7 @@ class SplitMix {
   }
   int below(int n) { return static_cast<int>(next() % static_cast<std::uint64_t>(n)); }
   /// A uniform value in [-1, 1).
-  double uniform() { return std::ldexp(static_cast<double>(next() >> 11), -52) - 1.0; }
+  double uniform() { return static_cast<double>(next() >> 11) * 0x1p-52 - 1.0; }
 
  private:
   std::uint64_t state_;
