@@ -2,11 +2,7 @@
 // The contracts of support/contracts.hpp on every path of the emulated devices and NCCL.
 
 #include <chrono>
-#include <deque>
 #include <functional>
-#include <latch>
-#include <memory>
-#include <mutex>
 #include <vector>
 
 #include "cuda_on_cpu/nccl.hpp"
@@ -19,6 +15,7 @@ namespace byzccl::device_contract_test {
 namespace {
 
 using namespace test::contracts;
+using test::Signal;
 using test::Way;
 
 /// A device for each rank, and short delays of NCCL.
@@ -44,23 +41,12 @@ std::vector<CommunicatorOptions> sample_of_paths(int every) {
   return some;
 }
 
-using Signal = std::function<void()>;
-
-/// Starts the check of the next path once a check only waits, so that their timeouts overlap but
-/// their work does not.
+/// Checks a sample of the paths, each of which waits for a while.
 void check_overlapping(
-    const std::vector<CommunicatorOptions>& some,
     const std::function<void(const CommunicatorOptions&, const Signal&)>& check) {
-  std::deque<std::latch> turns;
-  for (std::size_t i = 0; i <= some.size(); ++i) turns.emplace_back(i == 0 ? 0 : 1);
-  const auto check_path = [&](int i) {
-    turns[i].wait();
-    std::once_flag once;
-    const Signal start_next = [&] { std::call_once(once, [&] { turns[i + 1].count_down(); }); };
-    const std::shared_ptr<void> at_end(nullptr, [&](void*) { start_next(); });
-    check(some[i], start_next);
-  };
-  CHECK_NOTHROW(test::run(static_cast<int>(some.size()), check_path, std::chrono::minutes(10)));
+  const std::vector<CommunicatorOptions> some = sample_of_paths(4);
+  CHECK_NOTHROW(test::run_overlapping(
+      some.size(), [&](std::size_t i, const Signal& is_waiting) { check(some[i], is_waiting); }));
 }
 
 TEST_CASE_METHOD(Machine, "paths: devices accept those of the host and six fused ones") {
@@ -90,13 +76,13 @@ TEST_CASE_METHOD(Machine, "mismatch: every rank raises it on every path of devic
 
 TEST_CASE_METHOD(Machine, "missing rank: every rank names it on every path of devices") {
   const std::chrono::seconds timeout(test::kInstrumented ? 15 : 8);
-  check_overlapping(sample_of_paths(4), [&](const auto& path, const Signal& is_waiting) {
+  check_overlapping([&](const auto& path, const Signal& is_waiting) {
     check_missing_rank(on_devices(), path, timeout, is_waiting);
   });
 }
 
 TEST_CASE_METHOD(Machine, "abort: it leaves NaN and is named on every path of devices") {
-  check_overlapping(sample_of_paths(4), [](const auto& path, const Signal& is_waiting) {
+  check_overlapping([](const auto& path, const Signal& is_waiting) {
     check_abort(path, Way::kControl, is_waiting);
   });
 }

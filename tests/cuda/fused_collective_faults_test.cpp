@@ -68,32 +68,33 @@ struct Polls {
   std::atomic<bool> hides_kernel_fault{false};
 };
 
-struct Way {
-  Algorithm algorithm;
-  std::string table;
-  int adds;
+/// How the second call of three ranks travels, and who notices that a device stops before it.
+struct Stop {
+  Algorithm algorithm = Algorithm::kSharded;
+  std::string table = "";
+  int adds = 1;
+  bool host_stops = true;  ///< the rank's worker stops too
+  int witnesses =
+      2;  ///< how many of the other hosts learn from their kernels which rank was missing
 };
 
-/// The device of one of three ranks stops before the second call. All ranks must blame it alone.
-/// @param host_stops  its worker stops too
-/// @param witnesses   how many of the other hosts learn from their kernels which rank was missing
-void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
+/// All ranks must blame the rank that stops alone.
+void stop_a_rank(const Stop& stop, const test::Signal& is_waiting) {
   constexpr int kLate = 1;
-  const Devices devices(3);
   std::atomic<int> ended{0};
   const auto run = [&](NcclRank& rank) {
     Polls polls;
     const auto transport = test::scripted(rank.transport, polls.script());
-    Communicator communicator(transport, {.algorithm = way.algorithm,
+    Communicator communicator(transport, {.algorithm = stop.algorithm,
                                           .fused = Fused::kRequire,
-                                          .fused_table = way.table,
+                                          .fused_table = stop.table,
                                           .timeout = kTimeout});
     Bytes x(4000);
     const Rule krum = Rule::parse("krum(f=0)");
     const auto call = [&] {
-      if (way.adds == 1) return communicator.all_reduce(x.data(), 1000, kF32, krum);
+      if (stop.adds == 1) return communicator.all_reduce(x.data(), 1000, kF32, krum);
       Exchange exchange = communicator.begin(krum);
-      for (int i = 0; i < way.adds; ++i) exchange.add(x.data() + 1000 * i, 250, kF32);
+      for (int i = 0; i < stop.adds; ++i) exchange.add(x.data() + 1000 * i, 250, kF32);
       return exchange.finish();
     };
     call().report();
@@ -103,14 +104,15 @@ void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
       test::Gate gate(stream.get());
       Pending pending = call();
       pending.wait();  // Its headers are sent, so that only the others' kernels can miss it.
-      polls.stuck = host_stops;
+      polls.stuck = stop.host_stops;
+      if (!test::kTsan) is_waiting();  // TSan has room for the lanes of one group.
       while (ended < 2) std::this_thread::sleep_for(std::chrono::milliseconds(5));
       gate.open();
       polls.stuck = false;
       const auto [said, suspects] = fault_of(pending);
       return expect(suspects == std::vector<int>{kLate}, "the late rank was told: " + said);
     }
-    polls.hides_kernel_fault = communicator.rank() / 2 >= witnesses;
+    polls.hides_kernel_fault = communicator.rank() / 2 >= stop.witnesses;
     const auto since = std::chrono::steady_clock::now();
     const auto [said, suspects] = fault_of(call());
     const auto took = std::chrono::steady_clock::now() - since;
@@ -121,26 +123,29 @@ void stop_a_rank(const Way& way, bool host_stops = true, int witnesses = 2) {
   test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), {.timeout = kTimeout});
 }
 
+void stop_ranks(const std::vector<Stop>& stops) {
+  const Devices devices(3);
+  test::run_overlapping(stops.size(), [&](std::size_t i, const test::Signal& is_waiting) {
+    stop_a_rank(stops[i], is_waiting);
+  });
+}
+
 TEST_CASE("a rank that stops, and its device with it, is the only one that others name") {
   const std::string shards = "3 sharded 0 kernel";
   const int several = test::kTsan ? 1 : 3;  // under TSan, more kernels would exceed the timeout
   // The test of the next communicator stops a rank in a one-shot call.
-  const Way way =
-      GENERATE_COPY(Way{Algorithm::kSharded, shards, 1}, Way{Algorithm::kSharded, shards, several},
-                    Way{Algorithm::kRing, "", 1});
-  CAPTURE(to_text(way.algorithm), way.table, way.adds);
-  stop_a_rank(way);
+  stop_ranks({{.table = shards}, {.table = shards, .adds = several}, {Algorithm::kRing}});
 }
 
 TEST_CASE("a rank whose device stops is named alone, however few kernels have missed it in time") {
-  const bool host_stops = GENERATE(false, true);
-  const int witnesses = GENERATE(0, 1);
-  CAPTURE(host_stops, witnesses);
-  stop_a_rank({Algorithm::kSharded, "", 1}, host_stops, witnesses);
+  stop_ranks({{.host_stops = false, .witnesses = 0},
+              {.host_stops = false, .witnesses = 1},
+              {.witnesses = 0},
+              {.witnesses = 1}});
 }
 
 TEST_CASE("after a time-out, the next communicator fuses again") {
-  stop_a_rank({Algorithm::kSharded, "", 1});
+  stop_ranks({Stop{}});
   // By then the memory that records the fault has been reused.
   std::this_thread::sleep_for(2 * kTimeout);
   const Devices devices(3);

@@ -110,10 +110,9 @@ CommunicatorOptions options_of(const std::string& path) {
           .planned = true};
 }
 
-void run_ranks(const CommunicatorOptions& options, const std::function<void(const Rank&)>& body,
+void run_group(const CommunicatorOptions& options, const std::function<void(const Rank&)>& body,
                int voters = 3) {
   const int n = voters * options.ranks_per_voter;
-  const test::Devices devices(n);
   auto ends = local_transports(n);
   test::run(
       n,
@@ -127,6 +126,12 @@ void run_ranks(const CommunicatorOptions& options, const std::function<void(cons
         body({communicator, counts, stream.get(), rank});
       },
       std::chrono::seconds(600));
+}
+
+void run_ranks(const CommunicatorOptions& options, const std::function<void(const Rank&)>& body,
+               int voters = 3) {
+  const test::Devices devices(voters * options.ranks_per_voter);
+  run_group(options, body, voters);
   REQUIRE(test::communicators_end());
 }
 
@@ -168,6 +173,36 @@ bool skips(const CommunicatorOptions& options, int voters = 3) {
   if (!test::kTsan || voters * options.ranks_per_voter < 6) return false;
   WARN("skipped under TSan: six emulated ranks");
   return true;
+}
+
+void miss_replay(const std::string& path, const test::Signal& is_waiting) {
+  CommunicatorOptions options = options_of(path);
+  options.timeout = kShortTimeout;
+  std::atomic<int> warnings = 0;
+  options.warn = [&](const std::string& text) {
+    warnings += text.starts_with("rank 1 is") ? 1 : 0;
+  };
+  std::latch failed(2);
+  run_group(options, [&](const Rank& rank) {
+    Bytes x(400);
+    Pending pending = rank.reduce(x, "median");
+    pending.report();
+    const Graph graph(rank.stream, [&] { pending = rank.reduce(x, "median"); });
+    if (rank.number == 1) {
+      if (!test::kTsan) is_waiting();  // TSan has room for the lanes of one group.
+      failed.wait();
+    }
+    const auto error = test::thrown_by<TransportError>([&] {
+      graph.launch(rank.stream);
+      cuda::synchronize(rank.stream);
+      pending.report();
+    });
+    if (rank.number != 1) failed.count_down();
+    expect(error && error->suspects() == std::vector{1}, error ? error->what() : "no error");
+    expect(is_nan(x), "the output is not NaN");
+    expect_text(message_of<TransportError>([&] { rank.communicator.poll(); }), "rank 1 did not");
+  });
+  expect(warnings >= 2, "the ranks that waited have not warned");
 }
 
 }  // namespace
@@ -522,11 +557,13 @@ TEST_CASE("the devices compare previous outputs, and replace one that is not fin
     previous = test::constant_vector(-5, kColumns, kFloat);
     rank.only_launch(call);
     check("another previous output");
-    const Graph graph(rank.stream, call);
+    std::optional<Graph> graph(std::in_place, rank.stream, call);
     std::fill_n(previous.begin() + 2 * kColumns - 4, 8, std::byte{0xff});  // one in each bucket
-    graph.launch(rank.stream);
+    graph->launch(rank.stream);
     cuda::synchronize(rank.stream);
     check("a previous output with NaN");
+    if (test::kSampled)
+      graph.reset();  // An abort waits for seconds while a graph holds NCCL's calls.
     if (rank.number == 1) previous.back() ^= std::byte{1};
     const std::string said = message_of<MismatchError>([&] { call().report(); });
     expect_text(said, "a previous output with digest");
@@ -613,32 +650,12 @@ TEST_CASE("if a rank leaves out a bucket, all buckets of the exchange are NaN") 
 }
 
 TEST_CASE("a rank that does not replay its graph is named on every rank") {
-  const std::string path = GENERATE("sharded", "fused sharded", "ring");
-  CAPTURE(path);
-  CommunicatorOptions options = options_of(path);
-  options.timeout = kShortTimeout;
-  std::atomic<int> warnings = 0;
-  options.warn = [&](const std::string& text) {
-    warnings += text.starts_with("rank 1 is") ? 1 : 0;
-  };
-  std::latch failed(2);
-  run_ranks(options, [&](const Rank& rank) {
-    Bytes x(400);
-    Pending pending = rank.reduce(x, "median");
-    pending.report();
-    const Graph graph(rank.stream, [&] { pending = rank.reduce(x, "median"); });
-    if (rank.number == 1) failed.wait();
-    const auto error = test::thrown_by<TransportError>([&] {
-      graph.launch(rank.stream);
-      cuda::synchronize(rank.stream);
-      pending.report();
-    });
-    if (rank.number != 1) failed.count_down();
-    expect(error && error->suspects() == std::vector{1}, error ? error->what() : "no error");
-    expect(is_nan(x), "the output is not NaN");
-    expect_text(message_of<TransportError>([&] { rank.communicator.poll(); }), "rank 1 did not");
+  const std::vector<std::string> paths{"sharded", "fused sharded", "ring"};
+  const test::Devices devices(3);
+  test::run_overlapping(paths.size(), [&](std::size_t i, const test::Signal& is_waiting) {
+    miss_replay(paths[i], is_waiting);
   });
-  CHECK(warnings >= 2);
+  REQUIRE(test::communicators_end());
 }
 
 TEST_CASE("the timeout releases a caller that is blocked in a launch") {

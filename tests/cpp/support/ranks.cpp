@@ -5,7 +5,9 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <deque>
 #include <exception>
+#include <latch>
 #include <memory>
 #include <mutex>
 #include <stdexcept>
@@ -70,6 +72,23 @@ void run(int n, const std::function<void(int)>& fn, std::chrono::seconds limit) 
   }
   for (Thread& thread : threads) thread.join();
   if (first) std::rethrow_exception(first);
+}
+
+void run_overlapping(std::size_t cases, const std::function<void(std::size_t, const Signal&)>& fn) {
+  std::deque<std::latch> turns;
+  for (std::size_t i = 0; i <= cases; ++i) turns.emplace_back(i == 0 ? 0 : 1);
+  const auto run_case = [&](int i) {
+    turns[i].wait();
+    std::once_flag once;
+    const Signal start_next = [&] { std::call_once(once, [&] { turns[i + 1].count_down(); }); };
+    const std::shared_ptr<void> at_end(nullptr, [&](void*) { start_next(); });
+    try {
+      fn(i, start_next);
+    } catch (const std::exception& error) {
+      throw std::runtime_error(concat("case ", i, ": ", error.what()));
+    }
+  };
+  run(static_cast<int>(cases), run_case, std::chrono::minutes(10));
 }
 
 void run(Transports ends, const CommunicatorOptions& options,

@@ -22,6 +22,13 @@ namespace byzccl::test {
 void run(int n, const std::function<void(int)>& fn,
          std::chrono::seconds limit = std::chrono::seconds(120));
 
+using Signal = std::function<void()>;
+
+/// Like run(), for cases that wait for timeouts. Each starts once the one before it has ended or
+/// has called `is_waiting`, so that their timeouts overlap but their work does not.
+void run_overlapping(std::size_t cases,
+                     const std::function<void(std::size_t i, const Signal& is_waiting)>& fn);
+
 /// The transports of a group, by rank.
 using Transports = std::vector<std::shared_ptr<Transport>>;
 
