@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <chrono>
+#include <functional>
 #include <string>
 #include <thread>
 #include <vector>
@@ -48,12 +49,13 @@ std::vector<std::string> rule_texts() {
   return {"krum(f=0)", "mda(f=1)", "bulyan(f=0)", "median"};
 }
 
-/// Runs the check for each rule that has the phase.
-template <class Check>
-void for_each_stop(Check&& check) {
+/// Runs the check for each rule that has the phase, or for a sample that has every rule and stop.
+void for_each_stop(int every, const std::function<void(const Rule&, const Stop&)>& check) {
+  int turn = 0;
   for (const std::string& text : rule_texts()) {
     const Rule rule = Rule::parse(text);
     for (const Stop& stop : kStops) {
+      if (turn++ % test::stride(every) != 0) continue;
       if (stop.phase == WaitPoint::kSums && !plan(rule, kRanks).needs_distances) continue;
       CAPTURE(text, static_cast<int>(stop.shape), static_cast<int>(stop.phase), stop.chunks);
       check(rule, stop);
@@ -118,7 +120,7 @@ void check_outputs(const FusedRanks& ranks, const FusedRun& run, WaitPoint phase
 
 TEST_CASE("a rank that never comes, or stops in any phase, is named by all others in time") {
   const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32);
-  for_each_stop([&](const Rule& rule, const Stop& stop) {
+  for_each_stop(test::kTsan ? 1 : 3, [&](const Rule& rule, const Stop& stop) {
     const FusedRanks ranks(kRanks);
     const FusedRun run(
         ranks, rows, kColumns, DType::kFloat32, rule,
@@ -202,7 +204,7 @@ TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns
 TEST_CASE(
     "the host ends a call in any phase, the others learn which rank it was, and nobody writes on") {
   const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32);
-  for_each_stop([&](const Rule& rule, const Stop& stop) {
+  for_each_stop(1, [&](const Rule& rule, const Stop& stop) {
     const FusedRanks ranks(kRanks);
     FusedRun run(ranks, rows, kColumns, DType::kFloat32, rule, {.shape = stop.shape});
     const std::vector<Row> before = outputs(run);

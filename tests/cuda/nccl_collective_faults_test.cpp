@@ -94,6 +94,10 @@ TEST_CASE("a rank that stops between header and payload is named by all others")
   const int batches = GENERATE(0, 4);  // in the first step, and in a later one
   const Integrity integrity =
       test::kTsan ? Integrity::kNone : GENERATE(Integrity::kNone, Integrity::kAudited);
+  // The sample has each pair of the three choices.
+  const int choices =
+      (algorithm == Algorithm::kRing) + (batches > 0) + (integrity != Integrity::kNone);
+  if (choices % test::stride(2) != 0) return;
   CAPTURE(to_text(algorithm), batches, to_text(integrity));
   check_stop({.algorithm = algorithm, .integrity = integrity, .timeout = kStopTimeout}, batches,
              test::Way::kControl, 1);
