@@ -3,6 +3,7 @@
 // message path, and all ranks fall back to messages from the point where fusing is impossible.
 
 #include <byzccl/byzccl.hpp>
+#include <chrono>
 #include <cmath>
 #include <cstdint>
 #include <limits>
@@ -44,7 +45,7 @@ std::vector<std::vector<Ended>> exchange(int n, const std::vector<Rule>& rules,
                                          const std::vector<Add>& adds,
                                          const CommunicatorOptions& options) {
   std::vector<std::vector<Ended>> all(static_cast<std::size_t>(n));
-  test::run_nccl(n, [&](NcclRank& rank) {
+  const auto run_rank = [&](NcclRank& rank) {
     Communicator communicator(rank.transport, options);
     auto& ended = all[static_cast<std::size_t>(communicator.rank())];
     for (const Rule& rule : rules) {
@@ -64,7 +65,10 @@ std::vector<std::vector<Ended>> exchange(int n, const std::vector<Rule>& rules,
       one.report = exchange.finish().report();
       ended.push_back(std::move(one));
     }
-  });
+  };
+  // A group that never fuses needs no self-test, which takes longer than most exchanges.
+  test::run_nccl(n, run_rank, test::Way::kControl, std::chrono::seconds(60),
+                 {.fused = options.fused});
   return all;
 }
 
