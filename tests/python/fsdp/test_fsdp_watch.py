@@ -152,6 +152,15 @@ def test_distances_are_measured_for_a_column_rule_and_change_nothing(replicated)
     run(ranks_of(replicated), body)
 
 
+@on_ranks(4)
+def test_measuring_leaves_out_a_rank_that_does_not_participate(rank):
+    model, robust = robustified(rank, replicated=False, rule="median")
+    byzccl.watch(robust, measure_every=1)
+    robust.participating = rank != 2
+    train(model, rank, 4)
+    assert robust.suspects() == () and math.isnan(robust.watch.ranks()[2].reach)
+
+
 def test_without_a_watch_nothing_is_measured():
     selections = WatchedSelections(byzccl._C.StepStatistics(3))
     selections.watch(True)

@@ -226,3 +226,11 @@ def test_only_equal_gradients_count():
     equal = EqualGradients(1)
     parts = [with_equal(0, (1, 2), (3, 4)), with_equal(1, (1, 2))]
     assert equal.observe([byzccl.explain(part, "krum(f=2)") for part in parts]) == [(1, 2)]
+
+
+def test_a_failed_step_blames_no_absent_rank():
+    suspicion, weights = Suspicion(N, Limits()), [float(rank != 3) for rank in range(N)]
+    for step in range(3):
+        stack = vectors(step, {1: math.nan, 4: math.nan})
+        suspicion.observe(step, [byzccl.explain(stack, "krum(f=1)", weights=weights)])
+    assert suspicion.suspects() == [1, 4]

@@ -376,6 +376,22 @@ def test_measuring_changes_no_gradient(rank):
     assert torch.equal(*seen)
 
 
+@pytest.mark.parametrize(("spoilt", "absent"), [(range(N), ()), ((0, 1), (0, 1))], ids=str)
+@on_ranks(N)
+def test_measuring_blames_neither_an_overflow_of_all_nor_absent_ranks(rank, spoilt, absent):
+    ddp = model()
+    robust = byzccl.robustify(ddp, "median")
+    byzccl.watch(robust, measure_every=1)
+    robust.participating = rank not in absent
+    if rank in spoilt:
+        spoil(ddp, "last.bias")
+    for step in range(3):
+        once(ddp, rank, step)
+    assert [record.not_finite for record in robust.watch.ranks()] == [0] * N
+    measured = [not math.isnan(record.reach) for record in robust.watch.ranks()]
+    assert measured == [other not in spoilt for other in range(N)]
+
+
 @on_ranks(N)
 def test_a_checkpoint_begins_anew(rank):
     ddp, robust = robustified(rank)

@@ -426,8 +426,9 @@ def see(report: Reported) -> list[Sight]:
     """Returns the observation of each rank in one reduction."""
     n, M = report.n, report.typical_reach
     weights, reach, scores = (listed(x) for x in (report.weights, report.reach, report.scores))
-    if report.failed:
-        return _see_failure(n, listed(report.distances))
+    # A measurement beside the rule fails alone, which shows only in its typical reach.
+    if report.failed or math.isinf(M):
+        return _see_failure(n, listed(report.distances), report.participating)
     excluded = [weight == 0 for weight in weights] if len(weights) == n else [False] * n
     if len(reach) != n:  # the rule measures no distances, or only those between buckets
         return [Sight(out, True, math.nan) for out in excluded]
@@ -468,16 +469,17 @@ def _ratio(reach: float, M: float) -> float:
     return math.inf if reach > 0 else 1.0  # most ranks are equal
 
 
-def _see_failure(n: int, distances: list[float]) -> list[Sight]:
+def _see_failure(n: int, distances: list[float], participating: Collection[int]) -> list[Sight]:
     """Returns the observations of a step that failed closed, in which all ranks count as broken.
 
-    It blames the ranks that are infinitely far from all others. If that is true of every rank, it
-    blames none.
+    It blames the participating ranks that are infinitely far from all others. If that is true of
+    every rank, it blames none.
     """
     rows = [distances[n * i : n * i + n] for i in range(n)] if len(distances) == n * n else []
     finite = [any(d < math.inf for j, d in enumerate(row) if j != i) for i, row in enumerate(rows)]
     if not any(finite):
         return [UNSEEN] * n
+    finite = [good or rank not in participating for rank, good in enumerate(finite)]
     return [Sight(False, good, math.nan if good else math.inf, failed=True) for good in finite]
 
 

@@ -177,7 +177,7 @@ class Replicas:
             self._exchange.add(gradient)
 
     def _measure(self, copies: list[torch.Tensor], rule: str) -> Pending:
-        exchange = self._communicator.begin(rule)
+        exchange = self._communicator._begin(rule, self._selections.measuring_ballot())
         for copy in copies:
             exchange.add(copy)
         return exchange.finish()

@@ -110,6 +110,11 @@ class Selections:
         """Returns this rank's ballot for the next selection on the communicator of that index."""
         return self.step._ballot(True, self.watched.ignored, self.budgets[communicator])
 
+    def measuring_ballot(self) -> _C.Ballot:
+        """Ranks that stay out of the step are not measured, but ignored ones are."""
+        step = self.step
+        return _C.Ballot(step.participating, step.weights, step.weight_cap, lowers_f=True)
+
     def begin_step(self) -> None:
         """Makes the next selection the first of its step. A step that never ends has no limit."""
         self.watched.end_step()
@@ -176,9 +181,10 @@ class Selections:
             return communicator._reduce_scatter(shard, gradient, rule, ballot)
 
         def measure(rule: str) -> Pending:
+            ballot = self.measuring_ballot()
             if shard is None:
-                return communicator.all_reduce(copy, rule)
-            return communicator.reduce_scatter(torch.empty_like(shard), copy, rule)
+                return communicator._all_reduce(copy, rule, None, ballot)
+            return communicator._reduce_scatter(torch.empty_like(shard), copy, rule, ballot)
 
         started: Future[Pending] = Future()
         try:

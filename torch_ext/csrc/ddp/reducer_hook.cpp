@@ -274,7 +274,7 @@ class ReducerHook::Impl {
     step.attempt([&] {
       if (step.exchange) step.pending = step.exchange->finish();
     });
-    step.attempt([&] { step.watched.finish(*open()); });
+    step.attempt([&] { step.watched.finish(*open(), step.ballot); });
     if (step.tampered && !throw_after_backward(step.tampered)) step.failure = step.tampered;
     if (!is_planned_) return thread_.push(std::move(step));
     // A failed future joins no stream, and a capture cannot end before all are joined.

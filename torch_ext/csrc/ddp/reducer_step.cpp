@@ -39,7 +39,7 @@ void ReducerStep::reduce_again(Communicator& communicator) {
   } catch (const std::exception&) {
     error = std::current_exception();
   }
-  watched.finish(communicator);
+  watched.finish(communicator, ballot);
   if (error) std::rethrow_exception(error);
 }
 

@@ -172,9 +172,10 @@ void WatchedStep::add(const c10d::GradBucket& bucket) {
   if (measuring) copies.push_back(bucket.getBuffer().clone());
 }
 
-void WatchedStep::finish(Communicator& communicator) {
+void WatchedStep::finish(Communicator& communicator, const Ballot& of_step) {
   if (!measuring) return;
-  Exchange exchange = communicator.begin(*measuring);
+  Exchange exchange = communicator.begin(
+      *measuring, {.vote = of_step.vote, .weight_cap = of_step.weight_cap, .lowers_f = true});
   for (at::Tensor& copy : copies)
     exchange.add(communicator.survival() ? copy.clone() : std::move(copy));
   measured = exchange.finish();

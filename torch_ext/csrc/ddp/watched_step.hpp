@@ -83,7 +83,8 @@ struct WatchedStep {
   void add(const c10d::GradBucket& bucket);
   /// Starts the measurement. Call it after the step's own exchange, even after a failure, because
   /// the other ranks wait for it. After survive() it keeps the copies and may be called again.
-  void finish(Communicator& communicator);
+  /// Ranks that stay out of the step are not measured, but ignored ones are.
+  void finish(Communicator& communicator, const Ballot& of_step);
   /// Builds the step's report. Unless `own` is late, call it once the buckets hold the aggregate
   /// and before the Reducer gets them back.
   StepReport read(Report report, int row, const PreviousOutputs& names);
