@@ -67,6 +67,8 @@ class Robust(ABC):
     @rule.setter
     def rule(self, rule: RuleLike) -> None:
         self._use_rule(core_rule(rule))
+        if self._watch is not None and self._watch._measure_every:  # The old f may no longer fit.
+            self._watch._measure(self._watch._measure_every, self.rule)
 
     def _use_rule(self, rule: _C.Rule) -> None:
         self._reducer.use_rule(rule)

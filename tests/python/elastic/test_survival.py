@@ -250,6 +250,22 @@ def test_too_few_for_the_rule_may_go_on_with_another(rank):
 
 
 @on_ranks(5, lost={1})
+def test_measuring_follows_the_rule_that_is_chosen_after_a_loss(rank):
+    ddp = DistributedDataParallel(model(), broadcast_buffers=False)
+    robust = byzccl.robustify(ddp, "trimmed_mean(f=2)", timeout=TIMEOUT, survive=True)
+    byzccl.watch(robust, measure_every=1)
+    for step in range(3):
+        loss_of(ddp, rank, step).backward()
+    if rank == 1:
+        die()
+    with pytest.raises(RuntimeError, match="QuorumLostError"):
+        loss_of(ddp, rank, 3).backward()
+    robust.rule = "trimmed_mean(f=1)"
+    loss_of(ddp, rank, 3).backward()
+    assert robust.report().reach.isfinite().tolist() == [True, False, True, True, True]
+
+
+@on_ranks(5, lost={1})
 def test_too_few_for_an_all_reduce_may_go_on_with_another_rule(rank):
     def reduce(rule):
         byzccl.all_reduce(torch.ones(10), rule, timeout=TIMEOUT, survive=True)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import sys
 import threading
 import time
 import warnings
@@ -212,6 +213,13 @@ class Watch:
         self._owner: Callable[[], Any] = weakref.ref(owner)
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
+
+    def _measure(self, every: int, rule: str) -> None:
+        """Measures distances once in `every` steps, with the f of `rule`."""
+        f = tolerated(rule, len(self.voters.machines))
+        finite = min(self.limits.threshold, sys.float_info.max)  # A rule takes no infinite one.
+        self.source.measure(every, _C.Rule(f"guarded_mean(f={f}, threshold={finite})"))
+        self._measure_every = every
 
     def begin_anew(self) -> None:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""

@@ -4,17 +4,15 @@
 from __future__ import annotations
 
 import os
-import sys
 import warnings
 from collections.abc import Callable
 from typing import Protocol
 
-from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import count_of, integer_of, text_of, type_name
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks, tolerated
+from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument
 
@@ -117,10 +115,7 @@ def watch(
     new._verdicts |= old._verdicts
     new._released |= old._released
     new._first_step, new._alterations = old._first_step, old._alterations
-    finite = min(limits.threshold, sys.float_info.max)  # A rule takes no infinite threshold.
-    measuring = _C.Rule(f"guarded_mean(f={tolerated(robust.rule, n)}, threshold={finite})")
-    new.source.measure(every, measuring)
-    new._measure_every = every
+    new._measure(every, robust.rule)
     if old._follows_replays:
         new._follow_replays()
     robust.watch = new
