@@ -89,6 +89,13 @@ void OrderTest::observe(std::span<const Report* const> reports) {
     add_outliers(index_of(Statistic::kOutlier, b), *buckets[b]);
     for (std::size_t i = 0; i < ranks_; ++i) reach[i] += buckets[b]->reach[i];
   }
+  for (std::size_t i = 0; i < ranks_; ++i) {
+    // The zeros of a rank that has run out of data have no direction.
+    const auto is_zero = [i](const BucketReport* b) {
+      return !b->norms.empty() && b->norms[i] == 0;
+    };
+    if (std::ranges::all_of(buckets, is_zero)) products[i] = kNotCompared;
+  }
   add_order(index_of(Statistic::kReach), reach, 1);
   add_order(index_of(Statistic::kDirection), products, -1);
   add_norms(buckets);

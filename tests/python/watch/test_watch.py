@@ -13,7 +13,7 @@ from torch.distributed.algorithms.join import Join
 import byzccl
 from byzccl.attack import inject
 from ranks import listen, on_ranks, run
-from replicas import gradients, model, once, train
+from replicas import batch, gradients, model, once, train
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -183,6 +183,17 @@ def test_zeros_are_a_fault_unless_the_rank_has_joined_or_does_not_participate(al
 
     said = "sent a gradient that is exactly zero, 3rd time in 20 steps"
     assert run(N, body, limit=90) == [[[(BAD, said)], [], []]] * N
+
+
+@on_ranks(N)
+def test_a_rank_that_has_joined_for_long_does_not_point_away_from_the_others(rank):
+    ddp = model()
+    robust = byzccl.robustify(ddp, "clipped_mean(f=1)")
+    with Join([ddp]):
+        for step in range(1 if rank == BAD else 40):
+            ddp.zero_grad()
+            ddp(batch(rank, step)).mean().backward()
+    assert robust.suspects() == ()
 
 
 def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
