@@ -18,6 +18,9 @@ struct StepBudget::State {
   /// The history with which the next decision restarts. It travels as an argument of the kernel,
   /// because a copy from the host could wait for other ranks without a timeout.
   std::optional<rules::BudgetHistory> loaded;
+  /// What this step has taken from `loaded`. A retry after a loss takes it again, because other
+  /// ranks may not have decided before the loss.
+  std::optional<rules::BudgetHistory> began_with;
   std::shared_ptr<Device> device;
   std::shared_ptr<void> memory;  ///< a rules::BudgetState on `device`
   int vectors = 0;
@@ -29,6 +32,7 @@ StepBudget::~StepBudget() = default;
 void StepBudget::begin_step() {
   const std::lock_guard lock(state_->mutex);
   state_->begins_step = true;
+  state_->began_with.reset();
 }
 
 StepBudget::History StepBudget::history() const {
@@ -102,12 +106,13 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
     state.memory = device_->allocate(sizeof(rules::BudgetState));
     state.device = device_;
     state.vectors = votes.ranks;
+    if (state.began_with) call.history = *state.began_with;
     call.restarts = true;
   }
   if (state.loaded && !is_captured_) {  // Every replay would load it again.
     call.history = *state.loaded;
     call.restarts = true;
-    state.loaded.reset();
+    state.began_with = std::exchange(state.loaded, std::nullopt);
   }
   record = device_->allocate(rules::budget_record_size(votes.ranks) * sizeof(double));
   call.state = static_cast<rules::BudgetState*>(state.memory.get());

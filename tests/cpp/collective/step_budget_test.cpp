@@ -105,6 +105,24 @@ TEST_CASE("An outlier is altered once it has spent the budget, and then has none
   });
 }
 
+TEST_CASE("A loaded budget also holds when its first step is retried in a new group") {
+  std::vector<std::shared_ptr<StepBudget>> budgets;
+  for (int rank = 0; rank < kRanks; ++rank) {
+    budgets.push_back(std::make_shared<StepBudget>());
+    budgets.back()->load({{200}, {}});
+  }
+  for (const char* attempt : {"first", "second"}) {
+    REQUIRE_NOTHROW(test::run(kRanks, {}, [&](Communicator& communicator) {
+      const int rank = communicator.rank();
+      Floats x = gradient_of(rank, with(30)[rank]);
+      Pending pending = communicator.all_reduce(x.data(), kWidth, DType::kFloat32,
+                                                Rule::parse("guarded_mean(f=1)"), nullptr,
+                                                {.budget = budgets[rank]});
+      expect(pending.report().flagged.empty(), concat("the ", attempt, " attempt has no history"));
+    }));
+  }
+}
+
 TEST_CASE("The budget does not return to a lasting outlier after a spike") {
   train([](Trainer& t) {
     for (int step = 0; step < 5; ++step) t.step({with(100)});  // The budget is 18.

@@ -105,6 +105,7 @@ def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left(rank):
     assert (report.weights > 0).tolist() == [False, True, True, True, False]
     assert report.norms[:2].isnan().all()
     assert report.norms[9] == 3000
+    assert 3 not in robust.state_dict()["budgets"][0][1]  # Voter 4 is the fourth that is left.
     robust.rule = "krum(f=1)"
     with pytest.raises(RuntimeError, match=r"n = 4.*ranks 0, 1 are lost"):
         ddp(gradient).sum().backward()

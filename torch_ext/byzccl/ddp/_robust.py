@@ -258,7 +258,10 @@ class Robust(_robust.Robust):
             own = robust_state.owned_by(self._global_rank, momentum)
             if self._hook.begun == 0:
                 momentum = self._or_zeros(momentum)
-        state = robust_state.State(counts, outputs, momentum, [self._hook.budget.history()])
+        reach, exceeded, norm = self._hook.budget.history()
+        # After a loss, the budget numbers the ranks that are left, unlike the job that loads it.
+        budget = reach, [] if self.lost else exceeded, norm
+        state = robust_state.State(counts, outputs, momentum, [budget])
         return robust_state.write(self.rule, state) | own
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
