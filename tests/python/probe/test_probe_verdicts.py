@@ -9,6 +9,7 @@ import pickle
 import re
 import socket
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -152,6 +153,16 @@ def test_other_rounding_blames_no_device():
     assert on_all(body) == only("device")
 
 
+@on_ranks(N, limit=150)
+def test_an_argument_that_one_rank_chooses_differently_blames_no_device(rank):
+    _net, ddp, robust = started()
+    task, function = (np.str_("long"), torch.relu) if rank == BAD else (np.str_("a"), torch.tanh)
+    verdicts = robust.probe(lambda b: ddp(b[0] * len(b[1])).square().mean(), (batch(0), task))
+    assert outcomes(verdicts) == only("healthy")
+    verdicts = robust.probe(lambda b: ddp(b[1](b[0])).square().mean(), (batch(0), function))
+    assert outcomes(verdicts)[BAD] == "inconclusive" and "unlike that" in verdicts[BAD].reason
+
+
 class Tempered(nn.Sequential):
     def __init__(self):
         super().__init__(*mlp())
@@ -165,7 +176,8 @@ class Tempered(nn.Sequential):
 
 @on_ranks(N, limit=150)
 def test_software_that_differs_gets_its_own_words(rank):
-    net, _ddp, robust = started(Tempered(), robust_buffers=True)
+    net, ddp, robust = started(Tempered(), robust_buffers=True)
+    ddp.output_device = rank  # On GPUs it differs between the ranks of a host.
     changes = {
         "the training flag; look for a model.eval()": lambda on: net.train(not on),
         "such as dropout": lambda on: setattr(net[4], "p", 0.2 if on else 0.1),

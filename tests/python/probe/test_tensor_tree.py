@@ -66,6 +66,22 @@ def test_objects_are_rebuilt_from_the_receivers_classes_and_code_stays_its_own()
     assert got["function"] is own["function"] and got["module"] is own["module"]
 
 
+def test_bytes_and_the_strings_of_numpy_are_the_senders():
+    task, names, data = sent([np.str_("long"), np.array([["a", "bc"]]), b"\xff"], [np.str_("a")])
+    assert type(task) is np.str_ and task == "long"
+    assert names.tolist() == [["a", "bc"]] and data == b"\xff"
+
+
+def test_a_function_is_never_replaced_by_another():
+    functions = [torch.relu, torch.tanh, nn.ReLU, nn.Tanh]
+    functions.append(lambda x: x)
+    functions.append(lambda x: -x)
+    for function in functions:
+        assert sent(function, functions) is function
+        with pytest.raises(byzccl.InvalidArgument, match="unlike that of this rank"):
+            sent(function, [other for other in functions if other is not function])
+
+
 def test_what_cannot_be_sent_is_refused():
     for value, message in [
         (Sample(1, Mode.FAST), "Sample, unlike that of this rank"),

@@ -29,6 +29,8 @@ MOST_BYTES = 1024 * MIB
 """The host memory for copies of tensors. Of the others only a checksum is kept."""
 _DEPTH, _MOST_ITEMS = 4, 10_000
 _HOOKS = frozenset(name for name in vars(torch.nn.Module()) if "hook" in name)
+_OWN_DEVICES = ("device_ids", "output_device")
+"""With these attributes of DDP, no majority of the ranks would have the same checksum."""
 _FLOATS = {2: torch.float16, 4: torch.float32, 8: torch.float64}
 
 
@@ -162,7 +164,7 @@ class SavedState:
                         self._stack.callback(value.__setitem__, *item)
                     value = dict(value.items())
                 self._visit(name, value, package, _DEPTH)
-            elif key not in _HOOKS:
+            elif key not in _HOOKS and key not in _OWN_DEVICES:
                 self._visit(f"{name}.{key}", value, package, _DEPTH)
 
 

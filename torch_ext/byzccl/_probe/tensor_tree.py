@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import copyreg
+import inspect
 import json
 import sys
 from collections import OrderedDict
@@ -100,7 +101,11 @@ class TensorTree:
             return [kind.__name__, self._items((value.start, value.stop, value.step))]
         if numpy and isinstance(value, (numpy.ndarray, numpy.generic)) and _is_numeric(value):
             return ["numpy", self._tensor(torch.from_numpy(numpy.array(value)))]
-        name = f"{kind.__module__}.{kind.__qualname__}"
+        if numpy and isinstance(value, (numpy.ndarray, numpy.str_)) and value.dtype.kind == "U":
+            return ["numpy text", value.tolist()]
+        if kind is bytes:
+            return ["bytes", value.hex()]
+        name = _name_of(value)
         examples = self._examples.setdefault(name, [])
         examples.append(value)
         return ["object", name, len(examples) - 1, self._content(value)]
@@ -147,6 +152,10 @@ class TensorTree:
             return DTYPES[content]
         if kind == "numpy":
             return self._build(content, tensors).numpy()[()]
+        if kind == "numpy text":
+            return sys.modules["numpy"].array(content, dtype=str)[()]
+        if kind == "bytes":
+            return bytes.fromhex(content)
         if kind == "object":
             return self._build_object(*structure[1:], tensors=tensors)
         items = [self._build(item, tensors) for item in content]
@@ -188,11 +197,26 @@ class TensorTree:
         return built
 
 
+def _name_of(value: Any) -> str:
+    """Returns what the receiver's object must have in common with this one to take its place."""
+    name = f"{type(value).__module__}.{type(value).__qualname__}"
+    if not (inspect.isroutine(value) or inspect.isclass(value)):
+        return name
+    name += f" {getattr(value, '__qualname__', '')}"
+    code = getattr(value, "__code__", None)
+    return name if code is None else f"{name} of line {code.co_firstlineno}"
+
+
 def _base_of(kind: Any) -> Any:
     """Returns the built-in base of a class whose instances are only items and attributes."""
     base: Any = next(base for base in _BASES if issubclass(kind, base))
-    is_plain = kind.__new__ is base.__new__ and not hasattr(kind, "__del__")
-    return base if is_plain and kind is not object else None
+    if kind is object or kind.__new__ is not base.__new__ or hasattr(kind, "__del__"):
+        return None
+    try:
+        base.__new__(kind)
+    except TypeError:  # Python cannot create a built-in function or a compiled pattern, say.
+        return None
+    return base
 
 
 def _is_numeric(array: Any) -> bool:
