@@ -313,3 +313,26 @@ def test_join_ends_the_schedule_with_a_warning():
 
     (warning,) = on_all(body)
     assert warning.startswith("probe_every has no effect from now on, because the model is in a J")
+
+
+@on_ranks(N, limit=150)
+def test_probes_leave_what_the_training_has_computed_from_parameters():
+    def training(every):
+        seed_all(0)
+        net = mlp()
+        nn.utils.parametrizations.spectral_norm(net[0])
+        net.register_forward_hook(lambda module, args, output: output + module.state)
+        ddp = DistributedDataParallel(net, broadcast_buffers=False)
+        byzccl.robustify(ddp, probe_every=every)
+
+        def loss(step):
+            net.state = net[5].bias.tanh()
+            with nn.utils.parametrize.cached():
+                return ddp(batch(step)).square().mean()
+
+        with logged() as said:
+            train(ddp, 3, loss)
+        assert said == []
+        return bits(net)[0]
+
+    assert training(1) == training(0)

@@ -16,6 +16,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.jit._fuser import optimized_execution
 from torch.nn.modules import module as modules
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parametrize
 from torch.utils import _pytree, checkpoint
 
 from byzccl._inputs.arguments import to_local
@@ -109,6 +110,7 @@ class Trial:
                 self.draws = random_state.position(self._device)
                 with torch.autocast(self._device.type, enabled=False, cache_enabled=False):
                     self._backward(outputs, factor)
+                del outputs  # This frees the graph before the next pass.
 
     def _adopt(self, name: str, root: torch.nn.Module) -> None:
         """Saves the state of a module, and keeps it from logging and from reducing gradients."""
@@ -174,8 +176,8 @@ class Trial:
                     hooks.callback(node._set_sequence_nr, node._sequence_nr())
                     node._set_sequence_nr(2**62)
             # Unlike backward(), this runs neither DDP's hooks nor anything else that follows the
-            # accumulation of a gradient.
-            torch.autograd.grad(outputs, leaves, gradients, allow_unused=True)
+            # accumulation of a gradient. An attribute of a module may share the training's graph.
+            torch.autograd.grad(outputs, leaves, gradients, retain_graph=True, allow_unused=True)
 
     def _take(self, row: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Returns a placeholder without memory, because under FSDP the gradients would not fit."""
@@ -197,6 +199,7 @@ def _isolated() -> Iterator[None]:
         active = DistributedDataParallel._active_ddp_module
         stack.callback(setattr, DistributedDataParallel, "_active_ddp_module", active)
         stack.enter_context(patch.object(checkpoint.CheckpointFunction, "apply", _checkpoint))
+        stack.enter_context(patch.object(parametrize, "_cache", {}))
         if torch._C._autograd._top_saved_tensors_default_hooks(True) is not None:
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_detach, lambda x: x))
         yield
