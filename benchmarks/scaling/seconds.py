@@ -159,15 +159,15 @@ def over_nccl(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     """Models a hop that the host launches. The host posts messages while others are in flight."""
     if hop.what in ("headers", "echoes"):
         return Duration(latency=ROUND + hop.messages * cluster.message)
-    parcels = hop.near + hop.far
-    if not parcels:
+    transfers = hop.near + hop.far
+    if not transfers:
         return Duration()
     way = FAR if hop.far else NEAR
     wire = moving(cluster, hop)
     if job.planned:  # host_seconds() has the host's work.
         return Duration(wire, hop.groups * (START + way))
     if hop.to != "all":  # Each message has its own NCCL group.
-        return Duration(wire, START + parcels * way + max(0, hop.messages * GROUP - wire))
+        return Duration(wire, START + transfers * way + max(0, hop.messages * GROUP - wire))
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 

@@ -99,8 +99,8 @@ def agree(job: Job) -> list[Hop]:
 
 def check_plans(job: Job, row: int = CHECK) -> list[Hop]:
     """NCCL sums a table with `row` bytes of each rank, which end with its plan number."""
-    parcels = around(job, 2 * (job.n - 1))
-    return [Hop("plans", *parcels, row, "neighbour, by NCCL")] * job.planned
+    transfers = around(job, 2 * (job.n - 1))
+    return [Hop("plans", *transfers, row, "neighbour, by NCCL")] * job.planned
 
 
 def agree_on_sketches(job: Job) -> list[Hop]:
@@ -118,9 +118,9 @@ def shards(job: Job) -> list[Hop]:
     ]
 
 
-def around(job: Job, parcels: int) -> tuple[int, int]:
+def around(job: Job, transfers: int) -> tuple[int, int]:
     """Returns the near and far transfers of a node's last rank, whose ring link leaves the node."""
-    return (0, parcels) if job.far else (parcels, 0)
+    return (0, transfers) if job.far else (transfers, 0)
 
 
 def sharded(job: Job) -> list[Hop]:
@@ -133,11 +133,11 @@ def sharded(job: Job) -> list[Hop]:
 def ring(job: Job) -> list[Hop]:
     together = min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))  # shards per segment
     segments = math.ceil(job.n / together)
-    parcels = around(job, (job.n - 1) * segments)
+    transfers = around(job, (job.n - 1) * segments)
     return [
         *check_plans(job),
         *agree(job),
-        Hop("vectors", *parcels, job.bytes / segments, "neighbour"),
+        Hop("vectors", *transfers, job.bytes / segments, "neighbour"),
         *agree(job),
     ]
 
@@ -204,8 +204,8 @@ def sketched_by_node(job: Job) -> list[Hop]:
 
 def nccl_ring_sum(job: Job) -> list[Hop]:
     """The baseline for all the others."""
-    parcels = around(job, 2 * (job.n - 1))
-    return [Hop("sum", *parcels, job.bytes / job.n, "neighbour, by NCCL")]
+    transfers = around(job, 2 * (job.n - 1))
+    return [Hop("sum", *transfers, job.bytes / job.n, "neighbour, by NCCL")]
 
 
 ALGORITHMS: dict[str, Callable[[Job], list[Hop]]] = {

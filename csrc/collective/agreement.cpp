@@ -14,7 +14,7 @@ namespace {
 
 /// Evaluates headers that all ranks received identically.
 /// @param differ  whether some header differs from this rank's
-Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, bool differ,
+Agreement outcome_of(const Subgroup& group, const std::vector<Header>& headers, bool differ,
                      std::exception_ptr refusal) {
   std::int64_t step = 0;
   bool any_refused = false;
@@ -34,7 +34,7 @@ Agreement outcome_of(const Subgroup& among, const std::vector<Header>& headers, 
   Agreement agreement{
       .next_step = std::min(step + 1, kMaxStep), .error = nullptr, .last = all_last};
   std::string differences =
-      differ ? find_differences(headers, among.rank_of(0), among.stride()) : "";
+      differ ? find_differences(headers, group.rank_of(0), group.stride()) : "";
   if (differences.empty() && all_refused) {
     agreement.error = std::move(refusal);
   } else if (!differences.empty() || any_refused) {
@@ -56,25 +56,25 @@ bool has_summary(const Header& header) {
   return header.version == kVersion && header.has_summary != 0;
 }
 
-bool is_on_device(Subgroup& among) { return &among.transport().control() != &among.transport(); }
+bool is_on_device(Subgroup& group) { return &group.transport().control() != &group.transport(); }
 
 }  // namespace
 
-HeaderExchange::HeaderExchange(Subgroup& among, Device& device)
-    : among_(among),
+HeaderExchange::HeaderExchange(Subgroup& group, Device& device)
+    : group_(group),
       device_(device),
-      echoes_(among),
-      headers_(static_cast<std::size_t>(among.size())),
+      echoes_(group),
+      headers_(static_cast<std::size_t>(group.size())),
       arriving_(headers_) {}
 
 void HeaderExchange::post(const Header& own, const rules::SketchedView* summarized) {
-  if (!is_on_device(among_) && !trusts_peers(own)) echoes_.expect();
-  arriving_[among_.rank()] = own;
-  arriving_[among_.rank()].has_summary = summarized != nullptr ? 1 : 0;
+  if (!is_on_device(group_) && !trusts_peers(own)) echoes_.expect();
+  arriving_[group_.rank()] = own;
+  arriving_[group_.rank()].has_summary = summarized != nullptr ? 1 : 0;
   summaries_ = {};
-  summary_parcels_ = {};
-  header_parcels_ =
-      among_.post_early(Channel::kHeaders, among_.gathering(arriving_.data(), sizeof(Header)));
+  posted_summaries_ = {};
+  posted_headers_ =
+      group_.post_early(Channel::kHeaders, group_.gathering(arriving_.data(), sizeof(Header)));
   if (summarized != nullptr) post_summary(summarized);
 }
 
@@ -83,49 +83,49 @@ void HeaderExchange::post(const Header& own, const rules::SketchedView* summariz
 /// checks, because their order among the payload of the bucket before would differ between ranks.
 void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
   constexpr std::size_t kBytes = rules::kSummaryValues * sizeof(float);
-  summaries_ = {allocate_zeros(device_, kBytes * headers_.size()), kBytes, among_.size()};
-  Transfers all = among_.gathering(summaries_.memory.get(), kBytes);
+  summaries_ = {allocate_zeros(device_, kBytes * headers_.size()), kBytes, group_.size()};
+  Transfers all = group_.gathering(summaries_.memory.get(), kBytes);
   if (summarized != nullptr) {
-    device_.summarize(*summarized, summaries_.row_of(among_.rank()));
+    device_.summarize(*summarized, summaries_.row_of(group_.rank()));
   } else {
-    const auto expects_none = [&](const auto& parcel) {
-      return !has_summary(headers_[parcel.peer]);
+    const auto expects_none = [&](const auto& transfer) {
+      return !has_summary(headers_[transfer.peer]);
     };
     std::erase_if(all.out, expects_none);
     std::erase_if(all.in, expects_none);
   }
-  summary_parcels_ = among_.post_early(Channel::kDigests, all);
+  posted_summaries_ = group_.post_early(Channel::kDigests, all);
 }
 
 Agreement HeaderExchange::agree(std::exception_ptr refusal) {
-  among_.clear();
-  const Deadline deadline = among_.deadline();
-  among_.are_due(header_parcels_);
-  among_.wait_received(header_parcels_, deadline);
-  for (int r = 0; r < among_.size(); ++r) {
-    const std::string fault = find_fault(arriving_[r], among_.rank_of(r));
-    if (!fault.empty()) throw ProtocolError(among_.rank_of(r), fault);
-    if (has_summary(arriving_[r]) && is_on_device(among_)) {
-      throw ProtocolError(among_.rank_of(r), "a header with a summary, which no device sends");
+  group_.clear();
+  const Deadline deadline = group_.deadline();
+  group_.are_due(posted_headers_);
+  group_.wait_received(posted_headers_, deadline);
+  for (int r = 0; r < group_.size(); ++r) {
+    const std::string fault = find_fault(arriving_[r], group_.rank_of(r));
+    if (!fault.empty()) throw ProtocolError(group_.rank_of(r), fault);
+    if (has_summary(arriving_[r]) && is_on_device(group_)) {
+      throw ProtocolError(group_.rank_of(r), "a header with a summary, which no device sends");
     }
   }
-  among_.wait_sent(header_parcels_, deadline);
+  group_.wait_sent(posted_headers_, deadline);
   headers_ = arriving_;
-  Agreement agreement = outcome_of(among_, headers_, echoes_.compare(headers_), std::move(refusal));
-  const bool trusts = trusts_peers(headers_[among_.rank()]);
+  Agreement agreement = outcome_of(group_, headers_, echoes_.compare(headers_), std::move(refusal));
+  const bool trusts = trusts_peers(headers_[group_.rank()]);
   if (!trusts || agreement.error) {
     echoes_.post(headers_);
     // If payload follows, the echoes overlap with it. On a device they are settled first, because
     // enqueued work cannot be canceled.
-    if (agreement.error || is_on_device(among_)) echoes_.settle();
+    if (agreement.error || is_on_device(group_)) echoes_.settle();
   }
   // No honest rank sends a summary in such a call, so an announcement of one is ignored.
   if (!trusts && !agreement.error) return agreement;
   if (!summaries_.memory && std::any_of(headers_.begin(), headers_.end(), has_summary)) {
     post_summary(nullptr);
   }
-  among_.are_due(summary_parcels_);
-  among_.wait_for(summary_parcels_);
+  group_.are_due(posted_summaries_);
+  group_.wait_for(posted_summaries_);
   if (!std::all_of(headers_.begin(), headers_.end(), has_summary)) summaries_ = {};
   return agreement;
 }

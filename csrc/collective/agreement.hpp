@@ -26,7 +26,7 @@ struct Agreement {
 /// live until the transport has been aborted.
 class HeaderExchange {
  public:
-  HeaderExchange(Subgroup& among, Device& device);
+  HeaderExchange(Subgroup& group, Device& device);
 
   /// Sends `own` to every peer. Other messages may come and go until agree() is called.
   /// @param summarized  if it is not null, its float32 summary is sent too
@@ -54,14 +54,14 @@ class HeaderExchange {
  private:
   void post_summary(const rules::SketchedView* summarized);
 
-  Subgroup& among_;
+  Subgroup& group_;
   Device& device_;
   Echoes echoes_;
   std::vector<Header> headers_;
   std::vector<Header> arriving_;  // The current bucket may still need `headers_`.
-  Parcels header_parcels_;
+  PostedRange posted_headers_;
   CheckTable summaries_;
-  Parcels summary_parcels_;
+  PostedRange posted_summaries_;
 };
 
 }  // namespace byzccl::collective

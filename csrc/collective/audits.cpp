@@ -12,26 +12,26 @@ namespace byzccl::collective {
 
 Audits::Audits(Reduction& reduction)
     : reduction_(reduction),
-      among_(reduction.tools_.vectors),
+      group_(reduction.tools_.vectors),
       device_(reduction.tools_.device),
       reader_(reduction.reader_) {
-  if (among_.path().integrity != Integrity::kAudited || among_.size() == 1) return;
+  if (group_.path().integrity != Integrity::kAudited || group_.size() == 1) return;
   Scheduler& scheduler = Scheduler::current();
-  for (int owner = 0; owner < among_.size(); ++owner) keys_.push_back(scheduler.draw_secret());
+  for (int owner = 0; owner < group_.size(); ++owner) keys_.push_back(scheduler.draw_secret());
   digest_.emplace(scheduler.draw_secret());
   const Plan& plan = reduction.plan_;
   const bool adds_up = plan.combiner == Combiner::kWeightedSum && !plan.needs_previous;
   if (adds_up && reduction.call_.operation == Operation::kAllReduce)
-    witnesses_.emplace(among_, reader_);
+    witnesses_.emplace(group_, reader_);
 }
 
 void Audits::record(const BucketState& add) {
   if (!on()) return;
-  device_.copy(add.place(among_.rank(), add.held.begin), add.own(add.held.begin),
+  device_.copy(add.place(group_.rank(), add.held.begin), add.own(add.held.begin),
                add.bytes(add.held.size()));
   const std::vector<integrity::Digester> digesters(keys_.begin(), keys_.end());
   std::vector<MessageReader::Message> columns;
-  for (int owner = 0; owner < among_.size(); ++owner) {
+  for (int owner = 0; owner < group_.size(); ++owner) {
     const Range theirs = shard(add.grid, owner);
     columns.push_back({digesters[static_cast<std::size_t>(owner)],
                        static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
@@ -44,7 +44,7 @@ void Audits::record(const BucketState& add) {
 void Audits::record_result(const BucketState& add) {
   if (!witnesses_) return;
   witnesses_->project_result(add);
-  const auto rank = static_cast<std::size_t>(among_.rank());
+  const auto rank = static_cast<std::size_t>(group_.rank());
   const integrity::Digester digest(keys_[rank]);
   const MessageReader::Message copy{digest, static_cast<std::uint64_t>(add.index), add.rows[rank],
                                     add.bytes(add.held.size())};
@@ -55,21 +55,21 @@ void Audits::record_result(const BucketState& add) {
 void Audits::begin_sums(Squares squares, std::size_t bytes) {
   if (!on()) return;
   sums_.push_back({squares, bytes,
-                   std::vector<Digest>(adds_.size() * static_cast<std::size_t>(among_.size()))});
+                   std::vector<Digest>(adds_.size() * static_cast<std::size_t>(group_.size()))});
 }
 
 void Audits::hold_sums(const BucketState& add, const void* sums) {
   if (!on()) return;
   HeldSums& held = sums_.back();
   std::vector<MessageReader::Message> of_owners;
-  of_owners.reserve(static_cast<std::size_t>(among_.size()));
-  for (int owner = 0; owner < among_.size(); ++owner) {
+  of_owners.reserve(static_cast<std::size_t>(group_.size()));
+  for (int owner = 0; owner < group_.size(); ++owner) {
     of_owners.push_back(
         {*digest_, 0, static_cast<const std::byte*>(sums) + owner * held.bytes, held.bytes});
   }
   const std::vector<Digest> digests = reader_.digests(of_owners);
   std::copy(digests.begin(), digests.end(),
-            held.of.begin() + std::ptrdiff_t{add.index} * among_.size());
+            held.of.begin() + std::ptrdiff_t{add.index} * group_.size());
 }
 
 void Audits::run() {
@@ -94,11 +94,11 @@ void Audits::run() {
 /// @param accused  per auditor: the rank that the audited owner contradicts, that owner, or kNobody
 std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& accused) {
   std::optional<Fault> worst;
-  for (int accuser = 0; accuser < among_.size(); ++accuser) {
+  for (int accuser = 0; accuser < group_.size(); ++accuser) {
     const std::int32_t with = accused[accuser];
     if (with == kNobody) continue;
     const int owner = owners[accuser];
-    if (with < 0 || with >= among_.size()) {
+    if (with < 0 || with >= group_.size()) {
       throw ProtocolError(number(accuser), concat("it accuses rank ", number(with)));
     }
     Ranks all(owners.size(), owner);
@@ -124,15 +124,15 @@ std::optional<Audits::Ranks> Audits::draw_owners() {
   bool doubted = false;
   if (witnesses_) {
     const bool doubts = witnesses_->doubts(weights()) || has_damaged_copy_;
-    const Ranks& all = gather(doubts ? among_.peer(-1) : kNobody);
+    const Ranks& all = gather(doubts ? group_.peer(-1) : kNobody);
     doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
   }
   const Beacon::Numbers drawn = reduction_.comparison_.run_and_draw();
   // The witnesses have not seen repaired data. All ranks know of the same repairs.
   doubted = doubted || !reduction_.comparison_.healed().empty();
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
-  if (!doubted && below_one >= among_.path().audit_rate) return std::nullopt;
-  const int n = among_.size();
+  if (!doubted && below_one >= group_.path().audit_rate) return std::nullopt;
+  const int n = group_.size();
   const int drawn_distance = 1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1));
   // A witness audits the owner that it checked.
   const int distance = doubted ? n - 1 : drawn_distance;
@@ -156,9 +156,9 @@ void Audits::exchange(const ContentTag& tag, const Transfers& transfers, bool sh
 
 /// All-gathers one value from each rank.
 const Audits::Ranks& Audits::gather(std::int32_t value) {
-  gathered_.assign(static_cast<std::size_t>(among_.size()), kNobody);
-  gathered_[among_.rank()] = value;
-  exchange({Content::kHeld}, among_.gathering(gathered_.data(), sizeof value), true);
+  gathered_.assign(static_cast<std::size_t>(group_.size()), kNobody);
+  gathered_[group_.rank()] = value;
+  exchange({Content::kHeld}, group_.gathering(gathered_.data(), sizeof value), true);
   return gathered_;
 }
 
@@ -167,7 +167,7 @@ std::optional<Audits::Fault> Audits::audit(const Ranks& owners) {
   pull_columns(owners);
   gather(kNobody);  // Barrier: keys are sent only after all auditors have their columns.
   pull_seals(owners);
-  const int owner = owners[among_.rank()];
+  const int owner = owners[group_.rank()];
   if (owner == kNobody) return std::nullopt;
   if (std::optional<Fault> fault = check_columns(owner)) return fault;
   if (std::optional<Fault> fault = check_sums(owner)) return fault;
@@ -175,24 +175,24 @@ std::optional<Audits::Fault> Audits::audit(const Ranks& owners) {
 }
 
 void Audits::pull_columns(const Ranks& owners) {
-  const int rank = among_.rank();
+  const int rank = group_.rank();
   const int owner = owners[rank];
   columns_.clear();
   for (const Sealed& sealed : adds_) {
     const BucketState& add = *sealed.add;
     Transfers transfers;
     if (owner != kNobody) {
-      BucketState& theirs = columns_.emplace_back(add.index, add.bucket, among_.size());
-      theirs.hold(shard(add.grid, owner), among_, device_, OwnColumns::kHeld);
-      for (int of = 0; of < among_.size(); ++of) {
+      BucketState& theirs = columns_.emplace_back(add.index, add.bucket, group_.size());
+      theirs.hold(shard(add.grid, owner), group_, device_, OwnColumns::kHeld);
+      for (int of = 0; of < group_.size(); ++of) {
         transfers.receive(owner, theirs.place(of, theirs.held.begin),
                           theirs.bytes(theirs.held.size()));
       }
     }
-    for (int offset = 1; offset < among_.size(); ++offset) {
-      const int auditor = among_.peer(offset);
+    for (int offset = 1; offset < group_.size(); ++offset) {
+      const int auditor = group_.peer(offset);
       if (owners[auditor] != rank) continue;
-      for (int of = 0; of < among_.size(); ++of) {
+      for (int of = 0; of < group_.size(); ++of) {
         transfers.send(auditor, add.rows[of], add.bytes(add.held.size()));
       }
     }
@@ -201,8 +201,8 @@ void Audits::pull_columns(const Ranks& owners) {
 }
 
 void Audits::pull_seals(const Ranks& owners) {
-  const int n = among_.size();
-  const int rank = among_.rank();
+  const int n = group_.size();
+  const int rank = group_.rank();
   const std::size_t bytes = (1 + 2 * adds_.size()) * sizeof(std::uint64_t);
   seals_out_.assign(static_cast<std::size_t>(n), {});
   for (int owner = 0; owner < n; ++owner) {
@@ -213,7 +213,7 @@ void Audits::pull_seals(const Ranks& owners) {
   }
   seals_in_.assign(static_cast<std::size_t>(n), std::vector<std::uint64_t>(1 + 2 * adds_.size()));
   Transfers transfers;
-  for (const auto [to, from] : among_.peers()) {
+  for (const auto [to, from] : group_.peers()) {
     if (owners[rank] != kNobody && owners[rank] != from) {
       transfers.receive(from, seals_in_[from].data(), bytes);
     }
@@ -227,7 +227,7 @@ void Audits::pull_seals(const Ranks& owners) {
 
 /// Checks that the columns which the owner holds of every other rank match that rank's seal.
 std::optional<Audits::Fault> Audits::check_columns(int owner) const {
-  for (int of = 0; of < among_.size(); ++of) {
+  for (int of = 0; of < group_.size(); ++of) {
     if (of == owner) continue;
     const std::vector<std::uint64_t>& seal = seals_in_[of];
     const integrity::Digester digest(seal.front());
@@ -258,7 +258,7 @@ std::optional<Audits::Fault> Audits::check_sums(int owner) const {
         reduction_.sum_squares(columns, columns.held, held.squares, reduction_.decision(),
                                static_cast<double*>(sums.get()));
       }
-      const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * among_.size() + owner];
+      const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * group_.size() + owner];
       const MessageReader::Message right{*digest_, 0, sums.get(), held.bytes};
       if (reader_.digests({&right, 1}).front() == sent) continue;
       return Fault{{owner},
@@ -271,7 +271,7 @@ std::optional<Audits::Fault> Audits::check_sums(int owner) const {
 /// Recomputes the owner's shard and compares it with the part that this rank received.
 std::optional<Audits::Fault> Audits::check_result(int owner) const {
   for (const BucketState& columns : columns_) {
-    const Range mine = wanted(reduction_.call_, columns.grid, among_.rank());
+    const Range mine = wanted(reduction_.call_, columns.grid, group_.rank());
     const Range got = intersect(columns.held, mine);
     if (got.size() == 0) continue;
     const std::shared_ptr<void> combined = device_.allocate(columns.bytes(columns.held.size()));

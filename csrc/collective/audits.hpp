@@ -81,7 +81,7 @@ class Audits {
   static constexpr std::int32_t kNobody = -1;
 
   /// Converts a subgroup rank to its rank in the communicator, for error messages.
-  int number(int rank) const { return among_.rank_of(rank); }
+  int number(int rank) const { return group_.rank_of(rank); }
   std::optional<Fault> judge(const Ranks& owners, const Ranks& accused);
   std::optional<Ranks> draw_owners();
   std::vector<double> weights() const;
@@ -95,7 +95,7 @@ class Audits {
   std::optional<Fault> check_result(int owner) const;
 
   Reduction& reduction_;
-  Subgroup& among_;
+  Subgroup& group_;
   Device& device_;
   const MessageReader& reader_;
   std::optional<Witnesses> witnesses_;

@@ -18,23 +18,22 @@ integrity::Sha256 commitment(int rank, const Beacon::Numbers& secret) {
 }  // namespace
 
 void Beacon::commit(const Gather& gather) {
-  const auto n = static_cast<std::size_t>(among_.size());
-  const auto me = static_cast<std::size_t>(among_.rank());
+  const auto n = static_cast<std::size_t>(group_.size());
+  const auto me = static_cast<std::size_t>(group_.rank());
   commitments_.resize(n);
   secrets_.resize(n);
   for (std::uint64_t& number : secrets_[me]) number = Scheduler::current().draw_secret();
-  commitments_[me] = commitment(among_.rank(), secrets_[me]);
-  gather(among_.gathering(commitments_.data(), sizeof(integrity::Sha256)));
+  commitments_[me] = commitment(group_.rank(), secrets_[me]);
+  gather(group_.gathering(commitments_.data(), sizeof(integrity::Sha256)));
 }
 
 Beacon::Numbers Beacon::reveal(const Gather& gather) {
-  gather(among_.gathering(secrets_.data(), sizeof(Numbers)));
+  gather(group_.gathering(secrets_.data(), sizeof(Numbers)));
   Numbers all{};
-  for (int rank = 0; rank < among_.size(); ++rank) {
+  for (int rank = 0; rank < group_.size(); ++rank) {
     const auto index = static_cast<std::size_t>(rank);
     if (commitment(rank, secrets_[index]) != commitments_[index]) {
-      throw ProtocolError(among_.rank_of(rank),
-                          "it reveals other numbers than it had committed itself to");
+      throw ProtocolError(group_.rank_of(rank), "its revealed seed does not match its commitment");
     }
     for (std::size_t i = 0; i < all.size(); ++i) all[i] ^= secrets_[index][i];
   }

@@ -26,7 +26,7 @@ class Beacon {
   /// Runs an all-gather.
   using Gather = std::function<void(const Transfers& gathering)>;
 
-  explicit Beacon(const Subgroup& among) : among_(among) {}
+  explicit Beacon(const Subgroup& group) : group_(group) {}
 
   void commit(const Gather& gather);
   /// [ranks] the commitments as this rank received them.
@@ -36,7 +36,7 @@ class Beacon {
   Numbers reveal(const Gather& gather);
 
  private:
-  const Subgroup& among_;
+  const Subgroup& group_;
   // These buffers are members because messages may still arrive in them after a failure.
   std::vector<integrity::Sha256> commitments_;  // [ranks]
   std::vector<Numbers> secrets_;                // [ranks]

@@ -9,18 +9,18 @@ constexpr std::size_t kAlignment = 64;
 
 }  // namespace
 
-void BucketState::hold(Range columns, const Subgroup& among, Device& device,
+void BucketState::hold(Range columns, const Subgroup& group, Device& device,
                        OwnColumns own_columns) {
   held = columns;
   const std::size_t stride = (bytes(held.size()) + kAlignment - 1) / kAlignment * kAlignment;
-  const int n = among.size();
+  const int n = group.size();
   const int received_rows = own_columns == OwnColumns::kStay ? n - 1 : n;
   received = device.allocate_receive_buffer(stride * static_cast<std::size_t>(received_rows));
   rows.resize(static_cast<std::size_t>(n));
-  rows[among.rank()] = own(held.begin);
+  rows[group.rank()] = own(held.begin);
   const std::byte* row = static_cast<const std::byte*>(received.get());
-  for (int offset = 1; offset < n; ++offset, row += stride) rows[among.peer(-offset)] = row;
-  if (own_columns != OwnColumns::kStay) rows[among.rank()] = row;
+  for (int offset = 1; offset < n; ++offset, row += stride) rows[group.peer(-offset)] = row;
+  if (own_columns != OwnColumns::kStay) rows[group.rank()] = row;
   if (bucket.previous == nullptr) return;
   rows.push_back(static_cast<const std::byte*>(bucket.previous) + bytes(held.begin));
 }

@@ -39,7 +39,7 @@ struct BucketState {
     return static_cast<const std::byte*>(bucket.x) + bytes(column);
   }
   /// Sets up a row for `columns` of every vector. The rows of other ranks are in a receive buffer.
-  void hold(Range columns, const Subgroup& among, Device& device,
+  void hold(Range columns, const Subgroup& group, Device& device,
             OwnColumns own_columns = OwnColumns::kStay);
   /// The address at which column `column` of another rank's vector is received.
   std::byte* place(int rank, std::int64_t column) const;

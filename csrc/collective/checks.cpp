@@ -16,22 +16,22 @@ namespace byzccl::collective {
 
 using integrity::Digest;
 
-Checks::Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& headers,
+Checks::Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& headers,
                const MessageReader& reader)
-    : among_(among), headers_(headers), reader_(reader) {
-  if (!among.path().is_checked()) return;
+    : group_(group), headers_(headers), reader_(reader) {
+  if (!group.path().is_checked()) return;
   digest_.emplace(static_cast<std::uint64_t>(step));
-  broadcasts_.resize(static_cast<std::size_t>(among.size()));
-  if (among.path().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
+  broadcasts_.resize(static_cast<std::size_t>(group.size()));
+  if (group.path().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
 }
 
 /// A number that is unique among the messages of an exchange, except for copies of the same bytes.
 /// The receipt for a message includes it too, so the sender detects a receipt from another
 /// communicator.
 std::uint64_t Checks::number_of(const Delivery& delivery, int sender) const {
-  const int index = among_.path().has_voters() ? sender : among_.rank_of(sender);
+  const int index = group_.path().has_voters() ? sender : group_.rank_of(sender);
   return headers_[static_cast<std::size_t>(index)].nonce +
-         delivery.number * static_cast<std::uint64_t>(among_.size()) +
+         delivery.number * static_cast<std::uint64_t>(group_.size()) +
          static_cast<std::uint64_t>(sender);
 }
 
@@ -48,25 +48,26 @@ void Checks::post(const ContentTag& tag, const Transfers& transfers, bool shared
   delivery.shared = shared;
   delivery.number = deliveries_before_++;
   delivery.open = transfers;
-  if (among_.path().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
+  if (group_.path().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
     delivery.secret.emplace(Scheduler::current().draw_secret());
   }
   take_digests(delivery);
   if (!delivery.secret) post_digests(delivery);
   if (!shared || delivery.open.out.empty()) return;
   const Outgoing& own = delivery.open.out.front();
-  record(among_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
+  record(group_.rank(), tag, delivery.sent.front().digest, own.data, own.bytes);
 }
 
 void Checks::take_digests(Delivery& delivery) const {
   const integrity::Digester& digest = delivery.secret ? *delivery.secret : *digest_;
   std::vector<MessageReader::Message> messages;  // without consecutive duplicates
-  std::vector<std::size_t> which;                // for each parcel, its index in `messages`
-  for (const Outgoing& parcel : delivery.open.out) {
-    const bool again = !messages.empty() && parcel.data == messages.back().data &&
-                       parcel.bytes == messages.back().bytes;
+  std::vector<std::size_t> which;                // for each transfer, its index in `messages`
+  for (const Outgoing& transfer : delivery.open.out) {
+    const bool again = !messages.empty() && transfer.data == messages.back().data &&
+                       transfer.bytes == messages.back().bytes;
     if (!again) {
-      messages.push_back({digest, number_of(delivery, among_.rank()), parcel.data, parcel.bytes});
+      messages.push_back(
+          {digest, number_of(delivery, group_.rank()), transfer.data, transfer.bytes});
     }
     which.push_back(messages.size() - 1);
   }
@@ -84,9 +85,9 @@ void Checks::await_arrivals(Delivery& delivery) {
   delivery.arrivals.resize(delivery.open.in.size() + delivery.open.out.size());
   std::byte* next = delivery.arrivals.data();
   Transfers arrivals;
-  for (const Incoming& parcel : delivery.open.in) arrivals.send(parcel.peer, next++, 1);
-  for (const Outgoing& parcel : delivery.open.out) arrivals.receive(parcel.peer, next++, 1);
-  among_.exchange_uncut(Channel::kDigests, arrivals);
+  for (const Incoming& transfer : delivery.open.in) arrivals.send(transfer.peer, next++, 1);
+  for (const Outgoing& transfer : delivery.open.out) arrivals.receive(transfer.peer, next++, 1);
+  group_.exchange_uncut(Channel::kDigests, arrivals);
 }
 
 void Checks::post_digests(Delivery& delivery) {
@@ -99,7 +100,7 @@ void Checks::post_digests(Delivery& delivery) {
   for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
     transfers.send(delivery.open.out[i].peer, &delivery.sent[i], bytes);
   }
-  delivery.digests = among_.post_uncut(Channel::kDigests, transfers);
+  delivery.digests = group_.post_uncut(Channel::kDigests, transfers);
 }
 
 /// Returns, for each incoming message, whether it matches the digest from its sender.
@@ -107,10 +108,10 @@ std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
   std::deque<integrity::Digester> revealed;
   std::vector<MessageReader::Message> messages;
   for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
-    const Incoming& parcel = delivery.open.in[i];
+    const Incoming& transfer = delivery.open.in[i];
     const integrity::Digester& digest =
         delivery.secret ? revealed.emplace_back(delivery.expected[i].seed) : *digest_;
-    messages.push_back({digest, number_of(delivery, parcel.peer), parcel.data, parcel.bytes});
+    messages.push_back({digest, number_of(delivery, transfer.peer), transfer.data, transfer.bytes});
   }
   const std::vector<Digest> came = digests(delivery, messages);
   std::vector<bool> fits;
@@ -129,20 +130,20 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
     post_digests(delivery);
   }
   for (int tries = 1;; ++tries) {
-    among_.wait_for(delivery.digests);
+    group_.wait_for(delivery.digests);
     exchange_receipts(delivery, tries, objects);
     if (delivery.open.out.empty() && delivery.open.in.empty()) break;
     if (tries == kTries) {
       const std::string what = concat("in ", kTries, " tries no digest fitted");
       if (delivery.open.in.empty()) {
-        throw_broken_link(among_.rank(), delivery.open.out.front().peer, what);
+        throw_broken_link(group_.rank(), delivery.open.out.front().peer, what);
       }
-      throw_broken_link(delivery.open.in.front().peer, among_.rank(), what);
+      throw_broken_link(delivery.open.in.front().peer, group_.rank(), what);
     }
-    const std::size_t end = among_.post(delivery.tag, delivery.open);
+    const std::size_t end = group_.post(delivery.tag, delivery.open);
     take_digests(delivery);
     post_digests(delivery);
-    among_.wait_through(end);
+    group_.wait_through(end);
   }
   if (delivery.secret) hash_disputed(delivery, vectors);
   std::vector<int> satisfied = std::move(delivery.satisfied);
@@ -157,7 +158,7 @@ std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   for (const Incoming& in : delivery.open.in) vectors.push_back({in.peer, in.data, in.bytes});
   if (delivery.open.out.empty()) return vectors;
   vectors.push_back(
-      {among_.rank(), delivery.open.out.front().data, delivery.open.out.front().bytes});
+      {group_.rank(), delivery.open.out.front().data, delivery.open.out.front().bytes});
   return vectors;
 }
 
@@ -192,7 +193,7 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
   delivery.receipts_in.resize(delivery.open.out.size());
   const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
   const bool objection = delivery.secret ? !all_fit : all_fit && objects && objects();
-  if (objection && tries == 1) delivery.objectors.push_back(among_.rank());
+  if (objection && tries == 1) delivery.objectors.push_back(group_.rank());
   const Receipt good = objection ? Receipt::kFitsAndObjects : Receipt::kFits;
   for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
     const int sender = delivery.open.in[i].peer;
@@ -202,20 +203,20 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
   for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
     receipts.receive(delivery.open.out[i].peer, &delivery.receipts_in[i], sizeof(Digest));
   }
-  among_.exchange_uncut(Channel::kDigests, receipts);
+  group_.exchange_uncut(Channel::kDigests, receipts);
 
   std::vector<bool> arrived;
   for (std::size_t i = 0; i < delivery.open.out.size(); ++i) {
     const Digest& answer = delivery.receipts_in[i];
-    const bool objects_to_it = answer == receipt(among_.rank(), Receipt::kFitsAndObjects);
-    arrived.push_back(objects_to_it || answer == receipt(among_.rank(), Receipt::kFits));
+    const bool objects_to_it = answer == receipt(group_.rank(), Receipt::kFitsAndObjects);
+    arrived.push_back(objects_to_it || answer == receipt(group_.rank(), Receipt::kFits));
     if (arrived.back() && !objects_to_it) {
       delivery.satisfied.push_back(delivery.open.out[i].peer);
     } else if (tries == 1) {
       delivery.objectors.push_back(delivery.open.out[i].peer);
     }
-    if (!arrived.back() && answer != receipt(among_.rank(), Receipt::kAltered)) {
-      throw_broken_link(delivery.open.out[i].peer, among_.rank(), "a receipt came that is none");
+    if (!arrived.back() && answer != receipt(group_.rank(), Receipt::kAltered)) {
+      throw_broken_link(delivery.open.out[i].peer, group_.rank(), "a receipt came that is none");
     }
   }
   warn(delivery, arrived);
@@ -229,10 +230,11 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
     if (!arrived[i]) altered.out.push_back(delivery.open.out[i]);
   }
   for (std::size_t i = 0; i < fits.size(); ++i) {
-    const Incoming& parcel = delivery.open.in[i];
-    if (!fits[i]) altered.in.push_back(parcel);
+    const Incoming& transfer = delivery.open.in[i];
+    if (!fits[i]) altered.in.push_back(transfer);
     if (fits[i] && delivery.shared) {
-      record(parcel.peer, delivery.tag, delivery.expected[i].digest, parcel.data, parcel.bytes);
+      record(transfer.peer, delivery.tag, delivery.expected[i].digest, transfer.data,
+             transfer.bytes);
     }
   }
   delivery.open = std::move(altered);
@@ -244,17 +246,17 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
   if (lost == arrived.end()) return;
   const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
-  const int from = delivery.secret ? (to + among_.size() - 1) % among_.size() : among_.rank();
-  among_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
-                            among_.rank_of(among_.rank()), " sends it again"));
+  const int from = delivery.secret ? (to + group_.size() - 1) % group_.size() : group_.rank();
+  group_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
+                            group_.rank_of(group_.rank()), " sends it again"));
 }
 
 std::string Checks::describe_link(int from, int to) const {
-  return concat("the link from rank ", among_.rank_of(from), " to rank ", among_.rank_of(to));
+  return concat("the link from rank ", group_.rank_of(from), " to rank ", group_.rank_of(to));
 }
 
 void Checks::throw_broken_link(int from, int to, const std::string& what) const {
-  throw ContradictionError({among_.rank_of(std::min(from, to)), among_.rank_of(std::max(from, to))},
+  throw ContradictionError({group_.rank_of(std::min(from, to)), group_.rank_of(std::max(from, to))},
                            concat(describe_link(from, to), " alters messages: ", what));
 }
 

@@ -46,9 +46,9 @@ class Checks {
   /// Digests from another exchange or another communicator do not match.
   ///
   /// @param step     the step of the exchange
-  /// @param headers  the headers of the communicator's ranks, or with voters those of `among`.
+  /// @param headers  the headers of the communicator's ranks, or with voters those of `group`.
   ///     Their nonces enter the digests
-  Checks(Subgroup& among, std::int64_t step, const std::vector<Header>& headers,
+  Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& headers,
          const MessageReader& reader);
 
   bool on() const { return digest_.has_value(); }
@@ -58,7 +58,7 @@ class Checks {
   void post(const ContentTag& tag, const Transfers& transfers, bool shared);
   /// Records bytes as broadcast before this rank sends them, so that they can be compared first.
   void record_own(const ContentTag& tag, const void* data, std::size_t bytes) {
-    if (on()) record(among_.rank(), tag, {}, data, bytes);
+    if (on()) record(group_.rank(), tag, {}, data, bytes);
   }
   /// Verifies the messages of the oldest unverified post(). They must have arrived, possibly
   /// through relays. Corrupted messages are resent directly by their sender.
@@ -94,7 +94,7 @@ class Checks {
     std::vector<SeededDigest> expected;
     std::vector<int> satisfied;  // ranks that got this rank's messages and did not object
     std::vector<int> objectors;  // ranks that objected on the first attempt, possibly this one
-    Parcels digests;
+    PostedRange digests;
     std::vector<std::byte> arrivals;  // [in + out] acknowledgments; the values are unused
     std::vector<Digest> receipts_out;
     std::vector<Digest> receipts_in;
@@ -117,7 +117,7 @@ class Checks {
   std::string describe_link(int from, int to) const;
   [[noreturn]] void throw_broken_link(int from, int to, const std::string& what) const;
 
-  Subgroup& among_;
+  Subgroup& group_;
   const std::vector<Header>& headers_;
   const MessageReader& reader_;
   std::optional<integrity::Digester> digest_;  // empty with Integrity::kNone

@@ -30,10 +30,10 @@ void Comparison::add(int owner, void* part, std::size_t bytes, DType dtype) {
 }
 
 void Comparison::run(bool draws) {
-  if (!checks_.on() || among_.size() == 1) return;
+  if (!checks_.on() || group_.size() == 1) return;
   for (int tries = 1;; ++tries) {
     take_digests(draws);
-    const Transfers rows = among_.gathering(table_.data(), row_bytes());
+    const Transfers rows = group_.gathering(table_.data(), row_bytes());
     const std::vector<int> satisfied = exchange(kDigests, rows, [this] { return differ(); });
     if (!differ()) break;
     const std::vector<Held> results = this->results();
@@ -47,7 +47,7 @@ void Comparison::run(bool draws) {
     }
     if (!split) {
       split = split_of(results);
-      if (among_.path().algorithm == Algorithm::kRing) add_helpers(*split, satisfied);
+      if (group_.path().algorithm == Algorithm::kRing) add_helpers(*split, satisfied);
     }
     fail(*split);
   }
@@ -61,16 +61,16 @@ Beacon::Numbers Comparison::run_and_draw() {
 
 std::vector<int> Comparison::exchange(const ContentTag& tag, const Transfers& messages,
                                       const std::function<bool()>& objects) {
-  const std::size_t end = among_.post(tag, messages);
+  const std::size_t end = group_.post(tag, messages);
   checks_.post(tag, messages, false);
-  among_.wait_through(end);
+  group_.wait_through(end);
   std::vector<int> satisfied = checks_.verify(objects);
-  among_.clear();
+  group_.clear();
   return satisfied;
 }
 
 std::size_t Comparison::first_hash() const {
-  return static_cast<std::size_t>(among_.size()) + totals();
+  return static_cast<std::size_t>(group_.size()) + totals();
 }
 
 std::size_t Comparison::first_result() const { return first_hash() + checks_.hashes().size(); }
@@ -87,7 +87,7 @@ void Comparison::take_digests(bool draws) {
   if (draws || !results_.empty()) {
     reader_.await_vectors();  // A rank may commit only once it has its result.
     beacon_.commit(
-        [this](const Transfers& messages) { among_.exchange_uncut(Channel::kDigests, messages); });
+        [this](const Transfers& messages) { group_.exchange_uncut(Channel::kDigests, messages); });
     const std::span<const integrity::Sha256> commitments = beacon_.commitments();
     for (std::size_t rank = 0; rank < commitments.size(); ++rank) {
       row[rank] = Checks::extend(row[rank], std::as_bytes(commitments.subspan(rank, 1)));
@@ -105,8 +105,8 @@ void Comparison::take_digests(bool draws) {
       of_parts += parts.size();
     }
   }
-  table_.resize(static_cast<std::size_t>(among_.size()) * row.size());
-  const auto first = static_cast<std::size_t>(among_.rank()) * row.size();
+  table_.resize(static_cast<std::size_t>(group_.size()) * row.size());
+  const auto first = static_cast<std::size_t>(group_.rank()) * row.size();
   std::copy(row.begin(), row.end(), table_.begin() + static_cast<std::ptrdiff_t>(first));
 }
 
@@ -130,8 +130,8 @@ Held Comparison::held(std::size_t column, int sender, std::string name) const {
 /// vector. A rank computes the sum of its own part itself; in a ring it uses data that its left
 /// neighbour relayed.
 std::vector<Held> Comparison::totals_received() const {
-  const bool ring = among_.path().algorithm == Algorithm::kRing;
-  const int n = among_.size();
+  const bool ring = group_.path().algorithm == Algorithm::kRing;
+  const int n = group_.size();
   std::vector<Held> columns;
   for (int part = 0; part < totals(); ++part) {
     Held& total = columns.emplace_back(held(static_cast<std::size_t>(n) + part, Held::kNobody,
@@ -139,7 +139,7 @@ std::vector<Held> Comparison::totals_received() const {
     const int distance = part - parts_.rank();
     for (int rank = 0; rank < n; ++rank) {
       const int from = ring && distance == 0 ? (rank + n - 1) % n : rank;
-      total.sent_by.push_back(among_.rank_of(from) + distance);
+      total.sent_by.push_back(group_.rank_of(from) + distance);
     }
   }
   return columns;
@@ -151,8 +151,8 @@ std::vector<Held> Comparison::totals_received() const {
 std::optional<Split> Comparison::split_before_results() const {
   std::vector<Held> broadcasts;
   std::vector<Held> vectors;
-  for (int rank = 0; rank < among_.size(); ++rank) {
-    const int number = among_.rank_of(rank);
+  for (int rank = 0; rank < group_.size(); ++rank) {
+    const int number = group_.rank_of(rank);
     broadcasts.push_back(held(rank, rank, concat("what rank ", number, " tells all others")));
     if (checks_.hashes().empty()) continue;
     vectors.push_back(held(first_hash() + rank, rank, concat("the vector of rank ", number)));
@@ -166,7 +166,7 @@ std::optional<Split> Comparison::split_before_results() const {
 }
 
 std::vector<Held> Comparison::results() const {
-  const bool ring = among_.path().algorithm == Algorithm::kRing;
+  const bool ring = group_.path().algorithm == Algorithm::kRing;
   std::vector<Held> results;
   for (std::size_t i = 0; i < results_.size(); ++i) {
     const int owner = ring ? Held::kNobody : static_cast<int>(i);
@@ -177,20 +177,20 @@ std::vector<Held> Comparison::results() const {
 
 std::string Comparison::describe(int owner) const {
   if (owner == Held::kNobody) return "the result";
-  const int number = among_.rank_of(owner);
+  const int number = group_.rank_of(owner);
   return concat("shard ", number, ", which rank ", number, " combines,");
 }
 
 std::optional<Split> Comparison::split_of(const std::vector<Held>& all) const {
-  return find_split(all, [this](int rank) { return among_.rank_of(rank); });
+  return find_split(all, [this](int rank) { return group_.rank_of(rank); });
 }
 
 /// Returns whether all ranks have the same table. Only then do they plan the same repairs.
 bool Comparison::tables_agree() {
-  tables_.resize(static_cast<std::size_t>(among_.size()));
-  integrity::Sha256& own = tables_[static_cast<std::size_t>(among_.rank())];
+  tables_.resize(static_cast<std::size_t>(group_.size()));
+  integrity::Sha256& own = tables_[static_cast<std::size_t>(group_.rank())];
   own = integrity::sha256(std::as_bytes(std::span(table_)));
-  exchange(kDigests, among_.gathering(tables_.data(), sizeof own));
+  exchange(kDigests, group_.gathering(tables_.data(), sizeof own));
   return std::all_of(tables_.begin(), tables_.end(),
                      [&](const auto& table) { return table == own; });
 }
@@ -199,7 +199,7 @@ bool Comparison::tables_agree() {
 bool Comparison::repair(const std::vector<Held>& results) {
   const std::optional<std::vector<Repair>> repairs = repairs_.next(results);
   if (!repairs) return false;
-  const int me = among_.rank();
+  const int me = group_.rank();
   for (const Repair& repair : *repairs) {
     const int owner = results[static_cast<std::size_t>(repair.of)].sender;
     note(owner, repair.to);
@@ -223,8 +223,8 @@ bool Comparison::repair(const std::vector<Held>& results) {
 }
 
 void Comparison::note(int owner, int rank) {
-  if (owner != Held::kNobody) owner = among_.rank_of(owner);
-  rank = among_.rank_of(rank);
+  if (owner != Held::kNobody) owner = group_.rank_of(owner);
+  rank = group_.rank_of(rank);
   const auto known = std::find_if(healed_.begin(), healed_.end(),
                                   [&](const Healed& healed) { return healed.owner == owner; });
   Healed& healed = known == healed_.end() ? healed_.emplace_back(Healed{owner, {}}) : *known;
@@ -233,9 +233,9 @@ void Comparison::note(int owner, int rank) {
 }
 
 void Comparison::warn(int owner, int from) const {
-  among_.path().warn(concat(describe(owner), " was not the same on rank ",
-                            among_.rank_of(among_.rank()), " as on others; rank ",
-                            among_.rank_of(from), " sends it again"));
+  group_.path().warn(concat(describe(owner), " was not the same on rank ",
+                            group_.rank_of(group_.rank()), " as on others; rank ",
+                            group_.rank_of(from), " sends it again"));
 }
 
 /// In a ring, ranks whose result differs from the majority's may have been denied the correct one
@@ -243,13 +243,13 @@ void Comparison::warn(int owner, int from) const {
 /// too, unless they are a majority of the remaining ranks.
 void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) const {
   std::set<int> helpers;
-  for (const int rank : satisfied) helpers.insert(among_.rank_of(rank));
-  for (int to = 0; to < among_.size(); ++to) {
-    if (!contains(split.suspects, among_.rank_of(to))) continue;
-    for (const int from : repairs_.helpers_of(to)) helpers.insert(among_.rank_of(from));
+  for (const int rank : satisfied) helpers.insert(group_.rank_of(rank));
+  for (int to = 0; to < group_.size(); ++to) {
+    if (!contains(split.suspects, group_.rank_of(to))) continue;
+    for (const int from : repairs_.helpers_of(to)) helpers.insert(group_.rank_of(from));
   }
   for (const int suspect : split.suspects) helpers.erase(suspect);
-  const auto others = among_.size() - std::ssize(split.suspects);
+  const auto others = group_.size() - std::ssize(split.suspects);
   if (helpers.empty() || 2 * std::ssize(helpers) > others) return;
   split.text += concat(", but ", list_ranks({helpers.begin(), helpers.end()}),
                        " may have kept it from the right one");
@@ -259,7 +259,7 @@ void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) co
 
 void Comparison::fail(const Split& split) const {
   if (split.suspects.size() > 1) throw ContradictionError(split.suspects, split.text);
-  if (split.suspects.front() != among_.rank_of(among_.rank())) {
+  if (split.suspects.front() != group_.rank_of(group_.rank())) {
     throw ProtocolError(split.suspects.front(), split.text);
   }
   throw TransportError(split.text, split.suspects);

@@ -37,14 +37,14 @@ class Comparison {
 
   /// @param parts   the ranks that hold the parts of this rank's vector
   /// @param totals  the checks that record the sums which those ranks send each other
-  Comparison(Subgroup& among, Checks& checks, const Subgroup& parts, const Checks& totals,
+  Comparison(Subgroup& group, Checks& checks, const Subgroup& parts, const Checks& totals,
              const MessageReader& reader)
-      : among_(among),
+      : group_(group),
         checks_(checks),
         parts_(parts),
         totals_(totals),
         reader_(reader),
-        beacon_(among) {}
+        beacon_(group) {}
 
   /// Adds a part of the result that should be identical on all ranks. It must live until run().
   /// @param owner  the rank that combined it for all; 0 in a ring, which has no owners
@@ -91,7 +91,7 @@ class Comparison {
   void add_helpers(Split& split, const std::vector<int>& satisfied) const;
   [[noreturn]] void fail(const Split& split) const;
 
-  Subgroup& among_;
+  Subgroup& group_;
   Checks& checks_;
   const Subgroup& parts_;
   const Checks& totals_;

@@ -16,11 +16,11 @@ bool same(const Header& a, const Header& b) { return std::memcmp(&a, &b, sizeof(
 
 }  // namespace
 
-Echoes::Echoes(Subgroup& among) : among_(among), n_(among.size()), echoes_(n_ * n_) {}
+Echoes::Echoes(Subgroup& group) : group_(group), n_(group.size()), echoes_(n_ * n_) {}
 
 /// Returns `header` as `rank` would send it for the same call.
 Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
-  header.rank = among_.rank_of(rank);
+  header.rank = group_.rank_of(rank);
   header.nonce = headers[static_cast<std::size_t>(rank)].nonce;
   if (header.algorithm == Algorithm::kSketched)
     header.place = headers[static_cast<std::size_t>(rank)].place;
@@ -28,13 +28,13 @@ Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& hea
 }
 
 void Echoes::expect() {
-  arriving_ = among_.post_early(Channel::kEchoes, {.in = among_.gathering(echoes_.data(), n_).in});
+  arriving_ = group_.post_early(Channel::kEchoes, {.in = group_.gathering(echoes_.data(), n_).in});
   expects_ = true;
 }
 
 bool Echoes::compare(const std::vector<Header>& headers) {
-  const int me = among_.rank();
-  for (int rank = 0; rank < among_.size(); ++rank) {
+  const int me = group_.rank();
+  for (int rank = 0; rank < group_.size(); ++rank) {
     echoes_[me * n_ + rank] = same(headers[rank], from_rank(headers[me], rank, headers)) ? 0 : 1;
   }
   return has_account(me);
@@ -42,28 +42,28 @@ bool Echoes::compare(const std::vector<Header>& headers) {
 
 void Echoes::post(const std::vector<Header>& headers) {
   headers_ = &headers;
-  deadline_ = among_.deadline();
-  const Transfers all = among_.gathering(echoes_.data(), n_);
+  deadline_ = group_.deadline();
+  const Transfers all = group_.gathering(echoes_.data(), n_);
   if (expects_) {
-    leaving_ = among_.post_uncut(Channel::kEchoes, {.out = all.out});
-    among_.are_due(arriving_);
+    leaving_ = group_.post_uncut(Channel::kEchoes, {.out = all.out});
+    group_.are_due(arriving_);
   } else {
-    leaving_ = arriving_ = among_.post_uncut(Channel::kEchoes, all);
+    leaving_ = arriving_ = group_.post_uncut(Channel::kEchoes, all);
   }
   expects_ = false;
 }
 
 void Echoes::settle() {
   if (headers_ == nullptr) return;
-  among_.wait_received(arriving_, deadline_);
+  group_.wait_received(arriving_, deadline_);
   const bool all_alike = std::all_of(echoes_.begin(), echoes_.end(), [](auto b) { return b == 0; });
   if (!all_alike) {
-    const Parcels accounts = post_accounts();
-    among_.wait_received(accounts, deadline_);
+    const PostedRange accounts = post_accounts();
+    group_.wait_received(accounts, deadline_);
     check();
-    among_.wait_sent(accounts, deadline_);
+    group_.wait_sent(accounts, deadline_);
   }
-  among_.wait_sent(leaving_, deadline_);
+  group_.wait_sent(leaving_, deadline_);
   headers_ = nullptr;
 }
 
@@ -72,15 +72,15 @@ bool Echoes::has_account(int rank) const {
   return std::any_of(echo, echo + n_, [](auto b) { return b != 0; });
 }
 
-Parcels Echoes::post_accounts() {
+PostedRange Echoes::post_accounts() {
   accounts_.resize(n_ * n_);
   const std::size_t bytes = n_ * sizeof(Header);
   Transfers accounts;
-  for (const auto [to, from] : among_.peers()) {
+  for (const auto [to, from] : group_.peers()) {
     if (has_account(from)) accounts.receive(from, &accounts_[from * n_], bytes);
-    if (has_account(among_.rank())) accounts.send(to, headers_->data(), bytes);
+    if (has_account(group_.rank())) accounts.send(to, headers_->data(), bytes);
   }
-  return among_.post_uncut(Channel::kAccounts, accounts);
+  return group_.post_uncut(Channel::kAccounts, accounts);
 }
 
 /// The header that another rank, `by`, claims to have received from rank `about`.
@@ -91,29 +91,29 @@ Header Echoes::claim(int by, int about) const {
 
 /// An honest rank forwards only headers that it has validated, and its own header as it sent it.
 void Echoes::check_account(int rank) const {
-  const int sender = among_.rank_of(rank);
+  const int sender = group_.rank_of(rank);
   if (!same(claim(rank, rank), (*headers_)[rank])) {
     throw ProtocolError(sender, "an account with another header than its own");
   }
-  for (int about = 0; about < among_.size(); ++about) {
-    const std::string fault = find_fault(claim(rank, about), among_.rank_of(about));
+  for (int about = 0; about < group_.size(); ++about) {
+    const std::string fault = find_fault(claim(rank, about), group_.rank_of(about));
     if (!fault.empty()) throw ProtocolError(sender, concat("an account with ", fault));
   }
 }
 
 void Echoes::check() const {
-  const int n = among_.size();
+  const int n = group_.size();
   for (int rank = 0; rank < n; ++rank) {
-    if (rank != among_.rank() && has_account(rank)) check_account(rank);
+    if (rank != group_.rank() && has_account(rank)) check_account(rank);
   }
   std::vector<int> suspects;
   std::string what;
   for (int about = 0; about < n; ++about) {
-    std::map<int, Header> claims{{among_.rank_of(among_.rank()), (*headers_)[about]}};
-    std::vector<int> involved{among_.rank_of(about)};
+    std::map<int, Header> claims{{group_.rank_of(group_.rank()), (*headers_)[about]}};
+    std::vector<int> involved{group_.rank_of(about)};
     for (int by = 0; by < n; ++by) {
-      if (by == about || by == among_.rank()) continue;
-      const int witness = among_.rank_of(by);
+      if (by == about || by == group_.rank()) continue;
+      const int witness = group_.rank_of(by);
       claims.emplace(witness, claim(by, about));
       if (!same(claims.at(witness), (*headers_)[about])) involved.push_back(witness);
     }
@@ -121,7 +121,7 @@ void Echoes::check() const {
     if (!suspects.empty() && suspects.size() <= involved.size()) continue;
     std::sort(involved.begin(), involved.end());
     suspects = std::move(involved);
-    what = concat("rank ", among_.rank_of(about), " told others something else, or ",
+    what = concat("rank ", group_.rank_of(about), " told others something else, or ",
                   list_ranks(suspects),
                   " do not all say what it told them: ", describe_claims(claims));
   }

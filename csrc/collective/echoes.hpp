@@ -35,7 +35,7 @@ class ContradictionError : public PeerError {
 /// live until the transport has been aborted.
 class Echoes {
  public:
-  explicit Echoes(Subgroup& among);
+  explicit Echoes(Subgroup& group);
 
   /// Posts the receives for the next echoes ahead of the headers, which saves each echo a round
   /// trip. Do not call it where messages must be awaited in order; post() then posts the receives.
@@ -54,19 +54,19 @@ class Echoes {
   void settle();
 
  private:
-  Parcels post_accounts();
+  PostedRange post_accounts();
   void check() const;
   void check_account(int rank) const;
   bool has_account(int rank) const;
   Header claim(int by, int about) const;
   Header from_rank(Header header, int rank, const std::vector<Header>& headers) const;
 
-  Subgroup& among_;
+  Subgroup& group_;
   const std::size_t n_;
   const std::vector<Header>* headers_ = nullptr;  // null once settled
   bool expects_ = false;
-  Parcels arriving_;
-  Parcels leaving_;
+  PostedRange arriving_;
+  PostedRange leaving_;
   Deadline deadline_;
   std::vector<std::uint8_t> echoes_;  // [n, n] indexed by the echoing rank
   std::vector<Header> accounts_;      // [n, n] likewise, for ranks that sent an account

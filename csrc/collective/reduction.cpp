@@ -60,22 +60,22 @@ PendingReport Reduction::pending_report() const {
 
 /// Payload is posted before the echoes arrive, so that both overlap. The echoes are awaited first,
 /// because a rank that received a different header sends no payload.
-void Reduction::exchange(Subgroup& among, Checks& checks, const ContentTag& tag,
+void Reduction::exchange(Subgroup& group, Checks& checks, const ContentTag& tag,
                          const Transfers& transfers, bool shared) {
-  const std::size_t end = among.post(tag, transfers);
+  const std::size_t end = group.post(tag, transfers);
   checks.post(tag, transfers, shared);
   tools_.echoes.settle();
-  among.wait_through(end);
+  group.wait_through(end);
   checks.verify();
-  among.clear();
+  group.clear();
 }
 
 /// NCCL takes megabytes for each pair of ranks that exchange messages, but not for its collectives.
-void Reduction::gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
+void Reduction::gather(Subgroup& group, Checks& checks, const ContentTag& tag, void* table,
                        std::size_t row_bytes) {
-  among.transport().await_device();
-  if (among.has_sum() && !checks.on()) return among.all_gather(table, row_bytes);
-  exchange(among, checks, tag, among.gathering(table, row_bytes), true);
+  group.transport().await_device();
+  if (group.has_sum() && !checks.on()) return group.all_gather(table, row_bytes);
+  exchange(group, checks, tag, group.gathering(table, row_bytes), true);
 }
 
 Rows Reduction::rows_of(const BucketState& state, Range columns,
@@ -143,33 +143,33 @@ void Reduction::await_other_parts() {
   // Voters then gather their norms, which completes the barrier among all ranks.
   Subgroup& all = tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody;
   done_.resize(static_cast<std::size_t>(all.size()));
-  const Parcels parcels = all.post_uncut(Channel::kDigests, all.gathering(done_.data(), 1));
+  const PostedRange posted = all.post_uncut(Channel::kDigests, all.gathering(done_.data(), 1));
   // The timeout is doubled, because the other parts may still be auditing.
-  all.wait_for(parcels, all.deadline() + all.path().timeout);
+  all.wait_for(posted, all.deadline() + all.path().timeout);
   all.clear();
 }
 
 void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines) {
   const Timed timed(tools_.phases.gather);
-  Subgroup& among = tools_.vectors;
-  const int rank = among.rank();
+  Subgroup& group = tools_.vectors;
+  const int rank = group.rank();
   constexpr std::size_t kBytes = sizeof(std::int64_t);
-  const std::size_t n = static_cast<std::size_t>(among.size());
+  const std::size_t n = static_cast<std::size_t>(group.size());
   nan_columns_ = allocate_zeros(tools_.device, n * kBytes);
   std::int64_t* const counts = static_cast<std::int64_t*>(nan_columns_.get());
   tools_.device.copy(counts + rank, &selection_.decision().outcome->nan_columns, kBytes);
   Transfers transfers;
-  for (const auto [to, from] : among.peers()) {
+  for (const auto [to, from] : group.peers()) {
     if (combines(from)) transfers.receive(from, counts + from, kBytes);
     if (combines(rank)) transfers.send(to, counts + rank, kBytes);
   }
-  among.transport().await_device();
+  group.transport().await_device();
   exchange({.content = Content::kCount}, transfers, true);
   if (tools_.device.enqueues()) return;
   try {
     pending_report().count_nan_columns(tools_.device);
   } catch (const ProtocolError& error) {
-    throw ProtocolError(among.rank_of(error.peer()), error.what());
+    throw ProtocolError(group.rank_of(error.peer()), error.what());
   }
 }
 

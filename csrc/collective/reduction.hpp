@@ -105,10 +105,10 @@ class Reduction {
     exchange(tools_.vectors, checks_, tag, transfers, shared);
   }
   /// The same among other ranks, or with other checks.
-  void exchange(Subgroup& among, Checks& checks, const ContentTag& tag, const Transfers& transfers,
+  void exchange(Subgroup& group, Checks& checks, const ContentTag& tag, const Transfers& transfers,
                 bool shared);
   /// Completes `table` [among.size() rows], in which the device has written this rank's row.
-  void gather(Subgroup& among, Checks& checks, const ContentTag& tag, void* table,
+  void gather(Subgroup& group, Checks& checks, const ContentTag& tag, void* table,
               std::size_t row_bytes);
   /// Computes `sums` [sums_count()] over `columns`, which this rank must hold.
   void sum_squares(const BucketState& state, Range columns, Squares squares,

@@ -100,23 +100,23 @@ class Ring final : public Reduction {
   }
 
   void pass_on(const Add& add, Range columns) {
-    Subgroup& among = tools_.vectors;
-    const int left = among.peer(-1);
-    const int right = among.peer(1);
+    Subgroup& group = tools_.vectors;
+    const int left = group.peer(-1);
+    const int right = group.peer(1);
     const std::size_t bytes = add.bytes(columns.size());
-    const std::size_t chunk = among.path().chunk_bytes;
+    const std::size_t chunk = group.path().chunk_bytes;
     std::vector<std::size_t> sent;
     std::vector<std::size_t> arriving;  // messages of the previous round
-    for (int round = 1; round < among.size(); ++round) {
+    for (int round = 1; round < group.size(); ++round) {
       if (round > 1) tools_.echoes.settle();  // before the first wait
       const ContentTag tag{round == 1 ? Content::kOwn : Content::kRelayed, add.bucket.dtype};
-      const std::byte* const out = add.place(among.peer(1 - round), columns.begin);
-      std::byte* const in = add.place(among.peer(-round), columns.begin);
+      const std::byte* const out = add.place(group.peer(1 - round), columns.begin);
+      std::byte* const in = add.place(group.peer(-round), columns.begin);
       std::vector<std::size_t> next;
       for (std::size_t at = 0; at < bytes; at += chunk) {
         const std::size_t size = std::min(chunk, bytes - at);
-        if (round > 1) among.wait(arriving[next.size()]);
-        const auto posted = among.post_pair(tag, {right, out + at, size}, {left, in + at, size});
+        if (round > 1) group.wait(arriving[next.size()]);
+        const auto posted = group.post_pair(tag, {right, out + at, size}, {left, in + at, size});
         next.push_back(posted.in);
         sent.push_back(posted.out);
       }
@@ -124,18 +124,18 @@ class Ring final : public Reduction {
       if (round == 1) post_digests(add, columns);
     }
     tools_.echoes.settle();
-    for (const std::size_t posted : arriving) among.wait(posted);
-    for (const std::size_t posted : sent) among.wait(posted);
-    if (among.size() > 1) checks_.verify();
-    among.clear();
+    for (const std::size_t posted : arriving) group.wait(posted);
+    for (const std::size_t posted : sent) group.wait(posted);
+    if (group.size() > 1) checks_.verify();
+    group.clear();
   }
 
   /// Sends the digest of this rank's columns directly to every rank, so relays need not be trusted.
   void post_digests(const Add& add, Range columns) {
-    Subgroup& among = tools_.vectors;
+    Subgroup& group = tools_.vectors;
     const std::size_t bytes = add.bytes(columns.size());
     Transfers transfers;
-    for (const auto [to, from] : among.peers()) {
+    for (const auto [to, from] : group.peers()) {
       transfers.receive(from, add.place(from, columns.begin), bytes);
       transfers.send(to, add.own(columns.begin), bytes);
     }

@@ -42,13 +42,13 @@ class RingSum::Pass {
  public:
   /// @param whole  [d] the buffer in which shards are summed and gathered. If it is null, partial
   ///     sums alternate between two buffers, and this rank's shard ends up in bucket.out
-  Pass(RingSum& ring, Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole)
+  Pass(RingSum& ring, Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole)
       : ring_(ring),
-        among_(std::move(among)),
+        group_(std::move(group)),
         share_(share),
         bucket_(bucket),
         whole_(whole),
-        n_(among_.size()),
+        n_(group_.size()),
         longest_(ring_shard(bucket.d, n_, 0).size()),
         piece_(piece_columns()),
         whole_pieces_(longest_ / piece_),
@@ -77,7 +77,7 @@ class RingSum::Pass {
   /// Waits for the next message, and adds this rank's term to a partial sum.
   void receive() {
     const std::int64_t m = next_++;
-    among_.wait(receives_[static_cast<std::size_t>(m - first_)]);
+    group_.wait(receives_[static_cast<std::size_t>(m - first_)]);
     if (m >= half_) return;
     if (whole_ == nullptr) await_send(m - pieces_);  // Its buffer is reused.
     ring_.add_term(share_, bucket_, sent(m + pieces_), target(m), source(m + pieces_));
@@ -89,13 +89,13 @@ class RingSum::Pass {
       post();
       receive();
     }
-    for (const std::size_t send : sends_) among_.wait(send);
-    among_.clear();
+    for (const std::size_t send : sends_) group_.wait(send);
+    group_.clear();
   }
 
  private:
   std::int64_t piece_columns() const {
-    const std::size_t bytes = std::min(among_.path().chunk_bytes, kHostPieceBytes);
+    const std::size_t bytes = std::min(group_.path().chunk_bytes, kHostPieceBytes);
     const auto most = static_cast<std::int64_t>(bytes / size_of(bucket_.dtype));
     return std::max<std::int64_t>(1, std::min(most, longest_));
   }
@@ -115,7 +115,7 @@ class RingSum::Pass {
   /// The columns that this rank sends in message m. It receives those of m + pieces.
   Range sent(std::int64_t m) const {
     const Range shard =
-        ring_shard(bucket_.d, n_, among_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
+        ring_shard(bucket_.d, n_, group_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
     return {std::min(shard.end, shard.begin + offset_of(m % pieces_)),
             std::min(shard.end, shard.begin + offset_of(m % pieces_ + 1))};
   }
@@ -135,7 +135,7 @@ class RingSum::Pass {
   }
 
   void await_send(std::int64_t m) {
-    if (m >= first_) among_.wait(sends_[static_cast<std::size_t>(m - first_)]);
+    if (m >= first_) group_.wait(sends_[static_cast<std::size_t>(m - first_)]);
   }
 
   void post_until(std::int64_t sends, std::int64_t receives) {
@@ -143,8 +143,8 @@ class RingSum::Pass {
       const std::int64_t send = first_ + std::ssize(sends_);
       const std::int64_t receive = first_ + std::ssize(receives_);
       if (send >= sends && receive >= receives) return;
-      Outgoing out{among_.peer(1)};
-      Incoming in{among_.peer(-1)};
+      Outgoing out{group_.peer(1)};
+      Incoming in{group_.peer(-1)};
       if (send < sends) {
         if (send < pieces_) ring_.add_term(share_, bucket_, sent(send), nullptr, source(send));
         out = {out.peer, source(send), bytes_of(bucket_, sent(send).size())};
@@ -154,14 +154,14 @@ class RingSum::Pass {
         in = {in.peer, target(receive), bytes_of(bucket_, sent(receive + pieces_).size())};
       }
       const Content content = send < half_ ? Content::kOwn : Content::kCombined;
-      const auto posted = among_.post_pair({content, bucket_.dtype}, out, in);
-      if (send < sends) among_.detach(sends_.emplace_back(posted.out));
-      if (receive < receives) among_.detach(receives_.emplace_back(posted.in));
+      const auto posted = group_.post_pair({content, bucket_.dtype}, out, in);
+      if (send < sends) group_.detach(sends_.emplace_back(posted.out));
+      if (receive < receives) group_.detach(receives_.emplace_back(posted.in));
     }
   }
 
   RingSum& ring_;
-  Subgroup among_;
+  Subgroup group_;
   void* const share_;
   const Bucket bucket_;
   void* const whole_;
@@ -181,11 +181,11 @@ class RingSum::Pass {
   std::vector<std::size_t> receives_;
 };
 
-RingSum::RingSum(Subgroup& among, Device& device) : among_(among), device_(device) {}
+RingSum::RingSum(Subgroup& group, Device& device) : group_(group), device_(device) {}
 RingSum::~RingSum() = default;
 
-void RingSum::run(Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole) {
-  running_ = std::make_unique<Pass>(*this, std::move(among), steps, share, bucket, whole);
+void RingSum::run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole) {
+  running_ = std::make_unique<Pass>(*this, std::move(group), steps, share, bucket, whole);
   running_->finish();
   running_.reset();
 }
@@ -205,12 +205,12 @@ void RingSum::use_weight(const Selection& selection, int vector, std::shared_ptr
 
 void* RingSum::own_share() {
   // The previous output is the same on all ranks, so one of them adds its term.
-  if (!share_) share_ = share_of(selection_, {vector_, among_.rank() == 0});
+  if (!share_) share_ = share_of(selection_, {vector_, group_.rank() == 0});
   return share_.get();
 }
 
 void RingSum::use_nodes(int ranks_per_node) {
-  if (ranks_per_node == 1 || ranks_per_node == among_.size() || among_.has_sum()) return;
+  if (ranks_per_node == 1 || ranks_per_node == group_.size() || group_.has_sum()) return;
   ranks_per_node_ = ranks_per_node;
   whole_share_ = share_of(decide_mean(plain_votes(1), device_), {0});
 }
@@ -236,31 +236,31 @@ void RingSum::add_term(void* share, const Bucket& bucket, Range columns, const v
 /// A long vector is summed in two calls, so that most of it is weighted while the first is in
 /// flight.
 void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
-  const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= among_.path().chunk_bytes;
+  const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= group_.path().chunk_bytes;
   const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;
   std::byte* const tail = column_of(bucket, out, head);
   add_term(own_share(), bucket, {0, head}, nullptr, out);
-  among_.transport().await_device();
+  group_.transport().await_device();
   add_term(own_share(), bucket, {head, bucket.d}, nullptr, tail);
-  among_.sum({out, out, head, bucket.dtype});
+  group_.sum({out, out, head, bucket.dtype});
   if (head == bucket.d) return;
-  among_.transport().await_device();
-  among_.sum({tail, tail, bucket.d - head, bucket.dtype});
+  group_.transport().await_device();
+  group_.sum({tail, tail, bucket.d - head, bucket.dtype});
 }
 
 Subgroup RingSum::node() const {
-  return among_.subgroup(among_.rank() - among_.rank() % ranks_per_node_, 1, ranks_per_node_);
+  return group_.subgroup(group_.rank() - group_.rank() % ranks_per_node_, 1, ranks_per_node_);
 }
 
 /// Runs the reduce-scatter inside the node, and returns the pass that sums this rank's shard across
 /// the nodes. Only that pass uses the network. end_previous() runs the all-gather inside the node.
 std::unique_ptr<RingSum::Pass> RingSum::scatter_in_node(const Bucket& bucket, void* out) {
   run(node(), Steps::kScatter, own_share(), bucket, out);
-  const int local_rank = among_.rank() % ranks_per_node_;
+  const int local_rank = group_.rank() % ranks_per_node_;
   const Range own = ring_shard(bucket.d, ranks_per_node_, local_rank);
   std::byte* const part = column_of(bucket, out, own.begin);
   return std::make_unique<Pass>(
-      *this, among_.subgroup(local_rank, ranks_per_node_, among_.size() / ranks_per_node_),
+      *this, group_.subgroup(local_rank, ranks_per_node_, group_.size() / ranks_per_node_),
       Steps::kBoth, whole_share_.get(), Bucket{part, part, own.size(), bucket.dtype}, part);
 }
 
@@ -271,11 +271,11 @@ void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& betw
     unwanted_ = device_.allocate(bytes_of(bucket, bucket.d));
     out = unwanted_.get();
   }
-  if (among_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
-  if (among_.has_sum()) return sum_by_transport(bucket, out);
+  if (group_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
+  if (group_.has_sum()) return sum_by_transport(bucket, out);
   starting_ = ranks_per_node_ > 1
                   ? scatter_in_node(bucket, out)
-                  : std::make_unique<Pass>(*this, among_, Steps::kBoth, own_share(), bucket, out);
+                  : std::make_unique<Pass>(*this, group_, Steps::kBoth, own_share(), bucket, out);
   starting_->post();  // These messages keep the link busy while the bucket before ends.
   between_messages();
   end_previous();
@@ -301,32 +301,32 @@ void RingSum::drain() {
 
 void RingSum::reduce_scatter(const Bucket& bucket) {
   if (bucket.d == 0) return;
-  if (among_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, bucket.out);
-  if (!among_.has_sum()) return run(among_, Steps::kScatter, own_share(), bucket, nullptr);
+  if (group_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, bucket.out);
+  if (!group_.has_sum()) return run(group_, Steps::kScatter, own_share(), bucket, nullptr);
   // NCCL could multiply by a weight itself, but would turn 0 times NaN into NaN.
   partial_ = device_.allocate(bytes_of(bucket, bucket.d));
   add_term(own_share(), bucket, {0, bucket.d}, nullptr, partial_.get());
-  among_.transport().await_device();
-  among_.sum({partial_.get(), bucket.out, bucket.d / among_.size(), bucket.dtype, true});
+  group_.transport().await_device();
+  group_.sum({partial_.get(), bucket.out, bucket.d / group_.size(), bucket.dtype, true});
   partial_.reset();
 }
 
 /// NCCL's shards have equal sizes, so other vectors are padded in a copy.
 void RingSum::scatter_in_place(const Bucket& bucket) {
-  if (!among_.has_sum()) return run(among_, Steps::kScatter, own_share(), bucket, bucket.out);
+  if (!group_.has_sum()) return run(group_, Steps::kScatter, own_share(), bucket, bucket.out);
   if (bucket.d == 0) return;
-  const int n = among_.size();
+  const int n = group_.size();
   const std::int64_t longest = ring_shard(bucket.d, n, 0).size();
   const bool pads = longest * n != bucket.d;
   if (pads) partial_ = device_.allocate(bytes_of(bucket, longest * n));
   void* const whole = pads ? partial_.get() : bucket.out;
   if (pads)
     device_.clear(column_of(bucket, whole, bucket.d), bytes_of(bucket, longest * n - bucket.d));
-  std::byte* const row = column_of(bucket, whole, longest * among_.rank());
+  std::byte* const row = column_of(bucket, whole, longest * group_.rank());
   add_term(own_share(), bucket, {0, bucket.d}, nullptr, whole);
-  among_.transport().await_device();
-  among_.sum({whole, row, longest, bucket.dtype, true});
-  const Range own = ring_shard(bucket.d, n, among_.rank());
+  group_.transport().await_device();
+  group_.sum({whole, row, longest, bucket.dtype, true});
+  const Range own = ring_shard(bucket.d, n, group_.rank());
   if (pads)
     device_.copy(column_of(bucket, bucket.out, own.begin), row, bytes_of(bucket, own.size()));
   partial_.reset();
@@ -334,16 +334,16 @@ void RingSum::scatter_in_place(const Bucket& bucket) {
 
 void RingSum::scatter_in_place(const Bucket& bucket, const Step& step) {
   if (bucket.d == 0) return;
-  const int n = among_.size();
+  const int n = group_.size();
   const auto place = [&](Range columns) { return column_of(bucket, bucket.out, columns.begin); };
   arriving_ = device_.allocate(bytes_of(bucket, ring_shard(bucket.d, n, 0).size()));
-  Range sent = ring_shard(bucket.d, n, among_.peer(-1));
+  Range sent = ring_shard(bucket.d, n, group_.peer(-1));
   add_term(own_share(), bucket, sent, nullptr, place(sent));
   for (int back = 2; back <= n; ++back) {
-    const Range received = ring_shard(bucket.d, n, among_.peer(-back));
-    among_.transport().await_device();
-    step({among_.peer(1), place(sent), bytes_of(bucket, sent.size())},
-         {among_.peer(-1), arriving_.get(), bytes_of(bucket, received.size())});
+    const Range received = ring_shard(bucket.d, n, group_.peer(-back));
+    group_.transport().await_device();
+    step({group_.peer(1), place(sent), bytes_of(bucket, sent.size())},
+         {group_.peer(-1), arriving_.get(), bytes_of(bucket, received.size())});
     add_term(own_share(), bucket, received, arriving_.get(), place(received));
     sent = received;
   }
@@ -351,19 +351,19 @@ void RingSum::scatter_in_place(const Bucket& bucket, const Step& step) {
 }
 
 void RingSum::all_gather(const Bucket& bucket) {
-  if (!among_.has_sum()) return run(among_, Steps::kGather, nullptr, bucket, bucket.out);
+  if (!group_.has_sum()) return run(group_, Steps::kGather, nullptr, bucket, bucket.out);
   if (bucket.d == 0) return;
-  const int n = among_.size();
+  const int n = group_.size();
   const std::int64_t longest = ring_shard(bucket.d, n, 0).size();
   const bool pads = longest * n != bucket.d;
   if (pads) {
-    const Range own = ring_shard(bucket.d, n, among_.rank());
+    const Range own = ring_shard(bucket.d, n, group_.rank());
     partial_ = device_.allocate(bytes_of(bucket, longest * n));
-    device_.copy(column_of(bucket, partial_.get(), longest * among_.rank()),
+    device_.copy(column_of(bucket, partial_.get(), longest * group_.rank()),
                  column_of(bucket, bucket.out, own.begin), bytes_of(bucket, own.size()));
   }
-  among_.transport().await_device();
-  among_.all_gather(pads ? partial_.get() : bucket.out, bytes_of(bucket, longest));
+  group_.transport().await_device();
+  group_.all_gather(pads ? partial_.get() : bucket.out, bytes_of(bucket, longest));
   if (pads) device_.copy(bucket.out, partial_.get(), bytes_of(bucket, bucket.d));
   partial_.reset();
 }

@@ -27,7 +27,7 @@ Range ring_shard(std::int64_t d, int n, int k);
 /// After a PeerError the object must live until the transport has been aborted.
 class RingSum {
  public:
-  RingSum(Subgroup& among, Device& device);
+  RingSum(Subgroup& group, Device& device);
   ~RingSum();
   RingSum(const RingSum&) = delete;
   RingSum& operator=(const RingSum&) = delete;
@@ -66,7 +66,7 @@ class RingSum {
   enum class Steps : std::uint8_t { kScatter, kGather, kBoth };
 
   /// Runs a whole Pass.
-  void run(Subgroup among, Steps steps, void* share, const Bucket& bucket, void* whole);
+  void run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole);
   /// The ranks of this rank's node.
   Subgroup node() const;
 
@@ -78,7 +78,7 @@ class RingSum {
   std::unique_ptr<Pass> scatter_in_node(const Bucket& bucket, void* out);
   void end_previous();
 
-  Subgroup& among_;
+  Subgroup& group_;
   Device& device_;
   Selection selection_;
   int vector_ = -1;

@@ -104,26 +104,26 @@ class Sharded final : public Reduction {
   /// its shard are read in place, unless an audit needs a copy.
   void exchange_shards(Add& add) {
     const Timed timed(tools_.phases.exchange, add.index);
-    Subgroup& among = tools_.vectors;
-    add.hold(shard(add.grid, among.rank()), among, tools_.device,
+    Subgroup& group = tools_.vectors;
+    add.hold(shard(add.grid, group.rank()), group, tools_.device,
              audits_.on() ? OwnColumns::kHeld : OwnColumns::kStay);
     Transfers transfers;
-    for (const auto [to, from] : among.peers()) {
+    for (const auto [to, from] : group.peers()) {
       transfers.receive(from, add.place(from, add.held.begin), add.bytes(add.held.size()));
       const Range theirs = shard(add.grid, to);
       transfers.send(to, add.own(theirs.begin), add.bytes(theirs.size()));
     }
     audits_.announce();
     const ContentTag tag{Content::kOwn, add.bucket.dtype};
-    const std::size_t end = among.post(tag, transfers);
+    const std::size_t end = group.post(tag, transfers);
     checks_.post(tag, transfers, false);
     tools_.echoes.settle();
     audits_.record(add);
     tools_.send_next_header();
-    among.wait_through(end);
+    group.wait_through(end);
     tools_.send_next_header();  // The next task may have been submitted only now.
     checks_.verify();
-    among.clear();
+    group.clear();
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {
@@ -163,9 +163,9 @@ class Sharded final : public Reduction {
   /// all of them in one packet. The sums of an empty shard are known to be zero and are not sent.
   void gather_sums(std::size_t first, std::size_t adds, std::size_t bytes) {
     const Timed timed(tools_.phases.gather);
-    Subgroup& among = tools_.vectors;
-    const std::size_t n = static_cast<std::size_t>(among.size());
-    const int rank = among.rank();
+    Subgroup& group = tools_.vectors;
+    const std::size_t n = static_cast<std::size_t>(group.size());
+    const int rank = group.rank();
     const auto owns = [&](int k, std::size_t i) { return adds_[first + i].grid.columns(k) > 0; };
     const auto sums_at = [&](std::size_t i, int k) {
       return static_cast<std::byte*>(gathered_.get()) +
@@ -177,7 +177,7 @@ class Sharded final : public Reduction {
     };
     std::vector<std::size_t> packed(n);  // bytes of each rank's packet
     for (std::size_t i = 0; i < adds; ++i) {
-      for (int k = 0; k < among.size(); ++k) {
+      for (int k = 0; k < group.size(); ++k) {
         if (!owns(k, i)) {
           tools_.device.clear(sums_at(i, k), bytes);
           continue;
@@ -191,14 +191,14 @@ class Sharded final : public Reduction {
       }
     }
     Transfers transfers;
-    for (const auto [to, from] : among.peers()) {
+    for (const auto [to, from] : group.peers()) {
       transfers.receive(from, packet(from), packed[from]);
       transfers.send(to, packet(rank), packed[rank]);
     }
-    among.transport().await_device();
+    group.transport().await_device();
     exchange({.content = Content::kSums}, transfers, true);
     if (adds == 1) return;
-    for (int k = 0; k < among.size(); ++k) {
+    for (int k = 0; k < group.size(); ++k) {
       const std::byte* next = packet(k);
       for (std::size_t i = 0; i < adds; ++i) {
         if (k == rank || !owns(k, i)) continue;
@@ -219,27 +219,27 @@ class Sharded final : public Reduction {
   }
 
   void all_gather_result(Add& add) {
-    Subgroup& among = tools_.vectors;
+    Subgroup& group = tools_.vectors;
     const rules::Grid& grid = add.grid;
     const std::size_t row_bytes = add.bytes((grid.tiles + grid.n - 1) / grid.n * grid.tile);
     const bool pads = row_bytes * grid.n != add.bytes(grid.d);
-    const std::size_t most = kGatheredChunks * among.path().chunk_bytes / grid.n;
+    const std::size_t most = kGatheredChunks * group.path().chunk_bytes / grid.n;
     if (pads && row_bytes > most) {
       const auto tiles = static_cast<std::int64_t>(most / add.bytes(grid.tile));
       return all_gather_pieces(add, std::max<std::int64_t>(1, tiles) * grid.tile);
     }
     if (pads) add.combined = tools_.device.allocate(row_bytes * grid.n);
     auto* const table = static_cast<std::byte*>(pads ? add.combined.get() : add.bucket.out);
-    combine(add, add.held, table + row_bytes * among.rank());
-    among.transport().await_device();
-    among.all_gather(table, row_bytes);
+    combine(add, add.held, table + row_bytes * group.rank());
+    group.transport().await_device();
+    group.all_gather(table, row_bytes);
     if (pads) tools_.device.join_shards(table, row_bytes, grid, add.bucket.dtype, add.bucket.out);
     add.combined.reset();
   }
 
   /// Each all-gather returns the next `width` columns of every shard.
   void all_gather_pieces(Add& add, std::int64_t width) {
-    Subgroup& among = tools_.vectors;
+    Subgroup& group = tools_.vectors;
     const rules::Grid& grid = add.grid;
     add.combined = tools_.device.allocate(add.bytes(width) * grid.n);
     auto* const table = static_cast<std::byte*>(add.combined.get());
@@ -251,9 +251,9 @@ class Sharded final : public Reduction {
         return {std::min(whole.end, whole.begin + first),
                 std::min(whole.end, whole.begin + first + width)};
       };
-      combine(add, piece_of(among.rank()), table + row_bytes * among.rank());
-      among.transport().await_device();
-      among.all_gather(table, row_bytes);
+      combine(add, piece_of(group.rank()), table + row_bytes * group.rank());
+      group.transport().await_device();
+      group.all_gather(table, row_bytes);
       for (int owner = 0; owner < grid.n; ++owner) {
         const Range piece = piece_of(owner);
         tools_.device.copy(static_cast<std::byte*>(add.bucket.out) + add.bytes(piece.begin),
@@ -288,11 +288,11 @@ class Sharded final : public Reduction {
   }
 
   /// Combines this rank's shard, directly into the bucket's output if this rank wants all of it,
-  /// and appends the parcels of the result to `transfers`.
+  /// and appends the sends and receives of the result to `transfers`.
   void combine_shard(Add& add, Transfers& transfers) {
-    Subgroup& among = tools_.vectors;
+    Subgroup& group = tools_.vectors;
     const Range owned = add.held;
-    const Range mine = wanted(call_, add.grid, among.rank());
+    const Range mine = wanted(call_, add.grid, group.rank());
     const Range kept = intersect(owned, mine);
     const auto place = [&](Range part) {
       return static_cast<std::byte*>(add.bucket.out) + add.bytes(part.begin - mine.begin);
@@ -310,7 +310,7 @@ class Sharded final : public Reduction {
       tools_.device.copy(place(kept), at(kept), add.bytes(kept.size()));
     }
 
-    for (const auto [to, from] : among.peers()) {
+    for (const auto [to, from] : group.peers()) {
       const Range theirs = intersect(shard(add.grid, from), mine);
       if (theirs.size() > 0) transfers.receive(from, place(theirs), add.bytes(theirs.size()));
       const Range part = intersect(owned, wanted(call_, add.grid, to));

@@ -204,16 +204,16 @@ class Sketched final : public Reduction {
 
   /// Gives every rank the summaries of each rank's `own`, in `table` [ranks, own.size()].
   void share_summaries(std::span<const rules::SketchedView> own, void* table, int index) {
-    Subgroup& among = tools_.vectors;
+    Subgroup& group = tools_.vectors;
     const DType dtype = summary_dtype(own.front().dtype);
     const std::size_t row_bytes = own.size() * summary_bytes(dtype);
-    auto* next = static_cast<std::byte*>(table) + among.rank() * row_bytes;
+    auto* next = static_cast<std::byte*>(table) + group.rank() * row_bytes;
     for (const rules::SketchedView& view : own) {
       const Timed timed(tools_.phases.distances, index);
       tools_.device.summarize(view, std::exchange(next, next + summary_bytes(dtype)));
     }
     const Timed timed(tools_.phases.gather, index);
-    gather(among, checks_, {Content::kSketch, dtype}, table, row_bytes);
+    gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
   }
 
   void gather_summaries(Add& add) {

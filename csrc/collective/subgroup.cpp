@@ -41,22 +41,22 @@ void Subgroup::post_cut(Transport& over, Channel channel, const ContentTag& tag,
                         const Transfers& transfers, std::size_t limit) {
   const Waits::Scope scope(messenger_.waits());
   over.start_batch();
-  // Each round posts the next chunk of every parcel. Receives are posted first, so that data
+  // Each round posts the next chunk of every transfer. Receives are posted first, so that data
   // arrives in place without an intermediate copy.
   bool more = true;
   for (std::size_t offset = 0; more; offset += limit) {
     more = false;
-    for (const Incoming& parcel : transfers.in) {
-      if (offset >= parcel.bytes) continue;
+    for (const Incoming& transfer : transfers.in) {
+      if (offset >= transfer.bytes) continue;
       more = true;
-      std::byte* const data = static_cast<std::byte*>(parcel.data) + offset;
-      receive(over, channel, {parcel.peer, data, std::min(limit, parcel.bytes - offset)});
+      std::byte* const data = static_cast<std::byte*>(transfer.data) + offset;
+      receive(over, channel, {transfer.peer, data, std::min(limit, transfer.bytes - offset)});
     }
-    for (const Outgoing& parcel : transfers.out) {
-      if (offset >= parcel.bytes) continue;
+    for (const Outgoing& transfer : transfers.out) {
+      if (offset >= transfer.bytes) continue;
       more = true;
-      const std::byte* const data = static_cast<const std::byte*>(parcel.data) + offset;
-      send(over, channel, tag, {parcel.peer, data, std::min(limit, parcel.bytes - offset)});
+      const std::byte* const data = static_cast<const std::byte*>(transfer.data) + offset;
+      send(over, channel, tag, {transfer.peer, data, std::min(limit, transfer.bytes - offset)});
     }
   }
   over.end_batch();
@@ -78,37 +78,37 @@ Subgroup::PostedPair Subgroup::post_pair(const ContentTag& tag, const Outgoing& 
   return posted;
 }
 
-Parcels Subgroup::post_uncut(Channel channel, const Transfers& transfers) {
+PostedRange Subgroup::post_uncut(Channel channel, const Transfers& transfers) {
   const std::size_t first = messenger_.end();
   post_cut(transport().control(), channel, {}, transfers,
            std::numeric_limits<std::ptrdiff_t>::max());
   return {first, first + transfers.in.size(), messenger_.end()};
 }
 
-Parcels Subgroup::post_early(Channel channel, const Transfers& transfers) {
-  const Parcels parcels = post_uncut(channel, transfers);
-  for (std::size_t i = parcels.first; i < parcels.end; ++i) {
+PostedRange Subgroup::post_early(Channel channel, const Transfers& transfers) {
+  const PostedRange posted = post_uncut(channel, transfers);
+  for (std::size_t i = posted.first; i < posted.end; ++i) {
     messenger_.set_due(i, false);
     detach(i);
   }
-  return parcels;
+  return posted;
 }
 
-void Subgroup::are_due(Parcels parcels) {
-  for (std::size_t i = parcels.first; i < parcels.end; ++i) messenger_.set_due(i, true);
+void Subgroup::are_due(PostedRange posted) {
+  for (std::size_t i = posted.first; i < posted.end; ++i) messenger_.set_due(i, true);
 }
 
-void Subgroup::wait_received(Parcels parcels, Deadline deadline) {
-  for (std::size_t i = parcels.first; i < parcels.sends; ++i) messenger_.wait(i, deadline);
+void Subgroup::wait_received(PostedRange posted, Deadline deadline) {
+  for (std::size_t i = posted.first; i < posted.sends; ++i) messenger_.wait(i, deadline);
 }
 
-void Subgroup::wait_sent(Parcels parcels, Deadline deadline) {
-  for (std::size_t i = parcels.sends; i < parcels.end; ++i) messenger_.wait(i, deadline);
+void Subgroup::wait_sent(PostedRange posted, Deadline deadline) {
+  for (std::size_t i = posted.sends; i < posted.end; ++i) messenger_.wait(i, deadline);
 }
 
-void Subgroup::wait_for(Parcels parcels, Deadline deadline) {
-  wait_received(parcels, deadline);
-  wait_sent(parcels, deadline);
+void Subgroup::wait_for(PostedRange posted, Deadline deadline) {
+  wait_received(posted, deadline);
+  wait_sent(posted, deadline);
 }
 
 void Subgroup::split() {

@@ -15,7 +15,7 @@ namespace byzccl::collective {
 /// Whether payload with this tag is always in host memory.
 inline bool is_of_host(const ContentTag& tag) { return tag.content == Content::kHeld; }
 
-/// A parcel: `bytes` bytes at `data` to send to `peer` or to receive from it.
+/// A transfer: `bytes` bytes at `data` to send to `peer` or to receive from it.
 struct Outgoing {
   int peer = 0;
   const void* data = nullptr;
@@ -27,7 +27,7 @@ struct Incoming {
   std::size_t bytes = 0;
 };
 
-/// The parcels that a rank posts together. None of them is empty.
+/// The transfers that a rank posts together. None of them is empty.
 struct Transfers {
   std::vector<Outgoing> out = {};
   std::vector<Incoming> in = {};
@@ -41,7 +41,7 @@ struct Transfers {
 };
 
 /// Messages that were posted together: first the receives, then the sends.
-struct Parcels {
+struct PostedRange {
   std::size_t first = 0;
   std::size_t sends = 0;
   std::size_t end = 0;
@@ -84,7 +84,7 @@ class Subgroup {
   /// @param table  [size()] rows of `row_bytes` each, with this rank's row filled in
   Transfers gathering(void* table, std::size_t row_bytes) const;
 
-  /// Starts payload transfers. Parcels larger than chunk_bytes are split, and the chunks are
+  /// Starts payload transfers. Transfers larger than chunk_bytes are split, and the chunks are
   /// interleaved across peers. Pass the result to wait_through(). Payload that is_of_host() uses
   /// the control transport.
   std::size_t post(const ContentTag& tag, const Transfers& transfers);
@@ -101,19 +101,19 @@ class Subgroup {
   void clear() { messenger_.clear(); }
   Deadline deadline() const { return messenger_.deadline(); }
 
-  /// Posts short control parcels from host to host. They are not split.
-  Parcels post_uncut(Channel channel, const Transfers& transfers);
-  /// Like post_uncut(), for parcels that a peer need not have posted yet. They are detached, and do
-  /// not make a peer count as missing until are_due() is called.
-  Parcels post_early(Channel channel, const Transfers& transfers);
-  void are_due(Parcels parcels);
-  /// These wait for `parcels` only, whatever else is in flight. Wait for the receives first, so
+  /// Posts short control transfers from host to host. They are not split.
+  PostedRange post_uncut(Channel channel, const Transfers& transfers);
+  /// Like post_uncut(), for transfers that a peer need not have posted yet. They are detached, and
+  /// do not make a peer count as missing until are_due() is called.
+  PostedRange post_early(Channel channel, const Transfers& transfers);
+  void are_due(PostedRange posted);
+  /// These wait for `posted` only, whatever else is in flight. Wait for the receives first, so
   /// that a peer that sends but does not receive is diagnosed by its messages. @throws PeerError
-  void wait_received(Parcels parcels, Deadline deadline);
-  void wait_sent(Parcels parcels, Deadline deadline);
+  void wait_received(PostedRange posted, Deadline deadline);
+  void wait_sent(PostedRange posted, Deadline deadline);
   /// Does both in that order.
-  void wait_for(Parcels parcels, Deadline deadline);
-  void wait_for(Parcels parcels) { wait_for(parcels, deadline()); }
+  void wait_for(PostedRange posted, Deadline deadline);
+  void wait_for(PostedRange posted) { wait_for(posted, deadline()); }
   void exchange_uncut(Channel channel, const Transfers& transfers) {
     wait_for(post_uncut(channel, transfers));
   }

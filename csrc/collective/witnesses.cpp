@@ -25,19 +25,19 @@ double squares_of(std::span<const integrity::Projection> projections) {
 
 void Witnesses::post_seeds() {
   if (!seeds_.empty()) return;
-  const auto n = static_cast<std::size_t>(among_.size());
+  const auto n = static_cast<std::size_t>(group_.size());
   seeds_.assign(n, 0);
   sent_.resize(n);
   received_.resize(n);
   std::uint64_t& drawn = seeds_[static_cast<std::size_t>(owner())];
   drawn = Scheduler::current().draw_secret();
   Transfers transfers;
-  for (const auto [to, from] : among_.peers()) {
+  for (const auto [to, from] : group_.peers()) {
     const int of = owner_for(from);
-    if (of != among_.rank()) transfers.receive(from, &seeds_[of], sizeof drawn);
+    if (of != group_.rank()) transfers.receive(from, &seeds_[of], sizeof drawn);
     if (to != owner()) transfers.send(to, &drawn, sizeof drawn);
   }
-  seed_parcels_ = among_.post_uncut(Channel::kDigests, transfers);
+  posted_seeds_ = group_.post_uncut(Channel::kDigests, transfers);
 }
 
 /// @param x  the first column of that owner's shard, in a vector or in the result
@@ -48,16 +48,16 @@ MessageReader::Columns Witnesses::columns_of(int shard_owner, const BucketState&
 }
 
 void Witnesses::project(const BucketState& add) {
-  if (adds_.empty()) among_.wait_for(seed_parcels_);
+  if (adds_.empty()) group_.wait_for(posted_seeds_);
   adds_.push_back(&add);
   std::vector<MessageReader::Columns> all;
-  for (int offset = 1; offset < among_.size(); ++offset) {
-    const int of = among_.peer(offset);
+  for (int offset = 1; offset < group_.size(); ++offset) {
+    const int of = group_.peer(offset);
     all.push_back(columns_of(of, add, add.own(shard(add.grid, of).begin)));
   }
   int offset = 0;
   for (const Projection& found : reader_.projections(all, add.bucket.dtype)) {
-    sent_[static_cast<std::size_t>(among_.peer(++offset))].push_back(found);
+    sent_[static_cast<std::size_t>(group_.peer(++offset))].push_back(found);
   }
 }
 
@@ -69,11 +69,11 @@ void Witnesses::project_result(const BucketState& add) {
 }
 
 void Witnesses::project_own_columns() {
-  const int rank = among_.rank();
+  const int rank = group_.rank();
   Transfers transfers;
   transfers.send(owner(), &seeds_[owner()], sizeof(std::uint64_t));
-  transfers.receive(among_.peer(1), &seeds_[rank], sizeof(std::uint64_t));
-  among_.exchange_uncut(Channel::kDigests, transfers);
+  transfers.receive(group_.peer(1), &seeds_[rank], sizeof(std::uint64_t));
+  group_.exchange_uncut(Channel::kDigests, transfers);
   // A device is waited for once for each run of buckets with the same dtype.
   std::vector<Projection>& sent = sent_[static_cast<std::size_t>(rank)];
   for (auto add = adds_.begin(); add != adds_.end();) {
@@ -92,13 +92,13 @@ void Witnesses::exchange_projections() {
   for (std::vector<Projection>& of_shard : sent_) of_shard.push_back(whole);
   const std::size_t bytes = (adds_.size() + 1) * sizeof(Projection);
   Transfers transfers;
-  for (const auto [to, from] : among_.peers()) {
+  for (const auto [to, from] : group_.peers()) {
     received_[from].resize(adds_.size() + 1);
     transfers.receive(from, received_[from].data(), bytes);
     transfers.send(to, sent_[owner_for(to)].data(), bytes);
   }
-  among_.exchange_uncut(Channel::kDigests, transfers);
-  received_[static_cast<std::size_t>(among_.rank())] = sent_[static_cast<std::size_t>(owner())];
+  group_.exchange_uncut(Channel::kDigests, transfers);
+  received_[static_cast<std::size_t>(group_.rank())] = sent_[static_cast<std::size_t>(owner())];
 }
 
 bool Witnesses::doubts(std::span<const double> weights) {
@@ -129,7 +129,7 @@ bool Witnesses::is_weighted_sum(std::size_t add, std::span<const double> weights
   if (!x_is_finite || !y_is_finite) return x_is_finite == y_is_finite;
   const BucketState& state = *adds_[add];
   const double bound =
-      integrity::rounding_bound(state.bucket.dtype, among_.size(),
+      integrity::rounding_bound(state.bucket.dtype, group_.size(),
                                 shard(state.grid, owner()).size(), norms, std::sqrt(y.squares));
   return std::fabs(y.along - along) <= bound;
 }

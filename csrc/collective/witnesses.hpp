@@ -30,7 +30,7 @@ namespace byzccl::collective {
 /// repeats the owner's work: see Audits.
 class Witnesses {
  public:
-  Witnesses(Subgroup& among, const MessageReader& reader) : among_(among), reader_(reader) {}
+  Witnesses(Subgroup& group, const MessageReader& reader) : group_(group), reader_(reader) {}
 
   /// Call it before the columns of each bucket are posted. It sends the seeds ahead of the first.
   void post_seeds();
@@ -46,19 +46,19 @@ class Witnesses {
   using Projection = integrity::Projection;
 
   /// The owner whose shard `witness` checks.
-  int owner_for(int witness) const { return (witness + among_.size() - 1) % among_.size(); }
-  int owner() const { return owner_for(among_.rank()); }
+  int owner_for(int witness) const { return (witness + group_.size() - 1) % group_.size(); }
+  int owner() const { return owner_for(group_.rank()); }
   MessageReader::Columns columns_of(int shard_owner, const BucketState& add, const void* x) const;
   void project_own_columns();
   void exchange_projections();
   bool is_weighted_sum(std::size_t add, std::span<const double> weights) const;
   bool is_too_large(std::span<const double> weights) const;
 
-  Subgroup& among_;
+  Subgroup& group_;
   const MessageReader& reader_;
   std::vector<const BucketState*> adds_;
   std::vector<Projection> results_;  // [buckets] of the shard that this rank checks
-  Parcels seed_parcels_;
+  PostedRange posted_seeds_;
   // These buffers are members because messages may still arrive in them after a failure.
   std::vector<std::uint64_t> seeds_;  // [ranks] by owner
   // [ranks, buckets + 1] by owner, for its witness. The last has the squares of the whole vector.

@@ -94,7 +94,7 @@ void Executor::carry_out(const Task& task) {
     request.step = agreement_.step();
     request.bytes_sent_before = group_.traffic.sent;
     waits.begin(request.context());
-    waits.enter(Stage::kMeeting);
+    waits.enter(Stage::kRendezvous);
   }
   if (task.ready) {
     device().wait_event(*task.ready);
@@ -201,7 +201,7 @@ void Executor::finish(const Task& task) {
                 task.capture};
   end_exchange(task, completion.get(), result);
   request.result = std::move(result);
-  group_.messenger.waits().enter(Stage::kMeeting);
+  group_.messenger.waits().enter(Stage::kRendezvous);
 }
 
 /// Enqueues the sum that shows whether any rank has aborted during the exchange. Fused kernels need
@@ -235,7 +235,7 @@ void Executor::drain_device(const Request& request) {
 
 /// Destroys the Reduction first, so that nothing reads the vectors once the caller sees the error.
 void Executor::fail(Request& request, std::exception_ptr error) noexcept {
-  group_.messenger.waits().enter(Stage::kMeeting);
+  group_.messenger.waits().enter(Stage::kRendezvous);
   request.reduction.reset();
   request.error = std::move(error);
 }

@@ -17,9 +17,9 @@ namespace byzccl::collective {
 
 /// The progress of the ranks through an exchange, as far as one rank can know it.
 enum class Stage {
-  kMeeting,   ///< some ranks may not have entered the exchange yet
-  kTogether,  ///< every live rank is in the exchange, and none has left it
-  kLeaving,   ///< every rank has entered it; those that have all their data may have left
+  kRendezvous,  ///< some ranks may not have entered the exchange yet
+  kTogether,    ///< every live rank is in the exchange, and none has left it
+  kLeaving,     ///< every rank has entered it; those that have all their data may have left
 };
 
 /// The worker writes this state, and its FailureWatch reads it.
@@ -33,7 +33,7 @@ class Waits {
     int peer = -1;  ///< the awaited rank; PeerError::kAny if it is unknown
     Deadline since = {};
     Clock::duration last_wait = {};  ///< the length of the wait for one rank that just ended
-    Stage stage = Stage::kMeeting;
+    Stage stage = Stage::kRendezvous;
     std::int64_t calls = 0;            ///< the number of calls so far
     std::string call = {};             ///< "step 12, all_reduce krum(f=1)"
     Deadline begun = Deadline::min();  ///< when this call began on this rank

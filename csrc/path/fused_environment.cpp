@@ -19,11 +19,11 @@ std::string value() {
 
 /// The file's text without a byte order mark, and with "\n" for every line end.
 std::string table_in(const std::string& path) {
-  constexpr std::size_t kMostRead = std::size_t{1} << 20;  // FusedTable enforces the exact limit.
+  constexpr std::size_t kMaxRead = std::size_t{1} << 20;  // FusedTable enforces the exact limit.
   constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";
   const char* const home = std::getenv("HOME");
   std::ifstream file(home != nullptr && path.starts_with("~/") ? home + path.substr(1) : path);
-  std::string bytes(kMostRead, '\0');
+  std::string bytes(kMaxRead, '\0');
   file.read(bytes.data(), static_cast<std::streamsize>(bytes.size()));  // A directory sets bad().
   bytes.resize(static_cast<std::size_t>(file.gcount()));
   if (bytes.starts_with(kByteOrderMark)) bytes.erase(0, kByteOrderMark.size());

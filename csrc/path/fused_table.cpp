@@ -12,7 +12,7 @@ namespace {
 
 using Line = FusedTable::Line;
 
-constexpr std::size_t kMostText = std::size_t{1} << 16;
+constexpr std::size_t kMaxTableBytes = std::size_t{1} << 16;
 
 auto key_of(const Line& line) { return std::tuple(line.ranks, line.algorithm); }
 
@@ -71,7 +71,7 @@ Line parse_line(const std::vector<std::string_view>& words) {
 }  // namespace
 
 FusedTable FusedTable::parse(std::string_view text, std::string_view name) {
-  BYZCCL_CHECK(text.size() <= kMostText, name, " has at most ", kMostText, " bytes, got ",
+  BYZCCL_CHECK(text.size() <= kMaxTableBytes, name, " has at most ", kMaxTableBytes, " bytes, got ",
                text.size());
   FusedTable table;
   for (int number = 1; !text.empty(); ++number) {

@@ -44,7 +44,7 @@ class LocalSums {
 
   /// Like distances(), for so many rows that the partial sums of all pairs would take gigabytes. A
   /// thread measures one pair of panels of rows at a time. These plans have no pre-aggregation, and
-  /// their only further line is that of the zero vector.
+  /// D has at most one extra row, which holds the norms.
   void distances_by_panels(const Plan& plan, std::span<const int> voters, double* total) const {
     const int lines = plan.lines;
     const std::int64_t panels = (lines + kPanelRows - 1) / kPanelRows;

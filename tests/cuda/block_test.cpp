@@ -31,7 +31,7 @@ __global__ void sort_lines(int n, const double* D, std::uint8_t* neighbors, std:
   seen[threadIdx.x] = neighbors[line * n];
 }
 
-TEST_CASE("every thread learns the lowest row, of several the first, of none -1") {
+TEST_CASE("block argmin: lowest index on ties, -1 if empty") {
   test::SplitMix random(1);
   for (const int n : {5, 16, 17, 40, 256}) {
     std::vector<double> values(static_cast<std::size_t>(n));

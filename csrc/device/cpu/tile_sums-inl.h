@@ -228,8 +228,8 @@ class StripSums {
   const std::size_t block_;          ///< columns per block; it divides a run
   std::vector<const T*> rows_;       ///< the current block's rows; the last group is padded
   std::vector<const C*> wide_rows_;  ///< the same, if not `as_sent_`
-  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if as sent
-  hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block] if not
+  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if `as_sent_`
+  hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block], widened, unless `as_sent_`
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]
   bool prefetches_ = false;
   std::size_t rows_ahead_ = 0;         ///< the rows that one pair of groups prefetches

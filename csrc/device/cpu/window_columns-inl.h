@@ -70,7 +70,7 @@ HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
   HWY_UNROLL(4)
   for (std::size_t v = 0; v < kVectors; ++v) {
     if (v == count) break;
-    if (HWY_UNLIKELY(!all_finite)) {  // +inf is its own key, restored or not
+    if (HWY_UNLIKELY(!all_finite)) {  // +inf has the same bits as a sort key and as a value.
       const auto last = hn::Load(keys, sorted[v] + places.last_good * static_cast<int>(kKeys));
       nan_columns += static_cast<std::int64_t>(hn::CountTrue(keys, hn::Eq(last, Keys::infinity())));
       HWY_UNROLL(2)

@@ -81,7 +81,8 @@ void Ending::destroy(const std::vector<ncclComm_t>& comms) noexcept {
 void Ending::abandon(ncclComm_t comm) noexcept { release({comm}, ncclCommAbort, {}); }
 
 void Ending::begin(std::vector<ncclComm_t> comms) noexcept {
-  streams_->mark_aborted();  // first, because the abort lets the work behind the messages run
+  // The flag is set first, because aborting NCCL unblocks the kernels that are queued after it.
+  streams_->mark_aborted();
   {
     const std::lock_guard lock(mutex_);
     deadline_ = Clock::now() + patience_;

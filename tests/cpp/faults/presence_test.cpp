@@ -125,7 +125,7 @@ TEST_CASE("it takes longer to get stuck than to judge, however short the timeout
 }
 
 TEST_CASE("a rank answers in every state of its worker, unless that has long hung") {
-  const Stage stage = GENERATE(Stage::kMeeting, Stage::kTogether, Stage::kLeaving);
+  const Stage stage = GENERATE(Stage::kRendezvous, Stage::kTogether, Stage::kLeaving);
   const Doing doing = GENERATE(Doing::kComputes, Doing::kPosts, Doing::kWaits);
   const bool for_long = GENERATE(false, true);
   CAPTURE(stage, doing, for_long);

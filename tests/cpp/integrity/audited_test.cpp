@@ -125,7 +125,7 @@ TEST_CASE("a rank that accuses an honest owner is named with it") {
   CHECK(named == std::set<std::vector<int>>{{0, 1, 3}, {1, 2, 3}, {1, 3}});
 }
 
-TEST_CASE("a rank that accuses nobody there is named") {
+TEST_CASE("audit: accusing a nonexistent rank blames the accuser") {
   for (const std::int32_t nobody : {-2, kRanks}) {
     check_all(only_rank(1, accuse(nobody)), "median", {1},
               concat("rank 1 broke the protocol: it accuses rank ", nobody));
@@ -163,12 +163,12 @@ TEST_CASE("a rank whose seal is false is named, whether it repeats that or not")
   }
 }
 
-TEST_CASE("a rank that reveals another number than it had committed itself to is named") {
+TEST_CASE("audit: a seed that does not match its commitment blames its sender") {
   const auto reveal = [](Message& m) {
     if (m.holds(Content::kHeld) && m.size() == 4 * sizeof(std::uint64_t)) m.flip(m.size() - 1);
   };
   check_all(only_rank(1, fitting_lies(reveal)), "mean", {1},
-            "rank 1 broke the protocol: it reveals other numbers than it had committed itself to");
+            "rank 1 broke the protocol: its revealed seed does not match its commitment");
 }
 
 // The last rank owns all columns of such a short vector. Rank 1 accuses whichever rank it audits,

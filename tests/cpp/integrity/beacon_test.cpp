@@ -75,7 +75,7 @@ TEST_CASE("a rank that repeats what another one says is found") {
   const Draws draws = draw(1);
   for (const int rank : {0, 2}) {
     CHECK(draws.errors[static_cast<std::size_t>(rank)] ==
-          "it reveals other numbers than it had committed itself to");
+          "its revealed seed does not match its commitment");
   }
 }
 

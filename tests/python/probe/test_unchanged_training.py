@@ -272,7 +272,7 @@ def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(ran
 
 
 def test_probing_stops_with_one_warning_if_it_cannot_leave_the_training_unchanged(monkeypatch):
-    monkeypatch.setattr(saved_state, "MOST_BYTES", 0)
+    monkeypatch.setattr(saved_state, "MAX_BYTES", 0)
 
     def body(rank):
         pair, _ = dist.new_subgroups(2)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """What Python does when a CUDA graph captures a step, with a CPU step that poses as the capture.
 
-tests/cuda/torch replays graphs through the extension's C++ code.
+tests/python/gpu/test_graphs_gpu.py replays graphs.
 """
 
 import json

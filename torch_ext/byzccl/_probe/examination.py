@@ -24,7 +24,7 @@ from byzccl.errors import InvalidArgument
 
 _logger = logging.getLogger("byzccl")
 
-_MOST_TOLERANCE = 0.25
+_MAX_TOLERANCE = 0.25
 """If the tolerance is larger, agreement within it says nothing."""
 _LEAST_TIE = 0.01
 """Code that depends on the rank changes the gradient by at least this much."""
@@ -107,18 +107,18 @@ class Examination:
     def _broadcast(self, source: int) -> torch.Tensor:
         """Returns the passes and buffers of the rank of the source's team that is like this one."""
         peers, team = self._site.peers, self._site.layout.team(source)
-        own, obstacle = torch.empty(0, device="cpu"), self._work.obstacle
+        own, why_unsent = torch.empty(0, device="cpu"), self._work.why_unsent
         try:
             buffers = self._model.root.named_buffers()
             sent = {name: b.detach() for name, b in buffers if name in self._survey.buffers}
             self._tree = TensorTree([[tuple(one) for one in self._work.passes], sent])
-            if peers.rank in team and not obstacle:
+            if peers.rank in team and not why_unsent:
                 own = self._tree.to_bytes(self._max_bytes)
         except Exception as error:  # The other ranks are waiting.
-            obstacle = error_line(error)
+            why_unsent = error_line(error)
         sizes = peers.gather_sizes(len(own), self._max_bytes)
         if mute := [rank for rank in team if sizes[rank] == 0]:
-            raise _NoResult(f"its batch cannot be sent: {peers.gather_json(obstacle)[mute[0]]}")
+            raise _NoResult(f"its batch cannot be sent: {peers.gather_json(why_unsent)[mute[0]]}")
         for rank in team:
             message = own if rank == peers.rank else own.new_empty(sizes[rank], dtype=torch.uint8)
             peers.broadcast(message, rank)
@@ -278,7 +278,7 @@ def _agreement(comparison: Comparison, tolerance: torch.Tensor) -> Finding:
         return _MATCHING
     if comparison.is_exact():
         return Finding("healthy", "its result agrees with that of most other ranks")
-    if (typical := comparison.typical(tolerance)) > _MOST_TOLERANCE:
+    if (typical := comparison.typical(tolerance)) > _MAX_TOLERANCE:
         return _ERRATIC
     if comparison.is_scattered(tolerance):
         return Finding("inconclusive", "no majority of the ranks gets the same result")

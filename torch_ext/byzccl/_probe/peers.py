@@ -23,7 +23,7 @@ from byzccl.errors import Error
 
 PATIENCE = 5.0
 """The seconds for which a rank waits for the others before a probe is postponed."""
-_MOST_JSON = 16 * MIB
+_MAX_JSON = 16 * MIB
 
 
 class Impossible(Error):
@@ -86,7 +86,7 @@ class Peers:
     def gather_json(self, own: object) -> list[Any]:
         """Returns each rank's value, which consists of the types of JSON."""
         text = json.dumps(own).encode()
-        size = max(self.gather_sizes(len(text), _MOST_JSON))
+        size = max(self.gather_sizes(len(text), _MAX_JSON))
         table = self.gather(torch.frombuffer(bytearray(text.ljust(size)), dtype=torch.uint8))
         return [json.loads(bytes(row)) for row in table.tolist()]
 

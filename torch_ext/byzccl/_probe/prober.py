@@ -48,8 +48,8 @@ MAX_BYTES = 256 * MIB
 """The limit for the inputs and buffers that one rank sends."""
 _SOME_BATCHES = 3
 """A probe runs this many batches for suspects, and at most as many that have no gradient."""
-_MOST_BATCHES = 16
-_MOST_MISSES = 10
+_MAX_BATCHES = 16
+_MAX_MISSES = 10
 _TOLERANCE_LIFE = 10
 """The noise of nondeterministic kernels is measured again after this many probes."""
 
@@ -125,7 +125,7 @@ class Prober:
         self._tried = -1
         self._said: dict[int, str] = {}
         """The outcome in the last warning about each rank."""
-        self._obstacle = ""
+        self._why_stopped = ""
         """Why probing has stopped."""
         if settings.every and communicator.size // layout.computing < LEAST_MAJORITY:
             self.settings = settings._replace(every=0)
@@ -136,7 +136,7 @@ class Prober:
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
         """Keeps the inputs of a step's first forward pass, and runs a probe if one is due."""
-        if not torch.is_grad_enabled() or is_in_backward() or is_running() or self._obstacle:
+        if not torch.is_grad_enabled() or is_in_backward() or is_running() or self._why_stopped:
             return
         device, every, step = self.site.device, self.settings.every, self._steps.begun
         if capture.is_capturing(device):
@@ -159,7 +159,7 @@ class Prober:
     def expect_forward(self) -> None:
         """Called in each backward pass of a model whose forward passes may bypass its hooks."""
         is_due = 0 < self.settings.every <= self._steps.begun
-        if is_due and self._call is None and not self._obstacle:
+        if is_due and self._call is None and not self._why_stopped:
             self._unschedule("the training does not call the model's forward()")
 
     def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
@@ -191,8 +191,8 @@ class Prober:
         with self._stopping_on_error():
             has_met = self.site.peers.meet(key)
         self._misses = 0 if has_met else self._misses + 1
-        if self._misses == _MOST_MISSES:
-            self._unschedule(f"the ranks began none of {_MOST_MISSES} steps at about the same time")
+        if self._misses == _MAX_MISSES:
+            self._unschedule(f"the ranks began none of {_MAX_MISSES} steps at about the same time")
         return has_met
 
     @outside_compiler
@@ -207,8 +207,8 @@ class Prober:
         if is_in_backward() or capture.is_capturing(self.site.device):
             raise InvalidArgument("probe() cannot run in a backward pass or a CUDA graph's capture")
         _C.check_training(probes=True, survives=self._communicator.survives)
-        if self._obstacle:
-            raise InvalidArgument(f"no more probes run, because {self._obstacle}")
+        if self._why_stopped:
+            raise InvalidArgument(f"no more probes run, because {self._why_stopped}")
         if loss is not None:
             work = Work(loss, [Pass((batch,), {})], autocast_of(self.site.device))
         elif self._call is not None:
@@ -282,18 +282,18 @@ class Prober:
         if self._probes % _TOLERANCE_LIFE == 0:
             self._tolerances.clear()
         with self._stopping_on_error(), torch.inference_mode(False), torch.enable_grad():
-            if self._obstacle:
-                raise Impossible(self._obstacle)
+            if self._why_stopped:
+                raise Impossible(self._why_stopped)
             examination = Examination(site, self.model(), work, evidence.confirmed, max_bytes)
             return self._run_batches(examination, sources)
-        stopped = Finding("inconclusive", self._obstacle, is_quiet=True)
+        stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
 
     def _run_batches(
         self, examination: Examination, sources: Sequence[int]
     ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
         results, wrong, source = list[Result](), dict[int, Finding](), 0
-        for turn in range(_MOST_BATCHES):
+        for turn in range(_MAX_BATCHES):
             source = sources[turn] if turn < len(sources) else source + self.site.layout.computing
             self._batches += 1
             seed = zlib.crc32(f"probe {self._batches}".encode())
@@ -322,10 +322,10 @@ class Prober:
             if not isinstance(error, Exception):
                 raise
 
-    def _stop(self, obstacle: str, speaks: bool) -> None:
-        if speaks and not self._obstacle:
-            _logger.warning("no more probes run, because %s", obstacle)
-        self._obstacle, self._call = obstacle, None
+    def _stop(self, reason: str, speaks: bool) -> None:
+        if speaks and not self._why_stopped:
+            _logger.warning("no more probes run, because %s", reason)
+        self._why_stopped, self._call = reason, None
 
     def publish(
         self,

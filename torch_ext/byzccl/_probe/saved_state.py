@@ -25,9 +25,9 @@ from byzccl._probe import random_state
 from byzccl._probe.peers import Impossible
 from byzccl._probe.tensor_tree import local_part
 
-MOST_BYTES = 1024 * MIB
+MAX_BYTES = 1024 * MIB
 """The host memory for copies of tensors. Of the others only a checksum is kept."""
-_DEPTH, _MOST_ITEMS = 4, 10_000
+_DEPTH, _MAX_ITEMS = 4, 10_000
 _HOOKS = frozenset(name for name in vars(torch.nn.Module()) if "hook" in name)
 _OWN_DEVICES = ("device_ids", "output_device")
 """With these attributes of DDP, no majority of the ranks would have the same checksum."""
@@ -86,7 +86,7 @@ class SavedState:
         self._compared = set(map(id, compared))
         self._seen: dict[int, object] = {}
         self._found: list[tuple[str, torch.Tensor]] = []
-        self._free = MOST_BYTES
+        self._free = MAX_BYTES
         self._containers: list[tuple[Any, Any]] = []
         self._attributes: list[object] = []
 
@@ -139,7 +139,7 @@ class SavedState:
             is_dict = isinstance(value, dict)
             if not isinstance(value, tuple):
                 self._containers.append((value, dict(value) if is_dict else list(value)))
-            if len(value) <= _MOST_ITEMS and not isinstance(value, set):
+            if len(value) <= _MAX_ITEMS and not isinstance(value, set):
                 for key, item in value.items() if isinstance(value, dict) else enumerate(value):
                     self._visit(f"{name}.{key}", item, package, depth - 1)
         elif random_state.is_generator(value):
@@ -207,5 +207,5 @@ def _restore_tensors(saved: Sequence[_Tensor]) -> None:
     if lost:
         raise Impossible(
             f"the forward pass changes {lost[0]}, and a probe can undo that for only "
-            f"{MOST_BYTES // MIB:,} MiB of tensors. This probe has changed it once"
+            f"{MAX_BYTES // MIB:,} MiB of tensors. This probe has changed it once"
         )

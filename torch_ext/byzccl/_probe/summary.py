@@ -12,14 +12,14 @@ from byzccl._probe.tensor_tree import local_part
 
 SUMS = 17
 """The number of sums for each tensor. It is prime, so that no sum follows a column of a layer."""
-_MOST_PADDED = 2**16
+_MAX_PADDED = 2**16
 """Up to this size, a copy is faster than separate operations for the last elements."""
 
 
 def _sums(flat: torch.Tensor) -> torch.Tensor:
     """Returns [SUMS]: sum k is that of the elements k, k + SUMS, k + 2 SUMS and so on."""
     size = flat.numel()
-    if size > _MOST_PADDED and size % SUMS:
+    if size > _MAX_PADDED and size % SUMS:
         return _sums(flat[: -(size % SUMS)]) + _sums(flat[-(size % SUMS) :])
     if size % SUMS:
         flat = torch.constant_pad_nd(flat, (0, -size % SUMS))

@@ -19,7 +19,7 @@ from byzccl.errors import InvalidArgument
 
 _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
 _BASES = (OrderedDict, dict, list, SimpleNamespace, object)
-_MOST_VALUES = 200_000
+_MAX_VALUES = 200_000
 
 
 class TensorTree:
@@ -86,8 +86,8 @@ class TensorTree:
 
     def _describe(self, value: Any) -> Any:
         self._count += 1
-        if self._count > _MOST_VALUES:
-            raise InvalidArgument(f"it has more than {_MOST_VALUES:,} values outside of tensors")
+        if self._count > _MAX_VALUES:
+            raise InvalidArgument(f"it has more than {_MAX_VALUES:,} values outside of tensors")
         kind, numpy = type(value), sys.modules.get("numpy")
         if value is None or kind in (bool, int, float, str):
             return value

@@ -59,7 +59,7 @@ class Work(NamedTuple):
     function: Callable[..., Any]
     passes: Sequence[Pass]
     autocast: torch.dtype | None
-    obstacle: str = ""
+    why_unsent: str = ""
     """Why this rank's passes cannot be repeated."""
 
 

@@ -97,7 +97,7 @@ def choices(results: list[Result], over: Sequence[str] | None = None) -> list[Ch
 def only_chosen(
     results: list[Result], found: Sequence[Choice], over: Sequence[str]
 ) -> list[Result]:
-    """The results without those of candidates that were not chosen."""
+    """Keeps only the results of the chosen hyperparameters."""
     kept = []
     for group in grouped(results, lambda r: r.without((*ATTACK, "seed", *over))).values():
         first = group[0].settings

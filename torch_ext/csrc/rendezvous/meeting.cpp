@@ -360,7 +360,7 @@ class Meeting {
     timed_->put(key(kLeft, options_.rank), "");
     const std::vector<int>& suspects = verdict.suspects();
     stay(suspects);
-    if (failed_before) {  // The verdict is that of the earlier run, so it must blame nobody now.
+    if (failed_before) {  // This verdict is stale, so no suspects are reported.
       throw TransportError(concat(headline(),
                                   ", because the store holds the keys of a setup that failed in an "
                                   "earlier run: ",
