@@ -9,14 +9,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed._composable.replicate_with_fsdp import replicate
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp import FSDPModule, fully_shard
 
 import byzccl
 from byzccl.attack import inject
 from byzccl.fsdp._hsdp import Replicas
 from ranks import on_ranks, run
 from shard_modes import MODES, compare, model_of
-from shards import batch, gradients, mesh_of, net, once, sharded, shards, train, unreduced
+from shards import WIDTH, batch, gradients, mesh_of, net, once, sharded, shards, train, unreduced
 
 
 @on_ranks(4, limit=60)
@@ -24,6 +24,40 @@ def test_by_the_hook_where_fsdp_knows_nothing_of_replicas(rank):
     mesh = mesh_of(2, 2)
     for name in ("plain", "reduced in bfloat16", "several batches, reduced once"):
         compare(name, rank, mesh, mesh["shard"])
+
+
+class Levels(torch.nn.Module):
+    """Each call uses one of the scales, so FSDP reduces other parameters after each."""
+
+    def __init__(self):
+        super().__init__()
+        self.shared = torch.nn.Linear(WIDTH, WIDTH)
+        self.scales = torch.nn.ParameterList(torch.ones(WIDTH) for _ in range(2))
+
+    def forward(self, x, level):
+        return self.shared(x) * self.scales[level]
+
+
+class Looped(torch.nn.Module):
+    def __init__(self, mesh):
+        super().__init__()
+        torch.manual_seed(3)
+        self.first = torch.nn.Linear(WIDTH, WIDTH)
+        self.block = fully_shard(Levels(), mesh=mesh)
+
+    def forward(self, x):
+        return self.block(self.block(self.first(x), 0), 1)
+
+
+@on_ranks(4)
+def test_a_group_that_is_reduced_in_parts_accumulates(rank):
+    mesh = mesh_of(2, 2)
+    plain, model = (fully_shard(Looped(mesh), mesh=mesh) for _ in range(2))
+    byzccl.robustify(model, "mean")
+    for each in (plain, model):
+        once(each, rank, 0)
+        once(each, rank, 1)
+    torch.testing.assert_close(gradients(model), gradients(plain))
 
 
 def votes() -> torch.Tensor:

@@ -86,9 +86,10 @@ class _Reduced:
 
     def accumulate(self) -> None:
         """Adds the new gradients to those of earlier backward passes."""
-        for parameter, earlier, new in zip(self._parameters, self._earlier, self._new, strict=True):
+        for parameter, earlier in zip(self._parameters, self._earlier, strict=True):
             if earlier is not None:
-                if new is not None:
+                # The gradient may also come from a later reduction of the same group.
+                if (new := parameter.grad) is not None:
                     earlier.to_local().add_(new.to_local())
                 parameter.grad = earlier
 
