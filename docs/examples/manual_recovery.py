@@ -29,7 +29,8 @@ def survivors(group: dist.ProcessGroup, suspects: tuple[int, ...]) -> dist.Proce
     if not suspects or dist.get_rank(group) in suspects:
         raise SystemExit("cannot continue: restart from the last checkpoint")
     ranks = [r for k, r in enumerate(dist.get_process_group_ranks(group)) if k not in suspects]
-    # Without local synchronization, new_group would wait for the dead ranks.
+    # Without local synchronization, new_group would wait for the dead ranks. With it, all
+    # survivors must belong to the same number of groups.
     return dist.new_group(ranks, timeout=timedelta(minutes=5), use_local_synchronization=True)
 
 

@@ -88,9 +88,9 @@ class Communicator:
         timeout = resolve(options.timeout, group)
         with injection.with_deprecated(delay_ms=delay_ms, deceit=deceit):
             faults = injection.current()
-        prefix = f"byzccl/{group.group_name}"
-        store = _C.next_store(group, c10d._get_process_group_store(group), prefix)
-        rank, size = self._renumber(dist.get_rank(group)), dist.get_world_size(group)
+        name, members = self._members(group)
+        store = _C.next_store(group, c10d._get_process_group_store(group), f"byzccl/{name}")
+        rank, size, host = members.index(dist.get_rank(group)), len(members), store_host_of(group)
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda" and not options.planned:
             launch_order.warn()
@@ -100,14 +100,16 @@ class Communicator:
             size,
             timeout // timedelta(milliseconds=1),
             self.device,
-            store_host=self._renumber(store_host_of(group)),
+            store_host=members.index(host) if host in members else -1,
             machine=this_machine(self.device).text,
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
         )
         self.rank = rank
         self.size = size
-        self._group_ranks = dist.get_process_group_ranks(group)
+        of_group = dist.get_process_group_ranks(group)
+        self.global_ranks = [of_group[member] for member in members]
+        """The global rank of each rank of the communicator."""
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
         """How many consecutive ranks vote as one. For "node" this is the detected number."""
@@ -130,9 +132,9 @@ class Communicator:
         self._maker = os.getpid()
         close_at_exit(self)
 
-    def _renumber(self, rank: int) -> int:
-        """Maps a group rank to a communicator rank. HSDP overrides this to use mesh order."""
-        return rank
+    def _members(self, group: dist.ProcessGroup) -> tuple[str, list[int]]:
+        """Returns a name for the store's keys, and the rank in `group` of each of its own ranks."""
+        return group.group_name, list(range(dist.get_world_size(group)))
 
     @shows(VoteKeywords)
     def all_reduce(

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed._composable.replicate_with_fsdp import replicate
-from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
 import byzccl
@@ -24,6 +24,13 @@ def test_by_the_hook_where_fsdp_knows_nothing_of_replicas(rank):
     mesh = mesh_of(2, 2)
     for name in ("plain", "reduced in bfloat16", "several batches, reduced once"):
         compare(name, rank, mesh, mesh["shard"])
+
+
+@on_ranks(4, limit=60)
+def test_a_stage_may_have_ranks_that_are_in_different_numbers_of_groups(rank):
+    mesh = init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=("stage", "replicate", "shard"))
+    dist.new_group([0, 2])
+    compare("plain", rank, mesh["replicate", "shard"])
 
 
 class Levels(torch.nn.Module):

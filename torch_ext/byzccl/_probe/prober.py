@@ -112,7 +112,7 @@ class Prober:
     ) -> None:
         self._communicator, self.model, self.settings = communicator, model, settings
         self._steps = steps
-        ranks = getattr(communicator, "global_ranks", communicator._group_ranks)
+        ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
         self.site = Site(Peers(communicator), layout, communicator.device, ranks, names)
         self._evidence = Evidence(communicator.size // layout.computing)

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
@@ -57,26 +58,23 @@ class MeshCommunicator(Communicator):
         self, ranks: torch.Tensor, device: torch.device, options: CommunicatorOptions
     ) -> None:
         """Connects the global `ranks` [replicas, options.parts]."""
-        self.global_ranks: list[int] = ranks.flatten().tolist()
-        """This maps each rank of the communicator to its global rank."""
-        everybody = sorted(self.global_ranks)
-        group = dist.group.WORLD
-        if everybody != list(range(dist.get_world_size())):
-            group = dist.new_group(everybody, backend="gloo", use_local_synchronization=True)
-        super().__init__(group, device=device, **vars(options))
+        self.global_ranks = ranks.flatten().tolist()
+        # A process group of these ranks alone would hang if they are in different numbers of
+        # groups, because torch derives its name from that number.
+        super().__init__(dist.group.WORLD, device=device, **vars(options))
 
-    def _renumber(self, rank: int) -> int:
-        return rank if rank < 0 else self.global_ranks.index(sorted(self.global_ranks)[rank])
+    def _members(self, group: dist.ProcessGroup) -> tuple[str, list[int]]:
+        digest = hashlib.sha256(str(sorted(self.global_ranks)).encode()).hexdigest()
+        return f"mesh-{digest[:16]}", self.global_ranks
 
 
 def ranks(communicator: Communicator) -> Voters:
     """Returns the voters of a communicator: its ranks, its replicas, or groups of ranks."""
     rank, machines, store = communicator.rank, communicator.machines, communicator.store
+    in_job = jobs.ranks_in_job(communicator.global_ranks)
     if isinstance(communicator, MeshCommunicator):
-        in_job = jobs.ranks_in_job(communicator.global_ranks)
         voters = _replicas(communicator, communicator._options.parts, in_job)
     else:
-        in_job = jobs.ranks_in_job(communicator._group_ranks)
         voters = Voters(rank, True, lambda: communicator.left, machines, store, "rank")
     if communicator.ranks_per_voter > 1:
         groups = _replicas(communicator, communicator.ranks_per_voter, in_job)
