@@ -140,6 +140,16 @@ def test_the_ranks_of_a_voter_add_their_token_counts():
     torchrun(body, n=6)
 
 
+@pytest.mark.parametrize("kind", [Trainer, OwnMean])
+def test_compiling_does_not_change_the_scale_of_a_gradient(kind):
+    def body(rank):
+        run = partial(train, data=texts((60, 20, 20, 20)), guard={"rule": "median"}, kind=kind)
+        eager, compiled = run(llama())[0], run(llama(), torch_compile_backend="aot_eager")[0]
+        torch.testing.assert_close(compiled, eager, rtol=1e-3, atol=1e-6)
+
+    torchrun(body)
+
+
 def train_sharded(folder, sizes, counts, guard, *, has_lora=True, **arguments):
     ParallelismConfig._validate_accelerator = lambda *_: None  # It refuses only the CPU here.
     config = DistributedConfig(**sizes)

@@ -57,8 +57,6 @@ class TokenCounts:
         if self._carries_count is None:
             if not (torch.is_tensor(total) and args.average_tokens_across_devices):
                 self._carries_count = False
-            elif args.torch_compile:  # The test below would compile the model a second time.
-                self._carries_count = True
             else:  # Many models and subclasses accept the divisor, and ignore it.
                 self._total = total = total.float().requires_grad_().clone()
         return total
