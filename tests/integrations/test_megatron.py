@@ -124,6 +124,20 @@ def train(model, steps=range(4), *, factor=1.0, tokens=64, take=take_step):
     return flat(model.parameters())
 
 
+def test_models_that_share_a_config_wrap_its_function_once():
+    def body(rank):
+        first, second = (model_of(calculate_per_token_loss=True) for _ in range(2))
+        second.config = first.config
+        for model in (first, second):
+            robustify(model, against="faults")
+        train(first, range(1))
+        wrapped = first.config.finalize_model_grads_func
+        train(second, range(1))
+        assert first.config.finalize_model_grads_func is wrapped
+
+    on_ranks(body)
+
+
 def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
     def body(rank):
         robust = robustify(model := model_of(**OVERLAP))

@@ -41,7 +41,6 @@ class Tokens:
         self._votes = TokenVotes(robust)
         self._own: torch.Tensor | None = None
         self._counts: list[int] | None = None
-        self._finalize: object = None
         before_each_pass(model, self._wrap_finalize)
         vars(model)[_ATTRIBUTE] = self
         _count_in_schedules()
@@ -73,12 +72,14 @@ class Tokens:
         """Training loops set that function after they have built the model."""
         config = self._model.config
         finalize = config.finalize_model_grads_func
-        if finalize is None or finalize is self._finalize:
+        if finalize is None or hasattr(finalize, _ATTRIBUTE):
             return
 
         def told(chunks: Any, num_tokens: Any = None, *rest: Any, **named: Any) -> None:
-            if num_tokens is not None and any(chunk is self._model for chunk in chunks):
-                self._own = num_tokens
+            for chunk in chunks:
+                if num_tokens is not None and _ATTRIBUTE in vars(chunk):
+                    vars(chunk)[_ATTRIBUTE]._own = num_tokens
             finalize(chunks, num_tokens, *rest, **named)
 
-        config.finalize_model_grads_func = self._finalize = told
+        setattr(told, _ATTRIBUTE, True)  # One wrapper serves all models that share the config.
+        config.finalize_model_grads_func = told
