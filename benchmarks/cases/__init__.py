@@ -152,7 +152,7 @@ CASES = {
 
 DEFAULT = [
     "kernels", "peers", "all_reduce", "trace", "hosts", "sites", "one_host", "step_memory",
-    "sketch_size",
+    "sketch_size", "integrity", "watch", "node",
 ]
 """The cases that run if none is named."""
 # fmt: on

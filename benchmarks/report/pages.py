@@ -17,7 +17,7 @@ _FACTS = {
     "compiler": "{}", "versions": "{}", "torch": "torch {}",
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
-_CASES = {"recipes": ("hosts", "sites", "one_host")}
+_CASES = {"recipes": ("hosts", "sites", "one_host"), "features": ("integrity", "watch", "node")}
 """The summaries that are not named after their only case."""
 
 

@@ -79,6 +79,24 @@ def all_reduce(rows: list[Row]) -> str:
     return f"{_ratios(rows, '{variant}')}\n\n{sent}"
 
 
+def integrity(rows: list[Row]) -> str:
+    return _ratios([row for row in rows if row["variant"] != "none"], "{variant}, {rule}")
+
+
+def features(rows: list[Row]) -> str:
+    """Tabulates the case integrity, and gives a sentence each to the cases watch and node."""
+    by_name = {row["variant"]: where(rows, variant=row["variant"]) for row in rows}
+    watched, logged = (
+        _span([row["look_time"] for row in by_name[name]], 1) for name in ("watched", "with a log")
+    )
+    copying, direct = (by_name[f"Node, copy={copy}"][0]["ratio"] for copy in (True, False))
+    return (
+        f"{integrity([row for row in rows if 'formula_bytes' in row])}\n\n"
+        f"The watch takes {watched} ms of CPU time per step, or {logged} ms with a log.\n"
+        f"`Node` takes {copying:.2f} times an all-to-all, or {direct:.2f} with `copy=False`."
+    )
+
+
 def kernels(rows: list[Row]) -> str:
     """Shows the longest vectors. Selection omits smea, whose f and cost fall as n grows."""
     pattern = re.compile(r"(\w+)/(?:(.*)/)?(\w+)/n:(\d+)/d:(\d+)")
