@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power_sgd
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
@@ -146,6 +147,22 @@ def test_the_gradients_of_ddp_get_the_rule_without_a_warning(rank, mode):
             ddp(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
     assert all(p.grad.isfinite().all() for p in ddp.parameters())
     assert said == []
+
+
+@on_ranks(N)
+def test_the_callbacks_of_a_hook_may_wait_for_further_sums(rank):
+    def gradients(group):
+        net = model()
+        ddp = DistributedDataParallel(net, process_group=group)
+        state = power_sgd.PowerSGDState(group, start_powerSGD_iter=2, min_compression_rate=0.1)
+        ddp.register_comm_hook(state, power_sgd.powerSGD_hook)
+        for _ in range(4):
+            ddp.zero_grad()
+            ddp(batch(rank)).square().sum().backward()
+        return [parameter.grad for parameter in net.parameters()]
+
+    group = dist.new_group(backend="byzccl", pg_options=byzccl.Options("mean", min_numel=1))
+    torch.testing.assert_close(gradients(group), gradients(None), rtol=1e-3, atol=1e-4)
 
 
 @on_ranks(N)

@@ -142,7 +142,7 @@ void ReductionQueue::push(Reduction reduction, c10::intrusive_ptr<ReductionWork>
     const c10::impl::VirtualGuardImpl of_device(device_.type());
     task.ready.emplace(device_.type()).record(of_device.getStream(device_));
   }
-  const std::lock_guard one_at_a_time(pushing_);
+  std::unique_lock one_at_a_time(pushing_);
   if (runs_here()) {
     const c10::OptionalStreamGuard guard(stream_);
     return run_and_complete(task);
@@ -150,9 +150,18 @@ void ReductionQueue::push(Reduction reduction, c10::intrusive_ptr<ReductionWork>
   BYZCCL_CHECK(!is_capturing(device_),
                "a CUDA graph can capture a sum only with the option planned, and after the same "
                "sum has run once");
-  const std::lock_guard lock(mutex_);
-  pending_.push_back(task.work);
-  thread_->push(std::move(task));
+  const c10::intrusive_ptr<ReductionWork> pushed = task.work;
+  {
+    const std::lock_guard lock(mutex_);
+    pending_.push_back(pushed);
+    thread_->push(std::move(task));
+    if (std::this_thread::get_id() != thread_id_) return;
+  }
+  // The caller is the callback of an earlier sum. It holds the queue's thread, and may wait for
+  // this sum, as those of PowerSGD do.
+  one_at_a_time.unlock();
+  const c10::OptionalStreamGuard guard(stream_);
+  while (!pushed->has_ended()) thread_->take_next();
 }
 
 /// Whether the calling thread launches the reduction. The queue's thread is idle in that case.
@@ -187,7 +196,7 @@ void ReductionQueue::run_queued(Task task) noexcept {
   }
   run_and_complete(task);
   const std::lock_guard lock(mutex_);
-  pending_.pop_front();
+  std::erase(pending_, task.work);
 }
 
 void ReductionQueue::run_and_complete(const Task& task) noexcept {

@@ -23,7 +23,8 @@ class InOrder {
                    std::function<std::shared_ptr<void>()> enter = nullptr)
       : take_(std::move(take)), thread_([this, enter = std::move(enter)] {
           const std::shared_ptr<void> scope = enter ? enter() : nullptr;
-          loop();
+          while (take_next()) {
+          }
         }) {}
   /// Processes all remaining items and joins the thread.
   ~InOrder() {
@@ -44,20 +45,20 @@ class InOrder {
     changed_.notify_all();
   }
 
- private:
-  void loop() {
+  /// Processes the next item once there is one. Returns false if none will come. Only the queue's
+  /// thread may call it, as `take` must before it waits for a later item.
+  bool take_next() {
     std::unique_lock lock(mutex_);
-    while (true) {
-      changed_.wait(lock, [&] { return stopping_ || !items_.empty(); });
-      if (items_.empty()) return;
-      Item item = std::move(items_.front());
-      items_.pop_front();
-      lock.unlock();
-      take_(std::move(item));
-      lock.lock();
-    }
+    changed_.wait(lock, [&] { return stopping_ || !items_.empty(); });
+    if (items_.empty()) return false;
+    Item item = std::move(items_.front());
+    items_.pop_front();
+    lock.unlock();
+    take_(std::move(item));
+    return true;
   }
 
+ private:
   const std::function<void(Item)> take_;
   std::mutex mutex_;
   std::condition_variable changed_;
