@@ -181,3 +181,14 @@ def test_dcp_restarts_what_a_checkpoint_lacks(rank, saved_momentum, tmp_path, ca
         assert f"no momentum of rank {rank}" in caplog.text
         assert robust.state_dict()["steps"] == 1
         torch.testing.assert_close(step(ddp, rank, 2), expected)
+
+
+@on_ranks(1)
+def test_it_starts_from_the_first_finite_gradient():
+    layer = torch.nn.Linear(1, 1, bias=False)
+    ddp = torch.nn.parallel.DistributedDataParallel(layer)
+    byzccl.robustify(ddp, "mean", momentum=BETA)
+    for size in (torch.inf, 2.0):
+        ddp.zero_grad()
+        ddp(torch.full((1, 1), size)).sum().backward()
+    assert layer.weight.grad.item() == 2

@@ -53,8 +53,9 @@ def robustify(
     Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
     rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
     communicator, whatever the backend of the model's group is. No step waits for the device, except
-    with `survive`, with `integrity`, and without `planned` for a rule that keeps its previous
-    output (centered_clipping). With `planned`, a CUDA graph can capture a whole step.
+    with `survive`, with `integrity`, in the first step with `momentum`, and without `planned` for a
+    rule that keeps its previous output (centered_clipping). With `planned`, a CUDA graph can
+    capture a whole step.
 
     Raises InvalidArgument if
 

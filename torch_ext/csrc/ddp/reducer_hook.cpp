@@ -118,6 +118,8 @@ void apply_momentum(const c10d::GradBucket& bucket, double beta, PreviousOutputs
   const at::ScalarType type = at::toOpMathType(gradient.scalar_type());
   const PreviousOutputs::Room last = momentum.recall(bucket, type);
   const at::Tensor sent = gradient.to(type);
+  // The momentum starts from the first finite gradient, and not from zeros after an overflow.
+  if (!last.known && !at::isfinite(sent).all().item<bool>()) return;
   momentum.keep(advance_momentum(last.flat, sent, beta, !last.known), last);
   if (!sent.is_same(gradient)) gradient.copy_(sent);
 }
