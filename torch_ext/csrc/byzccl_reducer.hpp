@@ -152,7 +152,7 @@ class ReducerHook {
   NamedTensors momentum() const;
   /// The budget of this hook's steps, for a checkpoint. Call counts() before you read its history.
   StepBudget& budget();
-  /// Restores saved state.
+  /// Restores saved state. Its tensors are in the order in which the parameters lie in memory.
   /// @throws InvalidArgument if a name or shape does not match the model
   void load(StepCounts counts, const NamedTensors& previous_outputs,
             const NamedTensors& momentum = {});

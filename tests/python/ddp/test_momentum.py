@@ -192,3 +192,33 @@ def test_it_starts_from_the_first_finite_gradient():
         ddp.zero_grad()
         ddp(torch.full((1, 1), size)).sum().backward()
     assert layer.weight.grad.item() == 2
+
+
+@pytest.mark.parametrize("saved_last", [False, True])
+@on_ranks(1)
+def test_a_state_loads_in_another_memory_format(saved_last):
+    def started(channels_last):
+        torch.manual_seed(0)
+        layer = torch.nn.Conv2d(3, 4, 2)
+        if channels_last:
+            layer = layer.to(memory_format=torch.channels_last)
+        ddp = torch.nn.parallel.DistributedDataParallel(layer)
+        return ddp, byzccl.robustify(ddp, "centered_clipping(tau=1)", momentum=BETA)
+
+    def step(ddp, seed):
+        ddp.zero_grad()
+        x = torch.randn(2, 3, 5, 5, generator=torch.Generator().manual_seed(seed))
+        ddp(x).square().sum().backward()
+        return ddp.module.weight.grad
+
+    ddp, robust = started(saved_last)
+    step(ddp, 0)
+    state = robust.state_dict()
+    earlier = {key: value for key, value in state.items() if key != "strides"}
+    wanted = step(ddp, 1)
+    for loaded, channels_last in ((state, not saved_last), (earlier, saved_last)):
+        other, resumed = started(channels_last)
+        resumed.load_state_dict(loaded)
+        torch.testing.assert_close(step(other, 1), wanted)
+    with pytest.raises(byzccl.InvalidArgument, match="strides must hold"):
+        resumed.load_state_dict({**state, "strides": [("weight", (999, 1, 1, 1))]})

@@ -151,6 +151,36 @@ def with_own_part(first: object, own: Mapping[str, Any] | None) -> Mapping[str, 
     return {**first, **own}
 
 
+def strides_of(parameters: Outputs) -> tuple[tuple[str, tuple[int, ...]], ...]:
+    """Returns the entry "strides": the parameters that DDP's buckets hold in another order.
+
+    The state's tensors are views of the buckets, so their elements are in the order of memory.
+    """
+    kept = ((name, torch.empty_like(each, device="meta")) for name, each in parameters)
+    return tuple((name, each.stride()) for name, each in kept if not each.is_contiguous())
+
+
+def reordered(tensors: Outputs, state: Mapping[str, Any], own: Any) -> Outputs:
+    """Converts tensors of `state` for a model with the strides_of() `own`, such as channels_last.
+
+    A state without the entry is taken to come from the same memory format.
+    """
+
+    def in_order(tensor: torch.Tensor, strides: Sequence[int] | None) -> torch.Tensor:
+        return tensor if strides is None else tensor.as_strided(tensor.shape, strides)
+
+    try:
+        saved, wanted = dict(state.get("strides", own)), dict(own)
+        if saved == wanted:
+            return tensors
+        converted = [(name, tensor.new_empty(tensor.shape)) for name, tensor in tensors]
+        for (name, tensor), (_, new) in zip(tensors, converted, strict=True):
+            in_order(new, wanted.get(name)).copy_(in_order(tensor.contiguous(), saved.get(name)))
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise InvalidArgument("strides must hold the strides of parameters by name") from error
+    return converted
+
+
 def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgument | None:
     """Returns the error for the first tensor without a parameter of its name and shape, if any."""
     for name, tensor in tensors:

@@ -91,6 +91,7 @@ class Robust(_robust.Robust):
         self._global_rank = jobs.own_rank()
         parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
         self._shapes = {name: parameter.shape for name, parameter in parameters}
+        self._strides = robust_state.strides_of(parameters)
         ids = set(map(id, managed))
         self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
         """This holds only the parameters whose gradients are reduced."""
@@ -262,7 +263,7 @@ class Robust(_robust.Robust):
         # After a loss, the budget numbers the ranks that are left, unlike the job that loads it.
         budget = reach, [] if self.lost else exceeded, norm
         state = robust_state.State(counts, outputs, momentum, [budget])
-        return robust_state.write(self.rule, state) | own
+        return robust_state.write(self.rule, state) | own | {"strides": self._strides}
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
         """Adds zeros for the reduced parameters that have no tensor yet."""
@@ -284,5 +285,6 @@ class Robust(_robust.Robust):
             if error := robust_state.misfit(shown, self._shapes):
                 raise error
             momentum = robust_state.momentum_of(self._global_rank, state)
-        self._hook.load(counts, outputs, momentum)
+        outputs = robust_state.reordered(outputs, state, self._strides)
+        self._hook.load(counts, outputs, robust_state.reordered(momentum, state, self._strides))
         robust_state.load_budgets([self._hook.budget], loaded)
