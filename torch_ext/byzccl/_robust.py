@@ -15,6 +15,7 @@ from byzccl import _C
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._probe.verdict import Verdict
 from byzccl._watch.rank_watch import Watch
+from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
@@ -66,9 +67,12 @@ class Robust(ABC):
 
     @rule.setter
     def rule(self, rule: RuleLike) -> None:
+        old = self.rule
         self._use_rule(core_rule(rule))
-        if self._watch is not None and self._watch._measure_every:  # The old f may no longer fit.
-            self._watch._measure(self._watch._measure_every, self.rule)
+        watch, n = self._watch, self._voters
+        # The old f may no longer fit. A new one restarts the schedule of the measurements.
+        if watch and watch._measure_every and tolerated(self.rule, n) != tolerated(old, n):
+            watch._measure(watch._measure_every, self.rule)
 
     def _use_rule(self, rule: _C.Rule) -> None:
         self._reducer.use_rule(rule)

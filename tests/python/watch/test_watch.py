@@ -404,6 +404,16 @@ def test_measuring_blames_neither_an_overflow_of_all_nor_absent_ranks(rank, spoi
 
 
 @on_ranks(N)
+def test_a_new_rule_with_the_same_f_keeps_the_schedule_of_measurements(rank):
+    ddp, robust = robustified(rank, "median")
+    byzccl.watch(robust, measure_every=50)
+    for step, rule in enumerate(["median", "trimmed_mean(f=1)", "median"]):
+        robust.rule = rule
+        once(ddp, rank, step)
+        assert len(robust.report().reach) == (N if step == 0 else 0)
+
+
+@on_ranks(N)
 def test_a_checkpoint_begins_anew(rank):
     ddp, robust = robustified(rank)
     train(ddp, rank, 4)
