@@ -10,6 +10,7 @@ import torch
 import byzccl
 from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.rank_watch import reason, reason_for
+from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import Limits, Suspicion
 from byzccl.machine import Machine
 
@@ -234,3 +235,8 @@ def test_a_failed_step_blames_no_absent_rank():
         stack = vectors(step, {1: math.nan, 4: math.nan})
         suspicion.observe(step, [byzccl.explain(stack, "krum(f=1)", weights=weights)])
     assert suspicion.suspects() == [1, 4]
+
+
+@pytest.mark.parametrize(("rule", "f"), [("median", 3), ("krum(f=2)", 2), ("nnm(f=1)+mean", 1)])
+def test_a_rule_without_f_tolerates_what_its_pre_aggregation_does(rule, f):
+    assert tolerated(rule, N) == f

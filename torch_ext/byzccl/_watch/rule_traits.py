@@ -11,9 +11,9 @@ from byzccl import _C
 @lru_cache(maxsize=64)
 def tolerated(rule: str, n: int) -> int:
     """Returns how many bad ranks out of n the rule is meant to tolerate."""
-    *_, (_, given) = _C.Rule(rule).terms
-    f = given.get("f")
-    return (n - 1) // 2 if f is None else int(f)
+    *before, own = (given.get("f") for _, given in _C.Rule(rule).terms)
+    known = [f for f in before if f is not None] if own is None else [own]
+    return int(min(known, default=(n - 1) // 2))
 
 
 @lru_cache(maxsize=64)
