@@ -132,7 +132,12 @@ class Robust(_robust.Robust):
     def _use_rule(self, rule: _C.Rule) -> None:
         if self._split is not None:
             _C.check_training(is_tensor_parallel=True, rule=rule, voters=self._voters)
+        is_new = rule.text != self.rule
         super()._use_rule(rule)
+        if (
+            is_new and self.lost
+        ):  # A step that failed may have taken a loaded history on some ranks.
+            self._hook.budget.load((), (), 0.0)
 
     @property
     def error(self) -> BaseException | None:
