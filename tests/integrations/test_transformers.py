@@ -3,6 +3,7 @@
 
 import pydoc_data.topics
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, Llama
 from transformers.distributed import DistributedConfig
 
 import byzccl
+from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations.transformers import RobustCallback
 from torchrun import N, deepspeed_on_cpu, torchrun
 
@@ -148,6 +150,15 @@ def test_compiling_does_not_change_the_scale_of_a_gradient(kind):
         torch.testing.assert_close(compiled, eager, rtol=1e-3, atol=1e-6)
 
     torchrun(body)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "parts", "warns"), [(1, 4, True), (3, 2, False), (1, 1, False)]
+)
+def test_context_parallelism_without_replicas_causes_a_warning(replicas, parts, warns, recwarn):
+    config = ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=2, cp_size=parts)
+    warn_of_split_sequences(SimpleNamespace(parallelism_config=config))
+    assert any("each part of a sequence" in str(each.message) for each in recwarn) == warns
 
 
 def train_sharded(folder, sizes, counts, guard, *, has_lora=True, **arguments):

@@ -15,6 +15,7 @@ import torch
 
 from byzccl._robust import Robust
 from byzccl._training import robust_state
+from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.models import _robustify
@@ -127,6 +128,7 @@ def robustify(
     byzccl, or by another number of ranks, loads with a warning. Under DeepSpeed, convert the latter
     with ds_to_universal, and put the result in place of its folder `pytorch_model`.
     """
+    warn_of_split_sequences(accelerator)
     robust = _robustify(model, rule, against=against, **options)._resizable()
     if accelerator not in _checkpoints:
         _checkpoints[accelerator] = _Checkpoints(accelerator)

@@ -20,6 +20,7 @@ from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._groups import groups_of
 from byzccl.integrations._buckets import BucketReducer, joined
+from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_counts import TokenCounts
 from byzccl.integrations._token_votes import WEIGHT_CAP
@@ -185,6 +186,7 @@ class RobustCallback(TrainerCallback):
                 "train alone. transformers does that after evaluate() or predict(): call train() "
                 "first, with eval_on_start=True if you need that, or build a new Trainer"
             )
+        warn_of_split_sequences(trainer.accelerator)
         robust = _robustify(trainer, self._rule, **self._options)._resizable()
         if self._watch is not None:
             watching.watch(robust, **self._watch)
