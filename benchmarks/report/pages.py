@@ -29,7 +29,7 @@ def _summary(name: str) -> str:
         text.format(one.context[key])
         for key, text in _FACTS.items()
         for one in results
-        if key in one.context
+        if key in one.context and (key != "torch" or "versions" not in one.context)
     )
     source = f"Measured with `python -m benchmarks {' '.join(cases)}` ({', '.join(facts)})."
     summary = getattr(summaries, name)([row for one in results for row in one.rows])
