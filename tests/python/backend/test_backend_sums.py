@@ -150,18 +150,18 @@ def test_the_gradients_of_ddp_get_the_rule_without_a_warning(rank, mode):
 
 
 @on_ranks(N)
-def test_the_callbacks_of_a_hook_may_wait_for_further_sums(rank):
+def test_the_callbacks_of_a_hook_may_wait_for_further_sums():
     def gradients(group):
         net = model()
         ddp = DistributedDataParallel(net, process_group=group)
-        state = power_sgd.PowerSGDState(group, start_powerSGD_iter=2, min_compression_rate=0.1)
+        state = power_sgd.PowerSGDState(group, start_powerSGD_iter=2)
         ddp.register_comm_hook(state, power_sgd.powerSGD_hook)
         for _ in range(4):
             ddp.zero_grad()
-            ddp(batch(rank)).square().sum().backward()
+            ddp(batch(0)).square().sum().backward()  # The median of equal batches is their mean.
         return [parameter.grad for parameter in net.parameters()]
 
-    group = dist.new_group(backend="byzccl", pg_options=byzccl.Options("mean", min_numel=1))
+    group = median_group(min_numel=1)
     torch.testing.assert_close(gradients(group), gradients(None), rtol=1e-3, atol=1e-4)
 
 
