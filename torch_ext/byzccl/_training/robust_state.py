@@ -156,8 +156,8 @@ def strides_of(parameters: Outputs) -> tuple[tuple[str, tuple[int, ...]], ...]:
 
     The state's tensors are views of the buckets, so their elements are in the order of memory.
     """
-    kept = ((name, torch.empty_like(each, device="meta")) for name, each in parameters)
-    return tuple((name, each.stride()) for name, each in kept if not each.is_contiguous())
+    permuted = [(name, each) for name, each in parameters if not each.is_contiguous()]
+    return tuple((name, torch.empty_like(each, device="meta").stride()) for name, each in permuted)
 
 
 def reordered(tensors: Outputs, state: Mapping[str, Any], own: Any) -> Outputs:

@@ -91,10 +91,10 @@ class Robust(_robust.Robust):
         self._global_rank = jobs.own_rank()
         parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
         self._shapes = {name: parameter.shape for name, parameter in parameters}
-        self._strides = robust_state.strides_of(parameters)
         ids = set(map(id, managed))
         self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
         """This holds only the parameters whose gradients are reduced."""
+        self._strides = robust_state.strides_of([(n, p) for n, p in parameters if id(p) in ids])
         on_cuda = communicator.device.type == "cuda"
         # Tensor parallelism launches collectives in the backward pass.
         order_matters = communicator._options.parts > 1 or launch_order.matters_for(model)
@@ -134,9 +134,8 @@ class Robust(_robust.Robust):
             _C.check_training(is_tensor_parallel=True, rule=rule, voters=self._voters)
         is_new = rule.text != self.rule
         super()._use_rule(rule)
-        if (
-            is_new and self.lost
-        ):  # A step that failed may have taken a loaded history on some ranks.
+        # A step that failed may have taken a loaded history on only some of the survivors.
+        if is_new and self.lost:
             self._hook.budget.load((), (), 0.0)
 
     @property
