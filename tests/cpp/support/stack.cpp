@@ -41,6 +41,7 @@ std::vector<Row> random_stack(int n, std::int64_t d, DType dtype, std::uint64_t 
 
 std::vector<const void*> pointers(const std::vector<Row>& rows) {
   std::vector<const void*> x;
+  x.reserve(rows.size());
   for (const Row& row : rows) x.push_back(row.data());
   return x;
 }

@@ -202,9 +202,10 @@ def test_the_copies_of_a_failed_selection_are_not_measured_later(monkeypatch):
         select=select,
         rule="median",
         ballot=lambda: None,
+        measuring_ballot=lambda: None,
         watched=SimpleNamespace(measuring=lambda: "krum(f=1)"),
     )
-    communicator = SimpleNamespace(begin=lambda rule: exchange, _begin=lambda *_: Mock())
+    communicator = SimpleNamespace(_begin=lambda rule, _: Mock() if rule == "median" else exchange)
     replicas = Replicas(communicator, selections)
     for value in (1.0, 2.0):
         replicas.reduce(SimpleNamespace(parameters=[]), torch.full((3,), value))

@@ -57,7 +57,7 @@ def test_bad_arguments_are_refused(arguments, message, capsys):
 
 @pytest.mark.parametrize(
     ("arguments", "stored"),
-    [("hosts", True), ("hosts --quick", False), ("hosts --turns 2", False), ("node", False)],
+    [("hosts", True), ("hosts --quick", False), ("hosts --turns 2", False), ("systems", False)],
 )
 def test_only_a_run_with_the_defaults_replaces_stored_results(arguments, stored):
     ((_, path),) = parse(arguments.split())[1].values()
