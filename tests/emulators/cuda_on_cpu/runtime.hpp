@@ -25,8 +25,8 @@ struct Machine {
   int nvlink_island = 0;  ///< NVLink joins so many consecutive devices; 1: only PCIe; 0: all
   /// cudaMalloc() is slow and waits for the work of all devices, as it may under peer access.
   bool malloc_waits = false;
-  /// Of a block that other processes may map, only so many bytes start as garbage. The other pages
-  /// are zero, and cost nothing until they are used.
+  /// The number of bytes that start as garbage in a block that other processes may map. The other
+  /// pages are zero, and cost nothing until they are used.
   std::size_t shared_garbage = ~std::size_t{0};
 };
 Machine& machine();

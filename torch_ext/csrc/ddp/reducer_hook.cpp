@@ -340,7 +340,7 @@ class ReducerHook::Impl {
   const bool keeps_launch_order_;
   const std::function<void(const at::Tensor&)> tamper_;
   const std::optional<at::ScalarType> compress_;
-  const double beta_;  // of the momentum; with 0 a gradient stays as it is
+  const double beta_;  // This is the momentum factor; 0 turns momentum off.
   PreviousOutputs outputs_;
   PreviousOutputs momentum_;
   StepChoices choices_;
