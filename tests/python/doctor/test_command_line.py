@@ -220,9 +220,26 @@ def test_doctor_tells_builds_and_drivers_apart():
     assert line.broken and "built with CUDA 12.8" in line.problem
 
 
+@pytest.mark.parametrize(("driver", "names"), [(13020, ["GPUs"]), (12080, ["CUDA", "GPUs"])])
+@in_a_fork
+def test_doctor_says_why_cuda_cannot_start(driver: int, names: list[str]) -> None:
+    def fail(index: int) -> None:
+        raise RuntimeError("Error 802: system not yet initialized")
+
+    info = {**doctor._C.build_info(), **WITH, "cuda_driver": driver}
+    doctor._C.build_info = lambda: info
+    torch.cuda.device_count, torch.cuda.get_device_properties = lambda: 2, fail
+    status, said = printed(as_json=True)
+    found = [one for one in json.loads(said)["findings"] if one["broken"]]
+    assert status == 1 and [one["name"] for one in found] == names
+    assert "Error 802" in found[-1]["problem"]
+    assert (found[0]["remedy"] == "install a newer driver") == ("CUDA" in names)
+
+
 def test_doctor_names_a_gpu_that_the_kernels_were_not_built_for():
     (line,) = cuda.machine(WITH, [H200])
     assert line.value == "NVIDIA H200, sm_90, 140 GiB" and not line.problem
+    assert list(cuda.machine({**WITH, "cuda_architectures": "cuda_on_cpu"}, [H200])) == [line]
     old = cuda.Gpu("Tesla V100", 70, 32)
     first, second = cuda.machine(WITH, [H200, old])
     assert not first.problem and second.broken

@@ -164,6 +164,75 @@ def test_a_rank_that_computes_wrongly_is_reported_by_all(monkeypatch):
     assert "(and 71 more)" in problem and "troubleshooting" in findings[1]["remedy"]
 
 
+def pretend_gpu(error: str = "", **build: object) -> None:
+    """Gives this rank a build with NCCL and one GPU, which is the same one on all ranks."""
+
+    def properties(device: object) -> SimpleNamespace:
+        if error:
+            raise RuntimeError(error)
+        return SimpleNamespace(name="H200", major=9, minor=0, total_memory=2**37, uuid="the same")
+
+    info = _C.build_info() | {"cuda": 0, "cuda_unloadable": "", "nccl": 22809} | build
+    _C.build_info = lambda: info
+    torch.cuda.device_count, torch.cuda.get_device_properties = lambda: 1, properties
+
+
+@pytest.mark.parametrize("faulty", [0, 1])
+@pytest.mark.parametrize("fault", ["error", "cuda_unloadable"])
+def test_a_broken_machine_takes_part_and_is_reported(faulty: int, fault: str) -> None:
+    port = free_port()
+
+    def body(rank: int) -> tuple[int, str]:
+        start(rank, 2, port)
+        if rank == faulty:
+            pretend_gpu(**{fault: "the reason"})
+        return printed(as_json=True)
+
+    (status, said), other = run(2, body, init=False)
+    assert (status, other) == (1, (faulty, ""))
+    findings = json.loads(said)["findings"]
+    assert all("92 reductions" in finding["value"] for finding in findings[:2])
+    [problem] = [finding["problem"] for finding in findings if finding["broken"]]
+    assert problem.startswith(f"rank {faulty}, ") and "the reason" in problem
+    assert "Gloo's sum" in [finding["name"] for finding in findings]
+
+
+@pytest.mark.parametrize("with_gpu", [(), (1,), (0, 1)])
+def test_gpus_that_are_not_tested_are_noted_once(with_gpu: tuple[int, ...]) -> None:
+    port = free_port()
+
+    def body(rank: int) -> tuple[int, str]:
+        start(rank, 2, port)
+        torch.cuda.device_count = lambda: 0
+        if rank in with_gpu:
+            pretend_gpu()
+        return printed()
+
+    (status, said), other = run(2, body, init=False)
+    assert (status, other) == (0, (0, "")) and "Nothing is broken" in said
+    assert said.count("note: the GPUs were not tested") == bool(with_gpu)
+
+
+def test_too_many_ranks_get_one_message_before_they_connect() -> None:
+    port = free_port()
+
+    def refuse(job: Job, timeout: timedelta) -> None:
+        raise RuntimeError("it tried to connect")
+
+    def body(rank: int) -> list[tuple[int, str]]:
+        Job.store = refuse
+        results = []
+        for size in (256, 257):
+            start(rank, size, port)
+            results.append(printed())
+        return results
+
+    ((_, most), (status, said)), (_, other) = run(2, body, init=False)
+    assert "it tried to connect" in most
+    assert (status, other) == (1, (0, "")) and said.count("BROKEN") == 1
+    assert "at most 256 ranks, and this job has 257" in said
+
+
 def test_a_rank_that_does_not_come_is_named(monkeypatch):
     monkeypatch.setattr(selftest, "TIMEOUT", timedelta(seconds=2))
     port = free_port()
@@ -180,7 +249,7 @@ def test_a_rank_that_does_not_come_is_named(monkeypatch):
     assert "BROKEN: rank 0" in said and "BROKEN: rank 1" in said and "rank 2" in said
 
 
-def test_without_rank_0_the_others_speak_for_themselves(monkeypatch, port):
+def test_the_other_ranks_speak_for_themselves_without_rank_0(monkeypatch, port):
     monkeypatch.setattr(selftest, "TIMEOUT", timedelta(seconds=2))
 
     def body(rank):

@@ -32,13 +32,21 @@ class Gpu(NamedTuple):
     gib: float
 
 
-def gpus() -> list[Gpu]:
-    """Returns the GPUs in torch's order; empty if there is no driver or torch has no CUDA."""
+def _query_gpus() -> list[Gpu]:
+    """Raises if CUDA cannot start, because torch counts the GPUs through NVML, without CUDA."""
     found = []
     for index in range(torch.cuda.device_count()):
         seen = torch.cuda.get_device_properties(index)
         found.append(Gpu(seen.name, 10 * seen.major + seen.minor, seen.total_memory / 2**30))
     return found
+
+
+def gpus() -> list[Gpu]:
+    """Returns the GPUs in torch's order; empty if torch has no CUDA or CUDA cannot start."""
+    try:
+        return _query_gpus()
+    except Exception:  # machine() reports the reason.
+        return []
 
 
 def _text(version: int) -> str:
@@ -121,16 +129,18 @@ def cuda_version(info: dict[str, Any], devices: list[Gpu]) -> Finding:
 
 def machine(info: dict[str, Any], devices: list[Gpu]) -> Iterator[Finding]:
     """The GPUs, and whether the kernels of this build run on them."""
+    built = info["cuda_architectures"]
     if not devices:
-        yield Finding("devices", "GPUs", "none")
+        remedy = "CUDA cannot start: check the driver and, with NVSwitch, the fabric manager"
+        yield tried("devices", "GPUs", lambda: str(len(_query_gpus()) or "none"), remedy)
     for index, gpu in enumerate(devices):
         value = f"{gpu.name}, sm_{gpu.capability}, {gpu.gib:.0f} GiB"
         problem = remedy = ""
         if gpu.capability < OLDEST:
             problem = f"byzccl needs sm_{OLDEST} or later, GPU {index} is {gpu.capability}"
             remedy = "use a newer GPU, or hide this one with CUDA_VISIBLE_DEVICES"
-        elif info["cuda"] and not runs_on(info["cuda_architectures"], gpu.capability):
-            built = info["cuda_architectures"]
+        # The emulator's kernels run on the CPU, so they have no architecture.
+        elif info["cuda"] and built != "cuda_on_cpu" and not runs_on(built, gpu.capability):
             problem = f"the kernels were built for {built}, GPU {index} is {gpu.capability}"
             remedy = f"{BUILD_AGAIN} with TORCH_CUDA_ARCH_LIST={gpu.capability / 10:.1f}"
         broken = bool(problem and info["cuda"])

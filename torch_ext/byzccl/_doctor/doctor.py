@@ -188,7 +188,7 @@ def main(as_json: bool = False, selftest: bool = False, out: Path | None = None)
         # This comes first, because CUDA may be unusable after a kernel has failed.
         machine = [*_versions(), *_devices(), *_environment()]
         content["machine"] = [asdict(finding) for finding in machine]
-        findings, broken = examine_ranks()
+        findings, broken = examine_ranks(machine)
     else:
         findings = examine()
         broken = any(finding.broken for finding in findings)

@@ -10,9 +10,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import timedelta
 from itertools import product
 from typing import NamedTuple
@@ -21,6 +21,7 @@ import torch
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from byzccl import _C
+from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.paths import Path, Ranks, paths
 from byzccl._doctor.timing import timings
@@ -39,6 +40,13 @@ WRONG_BITS = "the result differs from that of the message path"
 REMEDY = (
     "run it again, also without this rank's machine: what is wrong each time is its GPU, memory or "
     "network (docs/guide/troubleshooting.md)"
+)
+UNTESTED_GPUS = Finding(
+    "machine",
+    "GPUs",
+    "not tested",
+    "the GPUs were not tested, because a rank shares its GPU or has none that byzccl can use",
+    "start one rank per GPU, and run python -m byzccl doctor on each machine",
 )
 
 # The variables for the rank, the world size and the local rank under torchrun, srun, Open MPI, and
@@ -197,7 +205,7 @@ def _reductions(ranks: Ranks, path: Path) -> Iterator[str]:
 
 def _own_gpu(store: Store, job: Job) -> torch.device | None:
     """Returns this rank's GPU if NCCL is available and each rank has its own GPU; else None."""
-    count = torch.cuda.device_count() if _C.build_info()["nccl"] else 0
+    count = len(cuda.gpus()) if _C.build_info()["nccl"] else 0
     device = torch.device("cuda", job.local_rank % count) if count else None
     mine = str(torch.cuda.get_device_properties(device).uuid) if device else ""
     store.set(f"gpu/{job.rank}", mine)
@@ -241,16 +249,17 @@ def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding
 
 
 def _of_all_ranks(store: Store, job: Job) -> list[Finding]:
-    """Collects each rank's finding on rank 0. A rank that does not answer counts as broken."""
+    """Collects each rank's findings on rank 0. A rank that does not answer counts as broken."""
     findings, end = [], time.monotonic() + TIMEOUT.total_seconds()
     for rank in range(job.size):
         left = timedelta(seconds=max(0.1, end - time.monotonic()))
         try:
             store.wait([f"finding/{rank}"], left)
-            findings.append(Finding(**json.loads(store.get(f"finding/{rank}"))))
+            findings += [Finding(**one) for one in json.loads(store.get(f"finding/{rank}"))]
         except Exception as error:
             findings.append(_finding(rank, "no answer", str(error).partition("\n")[0]))
-    return findings
+    # Several ranks may send the same note, and each section is printed in one piece.
+    return sorted(dict.fromkeys(findings), key=lambda finding: finding.section != "selftest")
 
 
 def _leave(store: Store, job: Job) -> None:
@@ -261,17 +270,26 @@ def _leave(store: Store, job: Job) -> None:
         store.wait([f"left/{rank}" for rank in heard], timedelta(seconds=5))
 
 
-def _take_part(job: Job) -> tuple[list[Finding], bool]:
+def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], bool]:
     mine, deadline = None, time.monotonic() + SECONDS
+    who = f"rank {job.rank}, {socket.gethostname()}"
+    faults = [
+        replace(f, section="machine", name=f"{who}, {f.name}", problem=f"{who}: {f.problem}")
+        for f in machine
+        if f.broken
+    ]
     try:
         store = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
         devices: list[torch.device] = []
         mine = _own_finding(store, job, devices)
-        store.set(f"finding/{job.rank}", json.dumps(asdict(mine)))
-        findings = [mine]
+        findings = [mine, *faults]
+        if not mine.broken and devices[-1].type == "cpu" and torch.cuda.device_count():
+            findings.append(UNTESTED_GPUS)
+        store.set(f"finding/{job.rank}", json.dumps([asdict(finding) for finding in findings]))
         if job.rank == 0:
             findings = _of_all_ranks(store, job)
-            store.set("verdict", "broken" if any(f.broken for f in findings) else "passed")
+            wrong = any(f.broken for f in findings if f.section == "selftest")
+            store.set("verdict", "broken" if wrong else "passed")
         store.wait(["verdict"], 2 * TIMEOUT)
         if store.get("verdict") == b"passed":
             findings += timings(Ranks(store, job.rank, job.size, devices[-1], TIMEOUT), deadline)
@@ -281,7 +299,7 @@ def _take_part(job: Job) -> tuple[list[Finding], bool]:
     except Exception as error:  # if rank 0 is lost, each rank prints its own finding
         if mine is None or not mine.broken:
             mine = _finding(job.rank, socket.gethostname(), f"{type(error).__name__}: {error}")
-        return [mine], True
+        return [mine, *faults], True
 
 
 @contextmanager
@@ -312,12 +330,20 @@ def _local_job() -> Iterator[Job]:
             process.kill()
 
 
-def examine() -> tuple[list[Finding], bool]:
+def examine(machine: Sequence[Finding] = ()) -> tuple[list[Finding], bool]:
     """Returns the findings that this process prints, and whether something is broken.
 
-    Rank 0 prints the findings of all ranks. If it is lost, each other rank prints its own.
+    Rank 0 prints the findings of all ranks. If it is lost, each other rank prints its own. They
+    include the broken ones of `machine`, which describes this rank's machine.
     """
-    if job := job_of(os.environ):
-        return _take_part(job)
-    with _local_job() as job:
-        return _take_part(job)
+    job = job_of(os.environ)
+    if job is None:
+        with _local_job() as job:
+            return _take_part(job, machine)
+    if job.size <= _C.most_vectors:
+        return _take_part(job, machine)
+    if job.rank != 0:  # If this rank failed, the launcher could end rank 0 before it prints.
+        return [], False
+    problem = f"the self-test takes at most {_C.most_vectors} ranks, and this job has {job.size}"
+    remedy = "test the machines in several smaller jobs"
+    return [Finding("selftest", "ranks", str(job.size), problem, remedy, broken=True)], True
