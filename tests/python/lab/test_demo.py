@@ -17,7 +17,8 @@ import pytest
 import byzccl
 from byzccl.__main__ import main
 from byzccl.lab.demo import command
-from byzccl.lab.demo.runs import DemoSettings
+from byzccl.lab.demo.options import RULES as DEFAULT_RULES
+from byzccl.lab.demo.runs import DemoSettings, fit
 from ranks import on_ranks
 
 PACKAGE = Path(byzccl.__file__).parent.parent
@@ -110,6 +111,13 @@ def test_fewer_attackers_are_reported():
     assert [r.byzantine for r in runs] == [[7], [6, 7], [6, 7], [6, 7]]
     told = command.fewer_attackers(runs, settings)
     assert told == ["bulyan(f=1): 8 ranks allow no larger f, so it meets 1 Byzantine rank, not 2."]
+
+
+def test_every_part_of_a_bound_limits_f() -> None:
+    runs = command.plan_runs([*DEFAULT_RULES, "smea"], ["nan"], DemoSettings(workers=4), d=10)
+    assert {"mda(f=1)", "smea(f=1)", "bulyan(f=0)"} <= {run.rule for run in runs}
+    assert fit("mda", 100, 40) == ("mda(f=31)", 31)
+    assert fit("smea", 100, 40) == ("smea(f=1)", 1)
 
 
 @pytest.mark.parametrize(

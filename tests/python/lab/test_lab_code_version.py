@@ -65,3 +65,26 @@ def test_files_that_the_settings_name_count(tmp_path: Path):
 def test_a_module_that_is_not_there_is_reported():
     with pytest.raises(ValueError, match="No module named 'no_such_module'"):
         code_version.version_of({"model": "no_such_module:function"})
+
+
+def test_the_modules_that_a_users_module_imports_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {
+        "own_nets/__init__.py": "import numpy\nfrom .deep.net import build\n",
+        "own_nets/deep/net.py": "from .. import sizes\ndef build(): import own_late, own_bad\n",
+        "own_nets/sizes.py": "import own_nets\n",
+        "own_late.py": "raise SystemExit\n",
+        "own_bad.py": "def (\n",
+        "own_nets/unused.py": "",
+    }
+    (tmp_path / "own_nets" / "deep").mkdir(parents=True)
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    settings = {"model": "own_nets:build"}
+    for name, text in files.items():
+        before = code_version.version_of(settings)
+        (tmp_path / name).write_text(text + "width = 2\n")
+        counts = name not in ("own_bad.py", "own_nets/unused.py")
+        assert (code_version.version_of(settings) != before) == counts, name

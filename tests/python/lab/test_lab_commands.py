@@ -8,16 +8,21 @@ import os
 import sqlite3
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import byzccl
 from byzccl.__main__ import main
-from byzccl.lab import fields
+from byzccl.lab import code_version, commands, fields
 from byzccl.lab.experiment import Experiment
+from byzccl.lab.results import HYPER, done
 from byzccl.lab.store import Store
 from lab_flags import QUICK, SWEEP, quick
+
+Call = Callable[..., tuple[int, str, str]]
 
 
 def rows(out: Path, columns: str = "key, state, attempts") -> list[tuple]:
@@ -49,6 +54,32 @@ def test_run_runs_again(call, out):
     first, second = (json.loads(call("run", *QUICK, "--out", out, "--json")[1]) for _ in range(2))
     assert first["accuracy"] == second["accuracy"]
     assert [attempts for _, _, attempts in rows(out)] == [2]
+
+
+def test_an_interrupted_repeat_keeps_the_result(call: Call, out: Path) -> None:
+    call("run", *QUICK, "--out", out)
+    before = rows(out, "state, outcome, ended, error")
+    with patch.object(commands, "run_experiment", side_effect=KeyboardInterrupt):
+        assert call("run", *QUICK, "--out", out)[0] == 130
+    assert rows(out, "state, outcome, ended, error") == before
+
+
+@pytest.mark.parametrize("command", ["run", "sweep"])
+def test_after_a_return_to_earlier_code_its_result_counts(
+    call: Call, out: Path, command: str
+) -> None:
+    for code in "ABA":
+        with patch.object(code_version, "library", return_value=code):
+            assert call(command, *QUICK, "--out", out)[0] == 0
+    with Store(out / "results.sqlite") as store:
+        first, second = store.rows()
+        assert [result.outcome for result in done(store)] == [first.outcome] != [second.outcome]
+
+
+def test_the_help_says_what_is_chosen_and_which_rules_get_f(call: Call) -> None:
+    assert f"those of {', '.join(HYPER)} that" in " ".join(call("choose", "--help")[1].split())
+    assert "without parameters gets the declared f" in fields.HELP["rule"]
+    assert Experiment(rule="centered_clipping(tau=1)").rule_text == "centered_clipping(tau=1)"
 
 
 def test_every_field_has_a_flag_and_its_help(call):

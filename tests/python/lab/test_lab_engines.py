@@ -10,11 +10,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import torch
 
 from byzccl.lab.checks import checked
 from byzccl.lab.engines import run_experiment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
+from byzccl.lab.systems import system_of
+from byzccl.lab.systems.requests import Collect, Heard, Publish
 
 SMALL = Experiment(
     data="synthetic", model="logistic", steps=5, batch=8, workers=7, byzantine=2,
@@ -197,8 +200,15 @@ def test_filters_turn_down_a_server_that_lies() -> None:
         ({"system": "sharded", "integrity": "checked"}, "engine = processes, got sharded"),
         ({"engine": "processes", "integrity": "checked"}, "got parameter_server"),
         ({"system": "ring", "quorum": 6}, "leave out quorum"),
+        ({"quorum": 5, "attack": "fang_krum"}, "fang_krum on 3 honest vectors: krum needs"),
+        ({"quorum": 5, "attack": "mimic(target=4)"}, "a target below the 3 honest vectors"),
+        (
+            {"system": "byzsgd", "servers": 5, "byzantine_servers": 1, "server_quorum": 4,
+             "server_attack": "mimic(target=3)"},
+            "a target below the 3 honest vectors",
+        ),
     ],
-)
+)  # fmt: skip
 def test_a_bound_that_is_broken_is_said_with_its_numbers(
     change: dict[str, Any], message: str
 ) -> None:
@@ -212,3 +222,52 @@ def test_an_outcome_is_json_and_back() -> None:
     assert again.to_json() == outcome.to_json()
     assert again.experiment == outcome.experiment and again.curve[0] == outcome.curve[0]
     assert all(not math.isinf(value) for value in outcome.spread)
+
+
+@pytest.mark.parametrize("delays", [0.0, 0.1])
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
+def test_liars_are_in_every_quorum(name: str, delays: float) -> None:
+    e = replace(ASYNCHRONOUS[name], delays=delays)
+    nodes = system_of(e).nodes
+    for heard in run(e).heard:
+        for key, senders in heard.items():
+            if "seen" not in key:
+                peers = nodes.servers if senders[0] in nodes.servers else nodes.workers
+                assert all(node in senders for node in peers if nodes.lies(node)), (key, senders)
+
+
+def test_a_liar_hears_everyone_if_its_neighbours_wait_for_it() -> None:
+    e = replace(SMALL, system="gossip", graph="ring", rule="self_clip", byzantine=1, quorum=2)
+    assert run(replace(e, attack="mimic(target=5)")).failed is None
+
+
+def test_a_spike_may_hit_any_parameter_of_the_model() -> None:
+    assert run(replace(SMALL, attack="spike(target=649)")).excluded == {6: 5, 7: 5}
+    with pytest.raises(ValueError, match="spike needs a target below d = 650"):
+        run(replace(SMALL, attack="spike(target=650)"))
+
+
+def test_a_liar_that_missed_vectors_of_a_step_goes_on_with_the_next() -> None:
+    role = system_of(replace(SMALL, attack="fang_krum")).node(7, torch.zeros(3))
+    next(role)
+    request = role.send(Heard((1,), torch.ones(1, 3)))
+    assert isinstance(request, Collect) and request.step == 1
+
+
+@pytest.mark.parametrize(
+    ("e", "attack", "factors"),
+    [
+        (SMALL, "equivocate(scale=3)", [-3]),
+        (BYZSGD, "equivocate(scale=3)", [1, -3, 1, -3, 1]),
+        (BYZSGD, "tamper(scale=2)", [-2] * 5),
+    ],
+)
+def test_attacks_on_messages_to_servers(e: Experiment, attack: str, factors: list[int]) -> None:
+    system = system_of(replace(e, attack=attack, steps=1))
+    role = system.node(system.nodes.workers[-1], torch.zeros(1))
+    next(role)
+    sent = {}
+    for request in (role.send(Heard((5, 6, 7), torch.ones(3, 1))), *role):
+        assert isinstance(request, Publish)
+        sent |= dict.fromkeys(request.to, float(request.vector))
+    assert sent == dict(enumerate(factors))

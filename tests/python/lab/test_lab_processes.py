@@ -5,16 +5,24 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import torch
 import torch.distributed as dist
 
 from byzccl.lab.engines import processes, run_experiment
 from byzccl.lab.engines.launcher import RankFailed, Team, launch
+from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome
+from byzccl.lab.store import STORE, Store
+from byzccl.lab.systems.requests import Gradient
+from lab_flags import quick
 
 SMALL = Experiment(
     data="synthetic", model="logistic", steps=6, batch=8, workers=4, byzantine=1, timeout=20.0,
@@ -112,6 +120,40 @@ def test_an_all_reduce_that_loses_a_node_names_it() -> None:
     outcome = run(replace(SMALL, system="sharded", attack="crash(step=3)", timeout=5.0))
     assert outcome.failed is not None and "rank 3" in outcome.failed
     assert len(outcome.spread) == 3
+
+
+def test_an_attack_that_raises_leaves_no_result() -> None:
+    with pytest.raises(RankFailed, match="spike needs a target below d = 650"):
+        run(replace(SMALL, attack="spike(target=650)", timeout=1.0))
+
+
+def test_a_run_whose_node_0_is_killed_is_not_done(
+    call: Callable[..., tuple[int, str, str]], out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes, "in_new_interpreter", processes.fork_nodes)
+    monkeypatch.setattr(processes, "evaluate", lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    code, _, errors = call("run", *quick(engine="processes", workers="3"), "--out", out, "--json")
+    assert (code, errors) == (1, "lab run: rank 0 failed: its process died\n")
+    with Store(out / STORE) as store:
+        assert [row.state for row in store.rows()] == ["failed"]
+
+
+def with_dropout(side: int, channels: int, classes: int) -> torch.nn.Module:
+    linear = torch.nn.Linear(channels * side * side, classes)
+    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(0.9), linear)
+
+
+def test_dropout_acts_in_training_only_and_alike_in_both_engines() -> None:
+    e = replace(SMALL, model=f"{__name__}:with_dropout", system="gossip", rule="metropolis")
+    simulated = replace(e, engine="simulated")
+    exact, plain = run(replace(simulated, exact=True)), run(replace(simulated, model="logistic"))
+    assert exact.spread == run(e).spread
+    assert exact.node_accuracy == run(replace(simulated, exact=True, evaluations=6)).node_accuracy
+    assert exact.curve[0] == plain.curve[0] == run(simulated).curve[0]
+    setup = Setup(replace(e, batch=1))
+    learner = setup.learner(0)
+    setup.task.accuracy(setup.start, learner.images, learner.labels)
+    assert (learner.gradient(Gradient(setup.start, 0)) == 0).float().mean() > 0.5
 
 
 def failing_rank(request: tuple[int, bool], progress) -> int:

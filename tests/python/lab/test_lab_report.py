@@ -8,15 +8,17 @@ import subprocess
 from dataclasses import asdict
 from html.parser import HTMLParser
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from byzccl.lab import report
+from byzccl.lab.engines import run_experiment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.report import heat, tables
 from byzccl.lab.report.comparison import comparisons
-from byzccl.lab.results import done
+from byzccl.lab.results import Result, done
 from byzccl.lab.store import Store
 from lab_results import ENVIRONMENT, add, filled
 
@@ -142,6 +144,41 @@ def test_who_was_left_out(page):
     assert {(r["byzantine"], r["Byzantine (%)"], r["honest (%)"]) for r in rows} == {
         ("1", "100", "12"), ("2", "50", "17")
     }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"system": "byzsgd", "servers": 5, "byzantine_servers": 1},
+        {"system": "byzsgd", "servers": 5, "byzantine_servers": 1, "server_attack": "none"},
+        {"system": "byzsgd", "servers": 5, "f_servers": 1, "byzantine_servers": 1,
+         "server_attack": "crash(step=2)"},
+        {"system": "gossip"},
+    ],
+)  # fmt: skip
+def test_who_was_left_out_by_several_nodes(fields: dict[str, Any]) -> None:
+    """Every node leaves out the liar and three of the six honest workers in every step."""
+    e = Experiment(
+        data="synthetic", model="logistic", steps=4, workers=7, byzantine=1, evaluations=1,
+        rule="multi_krum(f=1,m=3)", attack="sign_flip(scale=50)", **fields,
+    )  # fmt: skip
+    result = Result(asdict(e), run_experiment(e).to_json())
+    assert tables.shares_left_out(result) == pytest.approx((1.0, 0.5))
+
+
+def test_who_was_left_out_depends_on_the_graph(tmp_path: Path) -> None:
+    e = Experiment(system="gossip", graph="ring", workers=5, byzantine=1, attack="nan", steps=10)
+    outcome = {"excluded": {"4": 10, "1": 30}}  # Two nodes weigh the liar, and three weigh node 1.
+    assert tables.shares_left_out(Result(asdict(e), outcome)) == (0.5, 0.25)
+    gone = asdict(e) | {"graph": f"file:{tmp_path / 'edges.txt'}"}
+    assert tables.shares_left_out(Result(gone, outcome)) is None
+
+
+def test_a_failure_is_not_listed_after_earlier_code_has_run_again(tmp_path: Path) -> None:
+    with Store(tmp_path / "r.sqlite") as store:
+        for code, accuracy in (("A", 0.5), ("B", -1), ("A", 0.5)):
+            add(store, accuracy, code=code)
+        assert not tables.troubles(store.rows()).rows
 
 
 def test_throughput_is_against_plain_sgd_on_the_same_engine(page):

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache
 
 import torch
@@ -31,6 +32,12 @@ def asks_rule(attack: str) -> bool:
 def on_gradient(attack: str) -> bool:
     """Whether Byzantine workers send a gradient other than the one that they computed."""
     return attack not in ("none", LABEL_FLIP) and not on_messages(attack)
+
+
+def scale_of(attack: str) -> float:
+    """`scale` of an attack on messages; 1 unless given."""
+    match = re.search(r"scale\s*=\s*([^,)\s]+)", attack)
+    return float(match[1]) if match else 1.0
 
 
 class Adversary:

@@ -3,15 +3,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import torch
 
 from byzccl import attack as adversaries
 from byzccl._inputs import input_limits as limits
 from byzccl.lab import graph, partition
-from byzccl.lab.adversary import LABEL_FLIP, asks_rule, on_gradient
+from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import ALL_REDUCES, CHOICES, Experiment
 from byzccl.lab.named import form
 from byzccl.lab.systems import fault, system_of
+from byzccl.lab.systems.nodes import System
+from byzccl.lab.systems.requests import Collect, Heard
 
 
 def checked(e: Experiment) -> Experiment:
@@ -40,17 +44,16 @@ def checked(e: Experiment) -> Experiment:
     partition.parse(e.partition)
     if not e.graph.startswith("file:"):  # other systems ignore it, but a typing error is reported
         form(e.graph, "graph", graph.FORMS)
-    for text, n, f in (
-        (e.attack, e.workers, e.byzantine),
-        (e.attack_of_servers, e.servers, e.byzantine_servers),
-    ):
+    for text in (e.attack, e.attack_of_servers):
         try:
-            _check_attack(text, n, f)
+            _check_attack(text)
         except ValueError as error:
             raise ValueError(f"attack {text}: {error}") from None
     if e.server_attack == LABEL_FLIP:
         raise ValueError("servers have no labels to flip: give another server_attack")
-    system_of(e).check()
+    system = system_of(e)
+    system.check()
+    _try_liars(system)
     return e
 
 
@@ -65,8 +68,8 @@ def check_sizes(e: Experiment) -> None:
     limits.check_at_most("seed", e.seed, limits.MOST_SEED)
 
 
-def _check_attack(text: str, n: int, f: int) -> None:
-    """Raises ValueError if `text` is not an attack, or if f of n nodes cannot carry it out."""
+def _check_attack(text: str) -> None:
+    """Raises ValueError if `text` is not an attack."""
     if fault.is_fault(text):
         fault.parse(text)
         return
@@ -78,8 +81,19 @@ def _check_attack(text: str, n: int, f: int) -> None:
                 raise
             own = ", ".join((LABEL_FLIP, *fault.FAULTS))
             raise ValueError(f"{error}; the lab also has {own}") from None
-    if f > 0 and on_gradient(text) and not asks_rule(text):
-        adversaries.Adversary(text).craft(torch.zeros(n - f, 64), n=n, f=f, rank=n - 1)
+
+
+def _try_liars(system: System) -> None:
+    """Lets a lying worker and a lying server craft their first vector. Raises AttackFailed.
+
+    The vectors are empty, because the model's size is unknown here and no attack refuses d = 0.
+    """
+    nodes = system.nodes
+    for node in filter(nodes.lies, nodes.byzantine_workers[-1:] + nodes.byzantine_servers[-1:]):
+        role = system.node(node, torch.zeros(0))
+        if isinstance(wanted := next(role), Collect):
+            with suppress(StopIteration):
+                role.send(Heard(wanted.sources[: wanted.q], torch.zeros(wanted.q, 0)))
 
 
 def _at_least(name: str, value: float, least: int) -> None:

@@ -6,8 +6,12 @@ from __future__ import annotations
 import ast
 import hashlib
 import inspect
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import cache
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +31,59 @@ WITHOUT_EFFECT = (
 )  # fmt: skip
 
 
-def version_of(settings: Mapping[str, Any]) -> str:
+def own_code(text: str) -> bytes:
+    """The meaning of the module in "module:function", and of the user's modules that it imports.
+
+    Those are the modules of its package, and all that are not installed. The imports are read from
+    the source, so that the result does not depend on which functions have run.
+    """
+    first = Path(inspect.getfile(named.module(text)))
+    found, names = {first: meaning(first)}, [text.partition(":")[0]]
+    package = names[0].partition(".")[0]
+    for name in names:  # The list grows meanwhile.
+        top = name.partition(".")[0]
+        if top in ("byzccl", "torch") or top in sys.stdlib_module_names:
+            continue
+        imported, spec = [name.rpartition(".")[0]], _spec(name)
+        path = Path(spec.origin if spec and spec.origin else "")
+        installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+        if path.suffix == ".py" and (top == package or not installed):
+            with suppress(SyntaxError, OSError):  # Such a file cannot take part in a run.
+                found[path] = meaning(path)
+                imported += _imports(path, name)
+        names += [one for one in dict.fromkeys(imported) if one and one not in names]
+    return b"\0".join(found.values())
+
+
+def _spec(name: str) -> ModuleSpec | None:
+    """Finds a module without running its packages, which find_spec() would import."""
+    parent, _, last = name.rpartition(".")
+    if not parent:
+        with suppress(ValueError):  # A script has no spec.
+            return find_spec(name)
+    elif (above := _spec(parent)) and above.submodule_search_locations:
+        return PathFinder.find_spec(last, list(above.submodule_search_locations))
+    return None
+
+
+def _imports(path: Path, name: str) -> Iterator[str]:
+    """The absolute names that the module `name` imports. Some of them are not modules."""
+    place = [*name.split(".")[: None if path.stem == "__init__" else -1], path.stem]
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            source = [*place[: -node.level], *filter(None, [node.module])]
+            yield from (".".join([*source, alias.name]) for alias in node.names)
+
+
+def version_of(settings: Mapping[str, Any], code_of: Callable[[str], bytes] = own_code) -> str:
     """The version of all code that an experiment with these settings runs.
 
     The version covers byzccl's Python files except WITHOUT_EFFECT, its binaries, torch's version,
     and the user's files that the settings name (module:function, file:PATH). Comments, docstrings
-    and formatting are ignored. Raises ValueError if a module does not exist.
+    and formatting are ignored. Raises ValueError if a module does not exist. For many experiments,
+    pass a cached own_code() as `code_of`.
     """
     digest = hashlib.sha256(library().encode())
     for name, value in sorted(settings.items()):
@@ -44,7 +95,7 @@ def version_of(settings: Mapping[str, Any]) -> str:
                 digest.update(read_text(user_path(place)).encode())
         # mnist:data names a folder, although it looks like module:function.
         elif named.is_function(value) and not (name == "data" and kind in data.IN_FOLDERS):
-            digest.update(meaning(Path(inspect.getfile(named.module(value)))))
+            digest.update(code_of(value))
     return digest.hexdigest()[:16]
 
 

@@ -20,10 +20,12 @@ from byzccl.lab import choice, code_version, console, fields, plan
 from byzccl.lab import sweep as sweeping
 from byzccl.lab.console import Content, Output, label, names_of
 from byzccl.lab.engines import run_experiment
+from byzccl.lab.engines.launcher import RankFailed
 from byzccl.lab.environment import cores, environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import command as answers
 from byzccl.lab.resilience import command as matrix
+from byzccl.lab.results import HYPER
 from byzccl.lab.store import STORE, Row, Store
 
 Action = Callable[[argparse.Namespace], Output | None]
@@ -71,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     matrix.add_arguments(command("resilience", matrix.resilience, text))
     command("choose", choose, "choose hyper-parameters against the worst attack").add_argument(
         "--over", nargs="+", default=None, metavar="FIELD", help="fields to choose (default: "
-        "those of lr, momentum, schedule, batch, local_steps that have several values)",
+        f"those of {', '.join(HYPER)} that have several values)",
     )  # fmt: skip
 
 
@@ -88,9 +90,9 @@ def main(args: argparse.Namespace) -> int:
         else:
             print("\n".join(map(printable, output.text.split("\n"))))
         return 1 if output.failed else 0
-    except (ValueError, OSError, ImportError) as error:
+    except (ValueError, OSError, ImportError, RankFailed) as error:
         print(f"lab {args.lab}: {error_line(error)}", file=sys.stderr)
-        return 2
+        return 1 if isinstance(error, RankFailed) else 2
     except KeyboardInterrupt:
         print(f"lab {args.lab}: stopped", file=sys.stderr)
         return 130

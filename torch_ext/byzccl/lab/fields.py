@@ -33,8 +33,8 @@ HELP = {
     "byzantine_servers": "how many of them, the last ones, are Byzantine",
     "graph": "gossip: complete, ring, torus, random(degree=4,seed=0), two_cliques, dumbbell, "
     "file:PATH",
-    "rule": "text such as krum or nnm+krum(f=2); without f= it gets the declared f; gossip also "
-    "has metropolis, self_clip and self_clip(tau=1)",
+    "rule": "text such as krum or nnm+krum(f=2); a rule written without parameters gets the "
+    "declared f; gossip also has metropolis, self_clip and self_clip(tau=1)",
     "f": "f as declared to the rule (default: the number of Byzantine workers)",
     "f_servers": "f as declared for servers (default: the number of Byzantine servers)",
     "attack": "what Byzantine workers do: none, label_flip, silent, crash(step=10), "

@@ -38,7 +38,14 @@ class Task:
         return nn.functional.cross_entropy(self.outputs(model, inputs), labels)
 
     def accuracy(self, model: torch.Tensor, inputs: torch.Tensor, labels: torch.Tensor) -> float:
-        return count_right(partial(self.outputs, model), inputs, labels) / len(labels)
+        """Measures in evaluation mode, and then restores the mode that each layer had."""
+        modes = [(layer, layer.training) for layer in self.module.modules()]
+        self.module.eval()
+        try:
+            return count_right(partial(self.outputs, model), inputs, labels) / len(labels)
+        finally:
+            for layer, training in modes:
+                layer.train(training)
 
 
 @torch.no_grad()
@@ -73,6 +80,9 @@ class Learner:
         """The gradient [d]. With several local steps, it is their total update divided by lr."""
         model = wanted.model
         lr = self.e.lr_at(wanted.step)
+        # Dropout must differ between nodes, and must not depend on the engine or the schedule.
+        seeds = np.random.SeedSequence([self.e.seed, self.number], spawn_key=[wanted.step])
+        torch.default_generator.manual_seed(int(seeds.generate_state(1)[0]))
         for turn in range(self.e.local_steps):
             leaf = model.detach().requires_grad_()
             loss = self.task.loss(leaf, *self.batch(wanted.step, turn))
@@ -84,7 +94,10 @@ class Learner:
 
 
 def gradients(learners: list[Learner], wanted: list[Gradient]) -> torch.Tensor:
-    """The gradients [k, d] of k nodes, vectorized. Equal to Learner.gradient() up to rounding."""
+    """The gradients [k, d] of k nodes, vectorized.
+
+    They equal those of Learner.gradient() up to rounding and the draws of random layers.
+    """
     e, task = learners[0].e, learners[0].task
     starts = torch.stack([one.model for one in wanted])
     lrs = torch.tensor([e.lr_at(one.step) for one in wanted])[:, None]
@@ -94,7 +107,7 @@ def gradients(learners: list[Learner], wanted: list[Gradient]) -> torch.Tensor:
         batches = [learner.batch(one.step, turn) for learner, one in pairs]
         images = torch.stack([images for images, _ in batches])
         labels = torch.stack([labels for _, labels in batches])
-        found = vmap(grad(task.loss))(models, images, labels)
+        found = vmap(grad(task.loss), randomness="different")(models, images, labels)
         if e.local_steps == 1:
             return found  # type: ignore[no-any-return]
         models = models - lrs * found

@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, fields
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -76,12 +77,15 @@ def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], dict[
 def plan(experiments: Iterable[Experiment], path: Path) -> Plan:
     """Plans a sweep, given the runs in the store at `path`, if there is one. Raises ValueError."""
     good, refused = possible(experiments)
+    code_of = cache(code_version.own_code)
     with Store(path) if path.is_file() else nullcontext() as store:
-        return Plan([_planned(experiment, store) for experiment in good], refused)
+        return Plan([_planned(experiment, store, code_of) for experiment in good], refused)
 
 
-def _planned(experiment: Experiment, store: Store | None) -> Planned:
-    code = code_version.version_of(asdict(experiment))
+def _planned(
+    experiment: Experiment, store: Store | None, code_of: Callable[[str], bytes]
+) -> Planned:
+    code = code_version.version_of(asdict(experiment), code_of)
     if store is None or not (earlier := store.of_settings(asdict(experiment))):
         return Planned(experiment, code, "new")
     states = {row.code: store.state_of(row) for row in earlier}

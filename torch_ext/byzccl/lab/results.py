@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.store import Store, text_of
+from byzccl.lab.store import Row, Store, text_of
 
 ATTACK = ("attack", "server_attack")
 HYPER = ("lr", "momentum", "schedule", "batch")
@@ -57,12 +57,18 @@ class Result:
 def done(store: Store) -> list[Result]:
     """The completed runs. Of several runs with equal settings, only the newest is kept."""
     defaults = asdict(Experiment())
-    found: dict[str, Result] = {}
-    for row in store.rows():
-        if row.state == "done" and row.outcome is not None:
-            known = {name: row.settings.get(name, value) for name, value in defaults.items()}
-            found[text_of(known)] = Result(known, row.outcome)
-    return list(found.values())
+
+    def known(row: Row) -> Settings:
+        return {name: row.settings.get(name, value) for name, value in defaults.items()}
+
+    rows = (row for row in store.rows() if row.state == "done")
+    kept = map(newest, grouped(rows, lambda row: text_of(known(row))).values())
+    return [Result(known(row), row.outcome) for row in kept if row.outcome is not None]
+
+
+def newest(rows: list[Row]) -> Row:
+    """The run that ended last. The id does not tell, because a repeated run keeps its row."""
+    return max(rows, key=lambda row: (row.ended or row.begun or 0.0, row.id))
 
 
 def grouped(results: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:

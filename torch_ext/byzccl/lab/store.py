@@ -11,7 +11,7 @@ import sqlite3
 import struct
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -180,14 +180,25 @@ class Store:
         self._end(key, "done", text_of(outcome), None)
 
     def fail(self, key: str, error: str) -> None:
-        """Records why a claimed run failed."""
+        """Records why a claimed run failed, unless an earlier attempt has completed it."""
         self._end(key, "failed", None, error)
+
+    def renew(self, keys: Iterable[str]) -> None:
+        """Dates completed runs to now if other code has run their settings since, so they count."""
+        with self._transaction():
+            self._base.executemany(
+                "UPDATE runs SET begun = begun + :now - ended, ended = :now "
+                "WHERE key = :key AND state = 'done' AND EXISTS (SELECT 1 FROM runs AS other "
+                "WHERE other.settings_key = runs.settings_key AND other.ended > runs.ended)",
+                ({"key": key, "now": time.time()} for key in keys),
+            )
 
     def _end(self, key: str, state: str, outcome: str | None, error: str | None) -> None:
         with self._transaction():
             self._base.execute(
-                "UPDATE runs SET state = ?, ended = ?, outcome = ?, error = ? WHERE key = ?",
-                (state, time.time(), outcome, error, key),
+                "UPDATE runs SET state = ?, ended = ?, outcome = ?, error = ? "
+                "WHERE key = ? AND (state != 'done' OR ? = 'done')",
+                (state, time.time(), outcome, error, key, state),
             )
             (number,) = self._base.execute("SELECT id FROM runs WHERE key = ?", (key,)).fetchone()
         fcntl.lockf(self._claims, fcntl.LOCK_UN, 1, number, os.SEEK_SET)

@@ -3,10 +3,12 @@
 
 from __future__ import annotations
 
-import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from byzccl import catalog
+from byzccl.errors import InvalidArgument
+from byzccl.rule import core_rule
 
 # Plain DistributedDataParallel: torch's own all-reduce, no byzccl in the path.
 BASELINE = "mean"
@@ -83,13 +85,12 @@ def fit(name: str, workers: int, byzantine: int) -> tuple[str, int]:
     """
     if name == BASELINE or "(" in name:
         return name, byzantine
-    known = {rule.name: rule.bound for rule in catalog.rules()}
+    known = [rule.name for rule in catalog.rules()]
     if name not in known:
         raise ValueError(f'unknown rule "{name}"; known: {", ".join(known)}')
-    bound = re.fullmatch(r"n >= (\d+) f \+ (\d+)", known[name])
-    f = byzantine
-    if bound:
-        f = min(f, (workers - int(bound.group(2))) // int(bound.group(1)))
-    if f < 0:
-        raise ValueError(f"{name} needs {known[name]}, got n = {workers}")
-    return f"{name}(f={f})", f
+    for f in range(byzantine, 0, -1):
+        with suppress(InvalidArgument):
+            core_rule(f"{name}(f={f})").plan(workers)
+            return f"{name}(f={f})", f
+    core_rule(f"{name}(f=0)").plan(workers)  # Its error names the bound.
+    return f"{name}(f=0)", 0

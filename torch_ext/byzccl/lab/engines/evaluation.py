@@ -20,12 +20,14 @@ from byzccl.errors import QuorumError
 from byzccl.lab.engines.member import Member
 from byzccl.lab.observer import Observer
 from byzccl.lab.outcome import Outcome, Progress
+from byzccl.lab.systems.byzantine import AttackFailed
 from byzccl.lab.systems.requests import Collect, Heard, Kind
 
 
 def answer(member: Member, store: Store) -> None:
     """On every node but 0: stores its statistics and sends models until node 0 releases it."""
-    store.set(_key(member.number), json.dumps(member.account.to_json()))
+    content = {**member.account.to_json(), "attack_error": member.attack_error}
+    store.set(_key(member.number), json.dumps(content))
     if member.number in member.setup.observed:
         for step in range(member.e.steps + 1):
             if not _is_asked(member, step):
@@ -43,7 +45,7 @@ def _is_asked(member: Member, step: int) -> bool:
 
 
 def evaluate(member: Member, store: Store, progress: Progress) -> Outcome:
-    """On node 0: collects and returns the outcome of the run."""
+    """On node 0: collects and returns the outcome of the run. Raises AttackFailed."""
     e, setup = member.e, member.setup
     outcome = member.account
     outcome.notes, outcome.seconds = setup.system.notes(), member.snapshots.seconds()
@@ -82,10 +84,13 @@ def _add_accounts(member: Member, store: Store, outcome: Outcome) -> None:
         left = timedelta(seconds=max(1e-3, seconds))
         try:
             store.wait([_key(node)], left)
-            account = Outcome.of(json.loads(store.get(_key(node))))
+            content = json.loads(store.get(_key(node)))
+            account = Outcome.of(content)
         except (dist.DistError, ValueError):
             outcome.notes.append(f"node {node} was gone or silent at the end of the run")
             continue
+        if error := content.get("attack_error"):
+            raise AttackFailed(error)
         for merged, heard in zip(outcome.heard, account.heard, strict=False):
             merged.update(heard)
         outcome.exclude(Counter(account.excluded).elements())

@@ -21,6 +21,7 @@ from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.snapshots import Snapshots
 from byzccl.lab.experiment import ALL_REDUCES
 from byzccl.lab.outcome import Outcome, Progress
+from byzccl.lab.systems.byzantine import AttackFailed
 from byzccl.lab.systems.requests import (
     AllReduce,
     Collect,
@@ -54,6 +55,7 @@ class Member:
         self.account = Outcome(self.e, heard=self.history.steps)  # this node's share of the outcome
         self.snapshots = Snapshots(setup.start, self.e.steps)
         self.silent: set[int] = set()  # nodes that missed a deadline and have sent nothing since
+        self.attack_error: str | None = None  # node 0 raises it after the run
         self.begin = 0.0
 
     def _communicator(self) -> Communicator | None:
@@ -79,6 +81,9 @@ class Member:
             try:
                 request = advance(role, answer)
             except StopIteration:
+                return
+            except AttackFailed as error:
+                self.attack_error = str(error)
                 return
             except (QuorumLost, Overtaken, Error) as error:
                 self.account.failed = f"node {self.number} ended: {error}"

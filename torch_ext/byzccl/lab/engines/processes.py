@@ -23,7 +23,10 @@ from byzccl.lab.outcome import Outcome, Progress
 
 
 def run_processes(e: Experiment, progress: Progress) -> Outcome | None:
-    """Returns the outcome. Under torchrun, every rank but 0 returns None."""
+    """Returns the outcome. Under torchrun, every rank but 0 returns None.
+
+    Raises RankFailed if node 0 dies or raises, which says nothing about the rule or the attack.
+    """
     if dist.is_torchelastic_launched():
         return _under_torchrun(e, progress)
     return in_new_interpreter(e, progress)
@@ -36,9 +39,12 @@ def in_new_interpreter(e: Experiment, progress: Progress) -> Outcome:
     with ours, subprocess.Popen(command, pass_fds=[theirs.fileno()]) as host:
         theirs.close()
         try:
-            return _outcome(Team([ours]), e, progress)
+            found: Outcome | RankFailed = Team([ours]).call(e, progress)
         finally:
             host.kill()
+    if isinstance(found, RankFailed):
+        raise found
+    return found
 
 
 def fork_nodes(e: Experiment, progress: Progress) -> Outcome:
@@ -48,14 +54,15 @@ def fork_nodes(e: Experiment, progress: Progress) -> Outcome:
         return run_node(setup, progress)
 
     with launch(len(setup.nodes.all), lambda: handle, max(60.0, e.timeout)) as pipes:
-        return _outcome(Team(pipes, needs_all=False), e, progress)
+        return cast(Outcome, Team(pipes, needs_all=False).call(e, progress))
 
 
-def _outcome(team: Team, e: Experiment, progress: Progress) -> Outcome:
+def _host(e: Experiment, progress: Progress) -> Outcome | RankFailed:
+    """Returns a node's failure, because serve() would report it as one of this process."""
     try:
-        return cast(Outcome, team.call(e, progress))
+        return fork_nodes(e, progress)
     except RankFailed as error:
-        return Outcome(e, failed=str(error))
+        return error
 
 
 def _under_torchrun(e: Experiment, progress: Progress) -> Outcome | None:
@@ -92,4 +99,4 @@ def run_node(setup: Setup, progress: Progress) -> Outcome | None:
 if __name__ == "__main__":  # The process of in_new_interpreter().
     torch.set_num_threads(1)
     end_with_parent(int(sys.argv[2]))
-    serve(lambda: fork_nodes, Connection(int(sys.argv[1])))
+    serve(lambda: _host, Connection(int(sys.argv[1])))

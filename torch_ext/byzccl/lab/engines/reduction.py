@@ -3,11 +3,9 @@
 
 from __future__ import annotations
 
-import re
-
 import torch
 
-from byzccl.lab.adversary import on_messages
+from byzccl.lab.adversary import on_messages, scale_of
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.systems.aggregator import Aggregator
 from byzccl.lab.systems.nodes import Nodes
@@ -84,9 +82,3 @@ class Reduction:
             return (n - 1) * vector_bytes
         sketches = (n - 1) * SKETCH_BYTES if self.e.system == "sketched" else 0
         return 2 * (n - 1) * vector_bytes // n + sketches
-
-
-def scale_of(attack: str) -> float:
-    """`scale` of an attack on messages; 1 unless given."""
-    match = re.search(r"scale\s*=\s*([^,)\s]+)", attack)
-    return float(match[1]) if match else 1.0

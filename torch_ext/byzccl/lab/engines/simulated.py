@@ -57,7 +57,7 @@ class SimulatedNode:
 
 
 class Simulation:
-    """A discrete-event simulation. Simultaneous events run in the order of their creation."""
+    """A discrete-event simulation. Simultaneous events run in creation order, urgent first."""
 
     def __init__(self, e: Experiment, progress: Progress, replay: list[HeardBy] | None) -> None:
         self.e, self.progress = e, progress
@@ -77,7 +77,7 @@ class Simulation:
         self.now = 0.0
         self.recorded = 0.0  # time of the last recorded model; stale timers may fire later
         self.order = itertools.count()
-        self.events: list[tuple[float, int, Callable[[], None]]] = []
+        self.events: list[tuple[float, bool, int, Callable[[], None]]] = []
         self.computing: list[tuple[SimulatedNode, Gradient]] = []
         self.models: dict[int, dict[int, torch.Tensor]] = defaultdict(dict)  # not yet evaluated
         self.looked_at = 0
@@ -91,7 +91,7 @@ class Simulation:
             if self.computing and (not self.events or self.events[0][0] > self.now):
                 self.compute()
                 continue
-            self.now, _, event = heapq.heappop(self.events)
+            self.now, _, _, event = heapq.heappop(self.events)
             event()
         for step in sorted(self.models):
             self.look(step)
@@ -101,8 +101,8 @@ class Simulation:
         self.outcome.seconds = self.recorded if self.e.delays else time.perf_counter() - start
         return self.outcome
 
-    def at(self, moment: float, event: Callable[[], None]) -> None:
-        heapq.heappush(self.events, (moment, next(self.order), event))
+    def at(self, moment: float, event: Callable[[], None], urgent: bool = False) -> None:
+        heapq.heappush(self.events, (moment, not urgent, next(self.order), event))
 
     def message_seconds(self) -> float:
         """The delay of a message that belongs to the simulated system itself."""
@@ -155,7 +155,10 @@ class Simulation:
         return self.outcome.exclude(request.nodes)
 
     def publish(self, node: SimulatedNode, request: Publish) -> None:
-        """Schedules delivery. Messages to and from adversaries are instant: the worst case."""
+        """Schedules delivery. Messages to and from adversaries are instant: the worst case.
+
+        They are urgent too, because without delays the honest messages would fill a quorum first.
+        """
         counted = request.kind.is_of_system and self.nodes.is_honest(node.number)
         vector = request.vector.detach()
         if counted:
@@ -163,7 +166,8 @@ class Simulation:
             self.outcome.messages += len(request.to)
         for to in request.to:
             moment = self.now + (self.message_seconds() if counted else 0.0)
-            self.at(moment, partial(self.arrive, self.simulated[to], node.number, request, vector))
+            arrival = partial(self.arrive, self.simulated[to], node.number, request, vector)
+            self.at(moment, arrival, urgent=not counted)
 
     def arrive(
         self, node: SimulatedNode, sender: int, request: Publish, vector: torch.Tensor

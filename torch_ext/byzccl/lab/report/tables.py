@@ -9,7 +9,17 @@ from byzccl._page import Cell, Table
 from byzccl.lab.choice import Choice
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import LINE
-from byzccl.lab.results import ATTACK, TASK, Mean, Result, grouped, mean_of, settings_of, telling
+from byzccl.lab.results import (
+    ATTACK,
+    TASK,
+    Mean,
+    Result,
+    grouped,
+    mean_of,
+    newest,
+    settings_of,
+    telling,
+)
 from byzccl.lab.store import Row, text_of
 from byzccl.lab.systems import system_of
 
@@ -83,32 +93,37 @@ def left_out(results: list[Result]) -> Table:
                      Cell(f"{good:.0f}")])  # fmt: skip
     return Table(
         "Who was left out", [*names, "Byzantine (%)", "honest (%)"], rows,
-        "Mean part of the steps in which a worker had no weight at some node that combined "
-        "vectors. Rules that decide per coordinate leave nobody out and are not listed; krum "
+        "Mean part of the steps in which a worker had no weight, over the nodes that combine "
+        "its vectors. Rules that decide per coordinate leave nobody out and are not listed; krum "
         "keeps one vector of all, so it leaves out most honest ones as well.",
     )  # fmt: skip
 
 
 def shares_left_out(result: Result) -> tuple[float, float] | None:
-    """The mean share of steps without weight for (Byzantine, honest) workers; None if all are 0."""
+    """The mean share of steps without weight for (Byzantine, honest) workers.
+
+    It is None if all are 0, or if the file of the run's graph can no longer be read.
+    """
     counts = {int(node): count for node, count in result.outcome["excluded"].items()}
     if not counts:
         return None
-    nodes = system_of(result.experiment).nodes
-    steps = result.settings["steps"]
+    system = system_of(result.experiment)
 
     def share(nodes: Sequence[int]) -> float:
-        return sum(min(1.0, counts.get(n, 0) / steps) for n in nodes) / len(nodes) if nodes else 0.0
+        shares = [min(1.0, counts.get(n, 0) / max(1, system.decisions_on(n))) for n in nodes]
+        return sum(shares) / len(nodes) if nodes else 0.0
 
-    return share(nodes.byzantine_workers), share(nodes.honest_workers)
+    try:
+        return share(system.nodes.byzantine_workers), share(system.nodes.honest_workers)
+    except (ValueError, OSError):
+        return None
 
 
 def troubles(rows: list[Row]) -> Table:
     """Runs that failed and have not been done since, and runs that ended early."""
-    latest = {text_of(row.settings): row for row in rows}
-    found = [(r, r.error.partition("\n")[0]) for r in latest.values() if r.error]
-    found += [(r, r.outcome["failed"]) for r in latest.values()
-              if r.outcome and r.outcome.get("failed")]  # fmt: skip
+    latest = [newest(some) for some in grouped(rows, lambda row: text_of(row.settings)).values()]
+    found = [(r, r.error.partition("\n")[0]) for r in latest if r.error]
+    found += [(r, r.outcome["failed"]) for r in latest if r.outcome and r.outcome.get("failed")]
     table = [
         [Cell(row.key), Cell(row.settings["system"]), Cell(row.settings["rule"]),
          Cell(row.settings["attack"]), Cell(str(row.settings["seed"])), Cell(why, bad=True)]

@@ -10,12 +10,17 @@ from __future__ import annotations
 import torch
 
 from byzccl import attack as adversaries
+from byzccl.errors import InvalidArgument
 from byzccl.lab import adversary
 from byzccl.lab.graph import Graph
 from byzccl.lab.systems.filters import is_gather
 from byzccl.lab.systems.mixing import is_of_gossip
 from byzccl.lab.systems.nodes import Nodes
-from byzccl.lab.systems.requests import Collect, Heard, Kind, Part, Publish, Role, follow
+from byzccl.lab.systems.requests import Collect, Heard, Kind, Overtaken, Part, Publish, Role, follow
+
+
+class AttackFailed(ValueError):
+    """An attack cannot be computed. The run has no result, because it would be unattacked."""
 
 
 class Liar:
@@ -33,25 +38,32 @@ class Liar:
         # have the rules that are specific to gossip.
         rule = e.rule_text if worker else f"median(f={e.declared_f_servers})"
         self.rule = None if is_of_gossip(rule) else rule
-        # An attack on messages (equivocate) sends different vectors to different receivers, so it
-        # is not a function of the honest vectors.
-        self.splits = adversary.on_messages(text)
-        self.attack = adversaries.Adversary("none" if self.splits else text)
+        # An attack on messages alters an honest vector on its way to some of the receivers.
+        self.alters = adversary.on_messages(text)
+        self.text, self.attack = text, adversaries.Adversary("none" if self.alters else text)
 
     def crafted(self, step: int) -> Part:
-        """The attack's vector for the step. Raises Overtaken."""
+        """The attack's vector for the step. Raises Overtaken and AttackFailed."""
         heard: Heard = yield Collect(self.kind.seen, step, self.honest, self.q, 1)
-        return self.attack.craft(
-            heard.rows, n=len(self.peers), f=self.f, rank=self.peers.index(self.node), step=step,
-            rule=self.rule,
-        )  # fmt: skip
+        try:
+            return self.attack.craft(
+                heard.rows, n=len(self.peers), f=self.f, rank=self.peers.index(self.node),
+                step=step, rule=self.rule,
+            )  # fmt: skip
+        except InvalidArgument as error:
+            if len(heard.nodes) < self.q:  # The others have left this step, so only it is lost.
+                raise Overtaken(step + 1) from None
+            raise AttackFailed(f"attack {self.text} on {self.q} honest vectors: {error}") from None
 
     def lie(self, step: int) -> Part:
         """Crafts the step's vector and sends it. Raises Overtaken."""
         vector = yield from self.crafted(step)
-        if self.splits:
-            yield Publish(self.kind, step, vector, self.to[0::2])
-            yield Publish(self.kind, step, -vector, self.to[1::2])
+        if self.alters:
+            # A single receiver gets the altered vector, or there would be no attack.
+            spared = self.to[::2] if self.text.startswith("equivocate") and self.to[1:] else ()
+            deceived = tuple(node for node in self.to if node not in spared)
+            yield Publish(self.kind, step, vector, spared)
+            yield Publish(self.kind, step, -adversary.scale_of(self.text) * vector, deceived)
         else:
             yield Publish(self.kind, step, vector, self.to)
 
@@ -60,9 +72,14 @@ class LiarAmongNeighbours(Liar):
     """An attacker in gossip. `dissensus` sends each neighbour a vector that undoes its mixing."""
 
     def __init__(self, nodes: Nodes, node: int, kind: Kind, found: Graph) -> None:
-        super().__init__(nodes, node, kind, found.neighbours[node], len(nodes.honest_workers))
+        e, to = nodes.experiment, found.neighbours[node]
         self.found, self.weights = found, found.weights()
-        self.each = nodes.experiment.attack.startswith("dissensus")
+        self.each = e.attack.startswith("dissensus")
+        q = len(nodes.honest_workers)
+        # It hurries only if a neighbour can go on without it. dissensus needs every vector.
+        if e.quorum and not self.each and any(len(found.neighbours[k]) > e.quorum for k in to):
+            q = _honest_in(1 + e.quorum, e.byzantine, nodes.honest_workers)
+        super().__init__(nodes, node, kind, to, q)
 
     def lie(self, step: int) -> Part:
         if not self.each:

@@ -65,6 +65,9 @@ class Gossip(System):
                 "no rule can bring the honest ones together"
             )
 
+    def decisions_on(self, worker: int) -> float:
+        return sum(map(self.nodes.steps_of, (worker, *self.found.neighbours[worker])))
+
     def notes(self) -> list[str]:
         degrees = sorted(len(others) for others in self.found.neighbours)
         return [

@@ -9,7 +9,7 @@ import torch
 
 from byzccl.lab import adversary
 from byzccl.lab.experiment import Experiment
-from byzccl.lab.systems.fault import is_fault
+from byzccl.lab.systems.fault import is_fault, parse
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient, Kind, Part, Publish, Role
 
@@ -52,6 +52,13 @@ class Nodes:
         text = self.attack_of(node)
         return adversary.on_messages(text) or (adversary.on_gradient(text) and not is_fault(text))
 
+    def steps_of(self, node: int) -> float:
+        """The number of steps in which the node does the work of an honest one."""
+        text, steps = self.attack_of(node), self.experiment.steps
+        if text.startswith("crash"):
+            return min(steps, parse(text)[1])
+        return 0 if self.lies(node) else steps
+
     def sees(self, kind: Kind) -> tuple[int, ...]:
         """The Byzantine nodes that get a copy of every honest vector of this kind."""
         if kind in (Kind.GRADIENT, Kind.AGREEMENT) or not self.servers:
@@ -89,6 +96,10 @@ class System(ABC):
     @abstractmethod
     def node(self, number: int, start: torch.Tensor) -> Role:
         """The behaviour of node `number`. All nodes start from the same model, `start` [d]."""
+
+    def decisions_on(self, worker: int) -> float:
+        """How often a run can count the worker as left out. An all-reduce counts once per step."""
+        return sum(map(self.nodes.steps_of, self.nodes.servers or (0,)))
 
     def notes(self) -> list[str]:
         """Facts that a reader of the result should know."""
