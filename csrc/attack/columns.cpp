@@ -27,23 +27,11 @@ T round_once(double x) {
   }
 }
 
-/// Calls use(i, value) for each column i of a block of `vector`.
-template <class Use>
-void read(const Block block, const void* vector, const Use& use) {
-  with_dtype(block.dtype, [&]<class T>(Type<T>) {
-    for (std::size_t i = 0; i < block.count; ++i) {
-      T value;
-      std::memcpy(&value, static_cast<const T*>(vector) + block.begin + i, sizeof(T));
-      use(i, static_cast<double>(widen(value)));
-    }
-  });
-}
-
 }  // namespace
 
 Values Block::load(const void* vector) const {
   Values values(count);
-  read(*this, vector, [&](std::size_t i, double value) { values[i] = value; });
+  read(vector, [&](std::size_t i, double value) { values[i] = value; });
   return values;
 }
 
@@ -60,15 +48,16 @@ void Block::store(const Values& values, void* vector) const {
 Values Block::mean(Vectors x) const {
   Values sum(count);
   for (const void* vector : x) {
-    read(*this, vector, [&](std::size_t i, double value) { sum[i] += value; });
+    read(vector, [&](std::size_t i, double value) { sum[i] += value; });
   }
-  return sum / static_cast<double>(x.size());
+  sum /= static_cast<double>(x.size());
+  return sum;
 }
 
 Values Block::deviation(Vectors x, const Values& mean) const {
   Values sum(count);
   for (const void* vector : x) {
-    read(*this, vector,
+    read(vector,
          [&](std::size_t i, double value) { sum[i] += (value - mean[i]) * (value - mean[i]); });
   }
   return std::sqrt(sum / static_cast<double>(x.size()));

@@ -6,6 +6,7 @@
 #include <byzccl/dtype.hpp>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <span>
 #include <valarray>
 #include <vector>
@@ -23,6 +24,17 @@ struct Block {
   std::size_t begin;
   std::size_t count;
 
+  /// Calls use(i, value) for each column i of this block of `vector`.
+  template <class Use>
+  void read(const void* vector, const Use& use) const {
+    with_dtype(dtype, [&, first = begin, columns = count]<class T>(Type<T>) {
+      for (std::size_t i = 0; i < columns; ++i) {
+        T value;
+        std::memcpy(&value, static_cast<const T*>(vector) + first + i, sizeof(T));
+        use(i, static_cast<double>(widen(value)));
+      }
+    });
+  }
   Values load(const void* vector) const;
   void store(const Values& values, void* vector) const;
 

@@ -317,11 +317,10 @@ class Crafter {
       Values least = block.load(honest_[0]);
       Values largest = least;
       for (const void* vector : honest_.subspan(1)) {
-        const Values x = block.load(vector);
-        for (std::size_t i = 0; i < block.count; ++i) {
-          least[i] = std::min(least[i], x[i]);
-          largest[i] = std::max(largest[i], x[i]);
-        }
+        block.read(vector, [&](std::size_t i, double x) {
+          least[i] = std::min(least[i], x);
+          largest[i] = std::max(largest[i], x);
+        });
       }
       Values values = block.mean(honest_);
       for (std::size_t i = 0; i < block.count; ++i) {
@@ -343,7 +342,9 @@ class Crafter {
       Values pull(block.count);
       for (std::size_t j = 0; j < h; ++j) {
         if (weights[j] == 0 || honest_[j] == receiver) continue;  // no neighbour
-        pull += weights[j] * (block.load(honest_[j]) - own);
+        block.read(honest_[j], [&, weight = weights[j]](std::size_t i, double x) {
+          pull[i] += weight * (x - own[i]);
+        });
       }
       block.store(own - *attack_.scale * (pull / byzantine), out);
     }

@@ -2,6 +2,7 @@
 #include "csrc/attack/strength.hpp"
 
 #include <algorithm>
+#include <array>
 #include <byzccl/error.hpp>
 #include <cmath>
 #include <limits>
@@ -59,12 +60,16 @@ Geometry measure(Vectors honest, std::span<const Block> blocks, Perturbation kin
     for (const double value : p) g.length += value * value;
     for (std::size_t i = 0; i < h; ++i) {
       x[i] = block.load(honest[i]);
+      std::array sums{g.norms[i], g.from_mean[i], g.along[i]};  // These stay in registers.
       for (std::size_t c = 0; c < block.count; ++c) {
         const double offset = x[i][c] - mean[c];
-        g.norms[i] += x[i][c] * x[i][c];
-        g.from_mean[i] += offset * offset;
-        g.along[i] += p[c] * offset;
+        sums[0] += x[i][c] * x[i][c];
+        sums[1] += offset * offset;
+        sums[2] += p[c] * offset;
       }
+      g.norms[i] = sums[0];
+      g.from_mean[i] = sums[1];
+      g.along[i] = sums[2];
       for (std::size_t j = 0; j < i; ++j) {
         g.distances[j * h + i] = g.distances[i * h + j] =
             add_squares(g.distances[i * h + j], x[i], x[j]);
@@ -121,7 +126,7 @@ double fang_bound(const Geometry& geometry, int f) {
 
 double most_harmful(const std::function<double(double factor)>& harm) {
   constexpr int kLeastPower = -2;
-  constexpr int kMostPower = 8;
+  constexpr int kMaxPower = 8;
   constexpr int kHalvings = 12;
   double best = 0;
   double most = -1;
@@ -133,7 +138,7 @@ double most_harmful(const std::function<double(double factor)>& harm) {
     return true;
   };
   is_better(0);
-  for (int power = kLeastPower; power <= kMostPower; ++power) is_better(std::ldexp(1, power));
+  for (int power = kLeastPower; power <= kMaxPower; ++power) is_better(std::ldexp(1, power));
   // Refine around the best: the greatest harm is often just below the rule's detection threshold.
   double below = best <= std::ldexp(1, kLeastPower) ? 0 : best / 2;
   double above = best == 0 ? std::ldexp(1, kLeastPower) : 2 * best;
