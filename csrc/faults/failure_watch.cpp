@@ -81,9 +81,9 @@ std::optional<TransportError> FailureWatch::verdict_while_stopped() {
 /// worker reports now. When it resumes, either thread may be the first to notice.
 bool FailureWatch::was_stopped(Deadline now) {
   const std::lock_guard lock(mutex_);
-  if (now - looked_ > path_.timeout / 2) silent_until_ = now + path_.timeout / 2;
-  if (now - looked_ > time_to_answer(path_.timeout)) ++stops_;
-  looked_ = now;
+  if (now - polled_ > path_.timeout / 2) silent_until_ = now + path_.timeout / 2;
+  if (now - polled_ > time_to_answer(path_.timeout)) ++stops_;
+  polled_ = now;
   return now < silent_until_;
 }
 
@@ -91,12 +91,12 @@ void FailureWatch::loop() {
   std::unique_lock lock(mutex_);
   while (!changed_.wait_for(lock, pause_, [&] { return stopping_; })) {
     lock.unlock();
-    look(Clock::now());
+    poll(Clock::now());
     lock.lock();
   }
 }
 
-void FailureWatch::look(Deadline now) {
+void FailureWatch::poll(Deadline now) {
   const bool is_silent = was_stopped(now);
   const Waits::State state = waits_.state();
   const bool is_late = state.doing != Doing::kWaits && now - state.since > path_.timeout / 2;
@@ -146,11 +146,13 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
              .slowest = before.slowest,
              .stuck_on = awaited_for(time_to_be_stuck(path_.timeout)),
              .is_behind = before.is_behind};
-  if (own == answered_ || store_is_lost_) return;
+  if (own == answered_ || now < store_retry_) return;
   const std::optional<bool> failed = look_for_failure(transport_);
-  store_is_lost_ = !failed;
+  // A store may come back, but c10d logs every query that fails.
+  store_backoff_ = failed ? milliseconds(0) : std::max(2 * store_backoff_, patience(path_.timeout));
+  store_retry_ = now + store_backoff_;
   // The process may also be suspended in the middle of this poll.
-  if (store_is_lost_ || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
+  if (!failed || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
   own.slowest = slowest_peer(waits_.seconds(), state, now);
   own.is_behind = admits_being_behind();
   answered_ = own;

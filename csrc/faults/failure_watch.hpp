@@ -23,7 +23,7 @@ namespace byzccl::collective {
 std::chrono::milliseconds patience(std::chrono::milliseconds timeout);
 
 /// Polls on its own thread. Until a rank fails, it reads at most one key of the store per poll. It
-/// stops using the store once that is unreachable.
+/// backs off exponentially while the store is unreachable.
 class FailureWatch {
  public:
   /// All arguments must outlive this object.
@@ -51,7 +51,7 @@ class FailureWatch {
  private:
   bool was_stopped(Deadline now);
   void loop();
-  void look(Deadline now);
+  void poll(Deadline now);
   void warn(const Waits::State& state, Deadline now);
   void respond(const Waits::State& state, Deadline now);
 
@@ -64,12 +64,13 @@ class FailureWatch {
   bool was_new_ = false;            // whether the worker's state was new at the last poll
   std::optional<Answer> answered_;  // the last answer, as intended
   Answer said_;                     // the last answer, as written to the store
-  bool store_is_lost_ = false;
+  std::chrono::milliseconds store_backoff_{0};
+  Deadline store_retry_ = {};
   std::int64_t call_ = 0;  // the call that `warned_` refers to
   std::set<int> warned_;
 
   std::mutex mutex_;  // guards what follows
-  Deadline looked_ = Clock::now();
+  Deadline polled_ = Clock::now();
   Deadline silent_until_ = {};
   int stops_ = 0;           // suspensions that were too long to answer in time
   int harmless_stops_ = 0;  // `stops_` when it was last seen that no rank had failed

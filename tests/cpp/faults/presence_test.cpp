@@ -195,16 +195,16 @@ TEST_CASE("a rank that another keeps waiting does not take its device to be behi
   CHECK_FALSE(failure_watch.admits_being_behind());
 }
 
-TEST_CASE("a store that is out of reach is left alone") {
+TEST_CASE("an unreachable store is asked less and less often, and gets answers once it is back") {
   const test::Simulation simulation(1);
   Rank rank;
   rank.is_lost = true;
   FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
-  pause_for(kLooks);
+  pause_for(20 * kLooks);
+  CHECK(rank.gets == 5);
   rank.is_lost = false;
-  pause_for(kLooks);
-  CHECK(rank.gets == 1);
-  CHECK(rank.answer() == std::nullopt);
+  pause_for(20 * kLooks);
+  CHECK(rank.answer() == Answer{Presence::kHere});
 }
 
 /// Simulates a worker that waits for a series of messages, each for `wait`, for `time` in total.
