@@ -24,7 +24,8 @@ constexpr ContentTag kDigests{.content = Content::kHeld};
 
 void Comparison::add(int owner, void* part, std::size_t bytes, DType dtype) {
   if (!checks_.on()) return;
-  const auto index = static_cast<std::size_t>(owner);
+  has_owners_ = owner != Held::kNobody;
+  const auto index = static_cast<std::size_t>(has_owners_ ? owner : 0);
   if (results_.size() <= index) results_.resize(index + 1);
   results_[index].push_back({part, bytes, dtype});
 }
@@ -47,11 +48,12 @@ void Comparison::run(bool draws) {
     }
     if (!split) {
       split = split_of(results);
-      if (group_.path().algorithm == Algorithm::kRing) add_helpers(*split, satisfied);
+      if (!has_owners_) add_helpers(*split, satisfied);
     }
     fail(*split);
   }
   results_.clear();
+  repairs_ = {};
 }
 
 Beacon::Numbers Comparison::run_and_draw() {
@@ -166,10 +168,9 @@ std::optional<Split> Comparison::split_before_results() const {
 }
 
 std::vector<Held> Comparison::results() const {
-  const bool ring = group_.path().algorithm == Algorithm::kRing;
   std::vector<Held> results;
   for (std::size_t i = 0; i < results_.size(); ++i) {
-    const int owner = ring ? Held::kNobody : static_cast<int>(i);
+    const int owner = has_owners_ ? static_cast<int>(i) : Held::kNobody;
     results.push_back(held(first_result() + i, owner, describe(owner)));
   }
   return results;
@@ -238,9 +239,9 @@ void Comparison::warn(int owner, int from) const {
                             group_.rank_of(from), " sends it again"));
 }
 
-/// In a ring, ranks whose result differs from the majority's may have been denied the correct one
-/// by ranks that reported no difference or whose resend did not help. Those ranks become suspects
-/// too, unless they are a majority of the remaining ranks.
+/// Without owners, ranks whose result differs from the majority's may have been denied the correct
+/// one by ranks that reported no difference or whose resend did not help. Those ranks become
+/// suspects too, unless they are a majority of the remaining ranks.
 void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) const {
   std::set<int> helpers;
   for (const int rank : satisfied) helpers.insert(group_.rank_of(rank));

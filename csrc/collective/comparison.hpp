@@ -47,7 +47,7 @@ class Comparison {
         beacon_(group) {}
 
   /// Adds a part of the result that should be identical on all ranks. It must live until run().
-  /// @param owner  the rank that combined it for all; 0 in a ring, which has no owners
+  /// @param owner  the rank that combined it for all, or Held::kNobody for every part
   void add(int owner, void* part, std::size_t bytes, DType dtype);
   /// Compares and repairs. A later call also covers what was broadcast and added in between.
   /// @throws ContradictionError  if the ranks hold different data
@@ -96,7 +96,8 @@ class Comparison {
   const Subgroup& parts_;
   const Checks& totals_;
   const MessageReader& reader_;
-  std::vector<std::vector<Part>> results_;  // indexed by owner; a ring has one entry
+  std::vector<std::vector<Part>> results_;  // indexed by owner, or a single entry
+  bool has_owners_ = true;
   Beacon beacon_;
   Repairs repairs_;
   std::vector<Healed> healed_;

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "csrc/rank_lists.hpp"
+#include "csrc/terms.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -100,14 +101,14 @@ const Field kFields[] = {
     {"fused", [](const Header& h) { return std::string(to_text(h.fused)); }},
     {"planned", [](const Header& h) { return true_or_false(h.planned != 0); }},
     {"integrity", [](const Header& h) { return std::string(to_text(h.integrity)); }},
-    {"audit_rate", [](const Header& h) { return concat(std::bit_cast<double>(h.audit_rate)); }},
+    {"audit_rate", [](const Header& h) { return value_text(std::bit_cast<double>(h.audit_rate)); }},
     {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }},
     {"ranks_per_voter", [](const Header& h) { return std::to_string(h.more_ranks + 1); }},
     {"device kind", [](const Header& h) { return std::string(h.kind); }, Agree::kOnOneKind},
     {"previous output", describe_previous, Agree::kIfFilled},
     {"the fastest path", [](const Header& h) { return std::string(to_text(h.path)); },
      Agree::kIfFilled},
-    {"weight_cap", [](const Header& h) { return concat(weight_cap_of(h)); }, Agree::kIfFilled},
+    {"weight_cap", [](const Header& h) { return value_text(weight_cap_of(h)); }, Agree::kIfFilled},
     {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
     {"ignored ranks", describe_ignored, Agree::kIfFilled},
     {"vote", describe_vote, Agree::kNever},

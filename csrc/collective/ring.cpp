@@ -175,7 +175,7 @@ class Ring final : public Reduction {
   void combine_wanted(Add& add) {
     combine(add, wanted(call_, add.grid, tools_.vectors.rank()), add.bucket.out);
     if (call_.operation == Operation::kAllReduce) {
-      comparison_.add(0, add.bucket.out, add.bytes(add.bucket.d), add.bucket.dtype);
+      comparison_.add(Held::kNobody, add.bucket.out, add.bytes(add.bucket.d), add.bucket.dtype);
     }
     add.release();
   }

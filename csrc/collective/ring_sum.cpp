@@ -215,6 +215,13 @@ void RingSum::use_nodes(int ranks_per_node) {
   whole_share_ = share_of(decide_mean(plain_votes(1), device_), {0});
 }
 
+Range RingSum::owned_by(std::int64_t d, int rank) const {
+  const Range part = ring_shard(d, ranks_per_node_, rank % ranks_per_node_);
+  const Range own =
+      ring_shard(part.size(), group_.size() / ranks_per_node_, rank / ranks_per_node_);
+  return {part.begin + own.begin, part.begin + own.end};
+}
+
 void RingSum::add_term(void* share, const Bucket& bucket, Range columns, const void* partial,
                        void* out) {
   if (columns.size() == 0) return;
@@ -239,13 +246,16 @@ void RingSum::sum_by_transport(const Bucket& bucket, void* out) {
   const bool is_long = bytes_of(bucket, bucket.d) / kHeadParts >= group_.path().chunk_bytes;
   const std::int64_t head = is_long ? ring_shard(bucket.d, kHeadParts, 0).end : bucket.d;
   std::byte* const tail = column_of(bucket, out, head);
+  // Later work may reuse scratch memory, so only a sum in the caller's vector stays in flight.
+  const bool overlaps = group_.path().overlaps_sums && out == bucket.out;
+  const auto overlap = overlaps ? PlainSum::Overlap::kLaterWork : PlainSum::Overlap::kNothing;
   add_term(own_share(), bucket, {0, head}, nullptr, out);
   group_.transport().await_device();
   add_term(own_share(), bucket, {head, bucket.d}, nullptr, tail);
-  group_.sum({out, out, head, bucket.dtype});
+  group_.sum({out, out, head, bucket.dtype, false, overlap});
   if (head == bucket.d) return;
   group_.transport().await_device();
-  group_.sum({tail, tail, bucket.d - head, bucket.dtype});
+  group_.sum({tail, tail, bucket.d - head, bucket.dtype, false, overlap});
 }
 
 Subgroup RingSum::node() const {

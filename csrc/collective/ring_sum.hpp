@@ -43,8 +43,12 @@ class RingSum {
   /// too.
   void use_nodes(int ranks_per_node);
 
+  /// The columns of an all_reduce() whose sum `rank` completes, unless the transport sums.
+  Range owned_by(std::int64_t d, int rank) const;
+
   /// out [d] = the sum over all ranks. If `out` is null, this rank only takes part. It returns
   /// once the last messages are posted, and the next all_reduce() or drain() completes the result.
+  /// On a device, the event or the kernel that ends the exchange waits for it.
   /// @param between_messages  is called repeatedly while messages are in flight
   void all_reduce(const Bucket& bucket, const std::function<void()>& between_messages);
   void drain();

@@ -376,9 +376,12 @@ class Sketched final : public Reduction {
     sum_.all_reduce(bucket, tools_.send_next_header);
     if (!tools_.vectors.path().overlaps_sums) sum_.drain();
     if (call_.operation != Operation::kAllReduce) return;
+    const std::size_t size = size_of(bucket.dtype);
+    if (tools_.vectors.has_sum()) {  // NCCL does not say which rank completes a column.
+      return comparison_.add(Held::kNobody, bucket.out, bucket.d * size, bucket.dtype);
+    }
     for (int owner = 0; owner < votes_.ranks; ++owner) {
-      const Range columns = ring_shard(bucket.d, votes_.ranks, owner);
-      const std::size_t size = size_of(bucket.dtype);
+      const Range columns = sum_.owned_by(bucket.d, owner);
       comparison_.add(owner, static_cast<std::byte*>(bucket.out) + columns.begin * size,
                       columns.size() * size, bucket.dtype);
     }

@@ -17,6 +17,7 @@ integrity::Sha256 hash_of(Header header) {
   if (header.version != kVersion) header = {.version = header.version};
   if (header.refused != 0) header = {.step = header.step, .refused = 1};
   if (!needs_one_kind(header)) write_text(header.kind, "");
+  if (header.message == MessageKind::kFinish) header.count = 0;  // Only a single call has one.
   header.rank = 0;
   header.nonce = 0;
   header.place = 0;

@@ -65,19 +65,27 @@ struct ContentTag {
 
 /// The sum of one vector from every rank.
 struct PlainSum {
+  /// What may run at the same time as the sum. A transport may treat all values as kNothing.
+  enum class Overlap : std::uint8_t {
+    kNothing,
+    kLaterWork,    ///< the device's work until the next sum, which must not touch the buffers
+    kEarlierSums,  ///< The sum is small, and follows the device's work without await_device().
+  };
+
   const void* x = nullptr;  ///< [count], or [ranks, count] if it scatters
   void* out = nullptr;      ///< [count]; it may be x, or this rank's row of x
   std::int64_t count = 0;
   DType dtype = DType::kFloat32;
-  bool scatters = false;  ///< reduce-scatter: rank k gets the sum of all ranks' row k
+  bool scatters = false;                ///< reduce-scatter: rank k gets the sum of all ranks' row k
+  Overlap overlap = Overlap::kNothing;  ///< kEarlierSums must be given on all ranks or none.
 };
 
 /// The collectives that a library such as NCCL has itself, among some ranks.
 class Collectives {
  public:
   virtual ~Collectives() = default;
-  /// Enqueues the sum like a batch of messages, and orders the device's later work after it.
-  /// @throws PeerError
+  /// Enqueues the sum like a batch of messages, and orders the device's later work after it, unless
+  /// PlainSum::overlap says otherwise. @throws PeerError
   virtual void sum(const PlainSum& /*sum*/) { throw Error("this transport has no sum of its own"); }
   /// Like sum(), but completes `table` [a row of `row_bytes` for each rank], in which this rank has
   /// written its own row.

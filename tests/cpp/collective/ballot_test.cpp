@@ -124,8 +124,8 @@ TEST_CASE("if too few participate, every rank gets an error, and the next call w
 
 TEST_CASE("ranks that do not count alike all get an error") {
   for (const std::string& message : told<MismatchError>(
-           "mean", [](int rank) { return Ballot{.weight_cap = rank == 1 ? 3.0 : 2.0}; })) {
-    CHECK(message == "ranks disagree on weight_cap: 2 from ranks 0, 2; 3 from rank 1");
+           "mean", [](int rank) { return Ballot{.weight_cap = rank == 1 ? 2.0000001 : 2.0}; })) {
+    CHECK(message == "ranks disagree on weight_cap: 2 from ranks 0, 2; 2.0000001 from rank 1");
   }
   for (const std::string& message : told<MismatchError>(
            "mean", [](int rank) { return rank == 1 ? Ballot{.ignored = {0}} : Ballot(); })) {

@@ -399,6 +399,23 @@ TEST_CASE("the ranks of a node add up their vectors before these cross the netwo
   if (d > 1) CHECK((n == 6 ? crossed == 4 * d / 3 : crossed > 6 * d));
 }
 
+TEST_CASE("checked repairs a result that is altered inside a node from the rank that summed it") {
+  std::vector<Bytes> right = test::random_vectors(4, 4000, kFloat);
+  std::vector<Bytes> x = right;
+  const CommunicatorOptions options = sketched(1, Integrity::kChecked);
+  setenv("LOCAL_WORLD_SIZE", "2", 1);
+  reduce_with(right, Rule(), options, 0, [](test::Message&) {});
+  bool is_altered = false;
+  const std::vector<std::string> errors = reduce_with(x, Rule(), options, 0, [&](test::Message& m) {
+    if (!m.holds(Content::kCombined) || m.peer != 1 || m.size() == 0) return;
+    if (!std::exchange(is_altered, true)) m.flip(m.size() - 4);
+  });
+  unsetenv("LOCAL_WORLD_SIZE");
+  CHECK(is_altered);
+  CHECK(errors == std::vector<std::string>(4));
+  CHECK(x == right);
+}
+
 TEST_CASE("rules that compare coordinates are refused on all ranks, unless the call is exact") {
   test::run(7, sketched(), [](Communicator& communicator) {
     float x = static_cast<float>(communicator.rank());

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <array>
 #include <bit>
+#include <cmath>
 #include <cstdint>
 #include <set>
 #include <span>
@@ -131,6 +132,46 @@ TEST_CASE("checked voters: a repaired part reaches all ranks of its voter") {
       reduce({.before_send = link}, rule, options_of(Algorithm::kSharded, Integrity::kChecked));
   check_results(outcome, rule, Algorithm::kSharded);
   CHECK(outcome.warnings.size() == 1);
+}
+
+TEST_CASE("checked voters: the same link is repaired in each bucket") {
+  const test::Simulation simulation(1);
+  int flips = 0;
+  const auto link = [&, is_armed = false](Message& m) mutable {
+    is_armed = is_armed || m.holds(Content::kSketch);
+    if (!m.holds(Content::kCombined) || m.peer != kBad + kMembers || m.size() == 0) return;
+    if (!std::exchange(is_armed, false)) return;
+    m.flip(2);
+    ++flips;
+  };
+  const auto script_of = [&](int rank) { return rank == kBad ? Script{link} : Script{}; };
+  test::run(test::scripted_group(kRanks, script_of),
+            options_of(Algorithm::kSketched, Integrity::kChecked), [](Communicator& communicator) {
+              std::vector<Bytes> x(2, test::constant_vector(3, kColumns, kFloat));
+              Exchange exchange = communicator.begin(Rule::parse("clipped_mean(f=1)"));
+              for (Bytes& bucket : x) exchange.add(bucket.data(), kColumns, kFloat);
+              exchange.finish().wait();
+              test::expect(x[0] == x[1] && x[0] == test::constant_vector(3, kColumns, kFloat),
+                           "the result");
+            });
+  CHECK(flips == 2);
+}
+
+TEST_CASE("checked voters: all_reduce on some ranks meets begin, add and finish on others") {
+  const test::Simulation simulation(1);
+  const auto reduce_once = [](Communicator& communicator) {
+    double x = communicator.rank();
+    if (communicator.rank() == kBad) {
+      Exchange exchange = communicator.begin(Rule());
+      exchange.add(&x, 1, DType::kFloat64);
+      exchange.finish().wait();
+    } else {
+      communicator.all_reduce(&x, 1, DType::kFloat64, Rule()).wait();
+    }
+    test::expect(std::abs(x - 5.5) < 1e-12, "the mean");
+  };
+  CHECK_NOTHROW(
+      test::run(kRanks, options_of(Algorithm::kSharded, Integrity::kChecked), reduce_once));
 }
 
 TEST_CASE("checked voters: an audit blames an owner that gives all ranks the same wrong result") {
