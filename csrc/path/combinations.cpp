@@ -92,6 +92,10 @@ constexpr Feature kFindsUnused{"`find_unused_parameters`",
     [](const Query& q) { return q.use.finds_unused; }};
 constexpr Feature kReplicaChecks{"replica checks over the same communicator",
     [](const Query& q) { return q.use.compares_replicas; }};
+constexpr Feature kChecksRanksOfVoters{"`robust_buffers` or `check_replicas` with voters",
+    [](const Query& q) { return q.use.checks_ranks_of_voters; }};
+constexpr Feature kMesh{"`mesh`",
+    [](const Query& q) { return q.use.has_mesh; }};
 constexpr Feature kHostWork{"`probe_every`, `Replay`, `robust_buffers`, `check_replicas(every=)`, `tamper`, "
     "`measure_every`, a watch that acts",
     [](const Query& q) { return !q.use.host_work.empty(); },
@@ -145,6 +149,12 @@ constexpr Conflict kConflicts[] = {
     {&kSurvive, &kFindsUnused,
      "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in each step "
      "which parameters they used, and waits for those that are lost"},
+    {&kSurvive, &kChecksRanksOfVoters,
+     "robust_buffers and check_replicas compare single ranks and need all of them, so they cannot "
+     "be used with both survive and ranks_per_voter"},
+    {&kTensorParallel, &kMesh,
+     "mesh cannot be combined with tensor parallelism, because it lacks the tensor-parallel ranks "
+     "of each replica: give fully_shard both of its dimensions"},
     {&kTensorParallel, &kSurvive,
      "survive cannot apply with tensor parallelism: a lost rank takes its part of the model along"},
     {&kTensorParallel, &kVoters,

@@ -35,7 +35,9 @@ struct Use {
   bool lacks_sum = false;             ///< The transport has no sum of its own.
   bool finds_unused = false;          ///< DDP's find_unused_parameters
   bool compares_replicas = false;     ///< The ranks vote on their parameters or buffers.
-  std::string_view host_work = {};    ///< an option that makes the host act in a training step
+  bool checks_ranks_of_voters = false;  ///< They do so beside a communicator that has voters.
+  bool has_mesh = false;                ///< The caller passes FSDP2's `mesh`.
+  std::string_view host_work = {};      ///< an option that makes the host act in a training step
 };
 
 /// Returns why the path does not support this use, or "" if it does.

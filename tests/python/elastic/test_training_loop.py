@@ -2,6 +2,7 @@
 """Rendezvous.train: each step counts once, and only communication failures are retried."""
 
 import re
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -98,6 +99,33 @@ def test_too_few_survivors_wait_for_the_restarted_processes(port):
 
     ends = run(5, body, lost={0, 1}, init=False, limit=90)[2:]
     assert ends == [([0, 1, 2, 3, 4, 5], STEPS), ([3, 4, 5], STEPS), ([3, 4, 5], STEPS)]
+
+
+def test_the_partner_of_a_lost_process_waits_until_their_voter_is_whole(port):
+    def body(process):
+        store, groups = dist.TCPStore("127.0.0.1", port), []
+        if process == 6:
+            store.wait(["has trained without it"])
+        rendezvous = rendezvous_at(port, 3 if process == 6 else process, 6)
+
+        def take_step(ddp, optimizer, step):
+            if process == 3 and step == 1:
+                die()
+            descend(ddp, optimizer)
+            if step == 3:
+                store.set("has trained without it", "")
+                while len(groups) < 3 and not rendezvous._returned():
+                    time.sleep(0.1)
+
+        def on_join(robust, step):
+            groups.append(rendezvous.ranks)
+
+        rendezvous.train(*replica(), take_step, STEPS, "mean", on_join=on_join, ranks_per_voter=2)
+        return groups
+
+    groups, everyone = run(7, body, lost={3}, init=False, limit=120), tuple(range(6))
+    assert groups[0] == [everyone, (0, 1, 4, 5), everyone]
+    assert groups[2] == [everyone, everyone] and groups[6] == [everyone]
 
 
 def alone(take_step, **options) -> None:

@@ -158,13 +158,18 @@ class Rendezvous:
 
         def wrap() -> tuple[DistributedDataParallel, Robust]:
             ddp = DistributedDataParallel(module, **(defaults | dict(ddp_options or {})))
-            return ddp, robustify(ddp, rule, **options)
+            robust = robustify(ddp, rule, **options)
+            self._assembly.use_voters(robust.communicator.ranks_per_voter)
+            return ddp, robust
 
         def join(step: int, expected: Sequence[int]) -> int:
             agreed = self._join(replica, step, (), expected, rechecks)
             replica.discard_step()
             return agreed
 
+        if options.get("ranks_per_voter", 1) != 1:
+            # The size of a node is known only in a group. Until then, others propose smaller groups.
+            self._assembly.use_voters(self.size)
         progress, replica = Progress(optimizer, scheduler), Replica(module, optimizer, state)
         rechecks = Rechecks(replica, steps)
         loop = Loop(self, optimizer, progress, take_step, on_join, wrap, rechecks.after_step)
@@ -269,7 +274,8 @@ class Rendezvous:
             return []
         seen = self._newcomers.look(range(len(self.ranks)))
         dist.all_reduce(seen, dist.ReduceOp.MAX)
-        return [rank for rank, calls in enumerate(seen.tolist()) if calls]
+        waiting = {rank for rank, calls in enumerate(seen.tolist()) if calls}
+        return sorted(self._assembly.whole_voters(waiting))
 
     def _leave(self) -> None:
         """Closes this process's communicators and connections, and destroys the old group."""

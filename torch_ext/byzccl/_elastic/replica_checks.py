@@ -120,11 +120,7 @@ def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communi
     """
     if communicator.ranks_per_voter == communicator._options.parts == 1:
         return communicator
-    if communicator.survives:
-        raise InvalidArgument(
-            "robust_buffers and check_replicas compare single ranks and need all of them, so they "
-            "cannot be used with both survive and ranks_per_voter"
-        )
+    _C.check_training(survives=communicator.survives, checks_ranks_of_voters=True)
     if group.size() > _C.most_vectors:
         raise InvalidArgument(
             "robust_buffers and check_replicas compare single ranks, not voters, and take at most "

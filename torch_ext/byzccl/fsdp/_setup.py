@@ -12,6 +12,7 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import Unpack
 
+from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._probe import prober, trial
@@ -215,11 +216,7 @@ def robustify(
         _probes.check(groups)
     split = None
     if any(group.is_split_further for group in groups):
-        if mesh is not None:
-            raise InvalidArgument(
-                "mesh cannot be combined with tensor parallelism, because it lacks the "
-                "tensor-parallel ranks of each replica: give fully_shard both of its dimensions"
-            )
+        _C.check_training(is_tensor_parallel=True, has_mesh=mesh is not None)
         split = TensorParallel(groups)
     reduction = None
     if mesh is not None or replicated == {True}:

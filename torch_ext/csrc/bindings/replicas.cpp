@@ -147,6 +147,8 @@ void bind_membership(py::module_& m) {
            py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("least"),
            py::arg("timeout_ms"))
       .def_property_readonly("ranks", &Membership::ranks)
+      .def("use_voters", &Membership::use_voters, py::arg("ranks_per_voter"))
+      .def("whole_voters", &Membership::whole_voters, py::arg("processes"))
       .def(
           "join",
           [](Membership& membership, const std::vector<int>& left, const std::vector<int>& waiting,

@@ -5,6 +5,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/pause.hpp>
 #include <charconv>
+#include <map>
 #include <optional>
 #include <random>
 #include <sstream>
@@ -95,6 +96,14 @@ std::vector<int> Membership::ranks() const {
   return ranks_;
 }
 
+std::set<int> Membership::whole_voters(std::set<int> processes) const {
+  std::map<int, int> present;
+  for (const int rank : processes) ++present[rank / ranks_per_voter_];
+  std::erase_if(processes,
+                [&](int rank) { return present[rank / ranks_per_voter_] < ranks_per_voter_; });
+  return processes;
+}
+
 std::int64_t Membership::join(const std::vector<int>& left, const std::vector<int>& waiting,
                               std::int64_t step, const Process& process) {
   const std::vector<int> all = recovery::Members::all(size_).ranks;
@@ -104,7 +113,7 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
   for (int losses = 1;; ++losses) {
     process.leave();
     const std::string name = heartbeat_name({step, is_survivor_});
-    const Formation formation = gather(wanted, name, process);
+    const Formation formation = gather(whole_voters(wanted), name, process);
     try {
       const Group group = form(formation, process);
       is_survivor_ = group.votes;  // a non-voter's state is incomplete until it has entered
@@ -135,8 +144,12 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
     std::erase_if(here, [&](const auto& one) { return lists(last.names, one.first, one.second); });
     const bool is_first = last.id == kBeforeFirst;
     if (!is_first) patience = kTimeoutsForLaterGroups * timeout_;
-    if (std::ssize(here) == size_ || (!is_first && may_lack_some(here, wanted, monitor.quiet()))) {
-      timed_store_.put_first(last.id + "/next", new_formation(here));
+    std::set<int> processes;
+    for (const auto& [rank, ignored] : here) processes.insert(rank);
+    recovery::HeartbeatNames next;
+    for (const int rank : whole_voters(processes)) next[rank] = here[rank];
+    if (std::ssize(next) == size_ || (!is_first && may_lack_some(next, wanted, monitor.quiet()))) {
+      timed_store_.put_first(last.id + "/next", new_formation(next));
       continue;
     }
     for (int ranks = 0; ranks < size_; ranks += kRanksPerPause) {

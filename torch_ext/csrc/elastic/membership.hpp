@@ -56,6 +56,12 @@ class Membership {
   /// The processes in the current group, in ascending order. Any thread may call this.
   std::vector<int> ranks() const;
 
+  /// A group that this process proposes has all or none of each `ranks_per_voter` consecutive
+  /// processes. Those that are left out wait for the rest of their voter.
+  void use_voters(int ranks_per_voter) { ranks_per_voter_ = ranks_per_voter; }
+  /// Returns those of `processes` whose whole voter is among them.
+  std::set<int> whole_voters(std::set<int> processes) const;
+
   /// Leaves the current group and enters the next one. Retries if a rank is lost meanwhile.
   /// @param left     the surviving ranks of the current group
   /// @param waiting  the processes whose heartbeats those ranks have seen
@@ -88,6 +94,7 @@ class Membership {
   const int least_;
   const std::chrono::milliseconds timeout_;
   TimedStore timed_store_;
+  int ranks_per_voter_ = 1;
   bool is_survivor_ = false;
   mutable std::mutex mutex_;  // for threads that read ranks_ while join() sets it
   std::vector<int> ranks_;
