@@ -95,3 +95,18 @@ def test_the_tensors_of_a_sum_that_nobody_waits_for_keep_their_memory():
         assert out.tolist() == [3] * 1000
 
     on_gpus(N, body)
+
+
+def test_a_planned_sum_does_not_wait_for_the_end_of_a_coalescing_region(monkeypatch):
+    monkeypatch.setenv("BYZCCL_FUSED", "0")
+
+    def body(rank):
+        options = byzccl.Options("median", assume_gradients=True, planned=True)
+        group = dist.new_group(backend="byzccl", pg_options=options)
+        for _ in range(3):
+            x = torch.full((6,), (1.0, 2.0, 100.0)[rank], device="cuda")
+            with dist._coalescing_manager(group, device=x.device):
+                dist.all_reduce(x, group=group)
+            assert x.tolist() == [6] * 6
+
+    on_gpus(N, body)

@@ -294,6 +294,7 @@ class ForwardingBackend : public c10d::Backend {
     if (region_) region_->push_back(work);
     return work;
   }
+  bool is_coalescing() const { return region_.has_value(); }
   /// Called before a call that reads or writes `tensors` is forwarded.
   virtual void before_forwarding(const Tensors& tensors, bool is_collective) = 0;
   void drop_inner() { inner_.clear(); }

@@ -96,7 +96,7 @@ namespace {
 struct IsOver {};
 
 /// How long a group that is being destroyed waits for the ranks of its first reduction.
-constexpr std::chrono::seconds kTimeToMeet{3};
+constexpr std::chrono::seconds kRendezvousTime{3};
 
 }  // namespace
 
@@ -112,7 +112,7 @@ ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int
                        .device = c10::DeviceTypeName(device.type(), true),
                        .interrupt =
                            [this] {
-                             if (Clock::now() >= meeting_ends_.load()) throw IsOver();
+                             if (Clock::now() >= rendezvous_ends_.load()) throw IsOver();
                            },
                        .ranks_per_voter = options_.ranks_per_voter,
                        .global_rank = global_rank},
@@ -121,7 +121,7 @@ ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int
           [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); })) {}
 
 ReductionQueue::~ReductionQueue() {
-  meeting_ends_ = std::min(meeting_ends_.load(), Clock::now() + kTimeToMeet);
+  rendezvous_ends_ = std::min(rendezvous_ends_.load(), Clock::now() + kRendezvousTime);
   if (getpid() == maker_) return;
   // A forked process lacks the threads that these would wait for, so it leaks them.
   // NOLINTBEGIN(bugprone-unused-return-value,bugprone-unhandled-exception-at-new)
@@ -132,7 +132,7 @@ ReductionQueue::~ReductionQueue() {
 }
 
 void ReductionQueue::push(Reduction reduction, c10::intrusive_ptr<ReductionWork> work,
-                          std::chrono::milliseconds timeout) {
+                          std::chrono::milliseconds timeout, bool is_in_nccl_group) {
   if (getpid() != maker_) {
     throw Error(concat("the process group was made in process ", maker_, " and is used in ",
                        getpid(), ", which was forked from it: there, make one of its own"));
@@ -143,13 +143,13 @@ void ReductionQueue::push(Reduction reduction, c10::intrusive_ptr<ReductionWork>
     task.ready.emplace(device_.type()).record(of_device.getStream(device_));
   }
   std::unique_lock one_at_a_time(pushing_);
-  if (runs_here()) {
+  if (!is_in_nccl_group && runs_here()) {
     const c10::OptionalStreamGuard guard(stream_);
     return run_and_complete(task);
   }
   BYZCCL_CHECK(!is_capturing(device_),
-               "a CUDA graph can capture a sum only with the option planned, and after the same "
-               "sum has run once");
+               "a CUDA graph can capture a sum only with the option planned, outside a coalescing "
+               "region, and after the same sum has run once");
   const c10::intrusive_ptr<ReductionWork> pushed = task.work;
   {
     const std::lock_guard lock(mutex_);
@@ -183,7 +183,7 @@ std::vector<c10::intrusive_ptr<ReductionWork>> ReductionQueue::pending() {
 }
 
 void ReductionQueue::abort(std::string_view reason) noexcept {
-  meeting_ends_ = Clock::now();
+  rendezvous_ends_ = Clock::now();
   const std::lock_guard lock(mutex_);
   if (!aborted_) aborted_ = reason;
   if (communicator_) communicator_->abort(reason);

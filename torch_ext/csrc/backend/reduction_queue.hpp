@@ -94,9 +94,10 @@ class ReductionQueue {
   /// Completes `work` when the reduction has ended. On a CUDA device the tensors are read in the
   /// order of torch's current stream.
   /// @param timeout  as in CommunicatorOptions, for this reduction
+  /// @param is_in_nccl_group  whether NCCL would postpone the calls of this thread
   /// @throws Error in a forked process, InvalidArgument if a CUDA graph cannot capture the call
   void push(Reduction reduction, c10::intrusive_ptr<ReductionWork> work,
-            std::chrono::milliseconds timeout);
+            std::chrono::milliseconds timeout, bool is_in_nccl_group);
 
   /// Returns the Works that have not completed. In a callback of one of their futures the result is
   /// empty, because the callback runs on the queue's thread and must not wait for them.
@@ -125,7 +126,7 @@ class ReductionQueue {
   const at::Device device_;
   const std::optional<c10::Stream> stream_;  // All reductions on a CUDA device use it.
   std::mutex pushing_;                       // serializes push(); lock it before `mutex_`
-  std::atomic<Deadline> meeting_ends_ = Deadline::max();
+  std::atomic<Deadline> rendezvous_ends_ = Deadline::max();
 
   // Only the thread that runs a reduction uses these.
   bool uses_plans_ = false;  // It is false until there is a communicator.

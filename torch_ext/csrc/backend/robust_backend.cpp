@@ -84,17 +84,17 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
 
   const std::vector<std::string>& robust = options_->collectives;
   const auto is_dense = [](const at::Tensor& tensor) { return tensor.layout() == at::kStrided; };
-  std::string_view obstacle;
+  std::string_view reason;
   if (std::find(robust.begin(), robust.end(), collective) == robust.end()) {
-    obstacle = "collectives";
+    reason = "collectives";
   } else if (!std::all_of(tensors.begin(), tensors.end(), is_dense)) {
-    obstacle = "sparse";
+    reason = "sparse";
   } else if (numel < options_->min_numel) {
-    obstacle = "min_numel";
+    reason = "min_numel";
   }
-  // The review runs even with an obstacle, so that the host can warn of an unprotected gradient.
-  const bool takes_rule = !host_.review || host_.review({obstacle, options_->assume_gradients});
-  return takes_rule && obstacle.empty() ? sum : std::nullopt;
+  // The review runs even with such a reason, so that the host can warn of an unprotected gradient.
+  const bool takes_rule = !host_.review || host_.review({reason, options_->assume_gradients});
+  return takes_rule && reason.empty() ? sum : std::nullopt;
 }
 
 WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* title,
@@ -115,7 +115,10 @@ WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* titl
   auto work = c10::make_intrusive<ReductionWork>(getRank(), type, title, inputs, results, ++sums_);
   const std::shared_ptr<ReductionQueue> held = queue;
   lock.unlock();  // push() may wait for other ranks, and abort() must be able to end that.
-  held->push(std::move(reduction), work, std::clamp(timeout, milliseconds(1), kLongest));
+  held->push(std::move(reduction), work, std::clamp(timeout, milliseconds(1), kLongest),
+             is_coalescing());
+  // The end of the region launches the inner backend's calls, which must follow this one.
+  if (is_coalescing() && device.is_cuda()) wait_until_sums_are_enqueued();
   return begun(std::move(work));
 }
 

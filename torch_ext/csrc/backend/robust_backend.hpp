@@ -40,7 +40,7 @@ struct BackendOptions : c10d::Backend::Options {
 /// A floating-point sum requested from a group that has a rule.
 struct SumCall {
   /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
-  std::string_view obstacle;
+  std::string_view reason;
   bool assume_gradients;
 };
 

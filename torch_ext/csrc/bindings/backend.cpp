@@ -34,7 +34,7 @@ bool review_sum(const SumCall& call) {
   const py::gil_scoped_acquire gil;
   PyObject* const frame = reinterpret_cast<PyObject*>(PyEval_GetFrame());
   return py::module_::import("byzccl.backend._sums")
-      .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.obstacle,
+      .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.reason,
                       call.assume_gradients)
       .cast<bool>();
 }
