@@ -28,6 +28,7 @@ GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
 CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),AUTO)
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
+TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python,torch_on_cpu)
 # $(call while_building,TARGET,COMMAND) gives the build the time in which COMMAND leaves a core idle.
 while_building = nice $(BUILD) $(1) >build/background.log 2>&1 & build=$$!; \
 	trap 'pkill -P $$build' EXIT; $(2); \
@@ -74,7 +75,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
          soak stalls fuzz tidy
 
-.PHONY: help demo test ci nightly setup build package test-build test-package ctest ctest-whole pytest \
+.PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-whole tsan tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
@@ -82,8 +83,8 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
-	@echo 'make test       style, docs, build, the C++, emulated CUDA and Python tests, and earlier releases'
-	@echo 'make ci         make test, then slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
+	@echo 'make test       build, the C++, emulated CUDA and Python tests, and earlier releases'
+	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
 	@echo 'make ctest-whole'
 	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
@@ -128,21 +129,25 @@ demo: package
 	$(call stage,Demo)
 	@$(BIN)/python -m byzccl demo $(ARGS)
 
-# Style and docs come first, because they fail within minutes.
 test: setup
-	$(call stage,Style and docs while the package builds)
+	$(call stage,Build)
 	@$(CONFIGURE_TEST)
-	@$(call while_building,byzccl_python,$(SUBMAKE) stage= lint docs)
+	@$(BUILD) byzccl_python
 	$(call stage,Python tests while the C++ tests build)
 	@$(call while_building,all,$(PYTHON_TESTS) -m 'not slow and not nightly')
 	$(call stage,C++ tests)
-	@$(CTEST) build -LE 'ptx|nightly'
+	@$(CTEST) build -LE 'ptx|nightly' -j $$(($(CORES) + 3))
 	$(call stage,Earlier releases)
 	@$(RELEASED)
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
 
-ci: test slow-pytest test-torch-cuda whole-build-test install-test tidy-new sanitize
+style: setup
+	$(call stage,Style and docs)
+	@$(CONFIGURE_TEST)
+	@$(call while_building,$(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
+
+ci: test style slow-pytest test-torch-cuda whole-build-test install-test tidy-new sanitize
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
@@ -160,7 +165,7 @@ test-torch-quick:
 test-torch-cuda: setup
 	$(call stage,Build for torch with CUDA tensors)
 	@$(CONFIGURE_TEST)
-	@$(BUILD) $(if $(GPU),byzccl_python,torch_on_cpu)
+	@$(BUILD) $(TORCH_CUDA_TARGET)
 	$(call stage,Python tests with CUDA tensors)
 	@BYZCCL_REQUIRE_GPU=1 $(if $(GPU),$(PYTEST),build/tests/emulators/torch_on_cpu/run $(PYTEST) -n $(CORES) --maxprocesses 8) \
 	  tests/python/gpu $(ARGS)
