@@ -22,11 +22,11 @@
 namespace byzccl {
 
 /// Every meaningful text is shorter. The limit keeps error messages that quote the text short.
-constexpr std::size_t kMostLetters = 400;
+constexpr std::size_t kMaxLetters = 400;
 
 /// @throws InvalidArgument
 inline void check_length(std::string_view text, std::string_view of) {
-  BYZCCL_CHECK(text.size() <= kMostLetters, "the text of ", of, " has at most ", kMostLetters,
+  BYZCCL_CHECK(text.size() <= kMaxLetters, "the text of ", of, " has at most ", kMaxLetters,
                " characters, got ", text.size());
 }
 

@@ -157,7 +157,7 @@ void combine_columns(const Vectors& vectors, std::int64_t first_column, const Wi
                      cudaStream_t stream);
 
 /// The maximum number of rows, and of vectors, that combine_mixes() supports.
-inline constexpr int kMostMixed = 16;
+inline constexpr int kMaxMixed = 16;
 
 /// Writes out [vectors.columns] like combine_columns(), but reads the vectors only once and does
 /// not need form_rows().

@@ -24,9 +24,9 @@ using rules::SketchedView;
 
 constexpr int kThreads = 128;
 /// Each block writes one sketch, which is then read back. kLeastRows limits that to an eighth of
-/// the float32 traffic, and kMostSketches limits the scratch to 4 MiB.
+/// the float32 traffic, and kMaxSketches limits the scratch to 4 MiB.
 constexpr std::int64_t kLeastRows = 16;
-constexpr std::int64_t kMostSketches = 512;
+constexpr std::int64_t kMaxSketches = 512;
 
 /// Consecutive columns that a thread loads at a time. More would need more sign words.
 template <class T>
@@ -207,7 +207,7 @@ struct Cut {
 
 Cut cut(const SketchedView& vector) {
   const std::int64_t all = std::max<std::int64_t>(1, vector.end_row() - vector.first_row());
-  const std::int64_t rows = std::max(kLeastRows, (all + kMostSketches - 1) / kMostSketches);
+  const std::int64_t rows = std::max(kLeastRows, (all + kMaxSketches - 1) / kMaxSketches);
   return {rows, (all + rows - 1) / rows};
 }
 

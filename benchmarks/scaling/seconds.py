@@ -15,6 +15,7 @@ from pathlib import Path
 from benchmarks.scaling.traffic import (
     ALGORITHMS,
     BY_NODE,
+    CACHE_LINE,
     CHUNK,
     ELEMENT,
     MOST_GATHERED,
@@ -104,6 +105,8 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
     "copies": [count - 2 * (i + 1) for i, count in enumerate(LAUNCHES["fused sharded"]["copies"])]
 }
 
+# The plan check of `sketched` has kSmallSumCtas of the 16 channels that NCCL uses between nodes.
+CHECK_CHANNELS = 8 / 16
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/ring_sum.cpp
 
 MEMORY, OPERATIONS = 4.3e12, 33.5e12  # a device's bytes and float32 operations per second
@@ -206,7 +209,8 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     if hop.what == "sum":
         return weighted_nccl_sum(cluster, job)
     if hop.what == "plans":
-        return Duration(latency=nccl_default(cluster, replace(job, bytes=job.n * hop.bytes)))
+        table = job.n * hop.bytes / (CHECK_CHANNELS if hop.bytes > SUMMARY else 1)
+        return Duration(latency=nccl_default(cluster, replace(job, bytes=table)))
     latency = nccl_ring(cluster, replace(job, bytes=0), passes=1)
     # The result of the all-gather is copied once, to remove its padding.
     pieces = max(1, math.ceil(job.bytes / MOST_GATHERED))
@@ -242,9 +246,29 @@ def host_seconds(algorithm: str, job: Job) -> float:
     )
 
 
+def overlapped(cluster: Cluster, job: Job, alone: Duration) -> Duration:
+    """A bucket of `sketched` prepares its sum during the sum of the bucket before.
+
+    That hides latency and the selection. It does not hide the passes over device memory or the
+    bytes of the plan check, because these compete with the sum for bandwidth.
+    """
+    own = weighted_nccl_sum(cluster, job)
+    preparation = alone.total - own.bytes - own.latency
+    # NCCL's protocol for small messages sends as many bytes of flags as of data.
+    on_links = 2 * moving(
+        cluster, *nccl_ring_sum(replace(job, bytes=job.n * (SUMMARY + CACHE_LINE)))
+    )
+    measure, _ = computing(job, job.n * SUMMARY)
+    summing = own + Duration(on_links, GAP, job.bytes / MEMORY + measure)
+    return summing + Duration(latency=max(0, preparation - summing.total))
+
+
 def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     """A planned call waits for nothing, so the host launches it while the device runs the last."""
     took = device_duration(cluster, algorithm, job)
+    is_sketched = algorithm == "sketched" or (algorithm == "sketched" + BY_NODE and not job.near)
+    if is_sketched and job.planned and not job.ends:
+        took = overlapped(cluster, job, took)
     behind = host_seconds(algorithm, job) - took.total if job.planned else 0
     return took + Duration(latency=max(0, behind))
 

@@ -13,6 +13,7 @@ from benchmarks.harness.results import STORED, read
 from benchmarks.harness.tables import table
 from benchmarks.scaling.seconds import (
     Cluster,
+    device_duration,
     duration,
     nccl_default,
     nccl_ring,
@@ -111,13 +112,13 @@ def overview(clusters: Sequence[Cluster]) -> str:
                 else "-"
                 for algorithm in algorithms
             ]
+            cells.insert(1, f"{device_duration(cluster, 'sketched', job).total / plain:.2f}")
             agreed = replace(job, planned=False)
             cells += [number(seconds(cluster, one, agreed) / plain) for one in unplanned]
             rows.append([f"{size(job.bytes)}, {name}, {n} ranks", number(1e3 * plain), *cells])
-    return table(
-        ["modelled call", "NCCL, ms", *algorithms, *(f"{one}, not planned" for one in unplanned)],
-        rows,
-    )
+    columns = [*algorithms, *(f"{one}, not planned" for one in unplanned)]
+    columns.insert(1, "sketched, alone")
+    return table(["modelled call", "NCCL, ms", *columns], rows)
 
 
 def pays_from(cluster: Cluster, n: int, one: str, other: str) -> str:

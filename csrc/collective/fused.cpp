@@ -9,7 +9,7 @@ namespace {
 
 /// Shared memory lies outside the framework's allocator and never shrinks. DDP's first step has
 /// one bucket with the whole gradient, which must not determine its size.
-constexpr std::size_t kMostSharedBytes = std::size_t{512} << 20;
+constexpr std::size_t kMaxSharedBytes = std::size_t{512} << 20;
 
 }  // namespace
 
@@ -32,7 +32,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
            .places = all ? std::move(places) : std::vector<std::uint64_t>(),
            .part = scatters ? bucket.d / plan_.ranks : 0,
            .out = bucket.out};
-  if (tools_.vectors.path().fused != Fused::kRequire) next_.most_shared = kMostSharedBytes;
+  if (tools_.vectors.path().fused != Fused::kRequire) next_.most_shared = kMaxSharedBytes;
   return reducer_.prepare(next_, [&](std::span<const std::byte> own) {
     tools_.drain();
     return gather(own);

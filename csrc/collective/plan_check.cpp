@@ -47,11 +47,16 @@ void PlanCheck::run_on_device(const LaunchedPlan& plan,
   if (plan.begins_step) table_.weights = device_.allocate(sizeof(double) * ranks);
   if (measures) table_.measures = device_.allocate(sizeof(double) * rules::measure_count(ranks));
   on_device_->begin_check(plan, table_, summarized ? &*summarized : nullptr);
-  everybody_.transport().await_device();
+  const bool overtakes = everybody_.path().overlaps_sums;
+  if (!overtakes) everybody_.transport().await_device();
   // Each rank has filled only its own row, so the sum is exact. NCCL can sum over a tree, whereas
   // its all-gather takes a step for every rank.
   void* const table = table_.memory.get();
-  everybody_.sum({table, table, static_cast<std::int64_t>(row_bytes * ranks / sizeof(float))});
+  everybody_.sum(
+      {.x = table,
+       .out = table,
+       .count = static_cast<std::int64_t>(row_bytes * ranks / sizeof(float)),
+       .overlap = overtakes ? PlainSum::Overlap::kEarlierSums : PlainSum::Overlap::kNothing});
   on_device_->compare(plan, table_);
 }
 

@@ -74,7 +74,9 @@ std::vector<int> PlanWatch::find_missing(int first, int limit) {
   try {
     for (int rank = first; rank < transport_.size() && std::ssize(missing) < limit; ++rank) {
       if (rank == transport_.rank()) continue;
-      if (transport_.store().get(key_of(rank)) != std::to_string(seen_.checks))
+      // A rank can be one check ahead, because it does not wait for the sum between the two.
+      const std::optional<std::string> checks = transport_.store().get(key_of(rank));
+      if (checks != std::to_string(seen_.checks) && checks != std::to_string(seen_.checks + 1))
         missing.push_back(rank);
     }
   } catch (const std::exception&) {

@@ -69,9 +69,12 @@ class PlannedExecutor final : public Executor {
     const Declaration mine =
         declare(task, task.message, task.bucket.previous != nullptr ? kHasPrevious : 0);
     if (mine.refusal) return mine.header.reason;
-    if (agreement_.find_plan(*task.request, mine.header) != nullptr) return "";
-    return "a CUDA graph cannot capture a call without a plan: make the same call once before the "
-           "capture";
+    const Request& request = *task.request;
+    const bool has_plan = agreement_.find_plan(request, mine.header) != nullptr;
+    if (has_plan && (!request.ballot.budget || request.budget.can_be_captured())) return "";
+    return concat("a CUDA graph cannot capture a call ",
+                  has_plan ? "with a new StepBudget" : "without a plan",
+                  ": make the same call once before the capture");
   }
 
   /// Leaves no stale or partial result in an exchange that could not be enqueued completely.

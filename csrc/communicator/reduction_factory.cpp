@@ -9,16 +9,17 @@
 namespace byzccl {
 namespace {
 
-/// Returns [voters] the number of participating ranks in each voter. Used as weights, these make
-/// all ranks count equally.
-std::vector<double> participating_ranks(const Votes& votes,
-                                        const std::vector<collective::Header>& headers, int max) {
-  std::vector<double> counts;
+/// Returns Votes::weights in proportion to the participating ranks of each voter, so that all ranks
+/// count equally.
+std::vector<double> weigh_by_ranks(const Votes& votes,
+                                   const std::vector<collective::Header>& headers, int max) {
+  std::vector<Vote> counts;
   counts.reserve(votes.voters.size());
   for (const int voter : votes.voters) {
-    counts.push_back(std::clamp<double>(std::bit_cast<double>(headers[voter].weight), 1, max));
+    const auto ranks = std::bit_cast<double>(headers[voter].weight);
+    counts.push_back({.weight = std::clamp<double>(ranks, 1, max)});
   }
-  return counts;
+  return count_votes(counts, max).weights;
 }
 
 }  // namespace
@@ -58,7 +59,12 @@ Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>&
   // Only a first call has this step's headers, and it reports too few voters as other calls do.
   if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
   request.votes_on_device = true;
-  return voting_->exchange(rule, request.ballot, agreement_.plan_check().weights());
+  // The cap limits the weights that ranks claim, and not the number of ranks in a voter.
+  Ballot ballot = request.ballot;
+  if (std::ranges::none_of(headers, [](const auto& header) { return header.weighs != 0; })) {
+    ballot.weight_cap = group_.path.ranks_per_voter;
+  }
+  return voting_->exchange(rule, ballot, agreement_.plan_check().weights());
 }
 
 /// Exchanges of other tensors must not share a history, so each layout has its own budget.
@@ -82,7 +88,7 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make_for_voters(
     const collective::Tools& tools, const Request& request, const Plan& plan, Votes votes) {
   if (!votes.on_device && votes.weights.empty() &&
       (takes_weights(plan) || !request.call.enforces)) {
-    votes.weights = participating_ranks(votes, agreement_.headers(), group_.path.ranks_per_voter);
+    votes.weights = weigh_by_ranks(votes, agreement_.headers(), group_.path.ranks_per_voter);
   }
   warn_if_unprotected(request.call, plan);
   // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.

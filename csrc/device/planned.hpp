@@ -83,7 +83,7 @@ struct PlanProgress {
 class ReplayLog {
  public:
   using Record = std::vector<std::byte>;
-  static constexpr unsigned kMostRecords = 16;
+  static constexpr unsigned kMaxRecords = 16;
 
   virtual ~ReplayLog() = default;
   /// Returns the latest records that it has not returned before, oldest first. It waits for no

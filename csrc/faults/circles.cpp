@@ -11,7 +11,7 @@
 namespace byzccl::collective {
 namespace {
 
-constexpr std::size_t kMostSuspects = 3;
+constexpr std::size_t kMaxSuspects = 3;
 
 /// The rank that `rank` was stuck on before any verdict, or -1 if there is none.
 int awaited_by(int rank, const Statements& words) {
@@ -25,7 +25,7 @@ int awaited_by(int rank, const Statements& words) {
 }  // namespace
 
 std::vector<int> Circle::suspects() const {
-  if (ranks.size() > kMostSuspects) return {};
+  if (ranks.size() > kMaxSuspects) return {};
   std::vector<int> suspects = ranks;
   std::sort(suspects.begin(), suspects.end());
   return suspects;

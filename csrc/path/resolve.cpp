@@ -88,7 +88,8 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
   const bool may_overlap = !platform.on_device && path.ranks_per_vector() == 1;
-  path.overlaps_sums = may_overlap && is_sketched;
+  // On a device, only a plan check can overtake a sum.
+  path.overlaps_sums = is_sketched && (may_overlap || path.plan_check_has_summaries);
   path.sends_ahead = may_overlap && !path.uses_plans;
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;

@@ -26,6 +26,8 @@ class BudgetUse {
 
   /// Call it before the first decision. @param is_captured  whether a CUDA graph captures it
   void use_device(std::shared_ptr<Device> device, bool is_captured);
+  /// A budget's first decision clears its history, which a graph would repeat in every replay.
+  bool can_be_captured() const;
   /// Sets BudgetCall::zeros for the next decision.
   void count_zeros(int zeros) { zeros_ = zeros; }
 

@@ -15,6 +15,7 @@ namespace byzccl {
 struct StepBudget::State {
   std::mutex mutex;
   bool begins_step = true;
+  bool has_run_eagerly = false;
   /// The history with which the next decision restarts. It travels as an argument of the kernel,
   /// because a copy from the host could wait for other ranks without a timeout.
   std::optional<rules::BudgetHistory> loaded;
@@ -75,6 +76,13 @@ void StepBudget::load(const History& history) {
   state_->loaded = loaded;
 }
 
+void StepBudget::forget_loaded_ranks() {
+  const std::lock_guard lock(state_->mutex);
+  for (auto* const history : {&state_->loaded, &state_->began_with}) {
+    if (*history) std::ranges::fill((*history)->exceeded, 0);
+  }
+}
+
 rules::BudgetCall list_voters(const Votes& votes) {
   rules::BudgetCall call{.vectors = votes.ranks};
   std::ranges::transform(votes.voters, std::begin(call.vector),
@@ -93,6 +101,15 @@ BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget) : budget_(std::move(bud
 void BudgetUse::use_device(std::shared_ptr<Device> device, bool is_captured) {
   device_ = std::move(device);
   is_captured_ = is_captured;
+  if (!budget_ || is_captured) return;
+  const std::lock_guard lock(budget_->state_->mutex);
+  budget_->state_->has_run_eagerly = true;
+}
+
+bool BudgetUse::can_be_captured() const {
+  if (!budget_) return true;
+  const std::lock_guard lock(budget_->state_->mutex);
+  return budget_->state_->has_run_eagerly;
 }
 
 std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& votes,

@@ -2,6 +2,7 @@
 #include "csrc/recovery/members.hpp"
 
 #include <algorithm>
+#include <byzccl/step_budget.hpp>
 #include <cstddef>
 #include <iterator>
 #include <limits>
@@ -46,6 +47,7 @@ void Members::spread(std::vector<double>& values, double lost) const {
 }
 
 Ballot Members::for_core(Ballot ballot) const {
+  if (ballot.budget && !are_all()) ballot.budget->forget_loaded_ranks();
   if (ballot.ignored.empty()) return ballot;
   const std::vector<int> left = voters().ranks;
   std::vector<int> ignored;

@@ -41,6 +41,8 @@ class StepBudget {
   /// Replaces the history from the next reduction on. Replays of a CUDA graph keep their own.
   /// @throws InvalidArgument if history() cannot have returned it
   void load(const History& history);
+  /// Drops History::exceeded from what load() was given. Call it if the ranks were renumbered.
+  void forget_loaded_ranks();
 
  private:
   friend class BudgetUse;

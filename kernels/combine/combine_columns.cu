@@ -25,7 +25,7 @@ void launch_kernel(const Vectors& vectors, ColumnJob job, T* out, cudaStream_t s
   }
   const int width = Block::width(job.window.rows);
   launch("combine_columns", combine_columns_kernel<T, W, N, use>,
-         {.blocks = std::min((job.columns + width - 1) / width, kMostBlocks),
+         {.blocks = std::min((job.columns + width - 1) / width, kMaxBlocks),
           .threads = Block::kThreads,
           .shared = sizeof(ColumnShared<W, N>)},
          stream, table, job, out);

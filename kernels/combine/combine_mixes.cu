@@ -12,7 +12,7 @@ namespace byzccl::kernels {
 namespace {
 
 /// The grid is limited because each block loads W once, which costs as much as hundreds of columns.
-constexpr std::int64_t kMostMixingBlocks = 1024;
+constexpr std::int64_t kMaxMixingBlocks = 1024;
 
 template <class T, int N>
 using MixingBlock = ColumnBlock<WideWord<Compute<T>>, N>;
@@ -41,7 +41,7 @@ void launch_kernel(const Vectors& vectors, const ColumnJob& job, T* out, cudaStr
   auto table = row_table<kMaxRows>(vectors.x);
   for (std::size_t i = vectors.x.size(); i < N; ++i) table.x[i] = table.x[0];
   launch("combine_mixes", combine_mixes_kernel<T, N, use>,
-         {.blocks = std::min((job.columns + kWidth - 1) / kWidth, kMostMixingBlocks),
+         {.blocks = std::min((job.columns + kWidth - 1) / kWidth, kMaxMixingBlocks),
           .threads = kThreads,
           .shared = sizeof(ColumnShared<Word, N, typename Rows::Found>)},
          stream, table, job, out);
@@ -71,7 +71,7 @@ void combine_mixes(const Vectors& vectors, const Window& window, const void* mix
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
     T* const to = static_cast<T*>(out);
     if (std::max(window.rows, count) <= 8) return launch_use<8>(vectors, job, to, stream);
-    launch_use<kMostMixed>(vectors, job, to, stream);
+    launch_use<kMaxMixed>(vectors, job, to, stream);
   });
 }
 

@@ -58,7 +58,7 @@ void centre_of_voters(const CountedVotes& votes, const Vectors& vectors, void* s
     using W = WideWord<Compute<T>>;
     const int width = ColumnBlock<W, 0>::width(n);
     launch("centre_of_voters", centre_kernel<T, W>,
-           {.blocks = std::min((vectors.columns + width - 1) / width, kMostBlocks),
+           {.blocks = std::min((vectors.columns + width - 1) / width, kMaxBlocks),
             .threads = ColumnBlock<W, 0>::kThreads,
             .shared = sizeof(ColumnShared<W, 0>)},
            stream, listed, static_cast<T*>(centre));

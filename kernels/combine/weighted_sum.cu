@@ -15,7 +15,7 @@ void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcom
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
     const std::int64_t blocks = (vectors.columns + kSumWidth<T> - 1) / kSumWidth<T>;
     launch("weighted_sum", weighted_sum_kernel<T>,
-           {.blocks = std::min(blocks, kMostBlocks), .threads = kSumThreads}, stream,
+           {.blocks = std::min(blocks, kMaxBlocks), .threads = kSumThreads}, stream,
            row_table<kMaxRows>(vectors.x), vectors.columns,
            are_aligned<Pack<T, kSumColumns<T>>>(vectors.x), static_cast<const Mix*>(mixes), outcome,
            static_cast<T*>(out));
@@ -28,7 +28,7 @@ void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void*
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
     const std::int64_t blocks = (vectors.columns + kSumWidth<T> - 1) / kSumWidth<T>;
     launch("weigh_vector", weigh_vector_kernel<T>,
-           {.blocks = std::min(blocks, kMostBlocks), .threads = kSumThreads}, stream,
+           {.blocks = std::min(blocks, kMaxBlocks), .threads = kSumThreads}, stream,
            static_cast<const T*>(vectors.x[0]),
            static_cast<const T*>(vectors.x.size() > 1 ? vectors.x[1] : nullptr), vectors.columns,
            decision, static_cast<T*>(out));
@@ -41,9 +41,9 @@ void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mi
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
     using C = Compute<T>;
     using Access = Pack<T, kSumColumns<C>>;
-    constexpr std::int64_t kMostBlocksPerRow = 4096;
+    constexpr std::int64_t kMaxBlocksPerRow = 4096;
     const std::int64_t blocks =
-        std::min((y.columns + kSumWidth<C> - 1) / kSumWidth<C>, kMostBlocksPerRow);
+        std::min((y.columns + kSumWidth<C> - 1) / kSumWidth<C>, kMaxBlocksPerRow);
     const std::int64_t offset = first_column * static_cast<std::int64_t>(sizeof(T));
     launch("form_rows", form_rows_kernel<T>, {.blocks = rows * blocks, .threads = kSumThreads},
            stream, row_table<kMaxRows>(vectors.x), first_column, y.columns,

@@ -96,8 +96,8 @@ __device__ int lowest(SortingTeam<kThreads> team, const double* values,
 template <int kThreads>
 __device__ void sort_neighbors(SortingTeam<kThreads> team, int n, const double* D,
                                std::uint8_t* neighbors) {
-  constexpr int kMostCounted = 96;
-  if (n <= kMostCounted) return rules::sort_neighbors<BlockTeam>(team, n, D, neighbors);
+  constexpr int kMaxCounted = 96;
+  if (n <= kMaxCounted) return rules::sort_neighbors<BlockTeam>(team, n, D, neighbors);
   const int warp = static_cast<int>(threadIdx.x) / kWarp;
   const int first = static_cast<int>(threadIdx.x) % kWarp * kLaneRows;
   auto& shared = shared_memory<SortShared<kThreads>>();

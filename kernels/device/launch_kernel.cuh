@@ -13,7 +13,7 @@
 namespace byzccl::kernels {
 
 /// The maximum number of blocks in a grid. Kernels cover larger inputs with grid-stride loops.
-inline constexpr std::int64_t kMostBlocks = 2147483647;
+inline constexpr std::int64_t kMaxBlocks = 2147483647;
 
 struct LaunchShape {
   std::int64_t blocks = 1;

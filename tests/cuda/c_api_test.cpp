@@ -23,6 +23,7 @@
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
+#include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/machine.hpp"
 
 namespace byzccl::c_api_test {
@@ -251,6 +252,33 @@ TEST_CASE("The report describes the last reduction") {
     c.succeeds(c.average(x));
     expect(c.report().step == 1 && c.report().failure != nullptr, "the second report");
     expect(std::isnan(x[0]) && c.async_error() == ncclSuccess, "NaN is not an error");
+  });
+}
+
+TEST_CASE("A peer's abort during a call leaves NaN and an error that names the peer") {
+  const test::Wish wish("0");
+  std::latch enqueued(3);
+  std::latch aborted(1);
+  run_program(3, [&](Program& c) {
+    c.config.against = "faults";
+    c.init(nullptr);
+    Floats x(40, 1);
+    c.succeeds(c.average(x));
+    std::optional<test::Gate> gate;
+    if (c.rank != 2) gate.emplace(c.stream);
+    c.average(x);
+    enqueued.arrive_and_wait();
+    if (c.rank == 2) {
+      byzcclCommAbort(std::exchange(c.comm, nullptr));
+      return aborted.count_down();
+    }
+    aborted.wait();
+    gate->open();
+    cuda::synchronize(c.stream);
+    const bool is_nan = std::ranges::all_of(x, [](float value) { return std::isnan(value); });
+    c.fails(c.average(x), ncclRemoteError, "rank 2 gave up");
+    cuda::synchronize(c.stream);
+    expect(is_nan, "the output is not NaN");
   });
 }
 

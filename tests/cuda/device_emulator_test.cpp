@@ -173,7 +173,7 @@ TEST_CASE("what no GPU of today can do is refused") {
   refused({.threads = 0});
   refused({.threads = 1025});
   refused({.blocks = 0, .threads = 32});
-  refused({.blocks = kMostBlocks + 1, .threads = 32});
+  refused({.blocks = kMaxBlocks + 1, .threads = 32});
   refused({.threads = 32, .shared = (48 << 10) + 1});
   CHECK(cudaMemsetAsync(&out, 0, 0, nullptr) == cudaErrorInvalidValue);
   CHECK(cudaMemcpyAsync(&out, &out, 0, cudaMemcpyDefault, nullptr) == cudaErrorInvalidValue);

@@ -209,7 +209,7 @@ std::vector<std::string> warnings_of(CommunicatorOptions options, bool is_fused)
   return warnings;
 }
 
-TEST_CASE("without NVLink between every pair of devices, kernels run only if they are required") {
+TEST_CASE("kernels run only on request unless every pair of devices has NVLink") {
   const auto [island, pair] =
       GENERATE(table<int, std::string>({{1, "rank 0: its GPU has no NVLink to that of rank 1"},
                                         {2, "rank 0: its GPU has no NVLink to that of rank 2"}}));
@@ -221,7 +221,7 @@ TEST_CASE("without NVLink between every pair of devices, kernels run only if the
   CHECK(warnings_of({.fused = Fused::kRequire, .planned = planned}, true).empty());
 }
 
-TEST_CASE("without NVML, kernels run only if they are required") {
+TEST_CASE("kernels run only on request if NVML is missing") {
   const Devices devices(3);
   const cuda::Nvml emulated = std::exchange(cuda::nvml(), {});
   const std::shared_ptr<void> restore(nullptr, [&](void*) { cuda::nvml() = emulated; });

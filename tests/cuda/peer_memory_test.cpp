@@ -42,8 +42,8 @@ std::string reduce(int rank, const Gather& gather) {
     const std::vector<Bytes> x = test::random_vectors(kRanks, d, DType::kFloat32);
     Bytes own = x[static_cast<std::size_t>(rank)];
     const FusedVector vector{.plan = plan(rule, kRanks), .x = own.data(), .d = d};
-    const std::string obstacle = reducer->prepare(vector, gather);
-    if (!obstacle.empty()) return obstacle;
+    const std::string reason = reducer->prepare(vector, gather);
+    if (!reason.empty()) return reason;
     if (vector.plan.needs_distances) {
       reducer->all_reduce(vector, nullptr);
     } else {

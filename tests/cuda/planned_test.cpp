@@ -5,6 +5,7 @@
 #include <cuda_runtime_api.h>
 
 #include <atomic>
+#include <barrier>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
 #include <cmath>
@@ -20,6 +21,7 @@
 #include <vector>
 
 #include "benchmarks/gpu/graph.hpp"
+#include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/checkout.hpp"
 #include "support/contracts.hpp"
@@ -297,6 +299,91 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
   });
 }
 
+TEST_CASE("a bucket of sketched is checked and selected during the sum of the one before") {
+  constexpr std::size_t kBucket = 100;
+  std::atomic<bool> holds_sums = false;
+  std::atomic<int> checks = 0;
+  const cuda_on_cpu::WorldScope world;
+  cuda_on_cpu::nccl_world().before_sum = [&](std::size_t count) {
+    checks += count > kBucket ? 1 : 0;
+    while (count == kBucket && holds_sums) std::this_thread::sleep_for(milliseconds(2));
+  };
+  std::barrier together(3, [&]() noexcept {
+    checks = 0;
+    holds_sums = !holds_sums;
+  });
+  run_ranks(options_of("sketched"), [&](const Rank& rank) {
+    Bytes x = test::constant_vector(3 * rank.number, 3 * kBucket, kFloat);
+    Bytes first = x;
+    rank.reduce(first, "clipped_mean(f=1)", 3).report();
+    together.arrive_and_wait();
+    Pending pending = rank.reduce(x, "clipped_mean(f=1)", 3);
+    const Deadline end = Clock::now() + 4 * kShortTimeout;
+    while (checks < 6 && Clock::now() < end) std::this_thread::sleep_for(milliseconds(2));
+    std::this_thread::sleep_for(milliseconds(200));
+    const int begun = checks;
+    const bool was_done = pending.done();
+    together.arrive_and_wait();
+    expect(pending.report().planned && x == first && !was_done, "the result");
+    expect(begun == 6, concat("three ranks have begun ", begun, " checks"));
+  });
+}
+
+TEST_CASE("a captured check does not overwrite the sum before it") {
+  constexpr std::size_t kColumns = 100;
+  const cuda_on_cpu::WorldScope world;
+  cuda_on_cpu::nccl_world().before_sum = [](std::size_t count) {
+    if (count == kColumns) std::this_thread::sleep_for(milliseconds(100));
+  };
+  run_ranks(options_of("sketched"), [](const Rank& rank) {
+    Bytes x(4 * kColumns);
+    // The single call of rank 0 makes its two checks without a return in between.
+    const auto call = [&] {
+      if (rank.number == 0) return rank.reduce(x, "mean").wait();
+      Exchange exchange = rank.communicator.begin(Rule());
+      exchange.add(x.data(), kColumns, kFloat);
+      exchange.finish().wait();
+    };
+    call();
+    cuda::synchronize(rank.stream);
+    const Graph graph(rank.stream, call);
+    std::ranges::copy(test::constant_vector(3 * rank.number, kColumns, kFloat), x.begin());
+    graph.launch(rank.stream);
+    cuda::synchronize(rank.stream);
+    expect(x == test::constant_vector(3, kColumns, kFloat), "the mean");
+  });
+}
+
+TEST_CASE("a sum that stalls between two buckets ends in a timeout") {
+  CommunicatorOptions options = options_of("sketched");
+  options.timeout = kShortTimeout / 2;
+  std::atomic<bool> holds_sums = false;
+  const cuda_on_cpu::WorldScope world;
+  cuda_on_cpu::nccl_world().before_sum = [&](std::size_t count) {
+    while (count == 10 && holds_sums) std::this_thread::sleep_for(milliseconds(2));
+  };
+  options.warn = [&](const std::string& text) {
+    if (text.starts_with("all further results are NaN")) holds_sums = false;
+  };
+  std::barrier warmed_up(3, [&]() noexcept { holds_sums = true; });
+  run_ranks(options, [&](const Rank& rank) {
+    Bytes x(80);
+    rank.reduce(x, "mean", 2).report();
+    warmed_up.arrive_and_wait();
+    Exchange exchange = rank.communicator.begin(Rule());
+    exchange.add(x.data(), 10, kFloat);
+    const auto has_failed = [&] {
+      return test::thrown_by<TransportError>([&] { rank.communicator.poll(); }).has_value();
+    };
+    while (!has_failed()) std::this_thread::sleep_for(milliseconds(2));
+    exchange.add(x.data() + 40, 10, kFloat);
+    Pending pending = exchange.finish();
+    expect(test::thrown_by<TransportError>([&] { pending.report(); }).has_value(), "no error");
+    while (pending.in_use()) std::this_thread::sleep_for(milliseconds(2));
+    expect(is_nan(x), "the output is not NaN");
+  });
+}
+
 TEST_CASE("the step's budget lives on the device, and advances in replays as on the host") {
   using Case = std::pair<std::string, bool>;
   const Case drawn =
@@ -397,6 +484,18 @@ TEST_CASE("a call that cannot be captured says why, and leaves the communicator 
                   options.planned ? "without a plan" : "only with the option planned");
     });
     expect(rank.reduce(x, "median").report().step == (options.planned ? 1 : 2), "the next call");
+  });
+}
+
+TEST_CASE("a graph does not capture a new budget, whose history every replay would clear") {
+  run_ranks(options_of("sketched"), [](const Rank& rank) {
+    Bytes x(40);
+    const auto call = [&] {
+      return rank.reduce(x, "clipped_mean(f=1)", 1, {.budget = std::make_shared<StepBudget>()});
+    };
+    call().report();
+    const Graph graph(rank.stream,
+                      [&] { expect_text(message_of<InvalidArgument>(call), "a new StepBudget"); });
   });
 }
 
@@ -572,7 +671,7 @@ TEST_CASE("the devices compare previous outputs, and replace one that is not fin
   });
 }
 
-TEST_CASE("with lowers_f, ranks stay out of a repeated call of sketched without any weights") {
+TEST_CASE("lowers_f lets ranks stay out of a repeated call of sketched without any weights") {
   const CommunicatorOptions options = options_of(GENERATE("sketched", "sketched, by node"));
   if (skips(options)) return;
   run_ranks(options, [&](const Rank& rank) {
@@ -588,6 +687,19 @@ TEST_CASE("with lowers_f, ranks stay out of a repeated call of sketched without 
                  std::ssize(report.participating) == (absent < 0 ? 3 : 2),
              concat("without voter ", absent));
     }
+  });
+}
+
+TEST_CASE("the ranks of voters without weights count alike on devices, whatever the cap") {
+  const CommunicatorOptions options = options_of("sketched, by node");
+  if (skips(options)) return;
+  run_ranks(options, [](const Rank& rank) {
+    Bytes x = test::constant_vector(rank.number < 2 ? 6 : 0, 10, kFloat);
+    const Ballot ballot{.vote = {.participates = rank.number != 3 && rank.number != 5},
+                        .weight_cap = 1,
+                        .lowers_f = true};
+    rank.reduce(x, "mean", 1, ballot).report();
+    expect(x == test::constant_vector(3, 10, kFloat), "the mean of four ranks");
   });
 }
 
@@ -638,13 +750,15 @@ TEST_CASE("a mismatch of repeated calls describes the plan of each rank") {
 }
 
 TEST_CASE("if a rank leaves out a bucket, all buckets of the exchange are NaN") {
-  run_ranks(options_of(GENERATE("sharded", "fused sharded")), [](const Rank& rank) {
+  const std::string path = GENERATE("sharded", "fused sharded", "sketched");
+  const std::string rule = path == "sketched" ? "mean" : "median";
+  run_ranks(options_of(path), [&](const Rank& rank) {
     Bytes x(160);
-    rank.reduce(x, "median", 4).report();
+    rank.reduce(x, rule, 4).report();
     if (rank.number == 2) x.resize(80);
-    expect_text(message_of<MismatchError>(
-                    [&] { rank.reduce(x, "median", rank.number == 2 ? 2 : 4).report(); }),
-                "bucket 2 with 10 float32) from ranks 0, 1");
+    expect_text(
+        message_of<MismatchError>([&] { rank.reduce(x, rule, rank.number == 2 ? 2 : 4).report(); }),
+        "bucket 2 with 10 float32) from ranks 0, 1");
     expect(is_nan(x), "a bucket is not NaN");
   });
 }

@@ -27,7 +27,7 @@ TEST_CASE("the first writer wins, and ranks can still read after the server has 
   REQUIRE(ntohl(access.address.v4.sin_addr.s_addr) == INADDR_LOOPBACK);
   auto server = serve_store(access, 2);
   const auto first = connect_store(access, kPatience);
-  const std::string longest(StoreWrite::kMostBytes - 1, 'x');
+  const std::string longest(StoreWrite::kMaxBytes - 1, 'x');
   CHECK(first->put_first("a", longest) == longest);
   CHECK_THROWS_AS(first->put("ab", longest), InvalidArgument);
   const auto second = connect_store(access, kPatience);
@@ -74,7 +74,7 @@ TEST_CASE("the interface is chosen by the rules of NCCL_SOCKET_IFNAME") {
   CHECK_THROWS_AS(choose_interface(names, "=eth"), Error);
 }
 
-TEST_CASE("without a filter, only a job with NCCL leaves a host name that others cannot reach") {
+TEST_CASE("an unreachable host name is replaced without a filter only in a job with NCCL") {
   const test::Variable filter("NCCL_SOCKET_IFNAME", "");
   const test::Variable family("NCCL_SOCKET_FAMILY", "AF_INET");
   CHECK(control_address(false) == std::nullopt);

@@ -32,9 +32,9 @@ _Tensors: TypeAlias = Vector | Sequence[Vector]
 _Dicts: TypeAlias = Entries | Sequence[Entries | None] | Mapping[Any, Entries | None]
 _Lists: TypeAlias = Sequence[Layers | None] | Mapping[Any, Layers | None]
 
-_MOST_REPORTED = 4096
+_MAX_REPORTED = 4096
 """The most vectors of explain(), whose report has n * n distances."""
-_MOST_SAMPLED = 9
+_MAX_SAMPLED = 9
 """The most vectors that are measured only to warn of entries on different scales."""
 
 
@@ -95,7 +95,7 @@ def _factors(floats: Vectors, present: Sequence[int], rule: str, rescale: object
         return ones
     rows = present or range(len(floats.parts[0]))
     if not rescale:
-        rows = rows[:: math.ceil(len(rows) / _MOST_SAMPLED)]
+        rows = rows[:: math.ceil(len(rows) / _MAX_SAMPLED)]
 
     def measure(k: int, meter: _C.Rule) -> _C.Report:
         part = [floats.parts[k][i].detach() for i in rows]
@@ -337,8 +337,8 @@ def explain(
     distances and norms are those of the rescaled entries.
     """
     vectors, index, counted, present, taken = _call(stack, own, weights, participating, weight_cap)
-    if taken is not None and taken[1] > _MOST_REPORTED:
-        raise InvalidArgument(f"explain takes at most {_MOST_REPORTED} vectors, got {taken[1]}")
+    if taken is not None and taken[1] > _MAX_REPORTED:
+        raise InvalidArgument(f"explain takes at most {_MAX_REPORTED} vectors, got {taken[1]}")
     core, number, floats = core_rule(rule), integer_of(step, "step"), vectors.floats(present)
     parts = [part.detach() for part in vectors.previous(previous, floats)]
     factors = _factors(floats, present, core.text, rescale)

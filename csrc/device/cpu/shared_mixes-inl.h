@@ -39,7 +39,7 @@ class SharedMixes {
         vectors_(job.shared.size()),
         tiles_((job.mixes.size() + kTall - 1) / kTall),
         columns_(kStrip * std::clamp<std::size_t>(kBlockBytes / (sizeof(C) * kStrip * vectors_), 1,
-                                                  kMostStrips)),
+                                                  kMaxStrips)),
         lines_((columns_ * sizeof(T) + kLineBytes - 1) / kLineBytes),
         weights_(hwy::AllocateAligned<C>(tiles_ * kTall * vectors_)),
         x_(hwy::AllocateAligned<C>(vectors_ * columns_)),
@@ -86,7 +86,7 @@ class SharedMixes {
   // The size of a block of the inputs. It fits in the L1 cache with as many bytes of output rows
   // and the weights.
   static constexpr std::size_t kBlockBytes = 6144;
-  static constexpr std::size_t kMostStrips = 8;
+  static constexpr std::size_t kMaxStrips = 8;
 
   /// The next cache line to prefetch in the next block.
   struct NextLine {

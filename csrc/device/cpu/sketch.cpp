@@ -104,15 +104,15 @@ namespace {
 HWY_EXPORT(sketch_rows);
 
 /// The split into parts depends only on the number of rows, and the parts are added in order.
-constexpr std::int64_t kMostParts = 8;
+constexpr std::int64_t kMaxParts = 8;
 constexpr std::int64_t kLeastRowsOfPart = 128;
 
 template <class C>
 void summarize_as(const rules::SketchedView& vector, C* summary) {
   const std::int64_t rows = vector.columns == 0 ? 0 : vector.end_row() - vector.first_row();
-  const std::int64_t parts = std::clamp<std::int64_t>(rows / kLeastRowsOfPart, 1, kMostParts);
+  const std::int64_t parts = std::clamp<std::int64_t>(rows / kLeastRowsOfPart, 1, kMaxParts);
   std::vector<std::array<C, rules::kSketchValues>> sketches(static_cast<std::size_t>(parts));
-  std::array<double, kMostParts> squares{};
+  std::array<double, kMaxParts> squares{};
   parallel(parts, vector.columns, [&](std::int64_t part) {
     const auto row_of = [&](std::int64_t k) { return vector.first_row() + k * rows / parts; };
     const auto index = static_cast<std::size_t>(part);

@@ -47,13 +47,13 @@ struct RowVectors {
 };
 
 // The most values that are sorted in one piece of unrolled code.
-inline constexpr int kMostAtOnce = 16;
+inline constexpr int kMaxAtOnce = 16;
 
-/// The comparators of the network for m values. Above kMostAtOnce, these are only the ones that
+/// The comparators of the network for m values. Above kMaxAtOnce, these are only the ones that
 /// merge the even positions with the odd ones. The others form two networks for m / 2 values.
 template <int m>
 inline constexpr auto kStage = [] {
-  if constexpr (m <= kMostAtOnce) {
+  if constexpr (m <= kMaxAtOnce) {
     return rules::kNetwork<m>;
   } else {
     std::array<rules::Comparator, rules::network_size(m) - 2 * rules::network_size(m / 2)> merge{};
@@ -81,7 +81,7 @@ HWY_INLINE void sort_step(const RowVectors<K>& rows, int first, Vector<K> (&v)[m
   constexpr std::size_t kApart = n / m * lane_count<K>();
   K* const own = keys + first * lane_count<K>();
   const auto get = [&](int i) BYZCCL_INLINED {
-    if constexpr (m > kMostAtOnce) return hn::Load(Lanes<K>(), own + i * kApart);
+    if constexpr (m > kMaxAtOnce) return hn::Load(Lanes<K>(), own + i * kApart);
     const int row = first + i * (n / m);
     const bool may_be_padding = (i + 1) * (n / m) > smaller_network(n) + 1;
     if (may_be_padding && HWY_UNLIKELY(row >= rows.count)) return hn::Set(Lanes<K>(), rows.beyond);
@@ -110,7 +110,7 @@ HWY_INLINE Vector<K> sort_stage(const RowVectors<K> rows, int first, K* keys, co
   }(std::make_index_sequence<kStage<m>.size()>());
 }
 
-/// Sorts the rows in registers and writes them to keys [n, lanes]; n <= kMostAtOnce is the smallest
+/// Sorts the rows in registers and writes them to keys [n, lanes]; n <= kMaxAtOnce is the smallest
 /// of kNetworkSizes that holds them. Returns `seen` of load_keys(). If a cache line holds several
 /// SIMD vectors, the rows take turns to prefetch.
 template <int n, class K>
@@ -140,7 +140,7 @@ template <int n, int m, class K>
 HWY_INLINE Vector<K> sort_stages(const RowVectors<K>& rows, std::uintptr_t (&ahead)[kRowsAhead],
                                  K* keys) {
   auto seen = hn::Zero(Lanes<K>());
-  if constexpr (m > kMostAtOnce) seen = sort_stages<n, m / 2>(rows, ahead, keys);
+  if constexpr (m > kMaxAtOnce) seen = sort_stages<n, m / 2>(rows, ahead, keys);
   constexpr std::size_t kBytes =
       n * sizeof(Vector<K>) / kRowsAhead * kStage<m>.size() / rules::network_size(n) + 1;
   constexpr std::size_t kRequests = (kBytes + kLineBytes - 1) / kLineBytes * kRowsAhead;
@@ -150,13 +150,13 @@ HWY_INLINE Vector<K> sort_stages(const RowVectors<K>& rows, std::uintptr_t (&ahe
   for (int first = 0; first < n / m; ++first) {
     if constexpr (n > m) asm("" : "+r"(first));  // The compiler must not unroll this loop.
     const auto part = sort_stage<n, m, kRequests>(rows, first, keys, fetch);
-    if constexpr (m <= kMostAtOnce) seen = hn::Add(seen, part);
+    if constexpr (m <= kMaxAtOnce) seen = hn::Add(seen, part);
     for (std::uintptr_t& address : ahead) address += kBytes;
   }
   return seen;
 }
 
-/// Like sort_fixed(), for n > kMostAtOnce. The network runs in stages, whose loops fit in the cache
+/// Like sort_fixed(), for n > kMaxAtOnce. The network runs in stages, whose loops fit in the cache
 /// of decoded instructions. A processor's prefetcher cannot follow so many rows, so the next block
 /// of n cache lines per row is prefetched kRowsAhead rows at a time.
 template <int n, class K>
@@ -203,21 +203,21 @@ Vector<K> sort_listed(const RowVectors<K>& rows, int size, std::span<const WideC
 // ASan turns each comparator into a kilobyte of code. Under ASan only the smallest network is
 // inlined, those of 8 and 16 are compiled once per key type, and larger ones run from the list.
 #ifdef __SANITIZE_ADDRESS__
-inline constexpr int kMostInlined = 4;
+inline constexpr int kMaxInlined = 4;
 template <class K>
 inline constexpr int kLargestFixed = 16;
 #else
-inline constexpr int kMostInlined = 16;
+inline constexpr int kMaxInlined = 16;
 template <class K>
 inline constexpr int kLargestFixed = HWY_MAX_BYTES >= 32 && sizeof(K) <= 4 ? 64 : 16;
 #endif
 
-/// Sorts for size > kMostInlined, which is one of kNetworkSizes or larger than all of them.
+/// Sorts for size > kMaxInlined, which is one of kNetworkSizes or larger than all of them.
 /// `network` must be given for sizes above 16.
 template <class K>
 HWY_INLINE Vector<K> sort_rows(const RowVectors<K>& rows, int size,
                                std::span<const WideComparator> network, K* keys) {
-  if constexpr (kMostInlined < 16) {
+  if constexpr (kMaxInlined < 16) {
     if (size == 8) return sort_apart<8>(rows, keys);
     if (size == 16) return sort_apart<16>(rows, keys);
   }

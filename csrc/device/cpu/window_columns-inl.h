@@ -87,7 +87,7 @@ HWY_INLINE std::int64_t store_windows(const WindowPlaces& places,
 }
 
 /// Computes out [first, end) from the same columns of the rows x, in whole SIMD vectors of keys. n
-/// is the number of keys sorted in registers; 0 means job.size, which is above kMostInlined.
+/// is the number of keys sorted in registers; 0 means job.size, which is above kMaxInlined.
 /// Returns the number of NaN columns.
 template <int n, bool kNearest, class In, class Out>
 HWY_NOINLINE std::int64_t window_vectors(const ColumnJob& job, const void* const* x,
@@ -141,7 +141,7 @@ template <bool kNearest, class In, class Out>
 std::int64_t whole_vectors(const ColumnJob& job, const void* const* x, std::int64_t first,
                            std::int64_t end, Out* out) {
   if (job.size == 4) return window_vectors<4, kNearest, In>(job, x, first, end, out);
-  if constexpr (kMostInlined >= 16) {
+  if constexpr (kMaxInlined >= 16) {
     if (job.size == 8) return window_vectors<8, kNearest, In>(job, x, first, end, out);
     if (job.size == 16) return window_vectors<16, kNearest, In>(job, x, first, end, out);
   }

@@ -56,6 +56,7 @@ class CudaDevice final : public Device {
   std::shared_ptr<const DeviceEvent> record_event() override {
     if (!streams_) return record_on(stream_);
     const DeviceScope scope(device_);
+    streams_->await_sums();
     return streams_->peer_kernels()->record_end(stream_);
   }
   std::shared_ptr<const DeviceEvent> record_caller_event(CUstream_st* caller) override {
@@ -132,6 +133,7 @@ class CudaDevice final : public Device {
   void fill_nan_if_aborted(std::span<const std::span<std::byte>> results,
                            const void* completion) override {
     if (!streams_) return;
+    streams_->await_sums();
     kernels::fill_nan_if(
         {streams_->aborted_word(), streams_->peer_kernels()->fault_word(),
          static_cast<const kernels::CompletionSum*>(completion), streams_->incomplete_word()},
@@ -259,7 +261,7 @@ class CudaDevice final : public Device {
       kernels::weighted_sum(x, mixes.get(), decision.outcome, out, stream_);
       return;
     }
-    if (std::max<std::size_t>(x.x.size(), plan.rows) <= kernels::kMostMixed) {
+    if (std::max<std::size_t>(x.x.size(), plan.rows) <= kernels::kMaxMixed) {
       kernels::combine_mixes(x, plan.window, mixes.get(), decision.outcome, out, stream_);
       return;
     }

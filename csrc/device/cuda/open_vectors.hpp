@@ -29,7 +29,7 @@ class OpenVectors {
     const std::vector<Extent> extents =
         gather_all(Extent{own.begin, own.block ? own.block->bytes : 0}, gather);
     const PeerMemory opened = open_blocks(rank_, own.block, "its memory is gone", gather);
-    refused_ = !opened.obstacle.empty();
+    refused_ = !opened.reason.empty();
     if (refused_) return false;
     blocks_.resize(places.size());
     for (std::size_t rank = 0; rank < places.size(); ++rank) {

@@ -92,7 +92,7 @@ Place find_place(const ThreadBarrier::Name& barrier = {}) {
 
 /// Why these ranks cannot share memory; empty if they may be able to. IPC handles work only within
 /// one machine.
-std::string find_obstacle(const std::vector<Place>& places) {
+std::string why_not_shared(const std::vector<Place>& places) {
   for (std::size_t rank = 0; rank < places.size(); ++rank) {
     const std::string failure = places[rank].failure.read();
     if (!failure.empty()) return concat("rank ", rank, ": ", failure);
@@ -170,7 +170,7 @@ PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
   const std::vector<Card> cards = gather_all(card, gather);
   for (std::size_t peer = 0; peer < cards.size(); ++peer) {
     const std::string text = cards[peer].failure.read();
-    if (!text.empty()) return {.obstacle = concat("rank ", peer, ": ", text)};
+    if (!text.empty()) return {.reason = concat("rank ", peer, ": ", text)};
   }
 
   PeerMemory shared{.bytes = own->bytes};
@@ -180,8 +180,8 @@ PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
       shared.of.push_back(is_own ? std::shared_ptr<void>(own, own->memory) : open(cards[peer]));
     }
   });
-  shared.obstacle = first_failure(unreached, gather);
-  if (!shared.obstacle.empty()) shared.of.clear();
+  shared.reason = first_failure(unreached, gather);
+  if (!shared.reason.empty()) shared.of.clear();
   return shared;
 }
 
@@ -190,8 +190,8 @@ PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds r
   ThreadBarrier barrier;
   // This gather goes first, because its wait for the device is the only one with a deadline.
   const std::vector<Place> places = gather_all(find_place(barrier.name()), gather);
-  const std::string obstacle = find_obstacle(places);
-  if (!obstacle.empty()) return {.obstacle = obstacle};
+  const std::string reason = why_not_shared(places);
+  if (!reason.empty()) return {.reason = reason};
   std::shared_ptr<const SharedBlock> own;
   const std::string failure = failure_of([&] {
     auto taken = take_block(bytes, rest);

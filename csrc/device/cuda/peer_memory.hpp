@@ -22,7 +22,7 @@ namespace byzccl::cuda {
 struct PeerMemory {
   std::vector<std::shared_ptr<void>> of = {};  ///< by rank, as mapped here; its own is zeroed
   std::size_t bytes = 0;                       ///< per rank; at least the requested size
-  std::string obstacle = {};                   ///< why sharing failed; the same on all ranks
+  std::string reason = {};                     ///< why sharing failed; the same on all ranks
 };
 
 /// All-gathers one T from every rank.

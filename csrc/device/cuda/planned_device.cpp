@@ -183,6 +183,7 @@ class CudaPlannedDevice final : public PlannedDevice {
 
   void end(std::span<const std::span<std::byte>> results, const void* completion,
            std::int64_t* step) override {
+    streams_->await_sums();
     // A capture can end only once every stream that has entered it is joined again.
     if (cache_->capture() != 0) StreamEvent(streams_->comm()).hold(streams_->compute());
     kernels::end_planned(
@@ -197,7 +198,10 @@ class CudaPlannedDevice final : public PlannedDevice {
   }
   /// Only a kernel can pass on a fault of the fused kernels, or show the progress of a replay.
   void end_bucket() override {
-    if (!is_fused_ && !streams_->was_captured()) return ends_.record(checks_, streams_->compute());
+    if (!is_fused_ && !streams_->was_captured()) {
+      return ends_.record(checks_,
+                          streams_->has_open_sum() ? streams_->comm() : streams_->compute());
+    }
     end({}, nullptr, nullptr);
     record_last_call();
   }

@@ -12,7 +12,7 @@ CudaReplayLog::CudaReplayLog(std::shared_ptr<StreamPair> streams,
     : streams_(std::move(streams)),
       count_(take_host_words(), [](unsigned* word) { give_back_host_words(word); }) {
   for (const std::span<const std::byte> piece : pieces) ring_.record_bytes += piece.size();
-  ring_.slots = kMostRecords + 1;  // A running replay may be writing one of them.
+  ring_.slots = kMaxRecords + 1;  // A running replay may be writing one of them.
   // An allocation on the captured stream would belong to the graph.
   records_ = allocate_uncached(ring_.slots * ring_.record_bytes, streams_->side());
   synchronize(streams_->side());
@@ -30,7 +30,7 @@ std::vector<ReplayLog::Record> CudaReplayLog::take() {
   if (end == taken_) return records;
   const BesideCaptures beside;
   const DeviceScope scope(streams_->device());
-  for (unsigned replay = end - std::min(end - taken_, kMostRecords); replay != end; ++replay) {
+  for (unsigned replay = end - std::min(end - taken_, kMaxRecords); replay != end; ++replay) {
     Record record(ring_.record_bytes);
     check(cudaMemcpyAsync(record.data(), ring_.records + replay % ring_.slots * record.size(),
                           record.size(), cudaMemcpyDeviceToHost, streams_->side()),

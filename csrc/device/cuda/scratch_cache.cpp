@@ -14,7 +14,7 @@ namespace {
 
 constexpr std::size_t kUnlimited = std::numeric_limits<std::size_t>::max();
 /// This bounds the memory of a program whose sizes never repeat.
-constexpr std::size_t kMostUnrepeatedBytes = std::size_t{1} << 30;
+constexpr std::size_t kMaxUnrepeatedBytes = std::size_t{1} << 30;
 /// A first call returns larger blocks to a framework's allocator. DDP's first step needs scratch
 /// for the whole gradient in one block, is never repeated, and precedes the optimizer's
 /// allocations.
@@ -90,7 +90,7 @@ ScratchCache::Block ScratchCache::allocate_block(std::size_t bytes) {
   return {{slab_, static_cast<std::byte*>(slab_.get()) + slab_left_}, true};
 }
 
-void ScratchCache::trim() { free_unrepeated(kUnlimited, kMostUnrepeatedBytes); }
+void ScratchCache::trim() { free_unrepeated(kUnlimited, kMaxUnrepeatedBytes); }
 
 /// Keeps the smallest blocks. Nothing may be freed on a stream while it is being captured.
 void ScratchCache::free_unrepeated(std::size_t most_each, std::size_t most_in_all) {

@@ -97,6 +97,16 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
     passed_.hold(comm());
   }
 
+  /// Notes that `comm` gets a sum for which `compute` waits only at the next await_sums().
+  void begin_sum() { has_open_sum_ = true; }
+  bool has_open_sum() const { return has_open_sum_; }
+  void await_sums() {
+    if (!std::exchange(has_open_sum_, false)) return;
+    const DeviceScope scope(device_);
+    passed_.record(comm());
+    passed_.hold(compute());
+  }
+
   /// The end of the latest planned call, also if that is a graph's replay on another stream.
   const Event& last_call() const { return last_call_; }
 
@@ -136,6 +146,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   std::once_flag has_side_;
   std::optional<PooledStream> side_;
   std::atomic<bool> captured_{false};
+  bool has_open_sum_ = false;
   Event passed_;
   Event last_call_;
   ReceiveBuffers receive_buffers_{comm(), compute()};

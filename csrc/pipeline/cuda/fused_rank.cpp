@@ -96,14 +96,14 @@ struct FusedRank::Call {
 
 std::string FusedRank::prepare(const FusedVector& vector, const Gather& gather) {
   // No message may precede the check.
-  std::string obstacle = make_room(vector, [&](std::span<const std::byte> own) {
+  std::string reason = make_room(vector, [&](std::span<const std::byte> own) {
     launch_check();
     return gather(own);
   });
-  if (obstacle.empty() || deferred_.memory.counters == nullptr) return obstacle;
+  if (reason.empty() || deferred_.memory.counters == nullptr) return reason;
   launch_check();
   streams_->comm_after_compute();
-  return obstacle;
+  return reason;
 }
 
 std::string FusedRank::make_room(const FusedVector& vector, const Gather& gather) {
@@ -126,25 +126,25 @@ std::string FusedRank::make_room(const FusedVector& vector, const Gather& gather
     return concat("it needs more than ", vector.most_shared, " bytes of shared memory");
   }
   bytes = std::min(bytes, vector.most_shared);
-  const std::string obstacle = share(bytes, vector.most_shared, gather);
+  const std::string reason = share(bytes, vector.most_shared, gather);
   // Without distances the columns are independent, so the vector can be split to fit.
-  return measures || room() < kLeastCut ? obstacle : "";
+  return measures || room() < kLeastCut ? reason : "";
 }
 
 std::string FusedRank::share(std::size_t bytes, std::size_t most, const Gather& gather) {
   if (bytes <= memory_.bytes) return "";
-  if (!obstacle_.empty() && bytes >= refused_) return obstacle_;
+  if (!refusal_.empty() && bytes >= refused_) return refusal_;
   const auto share = [&](std::size_t wanted) {
     return share_memory(rank_, wanted, 2 * limit_, streams_->compute(), gather);
   };
   // Blocks are never freed, so each new one has at least twice the size of the last if possible.
   const std::size_t twice = std::min(2 * memory_.bytes, most);
   PeerMemory more = share(std::max(bytes, twice));
-  if (!more.obstacle.empty() && bytes < twice) more = share(bytes);
-  if (!more.obstacle.empty()) {
+  if (!more.reason.empty() && bytes < twice) more = share(bytes);
+  if (!more.reason.empty()) {
     refused_ = bytes;
-    obstacle_ = more.obstacle;
-    return obstacle_;
+    refusal_ = more.reason;
+    return refusal_;
   }
   // All ranks have finished their work in the old memory.
   if (streams_->was_captured()) outgrown_.push_back(memory_);

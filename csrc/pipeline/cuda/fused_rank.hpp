@@ -80,7 +80,7 @@ class FusedRank final : public FusedReducer {
   std::string missing_nvlink_;
   int most_blocks_ = kernels::kFusedBlocks;  // so many blocks fit on the device of every rank
   std::size_t refused_ = 0;                  // the size that could not be shared; 0: none so far
-  std::string obstacle_;                     // the reason for that failure
+  std::string refusal_;                      // the reason for that failure
   kernels::PlanCheck deferred_;              // the check for the next kernel; without memory: none
   bool second_ = false;  // whether the latest output uses the second half of room()
 };

@@ -82,13 +82,13 @@ std::string FusedRank::run_self_test(const Gather& gather) {
   }
   const std::size_t bytes =
       kernels::control_bytes() + static_cast<std::size_t>(ranks_) * kColumnsPerRank * sizeof(float);
-  std::string obstacle = share(bytes, bytes, gather);
-  if (!obstacle.empty()) return obstacle;
+  std::string reason = share(bytes, bytes, gather);
+  if (!reason.empty()) return reason;
   const std::string own = reduce_pattern(gather);
   // A failed test leaves a fault behind, which must not fail the calls that use messages.
   if (!own.empty()) signals_->set_control(nullptr);
-  obstacle = first_failure(own, gather);
-  if (!obstacle.empty()) return "the self-test failed on " + obstacle;
+  reason = first_failure(own, gather);
+  if (!reason.empty()) return "the self-test failed on " + reason;
   missing_nvlink_ = find_missing_nvlink(rank_, gather);
   return "";
 }

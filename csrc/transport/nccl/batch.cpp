@@ -37,7 +37,7 @@ void Batches::launch(Batch& batch) {
   if (batch.messages.empty()) return;
   const cuda::DeviceScope scope(link_->streams->device());
   const cudaStream_t stream = link_->streams->comm();
-  link_->graph_staging->run(batch.messages, [&](std::span<const Transfer> messages) {
+  link_->graph_staging->run(batch.messages, stream, [&](std::span<const Transfer> messages) {
     link_->comm->launch(messages, stream, Clock::now() + link_->timeout);
   });
   for (const HostCopy& host_copy : batch.host_copies) {

@@ -161,9 +161,10 @@ void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadl
 }
 
 /// The parent is in progress until the new communicator exists, and its abort ends the split.
-int Comm::split(int color, int key, Deadline deadline) {
+int Comm::split(int color, int key, Deadline deadline, int max_ctas) {
   const cuda::BesideCaptures beside;
   ncclConfig_t config = non_blocking();
+  config.maxCTAs = max_ctas;
   ncclComm_t& part = lasting_place();
   const auto enqueue = [&](ncclComm_t parent) {
     return ncclCommSplit(parent, color, key, &part, &config);

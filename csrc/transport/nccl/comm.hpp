@@ -54,8 +54,10 @@ class Comm {
   /// @throws NcclError, or PeerError if a peer is not reached by the deadline
   void launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline);
   /// Splits off a communicator for the ranks with the same color, and returns its number for sum()
-  /// and all_gather(). That of all ranks is 0. @throws as launch()
-  int split(int color, int key, Deadline deadline);
+  /// and all_gather(). That of all ranks is 0.
+  /// @param max_ctas  limits its thread blocks, and so its channels and their memory
+  /// @throws as launch()
+  int split(int color, int key, Deadline deadline, int max_ctas = NCCL_CONFIG_UNDEF_INT);
   /// Puts ncclAllReduce or ncclReduceScatter on the stream. @throws as launch()
   void sum(int number, const PlainSum& sum, cudaStream_t stream, Deadline deadline);
   /// Puts ncclAllGather on the stream. @throws as launch()

@@ -53,8 +53,8 @@ GraphStaging::~GraphStaging() {
   blocks_.clear();
 }
 
-bool GraphStaging::is_needed() const {
-  if (!streams_->was_captured() || cuda::capture_of(streams_->comm()) == 0) return false;
+bool GraphStaging::is_needed(cudaStream_t stream) const {
+  if (!streams_->was_captured() || cuda::capture_of(stream) == 0) return false;
   const char* const registers = std::getenv("NCCL_GRAPH_REGISTER");
   return registers == nullptr || std::string_view(registers) != "0";
 }
@@ -86,13 +86,13 @@ std::byte* GraphStaging::reserve(std::size_t bytes) {
 }
 
 void GraphStaging::copy(std::span<const Transfer> buffers, std::span<const Transfer> staged,
-                        bool sends) const {
+                        bool sends, cudaStream_t stream) {
   for (const Region& region : regions_of(buffers, sends)) {
     if (region.bytes == 0) continue;
     void* const outside = buffers[region.buffers.front()].data;
     void* const inside = staged[region.buffers.front()].data;
     cuda::check(cudaMemcpyAsync(sends ? inside : outside, sends ? outside : inside, region.bytes,
-                                cudaMemcpyDeviceToDevice, streams_->comm()),
+                                cudaMemcpyDeviceToDevice, stream),
                 "cudaMemcpyAsync");
   }
 }

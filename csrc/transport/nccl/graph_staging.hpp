@@ -29,22 +29,23 @@ class GraphStaging {
   GraphStaging& operator=(const GraphStaging&) = delete;
 
   /// Calls `launch` with the buffers that NCCL may use in place of `buffers`, and enqueues the
-  /// copies before and after it. Buffers that overlap still do so, which keeps a collective in
-  /// place.
+  /// copies before and after it on `stream`. Buffers that overlap still do so, which keeps a
+  /// collective in place.
   template <class Launch>
-  void run(std::span<const Transfer> buffers, const Launch& launch) {
-    if (!is_needed()) return launch(buffers);
+  void run(std::span<const Transfer> buffers, cudaStream_t stream, const Launch& launch) {
+    if (!is_needed(stream)) return launch(buffers);
     const std::vector<Transfer> staged = place(buffers);
-    copy(buffers, staged, true);
+    copy(buffers, staged, true, stream);
     launch(staged);
-    copy(buffers, staged, false);
+    copy(buffers, staged, false, stream);
   }
 
  private:
-  bool is_needed() const;
+  bool is_needed(cudaStream_t stream) const;
   std::vector<Transfer> place(std::span<const Transfer> buffers);
   std::byte* reserve(std::size_t bytes);
-  void copy(std::span<const Transfer> buffers, std::span<const Transfer> staged, bool sends) const;
+  static void copy(std::span<const Transfer> buffers, std::span<const Transfer> staged, bool sends,
+                   cudaStream_t stream);
 
   const std::shared_ptr<cuda::StreamPair> streams_;
   std::vector<std::shared_ptr<void>> blocks_;  // Earlier graphs still use the outgrown ones.

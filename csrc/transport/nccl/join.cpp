@@ -52,12 +52,12 @@ UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
 }
 
 /// The longest time that an aborting rank waits for the device to release its buffers.
-constexpr milliseconds kMostPatience{10'000};
+constexpr milliseconds kMaxPatience{10'000};
 
 std::shared_ptr<Link> make_link(milliseconds timeout) {
   auto link = std::make_shared<Link>();
   link->streams = std::make_shared<cuda::StreamPair>();
-  link->ending = std::make_shared<nccl::Ending>(link->streams, std::min(timeout, kMostPatience));
+  link->ending = std::make_shared<nccl::Ending>(link->streams, std::min(timeout, kMaxPatience));
   link->timeout = timeout;
   link->graph_staging = std::make_unique<nccl::GraphStaging>(link->streams);
   return link;

@@ -12,6 +12,12 @@
 namespace byzccl::nccl {
 namespace {
 
+using Overlap = PlainSum::Overlap;
+
+/// The communicator for small sums has one channel for each NIC of a node of eight GPUs. It leaves
+/// room on the device for the sum that runs at the same time, without which the two could deadlock.
+constexpr int kSmallSumCtas = 8;
+
 /// Waiting does not block the host: the compute stream is ordered after the whole batch.
 class BatchWork final : public Work {
  public:
@@ -46,30 +52,38 @@ class NcclCollectives final : public Collectives {
       staged.out = out;
       link_->comm->sum(number_, staged, stream, deadline);
     };
-    run(sum.x, sum.scatters ? bytes * size_ : bytes, sum.out, bytes, launch);
+    run(sum.x, sum.scatters ? bytes * size_ : bytes, sum.out, bytes, sum.overlap, launch);
   }
   void all_gather(void* table, std::size_t row_bytes) override {
     const std::byte* const own = static_cast<std::byte*>(table) + rank_ * row_bytes;
     const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
       link_->comm->all_gather(number_, x, out, row_bytes, stream, deadline);
     };
-    run(own, row_bytes, table, row_bytes * size_, launch);
+    run(own, row_bytes, table, row_bytes * size_, Overlap::kNothing, launch);
   }
 
  private:
   template <class Launch>
-  void run(const void* x, std::size_t x_bytes, void* out, std::size_t out_bytes,
+  void run(const void* x, std::size_t x_bytes, void* out, std::size_t out_bytes, Overlap overlap,
            const Launch& launch) {
     cuda::StreamPair& streams = *link_->streams;
     const cuda::DeviceScope scope(streams.device());
     const Transfer buffers[] = {{.sends = true, .data = const_cast<void*>(x), .bytes = x_bytes},
                                 {.data = out, .bytes = out_bytes}};
-    link_->graph_staging->run(buffers, [&](std::span<const Transfer> staged) {
-      launch(staged[0].data, staged[1].data, streams.comm(), Clock::now() + link_->timeout);
-    });
-    cuda::Event done;
-    done.record(streams.comm());
-    done.hold(streams.compute());
+    const auto launch_on = [&](cudaStream_t stream) {
+      link_->graph_staging->run(buffers, stream, [&](std::span<const Transfer> staged) {
+        launch(staged[0].data, staged[1].data, stream, Clock::now() + link_->timeout);
+      });
+    };
+    if (overlap == Overlap::kEarlierSums) {
+      if (streams.was_captured()) streams.await_sums();  // The calls of a graph share one block.
+      return launch_on(streams.compute());
+    }
+    // The device stays at most one sum ahead, so that its progress shows that the sums move.
+    if (overlap == Overlap::kLaterWork) streams.await_sums();
+    streams.begin_sum();
+    launch_on(streams.comm());
+    if (overlap == Overlap::kNothing) streams.await_sums();
   }
 
   const std::shared_ptr<Link> link_;
@@ -101,7 +115,17 @@ class NcclTransport final : public Transport {
   void end_batch() override { batches_.end(); }
 
   bool has_sum() const override { return true; }
-  void sum(const PlainSum& sum) override { of_all_.sum(sum); }
+  /// NCCL runs the calls of one communicator in order, so sums that overtake others need their own.
+  void sum(const PlainSum& sum) override {
+    if (sum.overlap != Overlap::kEarlierSums) return of_all_.sum(sum);
+    if (!for_small_sums_) {
+      const cuda::DeviceScope scope(link_->streams->device());
+      const int number =
+          link_->comm->split(0, rank(), Clock::now() + link_->timeout, kSmallSumCtas);
+      for_small_sums_.emplace(link_, number, rank(), size());
+    }
+    for_small_sums_->sum(sum);
+  }
   void all_gather(void* table, std::size_t row_bytes) override {
     of_all_.all_gather(table, row_bytes);
   }
@@ -148,6 +172,7 @@ class NcclTransport final : public Transport {
   const std::shared_ptr<Transport> control_;
   Batches batches_;
   NcclCollectives of_all_;
+  std::optional<NcclCollectives> for_small_sums_;
   std::map<std::pair<int, int>, std::shared_ptr<Collectives>> splits_;  // by stride and size
 };
 

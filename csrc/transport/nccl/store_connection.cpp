@@ -18,7 +18,7 @@ namespace {
 
 constexpr int kSocketFlags = SOCK_NONBLOCK | SOCK_CLOEXEC;
 /// A peer that has stopped reading must not fill this process's memory.
-constexpr std::size_t kMostUnsentBytes = std::size_t{8} << 20;
+constexpr std::size_t kMaxUnsentBytes = std::size_t{8} << 20;
 
 /// It precedes the key and the value. All ranks have the same byte order, as NCCL requires.
 struct WriteHeader {
@@ -83,9 +83,9 @@ void StoreConnection::fail_unless_busy() {
 }
 
 void StoreConnection::queue(const StoreWrite& write) {
-  BYZCCL_CHECK(write.key.size() + write.value.size() <= StoreWrite::kMostBytes,
-               "a key and its value must fit in ", StoreWrite::kMostBytes, " bytes");
-  if (unsent_.size() > kMostUnsentBytes) return fail("the peer has stopped reading");
+  BYZCCL_CHECK(write.key.size() + write.value.size() <= StoreWrite::kMaxBytes,
+               "a key and its value must fit in ", StoreWrite::kMaxBytes, " bytes");
+  if (unsent_.size() > kMaxUnsentBytes) return fail("the peer has stopped reading");
   const WriteHeader header{static_cast<std::uint16_t>(write.key.size()),
                            static_cast<std::uint16_t>(write.value.size()), write.replaces};
   unsent_.append(reinterpret_cast<const char*>(&header), sizeof header);
@@ -117,7 +117,7 @@ std::optional<StoreWrite> StoreConnection::receive() {
   if (!read_up_to(sizeof header)) return {};
   std::memcpy(&header, received_.data(), sizeof header);
   const std::size_t bytes = std::size_t{header.key_bytes} + header.value_bytes;
-  if (bytes > StoreWrite::kMostBytes) {
+  if (bytes > StoreWrite::kMaxBytes) {
     fail("the peer has sent too long a message");
     return {};
   }

@@ -33,7 +33,7 @@ class Socket {
 
 struct StoreWrite {
   /// The limit for a key and its value together.
-  static constexpr std::size_t kMostBytes = 16384;
+  static constexpr std::size_t kMaxBytes = 16384;
 
   std::string key;
   std::string value;

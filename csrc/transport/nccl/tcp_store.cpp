@@ -38,8 +38,8 @@ class StoreServer {
   }
 
  private:
-  static constexpr std::size_t kMostStrangers = 64;
-  static constexpr std::size_t kMostKeysPerRank = 256;
+  static constexpr std::size_t kMaxStrangers = 64;
+  static constexpr std::size_t kMaxKeysPerRank = 256;
   /// After the signal to stop, these rounds forward the last writes of rank 0.
   static constexpr int kLastRounds = 8;
 
@@ -88,7 +88,7 @@ class StoreServer {
       clients_.remove_if(is_stranger);
     } else if (std::optional<Socket> socket = listener_->accept_next()) {
       clients_.push_back({StoreConnection(std::move(*socket))});
-      if (clients_.size() > ranks_ + kMostStrangers)
+      if (clients_.size() > ranks_ + kMaxStrangers)
         clients_.erase(std::ranges::find_if(clients_, is_stranger));
     }
   }
@@ -104,7 +104,7 @@ class StoreServer {
     }
     if (const auto found = entries_.find(write.key); found != entries_.end()) {
       if (!write.replaces || found->second == write.value) return true;
-    } else if (entries_.size() >= kMostKeysPerRank * ranks_) {
+    } else if (entries_.size() >= kMaxKeysPerRank * ranks_) {
       return false;
     }
     entries_[write.key] = write.value;

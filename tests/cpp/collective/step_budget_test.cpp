@@ -183,6 +183,20 @@ TEST_CASE("A rank with few samples may deviate more") {
   });
 }
 
+TEST_CASE("A voter in which few ranks participate may deviate more") {
+  constexpr int kMembers = 4;
+  const auto reduce = [](Communicator& communicator) {
+    const int voter = communicator.rank() / kMembers;
+    const Ballot ballot{.vote = {.participates = voter != 1 || communicator.rank() == kMembers},
+                        .budget = std::make_shared<StepBudget>()};
+    Floats x = gradient_of(voter, with(6)[voter]);
+    Pending pending = communicator.all_reduce(x.data(), kWidth, DType::kFloat32,
+                                              Rule::parse("guarded_mean(f=1)"), nullptr, ballot);
+    expect(pending.report().flagged.empty(), "a quarter of its reach of 37 is within 18");
+  };
+  REQUIRE_NOTHROW(test::run(kRanks * kMembers, {.ranks_per_voter = kMembers}, reduce));
+}
+
 TEST_CASE("A loaded history decides as the saved one does") {
   train([](Trainer& t) {
     t.ballot.budget->load({{2}, {1}, 1});

@@ -72,6 +72,7 @@ TEST_CASE("resolve: the device decides on the executor, the plans and the defaul
   CHECK(resolve({.algorithm = Algorithm::kSketched, .planned = true}, kHost).uses_plans);
   CHECK(resolve({.algorithm = Algorithm::kSketched}, kHost).sends_ahead);
   CHECK_FALSE(resolve({.algorithm = Algorithm::kSketched}, kDevice).overlaps_sums);
+  CHECK(resolve({.algorithm = Algorithm::kSketched, .planned = true}, kDevice).overlaps_sums);
 
   const Path on_device = resolve({.planned = true}, kDevice);
   CHECK(on_device.executor == ExecutorKind::kPlanned);
@@ -115,6 +116,8 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal(voters, kHost, {.is_tensor_parallel = true}),
       refusal({}, kHost, {.rule = &clipping, .is_tensor_parallel = true}),
       refusal({}, kHost, {.rule = &clipping, .is_sharded = true}),
+      refusal({}, kHost, {.survives = true, .checks_ranks_of_voters = true}),
+      refusal({}, kHost, {.is_tensor_parallel = true, .has_mesh = true}),
       why_not_fused(plain, reduce),
       why_not_fused(plain, {.enforces = false}),
       why_not_fused(plain, {.has_unequal_votes = true}),

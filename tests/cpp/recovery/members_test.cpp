@@ -3,6 +3,8 @@
 
 #include "csrc/recovery/members.hpp"
 
+#include <byzccl/step_budget.hpp>
+#include <memory>
 #include <vector>
 
 #include "support/catch.hpp"
@@ -25,6 +27,15 @@ TEST_CASE("Members: a ballot ignores voters, and a report has waits by rank") {
   CHECK(report.zeros == std::vector{3});
   CHECK(report.waits == std::vector<double>{1, 2, 0, 0, 3, 4, 5, 6});
   CHECK(report.healed == std::vector<Healed>{{4, {6}}});
+}
+
+TEST_CASE("Members: a loaded budget does not hold its old rank numbers against survivors") {
+  const auto budget = std::make_shared<StepBudget>();
+  budget->load({{200}, {3}});
+  recovery::Members::all(6).for_core({.budget = budget});
+  CHECK(budget->history() == StepBudget::History{{200}, {3}});
+  recovery::Members{.size = 6, .ranks = {0, 2, 3, 4, 5}}.for_core({.budget = budget});
+  CHECK(budget->history() == StepBudget::History{{200}, {}});
 }
 
 }  // namespace byzccl::members_test

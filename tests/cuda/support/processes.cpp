@@ -19,12 +19,12 @@ namespace byzccl::test {
 namespace {
 
 constexpr int kMostRanks = 8;
-constexpr std::size_t kMostBytes = 4096;  ///< per rank and round
+constexpr std::size_t kMaxBytes = 4096;  ///< per rank and round
 constexpr unsigned kSeconds = 200;
 
 struct Board {
   std::atomic<int> come[2];
-  std::byte given[2][kMostRanks * kMostBytes];
+  std::byte given[2][kMostRanks * kMaxBytes];
   char failures[kMostRanks][256];
 };
 
@@ -34,7 +34,7 @@ class Rounds {
   Rounds(Board& board, int rank, int ranks) : board_(board), rank_(rank), ranks_(ranks) {}
 
   std::span<const std::byte> operator()(std::span<const std::byte> own) {
-    BYZCCL_CHECK(own.size() <= kMostBytes, "at most ", kMostBytes, " bytes, got ", own.size());
+    BYZCCL_CHECK(own.size() <= kMaxBytes, "at most ", kMaxBytes, " bytes, got ", own.size());
     const int side = round_ % 2;
     const int all = ranks_ * (round_++ / 2 + 1);
     std::memcpy(board_.given[side] + own.size() * static_cast<std::size_t>(rank_), own.data(),

@@ -9,8 +9,7 @@
 //   communicator, as it does among the processes of a node.
 // - ncclCommDestroy() and ncclCommAbort() return only once no graph holds a call, as in NCCL.
 // - The messages that an aborted rank has enqueued end normally on its peers, which receive an
-// older
-//   message in their place. NCCL's aborted kernels also go on signaling their peers.
+//   older message in their place. NCCL's aborted kernels also go on signaling their peers.
 // - A non-blocking communicator is in progress until it has been polled often enough. Enqueued work
 //   reaches the stream only then, so an event recorded too early misses it.
 // - Mismatched sizes, and using a communicator while it is in progress, after it was finalized, or
@@ -23,7 +22,9 @@
 #pragma once
 
 #include <chrono>
+#include <cstddef>
 #include <cstdint>
+#include <functional>
 
 namespace cuda_on_cpu {
 
@@ -41,6 +42,8 @@ struct NcclWorld {
   /// Whether ncclCommAbort() waits for the peers as ncclCommDestroy() does. NCCL's does so within a
   /// node if it has no cuMem host memory, as in a container with Docker's defaults.
   bool abort_waits_for_peers = false;
+  /// If it is set, each rank's stream calls it when a sum of so many elements begins.
+  std::function<void(std::size_t count)> before_sum = nullptr;
 };
 
 /// The emulator's settings. Change them only while no communicator exists.

@@ -12,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/nccl_comm.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
@@ -68,6 +69,7 @@ ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, n
     group.messages.push_back({false, peer, received->data() + peer * bytes, bytes, to, true});
   }
   group.before = [=, rank = comm->rank] {
+    if (const auto& observe = cuda_on_cpu::nccl_world().before_sum) observe(count);
     if (bytes == 0) return;
     std::memcpy(sent->data(), from, sent->size());
     std::memcpy(received->data() + rank * bytes, row_for(rank), bytes);

@@ -122,10 +122,10 @@ cudaError_t enqueue(cudaStream_t stream, std::function<void()> work) {
 }
 
 cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cudaStream_t stream) {
-  constexpr unsigned kMostBlocks = 0x7fffffff;
+  constexpr unsigned kMaxBlocks = 0x7fffffff;
   constexpr unsigned kMostThreads = 1024;
   constexpr std::size_t kMostShared = 48 << 10;  // the limit without an opt-in
-  if (shape.blocks.x == 0 || shape.blocks.x > kMostBlocks || shape.threads.x == 0 ||
+  if (shape.blocks.x == 0 || shape.blocks.x > kMaxBlocks || shape.threads.x == 0 ||
       shape.threads.x > kMostThreads || shape.shared_bytes > kMostShared) {
     return answer(cudaErrorInvalidConfiguration);
   }

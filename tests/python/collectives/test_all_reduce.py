@@ -46,7 +46,7 @@ def test_equals_aggregate_bit_for_bit(algorithm, d, dtype, tcp):
 
 
 @on_ranks(3)
-def test_in_place_with_the_manners_of_torch(rank):
+def test_all_reduce_works_in_place_as_torchs_does(rank):
     expected = byzccl.aggregate(torch.stack([vector(r, 12) for r in range(3)]), "median")
     x = vector(rank, 12).view(3, 4)
     assert byzccl.all_reduce(x, "median") is None

@@ -175,7 +175,7 @@ def test_a_rank_without_descriptors_says_so_to_all(short, tcp):
 
 
 @on_ranks(8, tcp=True)
-def test_as_many_descriptors_as_are_asked_for_are_enough(rank):
+def test_the_descriptors_that_are_asked_for_are_enough(rank):
     dist.barrier()
     with few_descriptors(14):
         reduces(rank, 8)

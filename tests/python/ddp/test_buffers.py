@@ -96,7 +96,7 @@ def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_ste
 
 
 @on_ranks(N)
-def test_without_it_rank_0_is_trusted(rank):
+def test_rank_0_is_trusted_without_robust_buffers(rank):
     """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
     ddp = net()
     with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):

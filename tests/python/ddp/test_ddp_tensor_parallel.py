@@ -105,7 +105,7 @@ def test_replicas_have_weights(rank):
 
 
 @on_ranks(4, limit=90)
-def test_with_mean_a_step_equals_torchs_own():
+def test_a_step_with_the_mean_equals_torchs_own():
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))
     for backward, options in (
         (once, {"wrap": replicate}),

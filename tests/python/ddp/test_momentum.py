@@ -184,7 +184,7 @@ def test_dcp_restarts_what_a_checkpoint_lacks(rank, saved_momentum, tmp_path, ca
 
 
 @on_ranks(1)
-def test_it_starts_from_the_first_finite_gradient():
+def test_momentum_starts_from_the_first_finite_gradient():
     layer = torch.nn.Linear(1, 1, bias=False)
     ddp = torch.nn.parallel.DistributedDataParallel(layer)
     byzccl.robustify(ddp, "mean", momentum=BETA)

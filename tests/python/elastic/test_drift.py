@@ -67,7 +67,7 @@ def test_what_drifted_is_named_and_healed_bit_for_bit(rank, caplog):
 
 
 @on_ranks(3)
-def test_without_healing_every_rank_raises_and_nothing_changes(rank):
+def test_every_rank_raises_and_nothing_changes_without_healing(rank):
     model, _ = trained()
     if rank == 0:
         model[0].weight.data[0, 0] = torch.nan

@@ -93,7 +93,7 @@ def check_alike(ends: list[End]) -> None:
         assert (end.steps[-1], end.groups[-1]) == (ends[0].steps[-1], ends[0].groups[-1])
 
 
-def test_of_two_that_were_killed_one_comes_back(port):
+def test_one_of_two_killed_processes_comes_back(port):
     size = 7
 
     def body(process):

@@ -60,7 +60,7 @@ def assert_mean_is_torchs(make, seed: int, backward=once, tolerance: float = 1e-
 @pytest.mark.parametrize(
     "sizes", [(2, 2), pytest.param((2, 2, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
 )
-def test_with_mean_a_step_equals_torchs_own(sizes):
+def test_a_step_with_the_mean_equals_torchs_own(sizes):
     def body(rank):
         mesh = mesh_of(*sizes)
         for name in ("reduced in bfloat16", "several batches, reduced once"):

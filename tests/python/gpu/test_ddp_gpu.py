@@ -132,7 +132,7 @@ def test_an_error_comes_out_of_the_backward_pass():
 
 
 @pytest.mark.parametrize("planned", [False, True])
-def test_after_the_abort_of_a_peer_no_rank_keeps_or_saves_an_incomplete_gradient(planned):
+def test_no_rank_keeps_or_saves_an_incomplete_gradient_after_the_abort_of_a_peer(planned):
     """Rank 3 aborts while its kernels wait for rank 0, so its later sends carry no data."""
 
     def body(rank):

@@ -123,7 +123,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
 
 
 @on_ranks(N, limit=90)
-def test_under_fsdp(rank):
+def test_too_many_suspects_under_fsdp(rank):
     model = shards.sharded()
     robust, factor = scaled(model)
     byzccl.watch(robust)

@@ -21,7 +21,7 @@ from byzccl.errors import InvalidArgument, TransportError
 
 _logger = logging.getLogger("byzccl")
 
-_MOST_FAILURES = 10
+_MAX_FAILURES = 10
 """The limit on consecutive failures without a completed step. A failure that recurs in every group
 must end the job."""
 
@@ -116,7 +116,7 @@ class Loop:
                 failures, expected = 0, [*ranks, *returned]
             except _GroupFailed as failed:
                 failures = failures + 1 if self.progress.step == began else 0
-                if failures == _MOST_FAILURES:
+                if failures == _MAX_FAILURES:
                     raise failed.error from None
                 _logger.warning("rejoining at step %d: %s", self.progress.step, failed.error)
                 lost = {ranks[suspect] for suspect in failed.suspects}

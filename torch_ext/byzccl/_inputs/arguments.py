@@ -17,7 +17,7 @@ from byzccl.errors import InvalidArgument
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 """Every dtype by its text, so that a message can name one."""
 
-_MOST_LETTERS = 80
+_MAX_LETTERS = 80
 
 
 def type_name(value: object) -> str:
@@ -35,7 +35,7 @@ def type_name(value: object) -> str:
 
 def shortened(text: str) -> str:
     """Returns `text`, truncated if it is long."""
-    return text if len(text) <= _MOST_LETTERS else f"{text[:_MOST_LETTERS]}..."
+    return text if len(text) <= _MAX_LETTERS else f"{text[:_MAX_LETTERS]}..."
 
 
 def tensor_of(value: object, name: str) -> torch.Tensor:

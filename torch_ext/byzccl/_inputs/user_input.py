@@ -15,7 +15,7 @@ from typing import BinaryIO, cast
 
 from byzccl._inputs.input_limits import MIB, MOST_TEXT_BYTES
 
-_MOST_MESSAGE = 1000
+_MAX_MESSAGE = 1000
 _GZIP = b"\x1f\x8b"
 _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
@@ -33,8 +33,8 @@ def printable(text: str) -> str:
 def error_line(error: BaseException) -> str:
     """Returns the message as one short, printable line, even if it quotes arbitrary input."""
     text = " ".join(line.strip() for line in str(error).strip().split("\n"))
-    if len(text) > _MOST_MESSAGE:  # the cause is at its start or its end
-        text = f"{text[: _MOST_MESSAGE // 2]} ... {text[-_MOST_MESSAGE // 2 :]}"
+    if len(text) > _MAX_MESSAGE:  # the cause is at its start or its end
+        text = f"{text[: _MAX_MESSAGE // 2]} ... {text[-_MAX_MESSAGE // 2 :]}"
     return printable(text)
 
 

@@ -15,8 +15,8 @@ def is_capturing(device: torch.device) -> bool:
         return torch.cuda.is_current_stream_capturing()
 
 
-def refusal(obstacle: str) -> InvalidArgument:
-    return InvalidArgument(f"a CUDA graph cannot capture a backward pass {obstacle}")
+def refusal(reason: str) -> InvalidArgument:
+    return InvalidArgument(f"a CUDA graph cannot capture a backward pass {reason}")
 
 
 def needs_host(option: str) -> InvalidArgument:

@@ -18,7 +18,7 @@ from byzccl import _C
 from byzccl.errors import Error
 
 _LIMIT_MS = 1000
-_MOST_LETTERS = 300
+_MAX_LETTERS = 300
 
 
 class SelfReport(NamedTuple):
@@ -38,7 +38,7 @@ def _read(text: bytes) -> SelfReport:
             return SelfReport()
     except (ValueError, TypeError):
         return SelfReport()
-    shown = "".join(c if c.isprintable() else "?" for c in parameter[:_MOST_LETTERS])
+    shown = "".join(c if c.isprintable() else "?" for c in parameter[:_MAX_LETTERS])
     return SelfReport(shown, bucket, parameters)
 
 

@@ -53,7 +53,7 @@ with needs("torchft"):
     from torchft.manager import REPLICA_ID_KEY, Manager
     from torchft.process_group import ProcessGroupWrapper, create_store_client
 
-_MOST_COUNTS = 64
+_MAX_COUNTS = 64
 """A sum of at most this many elements is taken for counts, unless it is a gradient."""
 
 _OUTER_THRESHOLD = 2
@@ -331,7 +331,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
         """
         if self._outer_step or is_in_backward() or isinstance(tensor, torch.nn.Parameter):
             return False
-        if tensor.numel() <= (_MOST_COUNTS if is_sum else 1):
+        if tensor.numel() <= (_MAX_COUNTS if is_sum else 1):
             gradients = (p.grad for p in self._small_parameters if type(p.grad) is torch.Tensor)
             return all(gradient.data_ptr() != tensor.data_ptr() for gradient in gradients)
         if is_sum and not self._has_warned:
@@ -340,7 +340,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
                 "byzccl takes a floating-point sum of more than %d elements for a gradient, and "
                 "applies the rule. If this one of shape %s holds counts, use an integer dtype. If "
                 "it is a gradient, ReduceOp.AVG turns this warning off",
-                _MOST_COUNTS,
+                _MAX_COUNTS,
                 list(tensor.shape),
             )
         return False
@@ -349,7 +349,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
     def _small_parameters(self) -> list[torch.Tensor]:
         """A Manager does not know its model, nor a gradient its parameter. This searches once."""
         found = (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Parameter))
-        return [parameter for parameter in found if parameter.data.numel() <= _MOST_COUNTS]
+        return [parameter for parameter in found if parameter.data.numel() <= _MAX_COUNTS]
 
     def _ignored(self) -> Sequence[int]:
         quorum, selections = self._quorum, self._selections

@@ -39,7 +39,7 @@ class ReplayReports {
     bool is_complete = true;
     for (UnreadReduction& each : captured_) {
       std::vector<Report> reports = each.pending.take_replay_reports();
-      is_complete = is_complete && reports.size() < kMostHeld;
+      is_complete = is_complete && reports.size() < kMaxHeld;
       for (Report& report : reports) {
         const std::int64_t step = report.step;
         fetched_.emplace(step, each.record_of(std::move(report)));
@@ -60,7 +60,7 @@ class ReplayReports {
   }
 
  private:
-  static constexpr std::size_t kMostHeld = 16;  // as Pending::take_replay_reports() says
+  static constexpr std::size_t kMaxHeld = 16;  // as Pending::take_replay_reports() says
 
   std::vector<UnreadReduction> captured_;
   std::map<std::int64_t, StepReport> fetched_;

@@ -15,13 +15,13 @@ namespace byzccl::torch {
 namespace {
 
 /// The limit on steps that are kept for a watcher, in case it never fetches them.
-constexpr std::int64_t kMostKept = 128;
+constexpr std::int64_t kMaxKept = 128;
 /// The limit on their reports, in case a step never ends.
-constexpr std::size_t kMostKeptReports = 65536;
+constexpr std::size_t kMaxKeptReports = 65536;
 /// Fewer voters cannot outvote a bad one.
 constexpr int kLeastMajority = 3;
 /// The limit on unread reports, in case a step never ends.
-constexpr std::size_t kMostUnreadReports = 1024;
+constexpr std::size_t kMaxUnreadReports = 1024;
 /// The interval between two polls for finished replays.
 constexpr std::chrono::milliseconds kReplayPause{1};
 
@@ -59,7 +59,7 @@ void StepStatistics::keep(StepReport step) {
   if (!watched_) return;
   kept_.push_back(last_);
   const std::int64_t oldest = kept_.front()->step;
-  if (last_->step - oldest < kMostKept && kept_.size() <= kMostKeptReports) return;
+  if (last_->step - oldest < kMaxKept && kept_.size() <= kMaxKeptReports) return;
   while (!kept_.empty() && kept_.front()->step == oldest) kept_.pop_front();
   if (followed_) has_fallen_behind_ = true;
 }
@@ -93,7 +93,7 @@ bool StepStatistics::has_too_many_unread() const {
       std::count_if(unread_.begin() + 1, unread_.end(),
                     [](const UnreadReduction& each) { return each.begins_step; });
   return later_steps >= WatchSchedule::kUnreadSteps + (has_several_ ? 1 : 0) ||
-         unread_.size() > kMostUnreadReports;
+         unread_.size() > kMaxUnreadReports;
 }
 
 bool StepStatistics::is_next_done() const {

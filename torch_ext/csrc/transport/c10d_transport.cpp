@@ -169,7 +169,7 @@ class Slots : public std::enable_shared_from_this<Slots> {
         free_.pop_back();
         return Slot(memory, GiveBack{shared_from_this()});
       }
-      free_.reserve(kMostFree);  // so that give_back() cannot fail
+      free_.reserve(kMaxFree);  // so that give_back() cannot fail
     }
     void* const memory = mmap(nullptr, wire::kSlotBytes, PROT_READ | PROT_WRITE,
                               MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -181,12 +181,12 @@ class Slots : public std::enable_shared_from_this<Slots> {
 
  private:
   /// The number of free slots that are kept. Further ones are unmapped.
-  static constexpr std::size_t kMostFree = 64;
+  static constexpr std::size_t kMaxFree = 64;
 
   void give_back(std::byte* memory) noexcept {
     {
       const std::lock_guard lock(mutex_);
-      if (free_.size() < kMostFree) {
+      if (free_.size() < kMaxFree) {
         free_.push_back(memory);
         return;
       }
@@ -326,7 +326,7 @@ class C10dTransport : public Transport {
 
   /// @throws InvalidArgument  there are too many bytes for one message
   static wire::Frame frame_of(int from, int to, const Way& way, std::size_t bytes) {
-    BYZCCL_CHECK(bytes <= wire::kMostBytes, "a message has at most ", wire::kMostBytes,
+    BYZCCL_CHECK(bytes <= wire::kMaxBytes, "a message has at most ", wire::kMaxBytes,
                  " bytes, got ", bytes);
     return {.channel = way.channel,
             .from = from,

@@ -18,7 +18,7 @@ namespace byzccl::torch::wire {
 /// piece. Every receive buffer has at least this size, so no piece up to it can overflow one.
 inline constexpr std::size_t kPiece = std::size_t{1} << 20;
 /// The maximum size of one message.
-inline constexpr std::size_t kMostBytes = std::size_t{1} << 30;
+inline constexpr std::size_t kMaxBytes = std::size_t{1} << 30;
 
 /// The header of the closing piece. It has a fixed size and layout, and is little-endian.
 struct Frame {
@@ -52,7 +52,7 @@ struct Layout {
 };
 /// The size of a slot for a closing piece: the longest possible one, and at least kPiece.
 inline constexpr std::size_t kSlotBytes =
-    kPiece + sizeof(Frame) + kMostBytes / kPiece * kTail + kSealBytes;
+    kPiece + sizeof(Frame) + kMaxBytes / kPiece * kTail + kSealBytes;
 
 /// Writes the closing piece of the message at `data`.
 void close(const Frame& frame, const std::byte* data, std::byte* closing);

@@ -52,9 +52,11 @@ struct ncclConfig_t {
   unsigned magic;
   unsigned version;
   int blocking;
+  int maxCTAs;
 };
-#define NCCL_CONFIG_INITIALIZER \
-  {sizeof(ncclConfig_t), 0xcafebeef, NCCL_VERSION_CODE, NCCL_CONFIG_UNDEF_INT}
+#define NCCL_CONFIG_INITIALIZER                                                \
+  {sizeof(ncclConfig_t), 0xcafebeef, NCCL_VERSION_CODE, NCCL_CONFIG_UNDEF_INT, \
+   NCCL_CONFIG_UNDEF_INT}
 
 ncclResult_t ncclGetVersion(int* version);
 const char* ncclGetErrorString(ncclResult_t result);
