@@ -3,6 +3,11 @@
 // In the first n - 1 steps it adds its own term to what it receives, so it ends with the sum of
 // shard r. In the next n - 1 steps it passes finished shards on. Shards travel in pieces, so that
 // one piece is added while the next arrives.
+//
+// With nodes, a reduce-scatter inside the node leaves part k of the node's sum on its k-th rank.
+// The k-th ranks of all nodes run the ring on that part, and an all-gather inside the node follows.
+// For a long vector both are done in slices, while the ring's messages are in flight. Slice j
+// consists of shard j of every part.
 
 #include "csrc/collective/ring_sum.hpp"
 
@@ -18,6 +23,8 @@ namespace {
 constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
 /// The number of receives in flight at a time.
 constexpr std::int64_t kWindow = 2;
+/// Below this size of a shard, the further messages of slices cost more than they hide.
+constexpr std::size_t kMinSlicedBytes = std::size_t{256} << 10;
 /// On NVLink, the sum of an eighth of a vector takes about as long as it takes to weight the rest.
 constexpr int kHeadParts = 8;
 
@@ -42,14 +49,17 @@ class RingSum::Pass {
  public:
   /// @param whole  [d] the buffer in which shards are summed and gathered. If it is null, partial
   ///     sums alternate between two buffers, and this rank's shard ends up in bucket.out
-  Pass(RingSum& ring, Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole)
+  /// @param slice  limits a pass inside a node to these columns
+  Pass(RingSum& ring, Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole,
+       Slice slice = std::nullopt)
       : ring_(ring),
         group_(std::move(group)),
         share_(share),
         bucket_(bucket),
         whole_(whole),
         n_(group_.size()),
-        longest_(ring_shard(bucket.d, n_, 0).size()),
+        slice_(slice),
+        longest_(longest_shard()),
         piece_(piece_columns()),
         whole_pieces_(longest_ / piece_),
         short_piece_(short_piece_columns()),
@@ -84,16 +94,32 @@ class RingSum::Pass {
     if (next_ == half_) arriving_.reset();
   }
 
-  void finish() {
-    while (next_ < end_) {
+  /// Receives all messages of so many ring steps from the beginning.
+  void complete_steps(int steps, const std::function<void()>& between_messages = [] {}) {
+    while (next_ < std::min(end_, steps * pieces_)) {
       post();
+      between_messages();
       receive();
     }
+  }
+
+  void finish() {
+    complete_steps(2 * (n_ - 1));
     for (const std::size_t send : sends_) group_.wait(send);
     group_.clear();
   }
 
  private:
+  Range shard_of(int k) const {
+    return slice_ ? ring_.owned_by(bucket_.d, *slice_ * n_ + k) : ring_shard(bucket_.d, n_, k);
+  }
+
+  std::int64_t longest_shard() const {
+    std::int64_t longest = 0;
+    for (int k = 0; k < n_; ++k) longest = std::max(longest, shard_of(k).size());
+    return longest;
+  }
+
   std::int64_t piece_columns() const {
     const std::size_t bytes = std::min(group_.path().chunk_bytes, kHostPieceBytes);
     const auto most = static_cast<std::int64_t>(bytes / size_of(bucket_.dtype));
@@ -114,8 +140,7 @@ class RingSum::Pass {
 
   /// The columns that this rank sends in message m. It receives those of m + pieces.
   Range sent(std::int64_t m) const {
-    const Range shard =
-        ring_shard(bucket_.d, n_, group_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
+    const Range shard = shard_of(group_.peer(-static_cast<int>((1 + m / pieces_) % n_)));
     return {std::min(shard.end, shard.begin + offset_of(m % pieces_)),
             std::min(shard.end, shard.begin + offset_of(m % pieces_ + 1))};
   }
@@ -166,6 +191,7 @@ class RingSum::Pass {
   const Bucket bucket_;
   void* const whole_;
   const int n_;
+  const Slice slice_;
   const std::int64_t longest_;  // columns of a shard
   const std::int64_t piece_;    // columns of a whole piece
   const std::int64_t whole_pieces_;
@@ -184,8 +210,9 @@ class RingSum::Pass {
 RingSum::RingSum(Subgroup& group, Device& device) : group_(group), device_(device) {}
 RingSum::~RingSum() = default;
 
-void RingSum::run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole) {
-  running_ = std::make_unique<Pass>(*this, std::move(group), steps, share, bucket, whole);
+void RingSum::run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole,
+                  Slice slice) {
+  running_ = std::make_unique<Pass>(*this, std::move(group), steps, share, bucket, whole, slice);
   running_->finish();
   running_.reset();
 }
@@ -262,16 +289,39 @@ Subgroup RingSum::node() const {
   return group_.subgroup(group_.rank() - group_.rank() % ranks_per_node_, 1, ranks_per_node_);
 }
 
-/// Runs the reduce-scatter inside the node, and returns the pass that sums this rank's shard across
-/// the nodes. Only that pass uses the network. end_previous() runs the all-gather inside the node.
-std::unique_ptr<RingSum::Pass> RingSum::scatter_in_node(const Bucket& bucket, void* out) {
-  run(node(), Steps::kScatter, own_share(), bucket, out);
+/// The slice that lies so many nodes to the left of this one.
+RingSum::Slice RingSum::slice_at(int distance) const {
+  const int nodes = group_.size() / ranks_per_node_;
+  return (group_.rank() / ranks_per_node_ + nodes - distance % nodes) % nodes;
+}
+
+/// Begins with the reduce-scatter inside the node, or with its first slice. The pass sums this
+/// rank's part across the nodes, and only it uses the network.
+std::unique_ptr<RingSum::Pass> RingSum::start_across_nodes(const Bucket& bucket, void* out,
+                                                           bool is_sliced) {
+  run(node(), Steps::kScatter, own_share(), bucket, out, is_sliced ? slice_at(1) : std::nullopt);
   const int local_rank = group_.rank() % ranks_per_node_;
   const Range own = ring_shard(bucket.d, ranks_per_node_, local_rank);
   std::byte* const part = column_of(bucket, out, own.begin);
   return std::make_unique<Pass>(
       *this, group_.subgroup(local_rank, ranks_per_node_, group_.size() / ranks_per_node_),
       Steps::kBoth, whole_share_.get(), Bucket{part, part, own.size(), bucket.dtype}, part);
+}
+
+/// During each step across the nodes, the node sums the slice that is arriving, or spreads the one
+/// that is leaving. The slice of the last step is left to end_previous().
+void RingSum::run_slices(const Bucket& bucket, void* out,
+                         const std::function<void()>& between_messages) {
+  const int half = group_.size() / ranks_per_node_ - 1;
+  for (int step = 0; step < 2 * half; ++step) {
+    starting_->complete_steps(step, between_messages);
+    starting_->post();
+    if (step < half) {
+      run(node(), Steps::kScatter, own_share(), bucket, out, slice_at(step + 2));
+    } else {
+      run(node(), Steps::kGather, nullptr, bucket, out, slice_at(step + 1));
+    }
+  }
 }
 
 void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& between_messages) {
@@ -283,25 +333,31 @@ void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& betw
   }
   if (group_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
   if (group_.has_sum()) return sum_by_transport(bucket, out);
+  const bool is_sliced =
+      ranks_per_node_ > 1 && bytes_of(bucket, bucket.d / group_.size()) >=
+                                 std::min(kMinSlicedBytes, group_.path().chunk_bytes);
   starting_ = ranks_per_node_ > 1
-                  ? scatter_in_node(bucket, out)
+                  ? start_across_nodes(bucket, out, is_sliced)
                   : std::make_unique<Pass>(*this, group_, Steps::kBoth, own_share(), bucket, out);
   starting_->post();  // These messages keep the link busy while the bucket before ends.
   between_messages();
   end_previous();
+  if (is_sliced) run_slices(bucket, out, between_messages);
   while (starting_->post()) {
     between_messages();
     starting_->receive();
   }
   ending_ = std::move(starting_);
   ending_bucket_ = {out, out, bucket.d, bucket.dtype};
+  ending_slice_ = is_sliced ? slice_at(group_.size() / ranks_per_node_ - 1) : std::nullopt;
 }
 
 void RingSum::end_previous() {
   if (!ending_) return;
   ending_->finish();
   ending_.reset();
-  if (ranks_per_node_ > 1) run(node(), Steps::kGather, nullptr, ending_bucket_, ending_bucket_.out);
+  if (ranks_per_node_ == 1) return;
+  run(node(), Steps::kGather, nullptr, ending_bucket_, ending_bucket_.out, ending_slice_);
 }
 
 void RingSum::drain() {

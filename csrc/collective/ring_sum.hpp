@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 
 #include "csrc/collective/call.hpp"
 #include "csrc/collective/subgroup.hpp"
@@ -68,9 +69,11 @@ class RingSum {
  private:
   class Pass;
   enum class Steps : std::uint8_t { kScatter, kGather, kBoth };
+  using Slice = std::optional<int>;  ///< Without a value, it stands for all columns.
 
   /// Runs a whole Pass.
-  void run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole);
+  void run(Subgroup group, Steps steps, void* share, const Bucket& bucket, void* whole,
+           Slice slice = std::nullopt);
   /// The ranks of this rank's node.
   Subgroup node() const;
 
@@ -79,7 +82,9 @@ class RingSum {
   /// out = the weight in `share` times `columns` of the bucket, plus `partial` unless that is null.
   void add_term(void* share, const Bucket& bucket, Range columns, const void* partial, void* out);
   void sum_by_transport(const Bucket& bucket, void* out);
-  std::unique_ptr<Pass> scatter_in_node(const Bucket& bucket, void* out);
+  Slice slice_at(int distance) const;
+  std::unique_ptr<Pass> start_across_nodes(const Bucket& bucket, void* out, bool is_sliced);
+  void run_slices(const Bucket& bucket, void* out, const std::function<void()>& between_messages);
   void end_previous();
 
   Subgroup& group_;
@@ -94,6 +99,7 @@ class RingSum {
   std::unique_ptr<Pass> starting_;  // the pass in all_reduce()
   std::unique_ptr<Pass> ending_;    // the pass that all_reduce() has left in flight
   Bucket ending_bucket_;
+  Slice ending_slice_;
   std::shared_ptr<void> arriving_;
   std::shared_ptr<void> partial_;
   std::shared_ptr<void> unwanted_;  // the sum, on a rank that has no `out`

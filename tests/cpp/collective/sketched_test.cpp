@@ -399,6 +399,25 @@ TEST_CASE("the ranks of a node add up their vectors before these cross the netwo
   if (d > 1) CHECK((n == 6 ? crossed == 4 * d / 3 : crossed > 6 * d));
 }
 
+TEST_CASE("slices inside the nodes leave the bits of the result as they are") {
+  const int nodes = GENERATE(2, 3, 4);
+  const int per_node = GENERATE(2, 3);
+  const std::int64_t d = GENERATE(700, 2304, 5003);
+  CAPTURE(nodes, per_node, d);
+  const test::Simulation simulation(1);
+  const std::vector<Bytes> x = test::random_vectors(nodes * per_node, d, kFloat);
+  const auto result_with = [&](std::size_t chunk_bytes) {
+    CommunicatorOptions options = sketched(1);
+    options.chunk_bytes = chunk_bytes;  // Shards of at least this size are sliced.
+    return reduce_together(x, kFloat, Rule::parse("clipped_mean(f=1)"), options, 3).out;
+  };
+  setenv("LOCAL_WORLD_SIZE", std::to_string(per_node).c_str(), 1);
+  const Bytes whole = result_with(1 << 20);
+  CHECK(result_with(64) == whole);
+  CHECK(result_with(256) == whole);
+  unsetenv("LOCAL_WORLD_SIZE");
+}
+
 TEST_CASE("checked repairs a result that is altered inside a node from the rank that summed it") {
   std::vector<Bytes> right = test::random_vectors(4, 4000, kFloat);
   std::vector<Bytes> x = right;
