@@ -3,6 +3,7 @@
 
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -126,6 +127,28 @@ def test_the_partner_of_a_lost_process_waits_until_their_voter_is_whole(port):
     groups, everyone = run(7, body, lost={3}, init=False, limit=120), tuple(range(6))
     assert groups[0] == [everyone, (0, 1, 4, 5), everyone]
     assert groups[2] == [everyone, everyone] and groups[6] == [everyone]
+
+
+def test_whole_voters_do_not_continue_from_an_older_step_than_one_that_waits():
+    store = dist.HashStore()
+
+    def process(rank):
+        membership = byzccl._C.Membership(store, rank, 6, 1, 1000)
+        membership.use_voters(2)
+        return membership
+
+    def join(membership, step):
+        try:
+            return membership.join([], [], step, lambda: None, lambda *_: step)
+        except byzccl.TransportError as error:
+            return str(error)
+
+    first = [process(rank) for rank in range(6)]
+    with ThreadPoolExecutor(6) as pool:
+        assert list(pool.map(join, first, [0] * 6)) == [0] * 6
+        later = [process(0), process(1), first[2], process(3), first[4]]
+        ends = list(pool.map(join, later, [0, 0, 100, 0, 200]))
+    assert all("found no group to join" in str(end) for end in ends), ends
 
 
 def alone(take_step, **options) -> None:

@@ -30,7 +30,7 @@ from byzccl.collectives import forget
 from byzccl.communicator import Communicator
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
-from byzccl.options import DEFAULT_RULE
+from byzccl.options import DEFAULT_RULE, core_ranks_per_voter
 from byzccl.rule import RuleLike
 
 _logger = logging.getLogger("byzccl")
@@ -52,7 +52,7 @@ class Rendezvous:
         rendezvous.train(model, optimizer, take_step, steps, "guarded_mean(f=1)")
 
     A restarted process runs the same program. A program with its own training loop calls join()
-    instead. docs/guide/recovering.md has a complete example, and the limits.
+    instead. docs/guide/recovering.md has an example, and docs/reference/recovery.md the limits.
     """
 
     def __init__(
@@ -167,9 +167,10 @@ class Rendezvous:
             replica.discard_step()
             return agreed
 
-        if options.get("ranks_per_voter", 1) != 1:
-            # The size of a node is known only in a group. Until then, others propose smaller groups.
-            self._assembly.use_voters(self.size)
+        # The size of a node is known only in a group. Until then, others propose smaller groups.
+        ranks_per_voter = core_ranks_per_voter(options.get("ranks_per_voter", 1))
+        is_known = ranks_per_voter > 0 and self.size % ranks_per_voter == 0
+        self._assembly.use_voters(ranks_per_voter if is_known else self.size)
         progress, replica = Progress(optimizer, scheduler), Replica(module, optimizer, state)
         rechecks = Rechecks(replica, steps)
         loop = Loop(self, optimizer, progress, take_step, on_join, wrap, rechecks.after_step)

@@ -52,6 +52,12 @@ recovery::Claims claims_of(const recovery::HeartbeatNames& names) {
   return claims;
 }
 
+std::int64_t latest_step(const recovery::Claims& claims) {
+  std::int64_t latest = 0;
+  for (const auto& [rank, claim] : claims) latest = std::max(latest, claim.step);
+  return latest;
+}
+
 bool lists(const recovery::HeartbeatNames& names, int rank, const std::string& name) {
   const auto found = names.find(rank);
   return found != names.end() && found->second == name;
@@ -148,7 +154,8 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
     for (const auto& [rank, ignored] : here) processes.insert(rank);
     recovery::HeartbeatNames next;
     for (const int rank : whole_voters(processes)) next[rank] = here[rank];
-    if (std::ssize(next) == size_ || (!is_first && may_lack_some(next, wanted, monitor.quiet()))) {
+    if (std::ssize(next) == size_ ||
+        (!is_first && may_lack_some(next, here, wanted, monitor.quiet()))) {
       timed_store_.put_first(last.id + "/next", new_formation(next));
       continue;
     }
@@ -167,14 +174,18 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
 /// A quorum of survivors forms a group once all `wanted` processes have arrived, or when none has
 /// arrived for a tenth of the timeout. Fewer survivors wait 1.5 timeouts, because a process may
 /// still hang in the old group. Without survivors, a group needs all processes.
-bool Membership::may_lack_some(const recovery::HeartbeatNames& here, const std::set<int>& wanted,
+/// Fewer than a quorum must not leave out one of those `here` that is ahead of them.
+bool Membership::may_lack_some(const recovery::HeartbeatNames& next,
+                               const recovery::HeartbeatNames& here, const std::set<int>& wanted,
                                Clock::duration quiet) const {
-  if (std::ssize(here) < least_) return false;
-  const recovery::Claims claims = claims_of(here);
-  if (!recovery::has_quorum(claims, size_))
-    return recovery::has_survivor(claims) && quiet > 3 * timeout_ / 2;
+  if (std::ssize(next) < least_) return false;
+  const recovery::Claims claims = claims_of(next);
+  if (!recovery::has_quorum(claims, size_)) {
+    return recovery::has_survivor(claims) && quiet > 3 * timeout_ / 2 &&
+           latest_step(claims_of(here)) - 1 <= latest_step(claims);
+  }
   return quiet > timeout_ / 10 ||
-         std::ranges::all_of(wanted, [&](int rank) { return here.contains(rank); });
+         std::ranges::all_of(wanted, [&](int rank) { return next.contains(rank); });
 }
 
 /// Returns the group that lists this process under `name`, or else the last group in the store.

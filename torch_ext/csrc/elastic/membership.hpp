@@ -80,8 +80,8 @@ class Membership {
   };
 
   Formation gather(const std::set<int>& wanted, const std::string& name, const Process& process);
-  bool may_lack_some(const recovery::HeartbeatNames& here, const std::set<int>& wanted,
-                     Clock::duration quiet) const;
+  bool may_lack_some(const recovery::HeartbeatNames& next, const recovery::HeartbeatNames& here,
+                     const std::set<int>& wanted, Clock::duration quiet) const;
   Formation newest(const std::string& name);
   void check_members(const Formation& formation);
   Formation read(const std::string& text) const;
