@@ -150,6 +150,10 @@ def three():
 def flat():
     return np.zeros((9, 25)), np.arange(9), np.zeros((9, 25)), np.arange(9)
 
+def column():
+    x, labels = np.zeros((9, 1, 5, 5)), np.arange(9)
+    return x, labels, x, labels[:, None]
+
 def text():
     return "no data"
 
@@ -184,6 +188,8 @@ def test_data_and_model_of_a_user():
 def test_what_is_wrong_with_a_users_own_is_reported():
     with pytest.raises(ValueError, match=r"\[count, channels, side, side\]"):
         data.load("own_things:flat")
+    with pytest.raises(ValueError, match=r"labels \[count\], got .* \[9, 1\]"):
+        data.load("own_things:column")
     with pytest.raises(ValueError, match="must return a Dataset"):
         data.load("own_things:text")
     with pytest.raises(ValueError, match="running statistics"):
@@ -216,3 +222,7 @@ def test_a_model_that_does_not_fit_is_reported():
         model.build("cnn", 3, 1)
     with pytest.raises(ValueError, match='unknown model "vgg"'):
         model.build("vgg", 8, 1)
+
+
+def test_auto_takes_the_digits_where_fashion_mnist_is_missing(tmp_path):
+    assert data.load("auto", tmp_path / "missing").name == data.load("digits").name

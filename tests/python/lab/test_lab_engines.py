@@ -241,6 +241,12 @@ def test_a_liar_hears_everyone_if_its_neighbours_wait_for_it() -> None:
     assert run(replace(e, attack="mimic(target=5)")).failed is None
 
 
+def test_a_liar_in_a_sparse_graph_hears_several_nodes() -> None:
+    e = replace(SMALL, system="gossip", graph="torus", workers=16, byzantine=3, quorum=3)
+    system = system_of(replace(e, rule="self_clip", attack="alie(z=1)"))
+    assert next(system.node(15, torch.zeros(3))).q > 1
+
+
 def test_a_spike_may_hit_any_parameter_of_the_model() -> None:
     assert run(replace(SMALL, attack="spike(target=649)")).excluded == {6: 5, 7: 5}
     with pytest.raises(ValueError, match="spike needs a target below d = 650"):

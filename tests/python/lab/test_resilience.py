@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import astuple
 from functools import cache
 
 import pytest
@@ -114,3 +115,12 @@ def test_a_rule_beyond_its_bound_fails_the_command(call, tmp_path, monkeypatch):
 def test_mistakes(call, tmp_path, flags, message):
     code, _, errors = call("resilience", *flags, "--out", tmp_path)
     assert code == 2 and message in errors
+
+
+def test_a_rule_is_measured_alike_with_and_without_its_f():
+    def errors(rule):
+        return [astuple(cell)[1:] for cell in matrix.cells([rule], [(7, 2)])]
+
+    for name in ("monna", "sign_majority"):
+        assert errors(f"{name}(f=2)") == errors(name)
+    assert bound("bucketing(s=2)+mean", 3, 1) == math.inf

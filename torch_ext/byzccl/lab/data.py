@@ -63,7 +63,7 @@ def load(name: str = "auto", root: Path | None = None) -> Dataset:
     elif named.is_function(name):
         return of_user(name)
     if kind == "auto":
-        kind = "fashion-mnist" if (root or FASHION_MNIST).is_dir() else "digits"
+        name = kind = "fashion-mnist" if (root or FASHION_MNIST).is_dir() else "digits"
     if kind == "fashion-mnist":
         return fashion_mnist(root or FASHION_MNIST)
     if kind in ("mnist", "cifar10"):
@@ -165,7 +165,8 @@ def of_user(text: str) -> Dataset:
             f"labels), got {type(given).__name__}"
         )
     for images, labels in (arrays[:2], arrays[2:]):
-        if images.ndim != 4 or images.shape[2] != images.shape[3] or len(images) != len(labels):
+        is_square = images.ndim == 4 and images.shape[2] == images.shape[3]
+        if not is_square or labels.shape != images.shape[:1]:
             raise ValueError(
                 f'"{text}": images must be [count, channels, side, side] and labels [count], got '
                 f"{list(images.shape)} and {list(labels.shape)}"

@@ -166,4 +166,4 @@ def _bound(terms: list[tuple[str, dict[str, float]]], n: int, f: int) -> float:
         return centered_clipping(given["tau"], n, f)
     if name in PROVEN:
         return PROVEN[name](n, f)
-    return LIMITS.get(name, math.inf) * trimmed_mean(n, f)
+    return LIMITS[name] * trimmed_mean(n, f) if name in LIMITS else math.inf

@@ -113,7 +113,8 @@ def _cells(names: list[str], n: int, f: int, seed: int) -> Iterator[Cell]:
             if not asks_rule(attack)
         }
         for name, text in texts.items():
-            own = f if name == "monna" else None  # the first honest rank decides
+            base = core_rule(text).terms[-1][0]
+            own = f if base == "monna" else None  # the first honest rank decides
             outputs = []
             for attack in here:
                 x = sent.get(attack)
@@ -121,7 +122,7 @@ def _cells(names: list[str], n: int, f: int, seed: int) -> Iterator[Cell]:
                     x = torch.cat([tailored(attack, honest, f, text), honest])
                 outputs.append(aggregate(x, text, own=own, step=STEP))
             # sign_majority sees only the signs of the vectors.
-            seen = honest.sign() if name == "sign_majority" else honest
+            seen = honest.sign() if base == "sign_majority" else honest
             most = bound(text, n, f)
             for attack, off in zip(here, distances(outputs, seen), strict=True):
                 yield Cell(name, n, f, kind, attack, off, most)

@@ -78,7 +78,8 @@ class LiarAmongNeighbours(Liar):
         q = len(nodes.honest_workers)
         # It hurries only if a neighbour can go on without it. dissensus needs every vector.
         if e.quorum and not self.each and any(len(found.neighbours[k]) > e.quorum for k in to):
-            q = _honest_in(1 + e.quorum, e.byzantine, nodes.honest_workers)
+            near = max(sum(j not in nodes.honest_workers for j in found.neighbours[k]) for k in to)
+            q = _honest_in(1 + e.quorum, near, nodes.honest_workers)
         super().__init__(nodes, node, kind, to, q)
 
     def lie(self, step: int) -> Part:
