@@ -94,6 +94,15 @@ def test_mean_without_a_cap_is_fedavg():
     assert dict(metrics) == {"loss": pytest.approx(their_metrics["loss"]), "excluded-node-ids": []}
 
 
+def test_a_float16_model_keeps_the_small_updates_of_float32_clients():
+    def answer(node, model):
+        arrays = record({"w": model["w"].astype(np.float32) + np.float32(1e-4)})
+        return RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})})
+
+    got, _ = rounds(RobustStrategy(), 3, answer, {"w": np.ones(4, np.float16)})
+    np.testing.assert_allclose(got["w"], np.full(4, 1.0003, np.float32), atol=1e-6, strict=True)
+
+
 def simplest(info):
     given = [f"{one.name}=1" for one in info.parameters if one.name in ("f", "tau")]
     return f"{info.name}({', '.join(given)})"

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Ranks that train alone and average their parameters, under torch and Accelerate."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -78,3 +80,30 @@ def test_an_averager_equals_the_plain_one_and_stops_a_bad_rank(run, caplog):
 
     first, *others = torchrun(body)
     assert others == [first] * (N - 1)
+
+
+def test_a_parameter_that_is_frozen_during_the_average_is_averaged_too():
+    def body(rank):
+        accelerator, net = Accelerator(cpu=True), linear()
+        with RobustLocalSGD(accelerator, accelerator.prepare(net), 1, rule="mean") as local:
+            torch.nn.init.constant_(net.bias, rank).requires_grad_(False)
+            local.step()
+            return net.bias.item()
+
+    assert torchrun(body) == [pytest.approx((N - 1) / 2)] * N
+
+
+def test_an_average_that_fails_after_its_launch_leaves_the_parameters():
+    def body(rank):
+        dist.init_process_group("gloo")
+        net = linear()
+        net(torch.ones(8)).backward()
+        torch.nn.init.constant_(net.bias, rank)
+        averager = RobustModelAverager(net, 1, rule="mean")
+        # On a GPU, such a failure appears when the report is read.
+        averager.robust.reports = Mock(side_effect=byzccl.TransportError("rank 1 is lost"))
+        with pytest.raises(byzccl.TransportError):
+            averager.average_parameters(net.parameters())
+        return net.bias.item()
+
+    assert torchrun(body) == list(range(N))

@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: MIT
 """A model that torchtitan has built and parallelized. Its Trainer itself needs a GPU."""
 
+from unittest.mock import Mock
+
+import pytest
 import torch
 import torchtitan.distributed.parallel_dims
 from torch.distributed.fsdp import FSDPModule
@@ -9,6 +12,7 @@ from torchtitan.distributed import ParallelDims
 from torchtitan.models.llama3 import Transformer, TransformerModelArgs, parallelize_llama
 from torchtitan.train import Trainer
 
+import byzccl
 from ranks import run
 from torchrun import N, load
 
@@ -46,6 +50,9 @@ def test_the_trainer_of_the_example(monkeypatch):
         trainer = load("torchtitan_train").RobustTrainer(JobConfig())
         for _ in range(3):
             trainer.model_parts[0](torch.randint(64, (2, 16))).sum().backward()
+        trainer.model_parts[0].register_state_dict_pre_hook(Mock(side_effect=byzccl.Error("NaN")))
+        with pytest.raises(byzccl.Error, match="NaN"):  # On a GPU, robustify adds such a hook.
+            trainer.state_dict()
         return trainer.robust[0].rule, trainer.robust[0].report().step
 
     assert run(N, body, limit=120) == [("clipped_mean(f=1,centered=1)", 2)] * N

@@ -16,6 +16,11 @@ class RobustTrainer(Trainer):
         super().__init__(job_config)
         self.robust = robustify(self.model_parts, against="faults")
 
+    def state_dict(self) -> dict[str, object]:
+        for part in self.model_parts:
+            part.state_dict()  # It refuses NaN from a failed step, which torchtitan's cache skips.
+        return super().state_dict()
+
 
 if __name__ == "__main__":
     main(RobustTrainer)

@@ -57,6 +57,11 @@ def declared(record: ArrayRecord) -> dict[str, Layout]:
     return {key: layout_of(array.dtype, tuple(array.shape)) for key, array in record.items()}
 
 
+def _can_hold(kept: np.dtype[Any], sent: np.dtype[Any]) -> bool:
+    """32 bits suffice for 64, which NumPy often yields unasked. Fewer would lose small updates."""
+    return bool(np.can_cast(sent, kept, "same_kind")) and kept.itemsize >= min(sent.itemsize, 4)
+
+
 def expected(model: ArrayRecord, replies: Sequence[Mapping[str, Layout]]) -> dict[str, Layout]:
     """Returns the arrays that more than half of the replies have, or else those of the model.
 
@@ -77,7 +82,7 @@ def expected(model: ArrayRecord, replies: Sequence[Mapping[str, Layout]]) -> dic
         sent = [reply[key] for reply in agreeing]
         is_counted = 2 * sum(one.is_counted for one in sent) > len(sent)
         ((like, _),) = Counter(one for one in sent if one.is_counted == is_counted).most_common(1)
-        if key in known and np.can_cast(like.dtype, known[key].dtype, "same_kind"):
+        if key in known and _can_hold(known[key].dtype, like.dtype):
             like = layout_of(known[key].dtype.name, shape)
         layouts[key] = like._replace(is_counted=is_counted)
     return layouts

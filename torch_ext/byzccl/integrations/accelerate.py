@@ -141,7 +141,8 @@ class RobustLocalSGD(local_sgd.LocalSGD):
 
         with RobustLocalSGD(accelerator, model, local_sgd_steps=8, against="faults") as local_sgd:
 
-    The keywords are those of byzccl.integrations.local_sgd.RobustModelAverager.
+    The keywords are those of byzccl.integrations.local_sgd.RobustModelAverager. A parameter is
+    averaged if it has required a gradient at the start or at any step().
     """
 
     robust: fsdp.Robust | None = None
@@ -159,6 +160,12 @@ class RobustLocalSGD(local_sgd.LocalSGD):
         if self.enabled:
             self._averager = RobustModelAverager(model, local_sgd_steps, **options)
             self.robust = self._averager.robust
+            self._trained = {p for p in model.parameters() if p.requires_grad}
+
+    def step(self) -> None:
+        if self.enabled:  # A GAN, for example, freezes its parts in turn.
+            self._trained.update(p for p in self.model.parameters() if p.requires_grad)
+        super().step()
 
     def _sync_and_avg_model_params(self) -> None:
-        self._averager._average([p for p in self.model.parameters() if p.requires_grad])
+        self._averager._average([p for p in self.model.parameters() if p in self._trained])

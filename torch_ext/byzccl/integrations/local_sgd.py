@@ -84,6 +84,7 @@ class RobustModelAverager(ModelAverager):
                 communicator.all_reduce(center := values.clone(), finder).wait()
                 values -= center
             self._reducer.start("parameters", values)()
+            self.robust.reports()  # On a GPU, a failure would otherwise leave NaN without an error.
             if center is not None:
                 values += center
         self.robust._begin_step()
