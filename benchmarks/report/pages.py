@@ -23,6 +23,8 @@ _CASES = {"recipes": ("hosts", "sites", "one_host"), "features": ("integrity", "
 
 def _summary(name: str) -> str:
     """Returns a summary of stored results, with its command and its machine."""
+    if name.startswith("accuracy_"):  # These share one case, which their page names once.
+        return str(getattr(summaries, name)(read(STORED / "accuracy.json").rows))
     cases = _CASES.get(name, (name,))
     results = [read(STORED / f"{case}.json") for case in cases]
     facts = dict.fromkeys(

@@ -160,3 +160,50 @@ def healthy(rows: list[Row]) -> str:
         return f"{altered} ({named} named)" if named else str(altered)
 
     return pivot(rows, "{label}", "{ranks} ranks, {wrapper}", cell)
+
+
+_SKEWED = "dirichlet(alpha=0.1)"
+
+
+def _accuracy(found: Sequence[Row]) -> str:
+    """Formats the lowest accuracy among the rows."""
+    return "{percent:.1f} ± {sd:.1f}".format(**min(found, key=lambda row: row["percent"]))
+
+
+def accuracy_against(rows: list[Row]) -> str:
+    """The recipe lists the settings first, and they alone have runs without an attack."""
+    rows = where(rows, recipe="against")
+    clean = dict.fromkeys((row["rule"], row["momentum"]) for row in where(rows, attack="none"))
+    names = dict(zip(clean, ("mean", '`"faults"`', '`"attackers"`'), strict=True))
+    shown = [
+        row | {"column": f"{data}: {name}"}
+        for data, partition in (("IID", "iid"), ("skewed", _SKEWED))
+        for (rule, momentum), name in names.items()
+        for row in where(rows, partition=partition, rule=rule, momentum=momentum)
+    ]
+    return pivot(shown, "`{attack}`", "{column}", _accuracy)
+
+
+def accuracy_rivals(rows: list[Row]) -> str:
+    rows = where(rows, recipe="against", partition=_SKEWED)
+    compared = {(row["rule"], row["attack"]) for row in where(rows, momentum=0.9)}
+    shown = [row for row in rows if (row["rule"], row["attack"]) in compared]
+    shown.sort(key=lambda row: (row["momentum"], row["rule"]))
+    return pivot(shown, "`{rule}`", "momentum {momentum:g}", _accuracy)
+
+
+def accuracy_resist(rows: list[Row]) -> str:
+    rows = where(rows, recipe="resist")
+    return pivot(rows, "`{attack}`", "{rule}", lambda found: f"{found[0]['percent']:.1f}")
+
+
+def accuracy_heterogeneity(rows: list[Row]) -> str:
+    rows = where(rows, recipe="heterogeneity")
+    names = {_SKEWED: "skewed", "extreme": "extreme"}
+    shown = [row | {"data": names[row["partition"]]} for row in rows if row["partition"] in names]
+    return pivot(shown, "`{rule}`", "`{attack}`, {data}", _accuracy)
+
+
+def accuracy_momentum(rows: list[Row]) -> str:
+    shown = [row for row in where(rows, recipe="momentum") if row["momentum"] <= 0.9]
+    return pivot(shown, "`{rule}`", "`{attack}`, momentum {momentum:g}", _accuracy)
