@@ -28,7 +28,7 @@ class Robust(_robust.Robust):
 
     Under FSDP the rule selects in each reduce-scatter: once for every parameter group, over the
     gradients of all ranks. Under HSDP it selects once per backward pass, over the gradients of all
-    replicas (docs/guide/fsdp.md has the exceptions). With `mean` a step equals FSDP's own up to
+    replicas (docs/reference/training.md has exceptions). With `mean` a step equals FSDP's own up to
     rounding.
 
     A failed reduction raises its error from `backward()`, and stores it in `error`. The gradients
