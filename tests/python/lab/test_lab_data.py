@@ -224,5 +224,6 @@ def test_a_model_that_does_not_fit_is_reported():
         model.build("vgg", 8, 1)
 
 
-def test_auto_takes_the_digits_where_fashion_mnist_is_missing(tmp_path):
-    assert data.load("auto", tmp_path / "missing").name == data.load("digits").name
+def test_auto_takes_the_digits_where_fashion_mnist_is_missing(tmp_path, monkeypatch):
+    monkeypatch.setattr(data, "digits", lambda: "the digits")  # They need scikit-learn.
+    assert data.load("auto", tmp_path / "missing") == "the digits"
