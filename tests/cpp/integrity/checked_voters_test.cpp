@@ -138,9 +138,10 @@ TEST_CASE("checked voters: the same link is repaired in each bucket") {
   const test::Simulation simulation(1);
   int flips = 0;
   const auto link = [&, is_armed = false](Message& m) mutable {
-    is_armed = is_armed || m.holds(Content::kSketch);
-    if (!m.holds(Content::kCombined) || m.peer != kBad + kMembers || m.size() == 0) return;
-    if (!std::exchange(is_armed, false)) return;
+    if (m.peer != kBad + kMembers || m.size() == 0) return;
+    is_armed = is_armed || m.holds(Content::kOwn);
+    // This is the first hop of the rank's own shard, so most ranks get the altered copy.
+    if (!m.holds(Content::kCombined) || !std::exchange(is_armed, false)) return;
     m.flip(2);
     ++flips;
   };
