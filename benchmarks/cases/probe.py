@@ -135,8 +135,6 @@ def probe(runs: int, probes: int) -> Iterator[Row]:
         yield {"variant": "forward noise of 1e-06", **_outcomes(training, fewer)}
     training.model.train(rank != FAULTY_RANK)
     yield {"variant": "one rank in evaluation mode", **_outcomes(training, runs)}
-    training = Training(compiles=rank != FAULTY_RANK)
-    yield {"variant": "one rank not compiled", **_outcomes(training, runs)}
 
     training = Training(bfloat16=True)
     yield {"variant": "bfloat16, healthy", **_outcomes(training, fewer)}
@@ -144,6 +142,10 @@ def probe(runs: int, probes: int) -> Iterator[Row]:
         found = _detection(training, partial(_scaled, error), runs)
         yield {"variant": f"bfloat16, error of {error:g}", **found}
     yield {"variant": "bfloat16, one element doubled", **_detection(training, _doubled, runs)}
+
+    # This comes last, because a probe asks whether the process has ever compiled.
+    training = Training(compiles=rank != FAULTY_RANK)
+    yield {"variant": "one rank not compiled", **_outcomes(training, runs)}
 
 
 @on_ranks
