@@ -27,7 +27,7 @@ struct Span {
 
 /// Ranks whose result differed from the others' and was repaired (see `integrity`).
 struct Healed {
-  int owner = -1;          ///< owner of the affected shard; -1: the whole result (`ring`)
+  int owner = -1;          ///< owner of the affected shard; -1: the result has no owners
   std::vector<int> ranks;  ///< ascending
 
   friend bool operator==(const Healed&, const Healed&) = default;
