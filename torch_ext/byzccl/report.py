@@ -34,7 +34,7 @@ class Healed(NamedTuple):
     """Ranks whose result differed from the majority's and was corrected (`integrity`)."""
 
     owner: int
-    """The rank that reduces the affected shard; -1 for the whole result (`ring`)."""
+    """The rank that reduces the affected shard; -1 under `ring` or NCCL's sum."""
     ranks: tuple[int, ...]
     """The corrected ranks, ascending."""
 
