@@ -3,6 +3,7 @@
 
 import json
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,11 @@ def only_launches(name, step, reads=False):
         with traced(only_if=EMULATED) as calls:
             step()
         after = torch.cuda.memory_stats()
-        assert set(os.listdir("/proc/self/task")) <= threads
+        # Each second, a communicator's monitor asks the store on a thread that ends at once.
+        started, end = set(os.listdir("/proc/self/task")) - threads, time.monotonic() + 5
+        while started := started & set(os.listdir("/proc/self/task")):
+            assert time.monotonic() < end, "the step has started a thread"
+            time.sleep(0.001)
         mark(f"{name} on {rank}")
         await_events(f"{name} on {N - 1}")
     assert after["num_device_alloc"] == before["num_device_alloc"]
