@@ -251,7 +251,7 @@ ptx: build
 # The library as others get it: installed for CMake projects, and as a wheel.
 install-test: build
 	$(call stage,Installed library and wheel)
-	@$(PYTEST) tests/install
+	@$(PYTEST) -n 2 --dist loadfile tests/install
 
 source-install-test: package
 	$(call stage,Installs from a source distribution and from git)
