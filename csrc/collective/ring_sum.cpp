@@ -23,7 +23,7 @@ namespace {
 constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
 /// The number of receives in flight at a time.
 constexpr std::int64_t kWindow = 2;
-/// Below this size of a shard, the further messages of slices cost more than they hide.
+/// Slices multiply the messages inside a node, so smaller shards are not sliced.
 constexpr std::size_t kMinSlicedBytes = std::size_t{256} << 10;
 /// On NVLink, the sum of an eighth of a vector takes about as long as it takes to weight the rest.
 constexpr int kHeadParts = 8;

@@ -65,7 +65,7 @@ struct ContentTag {
 
 /// The sum of one vector from every rank.
 struct PlainSum {
-  /// What may run at the same time as the sum. A transport may treat all values as kNothing.
+  /// What may run at the same time as the sum.
   enum class Overlap : std::uint8_t {
     kNothing,
     kLaterWork,    ///< the device's work until the next sum, which must not touch the buffers

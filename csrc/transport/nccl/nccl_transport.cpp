@@ -76,7 +76,7 @@ class NcclCollectives final : public Collectives {
       });
     };
     if (overlap == Overlap::kEarlierSums) {
-      if (streams.was_captured()) streams.await_sums();  // The calls of a graph share one block.
+      if (streams.was_captured()) streams.await_sums();  // Graphs share one staging block.
       return launch_on(streams.compute());
     }
     // The device stays at most one sum ahead, so that its progress shows that the sums move.

@@ -167,7 +167,7 @@ class Rendezvous:
             replica.discard_step()
             return agreed
 
-        # The size of a node is known only in a group. Until then, others propose smaller groups.
+        # Until this process knows the size of a node, it proposes only groups of all processes.
         ranks_per_voter = core_ranks_per_voter(options.get("ranks_per_voter", 1))
         is_known = ranks_per_voter > 0 and self.size % ranks_per_voter == 0
         self._assembly.use_voters(ranks_per_voter if is_known else self.size)

@@ -174,7 +174,7 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
 /// A quorum of survivors forms a group once all `wanted` processes have arrived, or when none has
 /// arrived for a tenth of the timeout. Fewer survivors wait 1.5 timeouts, because a process may
 /// still hang in the old group. Without survivors, a group needs all processes.
-/// Fewer than a quorum must not leave out one of those `here` that is ahead of them.
+/// Without a quorum, `next` must not leave out a process of `here` that holds a later step.
 bool Membership::may_lack_some(const recovery::HeartbeatNames& next,
                                const recovery::HeartbeatNames& here, const std::set<int>& wanted,
                                Clock::duration quiet) const {
