@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/path/combinations.hpp"
 
+#include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 
@@ -15,9 +16,18 @@ struct Query {
 
 struct Feature {
   std::string_view name;  ///< in the manual, as Markdown
-  bool (*is_used)(const Query& query);
+  bool (*test)(const Query& query) = nullptr;
   std::string (*value)(const Query& query) = nullptr;  ///< for messages
+  std::string_view keyword = {};                       ///< in Use::declared, if there is no test
+
+  bool is_used(const Query& query) const {
+    return test != nullptr ? test(query) : std::ranges::count(query.use.declared, keyword) > 0;
+  }
 };
+
+constexpr Feature declared(std::string_view keyword, std::string_view name) {
+  return {.name = name, .keyword = keyword};
+}
 
 std::string rule_of(const Query& query) { return to_text(*query.use.rule); }
 std::string operation_of(const Query& query) {
@@ -82,25 +92,27 @@ constexpr Feature kNoSum{"a C++ transport without a sum",
     [](const Query& q) { return q.use.lacks_sum; }};
 
 // These belong to a model and its training.
-constexpr Feature kProbes{"probes, `Replay`",
-    [](const Query& q) { return q.use.probes; }};
-constexpr Feature kTensorParallel{"tensor parallelism",
-    [](const Query& q) { return q.use.is_tensor_parallel; }};
-constexpr Feature kShardedModel{"FSDP2, HSDP, DeepSpeed, Megatron-Core",
-    [](const Query& q) { return q.use.is_sharded; }};
-constexpr Feature kFindsUnused{"`find_unused_parameters`",
-    [](const Query& q) { return q.use.finds_unused; }};
 constexpr Feature kReplicaChecks{"replica checks over the same communicator",
     [](const Query& q) { return q.use.compares_replicas; }};
-constexpr Feature kChecksRanksOfVoters{"`robust_buffers` or `check_replicas` with voters",
-    [](const Query& q) { return q.use.checks_ranks_of_voters; }};
-constexpr Feature kMesh{"`mesh`",
-    [](const Query& q) { return q.use.has_mesh; }};
 constexpr Feature kHostWork{"`probe_every`, `Replay`, `robust_buffers`, `check_replicas(every=)`, `tamper`, "
     "`measure_every`, a watch that acts",
     [](const Query& q) { return !q.use.host_work.empty(); },
     [](const Query& q) { return std::string(q.use.host_work); }};
 // clang-format on
+
+// The core cannot see these, so the wrappers declare them.
+constexpr Feature kAsync = declared("is_async", "`async_op`");
+constexpr Feature kProbes = declared("probes", "probes, `Replay`");
+constexpr Feature kReplay = declared("replays", "`Replay`");
+constexpr Feature kIgnores = declared("ignores_suspects", R"(the watch's `policy="ignore"`)");
+constexpr Feature kMesh = declared("has_mesh", "`mesh`");
+constexpr Feature kTensorParallel = declared("is_tensor_parallel", "tensor parallelism");
+constexpr Feature kShardedModel = declared("is_sharded", "FSDP2, HSDP, DeepSpeed, Megatron-Core");
+constexpr Feature kCoupledRanks = declared("couples_ranks", "`SyncBatchNorm`, tensor parallelism");
+constexpr Feature kFindsUnused = declared("finds_unused", "`find_unused_parameters`");
+constexpr Feature kBroadcastsBuffers = declared("broadcasts_buffers", "DDP's broadcast buffers");
+constexpr Feature kChecksRanksOfVoters =
+    declared("checks_ranks_of_voters", "`robust_buffers` or `check_replicas` with voters");
 
 struct Conflict {
   const Feature* feature;
@@ -144,14 +156,23 @@ constexpr Conflict kConflicts[] = {
      "survive=True needs a rule with f, such as trimmed_mean(f=1), and not {}: the rule's bound on "
      "n says how many ranks must be left"},
     {&kSurvive, &kPrevious, "survive=True needs an all_reduce without previous"},
+    {&kSurvive, &kAsync, "survive=True needs an all_reduce without async_op"},
     {&kSurvive, &kProbes,
      "a probe or a Replay needs all ranks, so it cannot be used with survive=True"},
     {&kSurvive, &kFindsUnused,
      "survive=True needs a DDP with find_unused_parameters=False: DDP asks all ranks in each step "
      "which parameters they used, and waits for those that are lost"},
+    {&kSurvive, &kBroadcastsBuffers,
+     "survive=True needs robust_buffers=True, or a DDP with broadcast_buffers=False: DDP "
+     "broadcasts its buffers to all ranks in each step, and waits for those that are lost"},
     {&kSurvive, &kChecksRanksOfVoters,
      "robust_buffers and check_replicas compare single ranks and need all of them, so they cannot "
      "be used with both survive and ranks_per_voter"},
+    {&kNotEnforced, &kIgnores,
+     "the policy \"ignore\" needs enforce=True: the plain mean ignores no rank"},
+    {&kReplay, &kCoupledRanks,
+     "a rank's step cannot be replayed with SyncBatchNorm or tensor parallelism, because it "
+     "depends on other ranks: give probe_every to robustify instead"},
     {&kTensorParallel, &kMesh,
      "mesh cannot be combined with tensor parallelism, because it lacks the tensor-parallel ranks "
      "of each replica: give fully_shard both of its dimensions"},
@@ -181,9 +202,18 @@ std::string message_of(const Conflict& conflict, const Query& query) {
   return message;
 }
 
+/// A misspelt keyword would otherwise turn its refusals off.
+void check_keyword(std::string_view keyword) {
+  const auto has_it = [&](const Conflict& conflict) {
+    return conflict.feature->keyword == keyword || conflict.excluded->keyword == keyword;
+  };
+  BYZCCL_CHECK(std::ranges::any_of(kConflicts, has_it), "unknown feature ", keyword);
+}
+
 }  // namespace
 
 std::string find_refusal(const Path& path, const Use& use) {
+  std::ranges::for_each(use.declared, check_keyword);
   Query query{path, use};
   if (use.rule != nullptr && path.voters > 0) query.plan = plan(*use.rule, path.voters);
   for (const Conflict& conflict : kConflicts) {

@@ -29,19 +29,16 @@ struct Use {
   bool abstains_unannounced = false;  ///< This rank stays out, and no device would learn of it.
   bool is_captured = false;           ///< A CUDA graph captures the call.
   bool survives = false;              ///< The group continues without lost ranks.
-  bool probes = false;                ///< The ranks compute the same batch to compare gradients.
-  bool is_tensor_parallel = false;    ///< Each replica of a DDP model spans several ranks.
-  bool is_sharded = false;            ///< Each rank keeps only a shard of the result, as in FSDP2.
   bool lacks_sum = false;             ///< The transport has no sum of its own.
-  bool finds_unused = false;          ///< DDP's find_unused_parameters
   bool compares_replicas = false;     ///< The ranks vote on their parameters or buffers.
-  bool checks_ranks_of_voters = false;  ///< They do so beside a communicator that has voters.
-  bool has_mesh = false;                ///< The caller passes FSDP2's `mesh`.
-  std::string_view host_work = {};      ///< an option that makes the host act in a training step
+  std::string_view host_work = {};    ///< an option that makes the host act in a training step
+  /// The features that only the wrapper of a model or a call knows, by their keywords in the table.
+  std::vector<std::string> declared = {};
 };
 
 /// Returns why the path does not support this use, or "" if it does.
-/// @throws InvalidArgument if the rule's bound on n does not hold for Path::voters
+/// @throws InvalidArgument if the rule's bound on n does not hold for Path::voters, or if the table
+///         lacks a declared feature
 std::string find_refusal(const Path& path, const Use& use);
 
 /// @throws InvalidArgument as find_refusal(), or with its result

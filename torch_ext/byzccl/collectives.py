@@ -10,12 +10,13 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 from typing_extensions import Unpack
 
+from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._inputs.arguments import group_of, is_no_member
 from byzccl._inputs.votes import flag_of
 from byzccl.communicator import Communicator
-from byzccl.errors import InvalidArgument, TransportError
+from byzccl.errors import TransportError
 from byzccl.options import (
     AllReduceKeywords,
     CommunicatorOptions,
@@ -134,9 +135,12 @@ def all_reduce(
     with communicator._given():
         ballot = collect(StepOptions, arguments)._ballot()
         if survive:
-            core_rule(rule).check_surviving(has_previous=previous is not None)
-            if async_op:
-                raise InvalidArgument("survive=True needs an all_reduce without async_op")
+            _C.check_training(
+                core_rule(rule),
+                survives=True,
+                has_previous=previous is not None,
+                is_async=bool(async_op),
+            )
     if survive:
         reduce_without_lost(communicator, tensor, rule, ballot)
         return None

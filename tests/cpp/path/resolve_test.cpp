@@ -103,7 +103,7 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal({}, kDevice, {.is_captured = true}),
       refusal(planned, kDevice, {.is_captured = true, .host_work = "tamper"}),
       refusal(voters, kHost, {.compares_replicas = true}),
-      refusal({}, kHost, {.survives = true, .finds_unused = true}),
+      refusal({}, kHost, {.survives = true, .declared = {"finds_unused"}}),
       refusal(parts, kHost, reduce),
       refusal(parts, kHost, {.rule = &clipping}),
       refusal({.parts = 2, .ranks_per_voter = 2}, kHost),
@@ -111,13 +111,17 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal(planned, kHost, {.survives = true}),
       refusal({}, kHost, {.rule = &median, .survives = true}),
       refusal({}, kHost, {.has_previous = true, .survives = true}),
-      refusal({}, kHost, {.survives = true, .probes = true}),
-      refusal({}, kHost, {.survives = true, .is_tensor_parallel = true}),
-      refusal(voters, kHost, {.is_tensor_parallel = true}),
-      refusal({}, kHost, {.rule = &clipping, .is_tensor_parallel = true}),
-      refusal({}, kHost, {.rule = &clipping, .is_sharded = true}),
-      refusal({}, kHost, {.survives = true, .checks_ranks_of_voters = true}),
-      refusal({}, kHost, {.is_tensor_parallel = true, .has_mesh = true}),
+      refusal({}, kHost, {.survives = true, .declared = {"probes"}}),
+      refusal({}, kHost, {.survives = true, .declared = {"is_async"}}),
+      refusal({}, kHost, {.survives = true, .declared = {"broadcasts_buffers"}}),
+      refusal({}, kHost, {.enforces = false, .declared = {"ignores_suspects"}}),
+      refusal({}, kHost, {.declared = {"replays", "couples_ranks"}}),
+      refusal({}, kHost, {.survives = true, .declared = {"is_tensor_parallel"}}),
+      refusal(voters, kHost, {.declared = {"is_tensor_parallel"}}),
+      refusal({}, kHost, {.rule = &clipping, .declared = {"is_tensor_parallel"}}),
+      refusal({}, kHost, {.rule = &clipping, .declared = {"is_sharded"}}),
+      refusal({}, kHost, {.survives = true, .declared = {"checks_ranks_of_voters"}}),
+      refusal({}, kHost, {.declared = {"is_tensor_parallel", "has_mesh"}}),
       why_not_fused(plain, reduce),
       why_not_fused(plain, {.enforces = false}),
       why_not_fused(plain, {.has_unequal_votes = true}),
@@ -142,6 +146,7 @@ TEST_CASE("resolve: a refusal needs both features of its combination") {
   const Rule median = Rule::parse("median");
   const CommunicatorOptions planned{.planned = true};
   CHECK(refusal(planned, kHost, {.abstains_unannounced = true}).empty());
+  CHECK(refusal({}, kHost, {.declared = {"is_async", "ignores_suspects", "replays"}}).empty());
   CHECK(refusal(planned, {.ranks = 8, .has_sum = false}).empty());
   CHECK(refusal(planned, kDevice, {.is_captured = true}).empty());
   CHECK(refusal({.fused = Fused::kRequire, .parts = 2}, kDevice).empty());  // Its calls refuse.
@@ -149,6 +154,10 @@ TEST_CASE("resolve: a refusal needs both features of its combination") {
                 {.rule = &median, .algorithm = Algorithm::kSharded})
             .empty());
   CHECK(why_not_fused(resolve(planned, kDevice), {.operation = Operation::kReduceScatter}).empty());
+}
+
+TEST_CASE("resolve: a declared feature that the table lacks is refused") {
+  CHECK(refusal({}, kHost, {.declared = {"probe"}}) == "unknown feature probe");
 }
 
 TEST_CASE("resolve: Path::warn can always be called, and does not throw") {

@@ -225,13 +225,10 @@ def _prober_of(robust: Any) -> Prober:
     _C.check_training(probes=True, survives=robust.communicator.survives)
     if isinstance(model.module, torch.nn.ParameterList):
         raise InvalidArgument("Replay cannot reach the buffers of a model under replicate()")
-    if any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()) or any(
+    couples_ranks = any(isinstance(m, torch.nn.SyncBatchNorm) for m in model.modules()) or any(
         hasattr(p, "_st_info") or hasattr(p, "device_mesh") for p in model._module_parameters
-    ):
-        raise InvalidArgument(
-            "a rank's step cannot be replayed with SyncBatchNorm or tensor parallelism, because it "
-            "depends on other ranks: give probe_every to robustify instead"
-        )
+    )
+    _C.check_training(replays=True, couples_ranks=couples_ranks)
     prober: Prober = robust._prober
     return prober
 

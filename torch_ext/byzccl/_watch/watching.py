@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable
 from typing import Protocol
 
+from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import count_of, integer_of, text_of, type_name
 from byzccl._training import capture
@@ -94,10 +95,7 @@ def watch(
         raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
     if policy == "ignore" and not can_ignore(robust.rule):
         raise InvalidArgument(f"{robust.rule} cannot ignore a gradient; guarded_mean(f=1) can")
-    if policy == "ignore" and not robust.enforce:
-        raise InvalidArgument(
-            'the policy "ignore" needs enforce=True: the plain mean ignores no rank'
-        )
+    _C.check_training(enforces=robust.enforce, ignores_suspects=policy == "ignore")
     if on_suspect is not None and not callable(on_suspect):
         raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch

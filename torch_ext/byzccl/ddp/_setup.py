@@ -63,14 +63,10 @@ def robustify(
       precision, an optimizer in the backward pass
     - a gradient is sparse, complex or on another device
     - the model has another hook
-    - tensor parallelism has uneven shards or several meshes, or is combined with `survive`,
-      `ranks_per_voter` or centered_clipping
+    - tensor parallelism has uneven shards or several meshes
     - `robust_buffers` is set and a buffer is sparse or quantized
-    - `survive` is set and the rule has no f, or DDP needs all ranks in every step: it broadcasts
-      buffers, or looks for unused parameters
-    - the rule is unknown, needs more voters, or cannot run with the algorithm
-    - `survive` is combined with `probe_every`
-    - an option cannot apply, such as `mesh`
+    - the rule is unknown, or needs more voters
+    - the options, the rule and the model cannot be combined (docs/reference/options.md)
 
     Args:
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
@@ -94,8 +90,7 @@ def robustify(
     if step.robust_buffers:
         _buffers.check_buffers(ddp)
     if step.survive:
-        core_rule(rule).check_surviving()
-        check_survival(ddp, step.robust_buffers)
+        check_survival(ddp, core_rule(rule), step.robust_buffers)
     with injection.with_deprecated(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
         faults = injection.current()
         if split is None:

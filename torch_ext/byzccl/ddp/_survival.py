@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl.ddp import _buffers
-from byzccl.errors import InvalidArgument, TransportError
+from byzccl.errors import TransportError
 
 
 def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel) -> None:
@@ -28,11 +28,12 @@ def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel) -
     )
 
 
-def check_survival(ddp: DistributedDataParallel, robust_buffers: bool) -> None:
-    """Raises InvalidArgument if DDP's own collectives need every rank in every step."""
-    _C.check_surviving_reducer(bool(ddp.find_unused_parameters))
-    if ddp.broadcast_buffers and _buffers.named(ddp) and not robust_buffers:
-        raise InvalidArgument(
-            "survive=True needs robust_buffers=True, or a DDP with broadcast_buffers=False: DDP "
-            "broadcasts its buffers to all ranks in each step, and waits for those that are lost"
-        )
+def check_survival(ddp: DistributedDataParallel, rule: _C.Rule, robust_buffers: bool) -> None:
+    """Raises InvalidArgument if the rule has no f, or DDP needs every rank in every step."""
+    broadcasts_buffers = ddp.broadcast_buffers and _buffers.named(ddp) and not robust_buffers
+    _C.check_training(
+        rule,
+        survives=True,
+        finds_unused=bool(ddp.find_unused_parameters),
+        broadcasts_buffers=bool(broadcasts_buffers),
+    )

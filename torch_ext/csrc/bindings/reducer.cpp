@@ -15,7 +15,6 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
-#include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
@@ -113,7 +112,6 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
 void bind_reducer(py::module_& m) {
   m.def("advance_momentum", &advance_momentum, py::arg("last"), py::arg("gradient"),
         py::arg("beta"), py::arg("is_first"), NoGil());
-  m.def("check_surviving_reducer", &check_surviving_reducer, py::arg("find_unused_parameters"));
   m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));
 
   using Each = std::vector<std::int64_t>;

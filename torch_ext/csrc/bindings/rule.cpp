@@ -84,17 +84,14 @@ py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ran
 }
 
 /// The refusals that depend on the model, which a wrapper checks before it has a communicator.
-void check_training(const Rule* rule, int voters, bool has_voters, bool survives, bool probes,
-                    bool is_tensor_parallel, bool is_sharded, bool has_mesh,
-                    bool checks_ranks_of_voters) {
-  check({.ranks_per_voter = has_voters ? 2 : 1, .voters = voters},
-        {.rule = rule,
-         .survives = survives,
-         .probes = probes,
-         .is_tensor_parallel = is_tensor_parallel,
-         .is_sharded = is_sharded,
-         .checks_ranks_of_voters = checks_ranks_of_voters,
-         .has_mesh = has_mesh});
+/// @param features  whether each feature is used, by its keyword in the table
+void check_training(const Rule* rule, int voters, bool has_voters, bool enforces, bool has_previous,
+                    bool survives, const py::kwargs& features) {
+  Use use{.rule = rule, .enforces = enforces, .has_previous = has_previous, .survives = survives};
+  for (const auto& [keyword, is_used] : features) {
+    if (is_used.cast<bool>()) use.declared.push_back(keyword.cast<std::string>());
+  }
+  check({.ranks_per_voter = has_voters ? 2 : 1, .voters = voters}, use);
 }
 
 }  // namespace
@@ -109,7 +106,6 @@ void bind_rule(py::module_& m) {
           "takes_weights", [](const Rule& rule, int n) { return takes_weights(cpu_plan(rule, n)); },
           py::arg("n"))
       .def("check_ranks", &check_ranks, py::arg("ranks"), py::arg("options"))
-      .def("check_surviving", &check_surviving_call, py::arg("has_previous") = false)
       .def("plan", &plan_of, py::arg("n"))
       .def(
           "needs_previous",
@@ -124,9 +120,8 @@ void bind_rule(py::module_& m) {
       },
       py::arg("threat"), py::arg("voters"));
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
-        py::arg("has_voters") = false, py::arg("survives") = false, py::arg("probes") = false,
-        py::arg("is_tensor_parallel") = false, py::arg("is_sharded") = false,
-        py::arg("has_mesh") = false, py::arg("checks_ranks_of_voters") = false);
+        py::arg("has_voters") = false, py::arg("enforces") = true, py::arg("has_previous") = false,
+        py::arg("survives") = false);
   m.def("describe_host_work", &describe_host_work, py::arg("option"));
   m.def("excluded_combinations", &excluded_combinations);
   m.def("rule_table", [] { return table_of(rule_table()); });

@@ -40,9 +40,4 @@ inline std::string describe_host_work(std::string_view option) {
   return find_refusal({}, {.is_captured = true, .host_work = option});
 }
 
-/// @throws InvalidArgument if the Reducer's own collectives need every rank in every step
-inline void check_surviving_reducer(bool find_unused_parameters) {
-  check({}, {.survives = true, .finds_unused = find_unused_parameters});
-}
-
 }  // namespace byzccl::torch

@@ -57,7 +57,7 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
                                                at::Device device) {
   if (options.survive) {
     check_surviving_call(options.rule);
-    check_surviving_reducer(options.find_unused_parameters);
+    if (options.find_unused_parameters) check({}, {.survives = true, .declared = {"finds_unused"}});
   }
   const std::shared_ptr communicator = make_communicator(group, options.communicator, device);
   if (options.survive) survive(communicator, group);
