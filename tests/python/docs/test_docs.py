@@ -21,6 +21,7 @@ import pytest
 import byzccl
 import byzccl.integrations
 from byzccl.__main__ import main
+from byzccl.options import TrainingKeywords
 from pages import FOLDERS, PAGES, ROOT, blocks, each_page, sources, spans
 
 
@@ -133,6 +134,23 @@ def test_the_table_of_options_has_every_option():
     taken = {name for entry in entry_points for name in inspect.signature(entry).parameters}
     deprecated = {"tamper", "delay_ms", "deceit"}
     assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"} | deprecated
+
+
+def test_the_table_of_options_says_who_accepts_each() -> None:
+    page = (ROOT / "docs" / "reference" / "options.md").read_text()
+    row = r"^\| `(\w+)` \| [^|]+ \| ([^|;]+)[^|]*\| [^|]+ \|$"
+    rows = dict(re.findall(row, page, re.MULTILINE))
+    del rows["rule"]  # Its cell is a sentence.
+    accepted = {
+        "D": inspect.signature(byzccl.ddp.robustify).parameters,
+        "F": TrainingKeywords.__annotations__,
+        "A": inspect.signature(byzccl.all_reduce).parameters,
+        "C": inspect.signature(byzccl.Communicator).parameters,
+        "B": inspect.signature(byzccl.Options).parameters,
+    }
+    for letter, names in accepted.items():
+        stated = {name for name, letters in rows.items() if letter in letters.split()}
+        assert stated and stated == rows.keys() & names, letter
 
 
 def test_the_table_of_combinations_is_that_of_the_core():
