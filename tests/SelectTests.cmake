@@ -6,8 +6,8 @@ if(BYZCCL_QUICK_TESTS AND BYZCCL_SANITIZE STREQUAL "thread")
   set(only_threads TRUE)
 endif()
 
-# The first reads sources, and the others run only code that other tests run as well.
-set(never_sanitized layers_test conformance_test message_count_test golden_bits_test)
+# These run only code that other tests run as well.
+set(never_sanitized conformance_test message_count_test golden_bits_test)
 
 # Each of these takes from 15 seconds to many minutes under that sanitizer.
 set(slow_under_asan block_test cuda_device_test device_contract_test fault_matrix_test
