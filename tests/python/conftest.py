@@ -47,7 +47,6 @@ def warm_compiler():
         importlib.import_module("torch.distributed.tensor.experimental")  # Dynamo does so lazily.
         x = torch.ones(2, requires_grad=True)
         torch.compile(lambda x: x.sin(), backend="aot_eager")(x).sum().backward()
-        torch._dynamo.utils.counters.clear()  # Probes read from these whether a rank has compiled.
 
 
 @pytest.fixture(scope="module", autouse=True)

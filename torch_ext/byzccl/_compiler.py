@@ -5,12 +5,17 @@ That import takes half as long as torch's own, and more than 100 MB.
 """
 
 import sys
+import traceback
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+import torch
 from torch._compile import _disable_dynamo
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+
+_WRAPPER = "compile_wrapper"
+"""The name of the code that torch.compile puts around a function. torch has no public query."""
 
 outside_compiler = _disable_dynamo
 """Like torch.compiler.disable. The import happens when the function is first called."""
@@ -22,7 +27,19 @@ def constant_in_compiler(function: _Function) -> _Function:
     return function
 
 
+def is_in_compiled_call() -> bool:
+    """Returns whether torch.compile wraps a caller. Unlike is_compiling(), it needs no tracing."""
+    return any(frame.f_code.co_name == _WRAPPER for frame, _ in traceback.walk_stack(None))
+
+
+def has_compiled_part(model: torch.nn.Module) -> bool:
+    """Returns whether torch.compile wraps one of the modules, or its forward()."""
+    names = ("forward", "_compiled_call_impl")
+    calls: list[Any] = [getattr(part, name, None) for part in model.modules() for name in names]
+    return any(hasattr(call, "__code__") and call.__code__.co_name == _WRAPPER for call in calls)
+
+
 def has_compiled() -> bool:
-    """Returns whether torch.compile has produced a graph in this process."""
+    """Returns whether torch.compile has produced any graph. It may be disabled, or have failed."""
     utils = sys.modules.get("torch._dynamo.utils")
     return utils is not None and utils.counters["stats"]["unique_graphs"] > 0

@@ -191,6 +191,11 @@ def test_a_compiled_model_is_probed_without_recompiling(rank, outer):
         backend = lambda graph, inputs: graphs.append(graph) or graph  # noqa: E731
         return module if rank == 1 else torch.compile(module, backend=backend)
 
+    compiled(Wrapper())(batch(0))  # It says nothing about how another model runs.
+    eager = DistributedDataParallel(mlp())
+    assert outcomes(byzccl.robustify(eager).probe(eager.module, batch(0))) == only("healthy")
+    torch.compiler.reset()
+    graphs.clear()
     model = DistributedDataParallel(net if outer else compiled(net))
     model = compiled(model) if outer else model
     robust = byzccl.robustify(model, probe_every=1)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from byzccl import _C
-from byzccl._compiler import outside_compiler
+from byzccl._compiler import is_in_compiled_call, outside_compiler
 from byzccl._distributed import jobs
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
@@ -119,6 +119,7 @@ class Prober:
         self._suspects = Suspects()
         self._tolerances: dict[int, torch.Tensor] = {}
         self._call: _Call | None = None
+        self._has_compiled_caller = False
         self._probes = self._batches = self._misses = 0
         self._period = 0
         """The last period of `every` steps that has had its probe, or needs none."""
@@ -152,7 +153,7 @@ class Prober:
             Pass(_detached(args), _detached(kwargs)), autocast_of(device),
         )  # fmt: skip
         if is_first:
-            self._call = call
+            self._call, self._has_compiled_caller = call, is_in_compiled_call()
         if may_probe:
             self._probe_if_due(watch, call, step)
 
@@ -284,7 +285,8 @@ class Prober:
         with self._stopping_on_error(), torch.inference_mode(False), torch.enable_grad():
             if self._why_stopped:
                 raise Impossible(self._why_stopped)
-            examination = Examination(site, self.model(), work, evidence.confirmed, max_bytes)
+            model = self.model()._replace(has_compiled_caller=self._has_compiled_caller)
+            examination = Examination(site, model, work, evidence.confirmed, max_bytes)
             return self._run_batches(examination, sources)
         stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}

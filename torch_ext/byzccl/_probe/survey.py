@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl._compiler import has_compiled
+from byzccl._compiler import has_compiled, has_compiled_part
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
@@ -173,7 +173,7 @@ def _facts(model: Model, device: torch.device, autocast: torch.dtype | None) -> 
     return {
         "kind": f"{torch.__version__} {kind}",
         "settings": [f"{name}:{zlib.crc32(ascii(v).encode())}" for name, v in settings.items()],
-        "compiles": has_compiled(),
+        "compiles": has_compiled() and (model.has_compiled_caller or has_compiled_part(model.root)),
         "evaluating": [name for name, module in modules.items() if not module.training],
         "parameters": len(model.parameters),
         "buffers": {n: (b.numel(), s) for (n, b), s in zip(buffers.items(), sums, strict=True)},

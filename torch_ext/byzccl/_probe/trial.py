@@ -42,6 +42,8 @@ class Model(NamedTuple):
     parameters: Mapping[str, torch.Tensor]
     """The parameters whose gradients the rule reduces, in the same order on all ranks."""
     ddp: DistributedDataParallel | None = None
+    has_compiled_caller: bool = False
+    """Whether the training calls `root` from within torch.compile."""
 
 
 class Pass(NamedTuple):
