@@ -76,6 +76,8 @@ class Device {
   /// Copies from the device to the host, and waits for the copy and thus for all earlier work.
   /// Thread-safe.
   virtual void read(void* to, const void* from, std::size_t bytes) = 0;
+  /// Copies from the host to the device, and waits as read() does. Thread-safe.
+  virtual void write(void* to, const void* from, std::size_t bytes) { copy(to, from, bytes); }
   /// Like read(), for the concatenation of `pieces`. A device may wait only once for all of them.
   virtual void read_all(std::byte* to, std::span<const std::span<const std::byte>> pieces) {
     for (const std::span<const std::byte> piece : pieces) {

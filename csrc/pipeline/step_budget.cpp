@@ -25,6 +25,15 @@ struct StepBudget::State {
   std::shared_ptr<Device> device;
   std::shared_ptr<void> memory;  ///< a rules::BudgetState on `device`
   int vectors = 0;
+  bool is_in_graph = false;  ///< whether a CUDA graph uses `memory`
+
+  /// A graph cannot take `loaded` as an argument, because every replay would load it again.
+  void load_for_replays() {
+    if (!is_in_graph || !loaded) return;
+    rules::BudgetState state{};
+    state.history = *std::exchange(loaded, std::nullopt);
+    device->reader().write(memory.get(), &state, sizeof state);
+  }
 };
 
 StepBudget::StepBudget() : state_(std::make_unique<State>()) {}
@@ -74,6 +83,7 @@ void StepBudget::load(const History& history) {
   loaded.squared_norm = history.squared_norm;
   const std::lock_guard lock(state_->mutex);
   state_->loaded = loaded;
+  state_->load_for_replays();
 }
 
 void StepBudget::forget_loaded_ranks() {
@@ -125,8 +135,12 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
     state.vectors = votes.ranks;
     if (state.began_with) call.history = *state.began_with;
     call.restarts = true;
+    state.is_in_graph = false;
+  } else if (is_captured_) {
+    state.is_in_graph = true;
+    state.load_for_replays();
   }
-  if (state.loaded && !is_captured_) {  // Every replay would load it again.
+  if (state.loaded && !is_captured_) {
     call.history = *state.loaded;
     call.restarts = true;
     state.began_with = std::exchange(state.loaded, std::nullopt);

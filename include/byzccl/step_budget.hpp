@@ -38,7 +38,8 @@ class StepBudget {
 
   /// The history if the step ended now. Its reductions must have finished, also on a device.
   History history() const;
-  /// Replaces the history from the next reduction on. Replays of a CUDA graph keep their own.
+  /// Replaces the history from the next reduction on, also for replays of a CUDA graph. If a graph
+  /// has captured the budget, or will capture that reduction, all earlier ones must have finished.
   /// @throws InvalidArgument if history() cannot have returned it
   void load(const History& history);
   /// Drops History::exceeded from what load() was given. Call it if the ranks were renumbered.

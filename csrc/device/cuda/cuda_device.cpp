@@ -157,6 +157,12 @@ class CudaDevice final : public Device {
     synchronize(stream_);
   }
 
+  void write(void* to, const void* from, std::size_t bytes) override {
+    const BesideCaptures beside;
+    check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyHostToDevice, stream_), "cudaMemcpyAsync");
+    synchronize(stream_);
+  }
+
   /// A copy to pageable memory blocks, so the pieces are collected in pinned memory.
   void read_all(std::byte* to, std::span<const std::span<const std::byte>> pieces) override {
     if (!staging_) return Device::read_all(to, pieces);

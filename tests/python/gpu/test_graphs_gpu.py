@@ -149,10 +149,14 @@ def test_replays_equal_steps_on_the_cpu_also_after_a_failed_rule_and_a_load(path
             step()
             ours, theirs = replica.gradient(), wanted.gradient()
             torch.testing.assert_close(ours, theirs, rtol=1e-4, atol=1e-4, equal_nan=True)
+            budgets = (each.robust.state_dict()["budgets"] for each in (replica, wanted))
+            torch.testing.assert_close(*budgets, rtol=1e-3, atol=0)
 
         check(replica.step)
         check_path(path, replica.robust.report())
         states = [copy.deepcopy(each.robust.state_dict()) for each in (wanted, replica)]
+        if path == "sketched":  # It has no tensors, which would have to be loaded by a step.
+            replica.robust.load_state_dict(states[1])
         graph = replica.capture()
         assert replica.robust.state_dict()["steps"] == steps  # A capture is not a step.
         check(graph.replay)

@@ -190,7 +190,7 @@ void bind_communicator(py::module_& m) {
              double squared_norm) {
             budget.load({std::move(typical_reach), std::move(exceeded), squared_norm});
           },
-          py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"));
+          py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"), NoGil());
 
   py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
