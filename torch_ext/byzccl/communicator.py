@@ -16,7 +16,7 @@ from torch.distributed import distributed_c10d as c10d
 from typing_extensions import Unpack
 
 from byzccl import _C
-from byzccl._distributed import injection, launch_order
+from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import (
@@ -113,6 +113,7 @@ class Communicator:
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
         """How many consecutive ranks vote as one. For "node" this is the detected number."""
+        jobs.add_voters(group, self.ranks_per_voter)
         self._options = replace(options, timeout=timeout, ranks_per_voter=self.ranks_per_voter)
         self.machines = tuple(map(Machine.parse, met[2]))
         """The machine on which each rank runs."""

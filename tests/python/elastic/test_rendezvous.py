@@ -5,6 +5,7 @@ import os
 import signal
 import time
 from datetime import timedelta
+from functools import partial
 from typing import NamedTuple
 from unittest import mock
 
@@ -40,7 +41,7 @@ def store_at(port: int) -> dist.Store:
 
 
 def train(
-    port, rank, size, groups=1, seed=0, *, before_backward=nothing, least=1, timeout=TIMEOUT
+    port, rank, size, groups=1, seed=0, *, before_backward=nothing, least=1, timeout=TIMEOUT, **more
 ) -> End:
     """Trains until `groups` groups have formed and the last one has taken STEPS steps."""
     torch.manual_seed(seed)
@@ -58,7 +59,7 @@ def train(
         formed.append(rendezvous.ranks)
         try:
             ddp = DistributedDataParallel(model)
-            byzccl.robustify(ddp, "mda(f=1)", timeout=timeout, survive=True)
+            byzccl.robustify(ddp, "mda(f=1)", timeout=timeout, survive=True, **more)
             while not rendezvous.waiting and not is_over():
                 data = torch.Generator().manual_seed(1000 * step + rank)
                 optimizer.zero_grad()
@@ -186,6 +187,28 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one(port):
     ends = run(size + 1, body, lost={3}, init=False, limit=60)
     check_alike([ends[process] for process in (0, 1, 2, 4)])
     assert ends[0].groups == [(0, 1, 2, 3)] * 2
+
+
+@pytest.mark.slow
+def test_a_loop_with_voters_goes_on_until_the_lost_voter_is_whole(port):
+    size = 8
+
+    def before_backward(process: int, step: int) -> None:
+        if (process, step) == (3, 3):
+            die()
+        if step == 3 + round(3 / PAUSE):  # By now, the others have seen that its partner waits.
+            mark("has trained without it")
+
+    def body(process):
+        if process == size:
+            await_events("has trained without it")
+            return train(port, 3, size, ranks_per_voter=2)
+        hook = partial(before_backward, process)
+        return train(port, process, size, 2, before_backward=hook, ranks_per_voter=2)
+
+    ends = run(size + 1, body, lost={3}, init=False, limit=60)
+    check_alike(ends[:3] + ends[4:])
+    assert ends[0].groups == ends[2].groups == [tuple(range(size))] * 2
 
 
 def small_replica(steps: int = 0) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -374,8 +397,9 @@ def test_an_error_of_its_own_comes_out_of_join_as_it_is(rank):
         ((dist.HashStore(), 3, 3), {}, "rank must be in 0 .. size-1, got 3 of 3"),
         ((dist.HashStore(), 0, 3, 0), {}, "timeout must be at least 1 ms"),
         ((dist.HashStore(), 0, 3), {"least": 4}, "least must be at most size, got 4 of 3"),
+        ((dist.HashStore(), 0, 257), {}, "at most 256 processes, even with ranks_per_voter"),
     ],
-    ids=["store", "rank", "timeout", "least"],
+    ids=["store", "rank", "timeout", "least", "size"],
 )
 def test_mistakes(arguments, options, why):
     with pytest.raises(byzccl.InvalidArgument, match=why):

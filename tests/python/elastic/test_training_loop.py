@@ -146,7 +146,8 @@ def test_whole_voters_do_not_continue_from_an_older_step_than_one_that_waits():
     first = [process(rank) for rank in range(6)]
     with ThreadPoolExecutor(6) as pool:
         assert list(pool.map(join, first, [0] * 6)) == [0] * 6
-        later = [process(0), process(1), first[2], process(3), first[4]]
+        unaware = byzccl._C.Membership(store, 3, 6, 1, 1000)  # It would split the voter of 4.
+        later = [process(0), process(1), first[2], unaware, first[4]]
         ends = list(pool.map(join, later, [0, 0, 100, 0, 200]))
     assert all("found no group to join" in str(end) for end in ends), ends
 

@@ -5,30 +5,41 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
+from typing import Any, Protocol
 
 import torch.distributed as dist
 
 from byzccl import _C
 from byzccl._inputs.arguments import group_of
-from byzccl.communicator import Communicator
+
+
+class _Communicator(Protocol):
+    def survive(self, job: _C.Job | None, /) -> None: ...
 
 
 class _JobGroup(_C.JobGroup):
     """The link of a group that Python's Rendezvous has formed."""
 
     def __init__(
-        self, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
+        self, job: _C.Job, rank: int, members: _C.Membership, communicators: weakref.WeakSet[Any]
     ) -> None:
         super().__init__(job)
         self.rank = rank
+        self.members = members
         self.communicators = communicators
 
 
 def form(
-    group: dist.ProcessGroup, job: _C.Job, rank: int, communicators: weakref.WeakSet[Communicator]
+    job: _C.Job, rank: int, members: _C.Membership, communicators: weakref.WeakSet[Any]
 ) -> None:
-    """Records that `group` is part of `job`. survive() will add to `communicators`."""
-    _C.set_job(group, _JobGroup(job, rank, communicators))
+    """Records that the default group is part of `job`. survive() will add to `communicators`."""
+    _C.set_job(group_of(None), _JobGroup(job, rank, members, communicators))
+
+
+def add_voters(group: dist.ProcessGroup, ranks_per_voter: int) -> None:
+    """Makes the Rendezvous of `group`, if it has one, form its later groups of whole voters."""
+    if isinstance(link := _C.job_of(group), _JobGroup):
+        link.members.add_voters(ranks_per_voter)
 
 
 def own_rank() -> int:
@@ -46,7 +57,7 @@ def ranks_in_job(global_ranks: Sequence[int]) -> tuple[int, ...]:
     return tuple(numbers[rank] for rank in global_ranks)
 
 
-def survive(communicator: Communicator, group: dist.ProcessGroup) -> None:
+def survive(communicator: _Communicator, group: dist.ProcessGroup) -> None:
     """Lets a communicator continue without lost ranks, and detect those that want to rejoin."""
     link = _C.job_of(group)
     communicator.survive(None if link is None else link.job)

@@ -24,7 +24,7 @@ from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic.rechecks import Rechecks
 from byzccl._elastic.training_loop import Loop, Progress
 from byzccl._elastic.transfer import Replica, State
-from byzccl._inputs.arguments import group_of, integer_of, type_name
+from byzccl._inputs.arguments import integer_of, type_name
 from byzccl._inputs.timeouts import in_milliseconds
 from byzccl.collectives import forget
 from byzccl.communicator import Communicator
@@ -38,11 +38,6 @@ _logger = logging.getLogger("byzccl")
 
 def _keeps_statistics(module: torch.nn.Module) -> bool:
     return getattr(module, "track_running_stats", False) is True
-
-
-def _waiting(communicators: Sequence[Communicator]) -> tuple[int, ...]:
-    cores = [communicator._core for communicator in communicators]  # None if closed
-    return tuple(sorted({rank for core in cores if core for rank in core.waiting}))
 
 
 class Rendezvous:
@@ -69,7 +64,7 @@ class Rendezvous:
         Args:
             store: shared by all processes of the job. It must outlive each of them.
             rank: this process's rank in the job. A restarted process keeps its rank.
-            size: how many processes the job has, lost ones included.
+            size: how many processes the job has, lost ones included; at most 256.
             timeout: how long one process may keep the others waiting. A rejoining process waits
                 six times as long for the end of a step.
             least: the minimum size of a group. A group also always needs more than half of the
@@ -94,8 +89,10 @@ class Rendezvous:
 
     @property
     def waiting(self) -> tuple[int, ...]:
-        """The processes that are waiting to rejoin. The same on all ranks after each step."""
-        return _waiting(list(self._communicators))
+        """The processes that wait to rejoin, in whole voters. Equal on all ranks after a step."""
+        cores = [communicator._core for communicator in list(self._communicators)]  # None if closed
+        waiting = {rank for core in cores if core for rank in core.waiting}
+        return tuple(sorted(self._assembly.whole_voters(waiting)))
 
     def train(
         self,
@@ -202,7 +199,8 @@ class Rendezvous:
         GradScaler, more optimizers or modules, or your own. It must be equal on all ranks. It may
         nest tensors, arrays, numbers, strings and None in the containers of torch's pytree.
 
-        The first group has all processes. Later ones may lack some, but have more than half.
+        The first group has all processes. Later ones may lack some, but have more than half. They
+        keep the voters whole that earlier communicators of the default group have used.
 
         Returns the step to continue with.
 
@@ -217,7 +215,7 @@ class Rendezvous:
         step = integer_of(step, "step")
         communicators = list(self._communicators)  # The garbage collector may change that set.
         left = [rank for each in communicators for rank in each.left]
-        return self._join(Replica(module, optimizer, state), step, left, _waiting(communicators))
+        return self._join(Replica(module, optimizer, state), step, left, self.waiting)
 
     def _join(
         self,
@@ -237,7 +235,7 @@ class Rendezvous:
             dist.init_process_group(
                 "gloo", store=store, rank=rank, world_size=size, timeout=self._timeout
             )
-            jobs.form(group_of(None), job, self.rank, self._communicators)
+            jobs.form(job, self.rank, self._assembly, self._communicators)
             # A store that hangs must not make this rank late for the others.
             self._newcomers = _C.Newcomers(job, self._timeout / 4 // timedelta(milliseconds=1))
             # A shard's owner or an unchecked relay could forge the majority's values.

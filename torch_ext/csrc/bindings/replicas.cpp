@@ -148,6 +148,7 @@ void bind_membership(py::module_& m) {
            py::arg("timeout_ms"))
       .def_property_readonly("ranks", &Membership::ranks)
       .def("use_voters", &Membership::use_voters, py::arg("ranks_per_voter"))
+      .def("add_voters", &Membership::add_voters, py::arg("ranks_per_voter"))
       .def("whole_voters", &Membership::whole_voters, py::arg("processes"))
       .def(
           "join",

@@ -4,8 +4,10 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/pause.hpp>
+#include <byzccl/rule.hpp>
 #include <charconv>
 #include <map>
+#include <numeric>
 #include <optional>
 #include <random>
 #include <sstream>
@@ -93,6 +95,9 @@ Membership::Membership(const c10::intrusive_ptr<c10d::Store>& store, int rank, i
       timeout_(std::min(timeout, kLongestWait)),
       timed_store_(store_, timeout_) {
   BYZCCL_CHECK(0 <= rank && rank < size, "rank must be in 0 .. size-1, got ", rank, " of ", size);
+  BYZCCL_CHECK(size <= kMaxVectors, "a Rendezvous takes at most ", kMaxVectors,
+               " processes, even with ranks_per_voter, because each one votes on the state; got ",
+               size, ". Restart a larger job from a checkpoint instead");
   BYZCCL_CHECK(least <= size, "least must be at most size, got ", least, " of ", size);
   BYZCCL_CHECK(timeout.count() >= 1, "timeout must be at least 1 ms, got ", timeout.count());
 }
@@ -100,6 +105,11 @@ Membership::Membership(const c10::intrusive_ptr<c10d::Store>& store, int rank, i
 std::vector<int> Membership::ranks() const {
   const std::lock_guard lock(mutex_);
   return ranks_;
+}
+
+void Membership::add_voters(int ranks_per_voter) {
+  // Voters that do not divide the job would keep it from ever becoming complete again.
+  if (size_ % ranks_per_voter == 0) ranks_per_voter_ = std::lcm(ranks_per_voter_, ranks_per_voter);
 }
 
 std::set<int> Membership::whole_voters(std::set<int> processes) const {
@@ -175,10 +185,11 @@ Membership::Formation Membership::gather(const std::set<int>& wanted, const std:
 /// arrived for a tenth of the timeout. Fewer survivors wait 1.5 timeouts, because a process may
 /// still hang in the old group. Without survivors, a group needs all processes.
 /// Without a quorum, `next` must not leave out a process of `here` that holds a later step.
+/// A restarted process leaves this decision to the survivors, which know the size of a voter.
 bool Membership::may_lack_some(const recovery::HeartbeatNames& next,
                                const recovery::HeartbeatNames& here, const std::set<int>& wanted,
                                Clock::duration quiet) const {
-  if (std::ssize(next) < least_) return false;
+  if (!is_survivor_ || std::ssize(next) < least_) return false;
   const recovery::Claims claims = claims_of(next);
   if (!recovery::has_quorum(claims, size_)) {
     return recovery::has_survivor(claims) && quiet > 3 * timeout_ / 2 &&

@@ -59,6 +59,8 @@ class Membership {
   /// A group that this process proposes has all or none of each `ranks_per_voter` consecutive
   /// processes. Those that are left out wait for the rest of their voter.
   void use_voters(int ranks_per_voter) { ranks_per_voter_ = ranks_per_voter; }
+  /// Keeps the voters of one more communicator whole, in addition to the present ones.
+  void add_voters(int ranks_per_voter);
   /// Returns those of `processes` whose whole voter is among them.
   std::set<int> whole_voters(std::set<int> processes) const;
 

@@ -199,6 +199,7 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
         catch_up(exchanges, step, optimizer ? has_state(*optimizer) : std::vector<bool>{}, match);
     state_->group = group;
     state_->link = std::make_shared<JobGroup>(JobGroup{met.job});
+    state_->link->add_voters = [this](int ranks) { state_->membership.add_voters(ranks); };
     set_job(group, state_->link);
     return common;
   };
@@ -216,8 +217,10 @@ c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {
 std::vector<int> Rendezvous::ranks() const { return state_->membership.ranks(); }
 
 std::vector<int> Rendezvous::waiting() const {
-  return of_communicators(state_->link,
-                          [](const Communicator& each) { return each.survival()->waiting(); });
+  return of_communicators(state_->link, [this](const Communicator& each) {
+    const std::vector<int> waiting = each.survival()->waiting();
+    return state_->membership.whole_voters({waiting.begin(), waiting.end()});
+  });
 }
 
 }  // namespace byzccl::torch

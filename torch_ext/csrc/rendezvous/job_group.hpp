@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
@@ -17,6 +18,8 @@ struct JobGroup {
   /// The communicators of survive(communicator, group). They are kept because they know the next
   /// group's members, and a program destroys its replica before it joins that group.
   std::vector<std::shared_ptr<Communicator>> communicators = {};
+  /// Tells a C++ Rendezvous the ranks_per_voter of a new communicator. It may be null.
+  std::function<void(int)> add_voters = nullptr;
 };
 
 /// Records the job of `group`, so that survive() can detect rejoining processes. The caller owns

@@ -77,8 +77,11 @@ c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                 CommunicatorOptions options, at::Device device) {
-  return make_communicator(unused_store(group), group->getRank(), group->getSize(), options,
-                           device);
+  auto communicator =
+      make_communicator(unused_store(group), group->getRank(), group->getSize(), options, device);
+  const std::shared_ptr<JobGroup> of_job = job_of(group);
+  if (of_job && of_job->add_voters) of_job->add_voters(communicator->options().ranks_per_voter);
+  return communicator;
 }
 
 void survive(const std::shared_ptr<Communicator>& communicator,
