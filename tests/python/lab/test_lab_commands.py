@@ -58,19 +58,22 @@ def test_run_runs_again(call, out):
 
 def test_an_interrupted_repeat_keeps_the_result(call: Call, out: Path) -> None:
     call("run", *QUICK, "--out", out)
-    before = rows(out, "state, outcome, ended, error")
+    before = rows(out, "state, outcome, begun, ended, error")
     with patch.object(commands, "run_experiment", side_effect=KeyboardInterrupt):
         assert call("run", *QUICK, "--out", out)[0] == 130
-    assert rows(out, "state, outcome, ended, error") == before
+    assert rows(out, "state, outcome, begun, ended, error") == before
 
 
 @pytest.mark.parametrize("command", ["run", "sweep"])
 def test_after_a_return_to_earlier_code_its_result_counts(
     call: Call, out: Path, command: str
 ) -> None:
+    dates = []
     for code in "ABA":
         with patch.object(code_version, "library", return_value=code):
             assert call(command, *QUICK, "--out", out)[0] == 0
+        dates.append(rows(out, "begun, ended"))
+    assert (dates[2] == dates[1]) == (command == "sweep")  # Only `run` runs again.
     with Store(out / "results.sqlite") as store:
         first, second = store.rows()
         assert [result.outcome for result in done(store)] == [first.outcome] != [second.outcome]

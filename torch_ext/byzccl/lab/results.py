@@ -67,8 +67,8 @@ def done(store: Store) -> list[Result]:
 
 
 def newest(rows: list[Row]) -> Row:
-    """The run that ended last. The id does not tell, because a repeated run keeps its row."""
-    return max(rows, key=lambda row: (row.ended or row.begun or 0.0, row.id))
+    """The run that ended or was reused last. The id does not tell: a repeat keeps its row."""
+    return max(rows, key=lambda row: (max(row.ended or row.begun or 0, row.reused or 0), row.id))
 
 
 def grouped(results: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:

@@ -52,6 +52,10 @@ CREATE TABLE IF NOT EXISTS runs (
   outcome TEXT,                  -- JSON, once done
   error TEXT                     -- once failed
 );
+CREATE TABLE IF NOT EXISTS reuses (
+  key TEXT PRIMARY KEY,          -- of a run
+  reused REAL NOT NULL           -- when a sweep last found it done
+);
 CREATE INDEX IF NOT EXISTS runs_by_settings ON runs (settings_key);
 CREATE VIEW IF NOT EXISTS curves AS
   SELECT runs.key AS key, json_extract(point.value, '$[0]') AS step,
@@ -75,6 +79,7 @@ class Row:
     ended: float | None
     outcome: dict[str, Any] | None
     error: str | None
+    reused: float | None = None
 
 
 def text_of(settings: Mapping[str, Any]) -> str:
@@ -111,6 +116,8 @@ class Store:
     def __init__(self, path: Path) -> None:
         """Opens or creates the file. Raises ValueError if it is not a store of this format."""
         self.path = path
+        self._attempts: dict[str, tuple[float, str]] = {}
+        """The beginning and the environment of each run that this Store has claimed."""
         path.parent.mkdir(parents=True, exist_ok=True)
         self._claims = open(f"{path}-claims", "ab")  # noqa: SIM115  # closed by close()
         # Serialize opening: SQLite does not wait if two processes switch a new file to WAL at once.
@@ -121,7 +128,7 @@ class Store:
             self._base.execute("PRAGMA journal_mode = WAL")
             with self._transaction():
                 (found,) = self._base.execute("PRAGMA user_version").fetchone()
-                if found == 0:
+                if found in (0, FORMAT):  # Earlier releases lack `reuses`, and ignore it.
                     for statement in SCHEMA.split(";\n"):
                         self._base.execute(statement)
                     self._base.execute(f"PRAGMA user_version = {FORMAT}")
@@ -154,7 +161,7 @@ class Store:
     ) -> str | None:  # fmt: skip
         """Begins a run and returns its key; None if it is done already or runs elsewhere.
 
-        With `again`, a completed run is started anyway, and its outcome is kept until finish(). The
+        With `again`, a completed run is started anyway, and its record is kept until finish(). The
         claim ends with finish(), fail() or the end of this process.
         """
         key = key_of(settings, code)
@@ -168,10 +175,12 @@ class Store:
             number, state = found.fetchone()
             if (state == "done" and not again) or not self._lock(number):
                 return None
+            self._attempts[key] = time.time(), text_of(environment)
+            self._base.execute("UPDATE runs SET attempts = attempts + 1 WHERE id = ?", (number,))
             self._base.execute(
-                "UPDATE runs SET state = iif(state = 'done', 'done', 'begun'), begun = ?, "
-                "attempts = attempts + 1, environment = ? WHERE id = ?",
-                (time.time(), text_of(environment), number),
+                "UPDATE runs SET state = 'begun', begun = ?, environment = ? "
+                "WHERE id = ? AND state != 'done'",
+                (*self._attempts[key], number),
             )
         return key
 
@@ -183,22 +192,22 @@ class Store:
         """Records why a claimed run failed, unless an earlier attempt has completed it."""
         self._end(key, "failed", None, error)
 
-    def renew(self, keys: Iterable[str]) -> None:
-        """Dates completed runs to now if other code has run their settings since, so they count."""
+    def reuse(self, keys: Iterable[str]) -> None:
+        """Lets those of these runs that are done count instead of the runs of other code so far."""
         with self._transaction():
             self._base.executemany(
-                "UPDATE runs SET begun = begun + :now - ended, ended = :now "
-                "WHERE key = :key AND state = 'done' AND EXISTS (SELECT 1 FROM runs AS other "
-                "WHERE other.settings_key = runs.settings_key AND other.ended > runs.ended)",
-                ({"key": key, "now": time.time()} for key in keys),
+                "REPLACE INTO reuses SELECT key, ? FROM runs WHERE key = ? AND state = 'done'",
+                ((time.time(), key) for key in keys),
             )
 
     def _end(self, key: str, state: str, outcome: str | None, error: str | None) -> None:
+        attempt = self._attempts.pop(key, (None, None))  # A sweep also ends its dead child's run.
         with self._transaction():
             self._base.execute(
-                "UPDATE runs SET state = ?, ended = ?, outcome = ?, error = ? "
+                "UPDATE runs SET state = ?, ended = ?, outcome = ?, error = ?, "
+                "begun = ifnull(?, begun), environment = ifnull(?, environment) "
                 "WHERE key = ? AND (state != 'done' OR ? = 'done')",
-                (state, time.time(), outcome, error, key, state),
+                (state, time.time(), outcome, error, *attempt, key, state),
             )
             (number,) = self._base.execute("SELECT id FROM runs WHERE key = ?", (key,)).fetchone()
         fcntl.lockf(self._claims, fcntl.LOCK_UN, 1, number, os.SEEK_SET)
@@ -247,7 +256,8 @@ class Store:
     def _rows(self, where: str, values: tuple[str, ...], shown: str = BRIEF_OUTCOME) -> list[Row]:
         found = self._base.execute(
             "SELECT id, key, code, settings, environment, state, attempts, begun, ended, "
-            f"{shown} AS outcome, error FROM runs {where} ORDER BY id",
+            f"{shown} AS outcome, error, reused FROM runs LEFT JOIN reuses USING (key) "
+            f"{where} ORDER BY id",
             values,
         )
         later, rows = _later_defaults(), []

@@ -45,7 +45,7 @@ def sweep(path: Path, experiments: Iterable[Experiment], parallel: int, threads:
         raise ValueError(f"parallel and threads must be at least 1, got {parallel} and {threads}")
     planned = plan(experiments, path)
     with Store(path) as store:  # An unusable file is reported here, and not by every child.
-        store.renew(run.key for run in planned.runs)
+        store.reuse(run.key for run in planned.runs)
     with console.bars() as bars:
         execute(path, planned, parallel, threads, console.SweepBar(planned, bars))
     return planned

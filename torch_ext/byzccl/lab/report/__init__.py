@@ -12,7 +12,7 @@ from byzccl.lab import choice
 from byzccl.lab.report import heat, pictures, tables
 from byzccl.lab.report.comparison import Comparison, comparisons, task
 from byzccl.lab.report.throughput import Throughput
-from byzccl.lab.results import HYPER, Result, differing, done, settings_of
+from byzccl.lab.results import HYPER, Result, differing, done, newest, settings_of
 from byzccl.lab.store import Row, Store
 
 MOST = 12  # tasks whose curves are drawn; the tables have all
@@ -79,17 +79,17 @@ def note_on(several: list[Comparison]) -> str:
 
 def summary(results: list[Result], several: list[Comparison], rows: list[Row]) -> list[str]:
     seeds = sorted({result.settings["seed"] for result in results})
-    newest = max(rows, key=lambda row: row.ended or 0).environment or {}
-    codes = len({row.code for row in rows if row.state == "done"})
+    rows = [row for row in rows if row.state == "done"]
+    last, codes = newest(rows).environment or {}, len({row.code for row in rows})
     lines = [
         f"{len(results)} runs, seeds {', '.join(map(str, seeds))}.",
         f"{task(results[0])}." if len(several) == 1 else f"{len(several)} tasks.",
-        f"byzccl {newest.get('byzccl')}, torch {newest.get('torch')}, Python "
-        f"{newest.get('python')}, {newest.get('machine')}, {newest.get('cores')} cores.",
+        f"byzccl {last.get('byzccl')}, torch {last.get('torch')}, Python "
+        f"{last.get('python')}, {last.get('machine')}, {last.get('cores')} cores.",
     ]
     if codes > 1:
         lines.append(
-            f"The store has runs of {codes} versions of the code; of equal settings the newest "
-            "counts. lab plan says which runs another code would do again."
+            f"The store has runs of {codes} versions of the code; of equal settings the last one "
+            "run or reused counts. lab plan says which runs another code would do again."
         )
     return lines
